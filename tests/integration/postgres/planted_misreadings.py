@@ -1,8 +1,8 @@
-"""Readers of answers with one mistake each, and the row of the reply table that has to find it.
+"""Response classifiers with one planted bug each, and the response table row that detects it.
 
-Every class of row has some: yes, a definite no, in doubt, gone, again soon, slowly, a bug, and the
-list that a sweep reads; and what is told beside the class: whether running again helps, and that
-replication was not confirmed.
+The bugs cover every class of row: success, rejection, in doubt, missing branch, retry,
+misconfiguration, unexpected response and the recovery listing. They also cover the two flags of a
+response: retryable, and replication unconfirmed.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ FATE = "syncpoint.participants.postgres.twophase.completion.parse_xact_status"
 
 
 class Misreading(msgspec.Struct, frozen=True):
-    """What replaces the function of that name, and the row that must fail then."""
+    """A faulty replacement for the named function, and the row that must then fail."""
 
     function: str
     wrong: Callable[..., Any]
@@ -36,20 +36,22 @@ class Misreading(msgspec.Struct, frozen=True):
 
 
 def _prepare_as(
-    meaning: ResponseClass, when: Callable[[PostgresReply], bool]
+    response_class: ResponseClass, when: Callable[[PostgresReply], bool]
 ) -> Callable[[PostgresReply], ResponseClass]:
-    return lambda reply: meaning if when(reply) else responses.classify_prepare(reply)
+    return lambda reply: response_class if when(reply) else responses.classify_prepare(reply)
 
 
 def _finish_as(
-    meaning: ResponseClass, when: Callable[[PostgresReply], bool]
+    response_class: ResponseClass, when: Callable[[PostgresReply], bool]
 ) -> Callable[[PostgresReply, str], ResponseClass]:
-    return lambda reply, tag: meaning if when(reply) else responses.classify_completion(reply, tag)
+    return lambda reply, tag: (
+        response_class if when(reply) else responses.classify_completion(reply, tag)
+    )
 
 
-def _fate_as(fate: XactStatus, when: XactStatus) -> Callable[[PostgresReply], XactStatus]:
+def _fate_as(status: XactStatus, when: XactStatus) -> Callable[[PostgresReply], XactStatus]:
     return lambda reply: (
-        fate if responses.parse_xact_status(reply) is when else responses.parse_xact_status(reply)
+        status if responses.parse_xact_status(reply) is when else responses.parse_xact_status(reply)
     )
 
 
@@ -235,7 +237,7 @@ MISREADINGS = {
         "the list of a standby, which is empty whatever is prepared: an outage",
     ),
     "list: a standby is connected to like any server": Misreading(
-        "syncpoint.participants.postgres.twophase.statements.PostgresServerInfo.read",
+        "syncpoint.participants.postgres.twophase.statements.PostgresServerInfo.from_reply",
         lambda reply: msgspec.structs.replace(_greeting(reply), in_recovery=False),
         "the list of a standby, which is empty whatever is prepared: an outage",
     ),

@@ -1,8 +1,8 @@
-"""The reply table to PREPARE TRANSACTION, and to the COMMIT of one phase, row by row.
+"""Response table rows for PREPARE TRANSACTION and for the one-phase COMMIT.
 
-A row makes a live server give the answer and asserts what the participant makes of it. Errors that
-need a broken machine, such as a full disk, are raised by a trigger at the end of the transaction:
-to the protocol the answer is the same, an error on a connection that lives.
+Each row makes a live server send a response and asserts how the participant handles it. Errors that
+need a broken machine, such as a full disk, are raised by a deferred trigger: the protocol sees the
+same response, an error on a live connection.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ SERIALIZABLE = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
 async def must_refuse(
     place: Place, part: str, *statements: str, retryable: bool, **options: float
 ) -> None:
-    """Asked for its vote, the participant says no with this in the reason, and nothing stays."""
+    """Assert that the participant votes no with `part` in the reason and leaves no changes."""
     async with place.participant(**options) as participant:
         branch, vote = await vote_after(participant, *statements)
         assert vote.kind is VoteKind.ABORTED, vote
@@ -70,7 +70,7 @@ async def success(place: Place) -> None:
 @PREPARE.row("success tag with warning 01000: no")
 async def warning(place: Place) -> None:
     async with place.participant() as participant:
-        # The user's own weaker settings do not stand.
+        # The user's weaker settings are overridden.
         weaker = "SET LOCAL synchronous_commit = off; SET LOCAL client_min_messages = error"
         branch = await begun(participant, weaker, UPDATE)
         async with missing_standby(place.url):
@@ -80,13 +80,13 @@ async def warning(place: Place) -> None:
             assert vote.kind is VoteKind.ABORTED, vote
             assert vote.retryable and "standby" in vote.reason
             assert place.is_prepared(branch)  # here, and nowhere else
-            ending = asyncio.create_task(participant.rollback(branch))
+            completion = asyncio.create_task(participant.rollback(branch))
             await end_the_wait(place.url)
-            assert await ending == FINISHED
+            assert await completion == FINISHED
         assert not place.is_prepared(branch)
 
 
-# A deferred trigger warns in its own words, and by a function of the server that does.
+# A deferred trigger raises one warning itself and one through a server function.
 WARNS = """
 CREATE OR REPLACE FUNCTION warn() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     RAISE WARNING 'mine';
@@ -142,7 +142,9 @@ async def serialization(place: Place) -> None:
             await other.execute(read.encode())
             await other.execute("UPDATE account SET balance = 1 WHERE id = 'bob'")
         await one.execute("UPDATE account SET balance = 1 WHERE id = 'alice'")
-        votes = [await participant.prepare(each.branch.xid) for each in (first, second)]
+        votes = [
+            await participant.prepare(transaction.branch.xid) for transaction in (first, second)
+        ]
         no = [vote for vote in votes if vote.kind is VoteKind.ABORTED]
         assert len(no) == 1 and no[0].retryable and "40001" in no[0].reason, votes
 
@@ -168,10 +170,10 @@ async def deferred(place: Place) -> None:
     await must_refuse(place, "23505", twice, retryable=False)
 
 
-def unsupported(name: str, remedy: str, *statements: str) -> None:
+def unsupported(name: str, hint: str, *statements: str) -> None:
     @PREPARE.row(f"0A000 {name}: no, with the reason and the way out")
     async def refused(place: Place) -> None:
-        await must_refuse(place, remedy, *statements, retryable=False)
+        await must_refuse(place, hint, *statements, retryable=False)
 
 
 STAGED = """DO $$ BEGIN
@@ -218,8 +220,8 @@ async def swallowed(place: Place) -> None:
     assert place.balance() == 100
 
 
-def raised_at_prepare(sqlstate: str, what: str, *, retryable: bool) -> None:
-    @PREPARE.row(f"{sqlstate} {what}, connection alive: no")
+def raised_at_prepare(sqlstate: str, description: str, *, retryable: bool) -> None:
+    @PREPARE.row(f"{sqlstate} {description}, connection alive: no")
     async def refused(place: Place) -> None:
         fails = f"INSERT INTO failing VALUES ('{sqlstate}')"
         await must_refuse(place, sqlstate, UPDATE, fails, retryable=retryable)
@@ -266,7 +268,7 @@ async def no_connection(place: Place) -> None:
 
 @asynccontextmanager
 async def in_doubt(place: Place) -> AsyncIterator[tuple[PostgreSQL, Branch]]:
-    """The block makes the answer to PREPARE, which waits for a standby, get lost."""
+    """Start a PREPARE that waits for a standby. The block must make its response get lost."""
     async with place.participant() as participant:
         branch = await begun(participant)
         async with missing_standby(place.url):
@@ -349,11 +351,11 @@ async def one_phase_warning(place: Place) -> None:
             assert (await participant.commit_one_phase(branch))[0] is Verdict.COMMIT
             branch = await begun(participant, INSERT)
             async with missing_standby(place.url):
-                ending = asyncio.create_task(participant.commit_one_phase(branch))
+                completion = asyncio.create_task(participant.commit_one_phase(branch))
                 await end_the_wait(place.url)
-                await until(lambda: ending.done() or confirming(place.url))
-                assert not ending.done()
-            assert (await ending)[0] is Verdict.COMMIT
+                await until(lambda: completion.done() or confirming(place.url))
+                assert not completion.done()
+            assert (await completion)[0] is Verdict.COMMIT
             assert "no synchronous standby" in records.one("unconfirmed").evidence
 
 
@@ -371,10 +373,10 @@ async def one_phase_lost(place: Place) -> None:
     async with place.participant() as participant:
         branch = await begun(participant)
         async with missing_standby(place.url):
-            ending = asyncio.create_task(participant.commit_one_phase(branch))
+            completion = asyncio.create_task(participant.commit_one_phase(branch))
             await end_the_wait(place.url, "pg_terminate_backend")
-            await until(lambda: ending.done() or confirming(place.url))
-            assert not ending.done()
-        verdict, _, _ = await ending
+            await until(lambda: completion.done() or confirming(place.url))
+            assert not completion.done()
+        verdict, _, _ = await completion
         assert verdict is Verdict.COMMIT
     assert place.balance() == 99

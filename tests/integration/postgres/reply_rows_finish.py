@@ -1,8 +1,8 @@
-"""The reply table to COMMIT PREPARED and ROLLBACK PREPARED, row by row.
+"""Response table rows for COMMIT PREPARED and ROLLBACK PREPARED.
 
-Not here, since no single machine produces them on purpose: 53100 and 58030, 40001, 40P01 and 55P03
-(no code of the user runs in these statements). To the tag ROLLBACK, a bug, `test_reply_table` has
-made-up replies.
+Not covered, since a single machine cannot produce them on purpose: 53100 and 58030, and 40001,
+40P01 and 55P03 (these statements run no user code). They and the unexpected tag ROLLBACK are tested
+with synthetic replies next to the planted classifier bugs.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Finish = Callable[[Place, str], Awaitable[None]]
 
 
 def both(name: str) -> Callable[[Finish], Finish]:
-    """A row for either verb."""
+    """Register a row for both COMMIT PREPARED and ROLLBACK PREPARED."""
 
     def add(row: Finish) -> Finish:
         for verb in ("COMMIT", "ROLLBACK"):
@@ -82,36 +82,36 @@ async def success(place: Place, verb: str) -> None:
 async def warning_at_commit(place: Place) -> None:
     async with prepared(place) as (participant, branch):
         async with missing_standby(place.url):
-            ending = asyncio.ensure_future(participant.commit(branch))
+            outcome = asyncio.ensure_future(participant.commit(branch))
             await end_the_wait(place.url)
-            await until(lambda: ending.done() or confirming(place.url))
-            assert not ending.done() and place.balance() == 99
-        assert await ending == FINISHED
+            await until(lambda: outcome.done() or confirming(place.url))
+            assert not outcome.done() and place.balance() == 99
+        assert await outcome == FINISHED
 
 
 @FINISH.row("ROLLBACK: success tag with warning 01000: done")
 async def warning_at_rollback(place: Place) -> None:
     async with prepared(place) as (participant, branch):
         async with missing_standby(place.url):
-            ending = asyncio.ensure_future(participant.rollback(branch))
+            outcome = asyncio.ensure_future(participant.rollback(branch))
             await end_the_wait(place.url)
-            assert await ending == FINISHED
+            assert await outcome == FINISHED
         assert not place.is_prepared(branch)
 
 
-# 42704: gone.
+# 42704: the branch does not exist.
 
 
 def gone(verb: str, by_hand: str, kind: BranchOutcomeKind, part: str) -> None:
-    fate = "committed" if by_hand == "COMMIT" else "aborted"
+    status = "committed" if by_hand == "COMMIT" else "aborted"
 
-    @FINISH.row(f"{verb}: 42704, pg_xact_status {fate}: {kind}")
+    @FINISH.row(f"{verb}: 42704, pg_xact_status {status}: {kind}")
     async def row(place: Place) -> None:
         async with prepared(place) as (participant, branch):
             query(place.url, f"{by_hand} PREPARED '{branch.xid}'")
-            ending = await end(participant, branch, verb)
-            assert ending.kind is kind and part in ending.evidence, ending
-            assert await end(participant, branch, verb) == ending
+            outcome = await end(participant, branch, verb)
+            assert outcome.kind is kind and part in outcome.evidence, outcome
+            assert await end(participant, branch, verb) == outcome
 
 
 gone("COMMIT", "COMMIT", BranchOutcomeKind.FINISHED, "")
@@ -134,8 +134,8 @@ async def gone_and_unknown(place: Place) -> None:
         )
         promoted = PostgresBranchToken(token.xid8, token.system_identifier, token.timeline + 1)
         for bad in (forgotten.encode(), future.encode(), promoted.encode(), b""):
-            ending = await participant.commit(Branch(branch.xid, "accounts", bad))
-            assert ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD and ending.evidence, ending
+            outcome = await participant.commit(Branch(branch.xid, "accounts", bad))
+            assert outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD and outcome.evidence, outcome
 
 
 @FINISH.row("ROLLBACK: 42704, null or no number: done")
@@ -145,8 +145,8 @@ async def rolled_back_and_unknown(place: Place) -> None:
         assert token is not None
         assert await participant.rollback(branch) == FINISHED
         forgotten = PostgresBranchToken(3, token.system_identifier, token.timeline)
-        for each in (forgotten.encode(), b""):
-            assert await participant.rollback(Branch(branch.xid, "accounts", each)) == FINISHED
+        for bad_token in (forgotten.encode(), b""):
+            assert await participant.rollback(Branch(branch.xid, "accounts", bad_token)) == FINISHED
 
 
 def in_progress(verb: str) -> None:
@@ -154,22 +154,22 @@ def in_progress(verb: str) -> None:
     async def row(place: Place) -> None:
         async with place.participant() as participant:
             branch = await begun(participant)
-            # Its own work is over, so that it is looked for among the prepared ones.
+            # The open branch is gone, so the participant searches the prepared ones.
             assert await participant.rollback(branch) == FINISHED
             session = psycopg.connect(place.url)
             try:
-                found = session.execute(
+                current = session.execute(
                     "SELECT pg_current_xact_id(), system_identifier FROM pg_control_system()"
                 ).fetchone()
-                assert found is not None
+                assert current is not None
                 late = Branch(
-                    branch.xid, "accounts", PostgresBranchToken(int(found[0]), found[1], 1).encode()
+                    branch.xid,
+                    "accounts",
+                    PostgresBranchToken(int(current[0]), current[1], 1).encode(),
                 )
                 with pytest.raises(DatabaseUnavailable):
                     await end(participant, late, verb)
-                if (
-                    verb == "ROLLBACK"
-                ):  # its session was ended, so that no PREPARE can come any more
+                if verb == "ROLLBACK":  # the session was terminated, so no PREPARE can follow
                     await must_end(participant, late, verb)
                     with pytest.raises(psycopg.OperationalError):
                         session.execute("SELECT 1")
@@ -181,7 +181,7 @@ in_progress("COMMIT")
 in_progress("ROLLBACK")
 
 
-# Worth another try soon.
+# Transient errors.
 
 
 @both("55000 busy with another session: again soon")
@@ -207,8 +207,8 @@ async def six_at_once(place: Place, verb: str) -> None:
         def attempt() -> Awaitable[BranchOutcome]:
             return until_ended(lambda: end(participant, branch, verb))
 
-        endings = await asyncio.gather(*(attempt() for _ in range(6)))
-        assert endings == [FINISHED] * 6
+        outcomes = await asyncio.gather(*(attempt() for _ in range(6)))
+        assert outcomes == [FINISHED] * 6
 
 
 @both("53300 no connection left: again, for ever")
@@ -234,10 +234,10 @@ async def lose_sessions(place: Place, participant: PostgreSQL, branch: Branch, v
 async def terminated(place: Place, verb: str) -> None:
     async with prepared(place) as (participant, branch):
         async with missing_standby(place.url):
-            ending = asyncio.ensure_future(end(participant, branch, verb))
+            outcome = asyncio.ensure_future(end(participant, branch, verb))
             await end_the_wait(place.url, "pg_terminate_backend")
             with pytest.raises(DatabaseUnavailable):
-                await ending
+                await outcome
         assert not place.is_prepared(branch)
         await must_end(participant, branch, verb)
 
@@ -246,7 +246,7 @@ async def terminated(place: Place, verb: str) -> None:
 async def shut_down(place: Place, verb: str) -> None:
     async with prepared(place) as (participant, branch):
         await lose_sessions(place, participant, branch, verb)
-        async with place.session():  # a smart shutdown waits for this session, and lets nobody in
+        async with place.session():  # a smart shutdown waits for this session and rejects new ones
             stopping = asyncio.create_task(asyncio.to_thread(place.server.stop, "smart"))
             await until(lambda: is_shutting_down(place.url))
             with pytest.raises(DatabaseUnavailable, match="shutting down"):
@@ -267,16 +267,16 @@ def is_shutting_down(url: str) -> bool:
     return False
 
 
-# Only a person can help.
+# Errors that need an operator.
 
 
 @both("42501 not the owner: slowly, and the fix is named")
 async def not_the_owner(place: Place, verb: str) -> None:
     async with prepared(place) as (participant, branch):
         with place.role() as url:
-            async with place.participant(url) as stranger:
+            async with place.participant(url) as other_role:
                 with pytest.raises(ConfigurationError, match=r"42501.*the user who prepared it"):
-                    await end(stranger, branch, verb)
+                    await end(other_role, branch, verb)
         await must_end(participant, branch, verb)
 
 
@@ -296,7 +296,7 @@ def refused_login(code: str, change: str, back: str, part: str) -> None:
             async with prepared(place, url) as (participant, branch):
                 query(place.url, f"ALTER ROLE app {change}")
                 await lose_sessions(place, participant, branch, verb)
-                with pytest.raises(ConfigurationError, match=f"{part}.*Mend the role"):
+                with pytest.raises(ConfigurationError, match=f"{part}.*Fix the role"):
                     await end(participant, branch, verb)
                 query(place.url, f"ALTER ROLE app {back}")
                 await must_end(participant, branch, verb)
@@ -317,7 +317,7 @@ async def no_such_database(place: Place, verb: str) -> None:
         try:
             with pytest.raises(DatabaseUnavailable):
                 await end(elsewhere, branch, verb)
-            with pytest.raises(ConfigurationError, match=r'"gone" does not exist.*Mend'):
+            with pytest.raises(ConfigurationError, match=r'"gone" does not exist.*Fix'):
                 await end(elsewhere, branch, verb)
         finally:
             await elsewhere.close()

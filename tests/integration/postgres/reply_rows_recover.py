@@ -1,7 +1,4 @@
-"""What a sweep reads and ends: the prepared branches of its own log, on its own server.
-
-The rows stand beside the reply table of PREPARE and of the second phase.
-"""
+"""Response table rows for recovery, which handles only branches of its own log and server."""
 
 from __future__ import annotations
 
@@ -26,7 +23,7 @@ RECOVER = Table()
 
 @RECOVER.row("the list: branches of our log, and of no other")
 async def other_logs(place: Place) -> None:
-    """Of another coordinator's log, in the same database, under the same role."""
+    """The other branches belong to another log but use the same database and role."""
     async with place.participant() as participant, place.participant() as other:
         branch, vote = await vote_after(participant, UPDATE)
         assert vote.kind is VoteKind.PREPARED, vote
@@ -38,35 +35,35 @@ async def other_logs(place: Place) -> None:
 
 @asynccontextmanager
 async def turned_into_a_standby(place: Place) -> AsyncIterator[None]:
-    """The server in recovery while the block runs, as a former primary is behind a switched url."""
+    """Run the server in recovery during the block, like a demoted primary."""
     server = place.server
-    mark = server._data / "standby.signal"
+    signal_file = server._data / "standby.signal"
     server.stop()
-    mark.touch(0o644)
+    signal_file.touch(0o644)
     try:
         server.start()
         yield
     finally:
         server.stop()
-        mark.unlink()
+        signal_file.unlink()
         server.start()
 
 
 async def why_not_listed(recover: Callable[[], Awaitable[object]]) -> str:
-    """What is said of the server itself, once no connection is left to the one before."""
+    """Return the standby error, retrying until all connections from before the restart are gone."""
     async with asyncio.timeout(WAIT_SECONDS_MAX):
         while True:
             try:
                 return f"it is listed: {await recover()}"
             except DatabaseUnavailable as error:
-                if "is a standby" in str(error):
+                if "is currently a standby" in str(error):
                     return str(error)
             await asyncio.sleep(0.02)
 
 
 @asynccontextmanager
 async def finisher_behind_a_pooler(place: Place) -> AsyncIterator[BranchCompleter]:
-    """One whose connections were let in before the server was replaced by its standby."""
+    """Yield a completer that skips the connection check, as if its pool predated the failover."""
     pool = PostgresPool(lambda: ServerConnection.open(place.url), 1)
     try:
         yield BranchCompleter("accounts", pool, pool, 0, lambda branch: None)
@@ -79,10 +76,10 @@ async def standby(place: Place) -> None:
     async with place.participant() as participant:
         branch, vote = await vote_after(participant, UPDATE)
         assert vote.kind is VoteKind.PREPARED, vote
-        async with turned_into_a_standby(place), finisher_behind_a_pooler(place) as finisher:
+        async with turned_into_a_standby(place), finisher_behind_a_pooler(place) as completer:
             assert "waiting for a primary" in await why_not_listed(participant.recover)
-            told = await why_not_listed(lambda: finisher.recover(branch.xid.log))
-            assert "only its primary knows the prepared branches" in told
+            message = await why_not_listed(lambda: completer.recover(branch.xid.log))
+            assert "only its primary knows the prepared branches" in message
         assert await until_ended(lambda: participant.commit(branch)) == FINISHED
 
 

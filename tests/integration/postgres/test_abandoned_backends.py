@@ -57,26 +57,26 @@ def urls(request, server):
             yield url, stack.enter_context(Pgbouncer([url], {"pool_mode": "transaction"})).urls[0]
 
 
-async def abandon_requests(url, place, request):
+async def abandon_requests(url, store_url, request):
     """Time out repeatedly; return the highest number of running backends and the last refusal."""
-    highest, refusal = 0, ""
+    highest, rejection = 0, ""
     for _ in range(ATTEMPTS):
         try:
-            session = await StoreSession.open(place, 5.0)
+            session = await StoreSession.open(store_url, 5.0)
         except LogUnavailable as error:
-            refusal = str(error)
+            rejection = str(error)
             continue
         with pytest.raises(LogUnavailable, match="no answer within"):
             await session.query(request, 0.05)
         session.close()
         await until(lambda: query(url, ACTIVE))
         highest = max(highest, len(query(url, ACTIVE)))
-    return highest, refusal
+    return highest, rejection
 
 
-async def can_open(place):
+async def can_open(store_url):
     with suppress(LogUnavailable):
-        (await StoreSession.open(place, 5.0)).close()
+        (await StoreSession.open(store_url, 5.0)).close()
         return True
     return False
 
@@ -85,41 +85,41 @@ async def test_log_sessions_terminate_abandoned_lock_waits(urls):
     url, routed = urls
     with psycopg.connect(url) as locker:
         locker.execute("LOCK TABLE rows")
-        place = PostgresURL.parse(routed)
-        highest, _ = await abandon_requests(url, place, "INSERT INTO rows VALUES (1)")
+        store_url = PostgresURL.parse(routed)
+        highest, _ = await abandon_requests(url, store_url, "INSERT INTO rows VALUES (1)")
         assert highest <= 2
-        assert await can_open(place)
+        assert await can_open(store_url)
     assert query(url, "SELECT * FROM rows") == []
 
 
 async def test_log_sessions_terminate_abandoned_reads_that_wait_for_a_standby(urls):
     url, routed = urls
-    place = PostgresURL.parse(routed)
+    store_url = PostgresURL.parse(routed)
     async with missing_standby(url):
-        highest, _ = await abandon_requests(url, place, f"BEGIN; TABLE rows; {CONFIRM} COMMIT")
+        highest, _ = await abandon_requests(url, store_url, f"BEGIN; TABLE rows; {CONFIRM} COMMIT")
         assert highest <= 2
-        assert await can_open(place)
+        assert await can_open(store_url)
 
 
 async def test_log_sessions_are_refused_while_abandoned_commits_wait_for_a_standby(urls):
     url, routed = urls
-    place = PostgresURL.parse(routed)
+    store_url = PostgresURL.parse(routed)
     async with missing_standby(url):
-        highest, refusal = await abandon_requests(url, place, "INSERT INTO rows VALUES (1)")
+        highest, rejection = await abandon_requests(url, store_url, "INSERT INTO rows VALUES (1)")
         assert highest == 2
-        assert "synchronous standby" in refusal
+        assert "synchronous standby" in rejection
         assert query(url, "SELECT * FROM rows") == [], "an unreplicated commit became visible"
-        (await StoreSession.open(place, 5.0, "heartbeats")).close()
+        (await StoreSession.open(store_url, 5.0, "heartbeats")).close()
     async with asyncio.timeout(20):
-        while not await can_open(place):
+        while not await can_open(store_url):
             await asyncio.sleep(0.05)
 
 
 async def test_log_sessions_terminate_overdue_reads_of_a_process_that_has_exited(server):
     url = server.url()
     async with missing_standby(url):
-        with closing(psycopg.connect(url, autocommit=True)) as former:
-            former.pgconn.send_query(f"{backends.request_tag('former', 0, 0)}{CONFIRM}".encode())
+        with closing(psycopg.connect(url, autocommit=True)) as abandoned:
+            abandoned.pgconn.send_query(f"{backends.request_tag('former', 0, 0)}{CONFIRM}".encode())
             await until(lambda: waiting(url))
         async with asyncio.timeout(20):
             while waiting(url):
@@ -128,15 +128,15 @@ async def test_log_sessions_terminate_overdue_reads_of_a_process_that_has_exited
 
 
 async def test_log_client_reports_a_locked_table_and_keeps_its_session(server):
-    place = PostgresURL.parse(new_log(server))
-    keys = PostgresStore(place)
-    await keys.open()
-    with psycopg.connect(place.conninfo) as locker:
-        locker.execute(f"LOCK TABLE {place.schema}.log")
+    store_url = PostgresURL.parse(new_log(server))
+    store = PostgresStore(store_url)
+    await store.open()
+    with psycopg.connect(store_url.conninfo) as locker:
+        locker.execute(f"LOCK TABLE {store_url.schema}.log")
         with pytest.raises(LogUnavailable, match="has locked the log's table"):
-            await keys.perform_once(KVTransaction(then=(Put(b"key", b"value"),)))
+            await store.perform_once(KVTransaction(then=(Put(b"key", b"value"),)))
         assert query(server.url(), f"{ACTIVE} AND wait_event_type = 'Lock'") == []
-    await keys.close()
+    await store.close()
 
 
 @pytest.mark.parametrize("blocked_request", ["raise_horizon", "abort"])
@@ -147,7 +147,7 @@ async def test_slow_commit_of_a_decision_does_not_stall_other_decisions(server, 
         slow_log, other_log = await place.open(), await place.open()
         slow_id = place.draw()
         with psycopg.connect(PostgresURL.parse(url).conninfo) as slow:
-            slow.execute(f"SELECT {slow_log.written(Proposal(slow_id, COMMIT))('true')}")
+            slow.execute(f"SELECT {slow_log.build_write(Proposal(slow_id, COMMIT))('true')}")
             blocked = asyncio.ensure_future(
                 other_log.raise_horizon(slow_id)
                 if blocked_request == "raise_horizon"
@@ -155,8 +155,8 @@ async def test_slow_commit_of_a_decision_does_not_stall_other_decisions(server, 
             )
             await until(lambda: query(server.url(), f"{ACTIVE} AND wait_event_type = 'Lock'"))
             for log in (other_log, slow_log):
-                answer = await log.propose(Proposal(place.draw(), COMMIT))
-                assert isinstance(answer, Recorded) and answer.created
+                result = await log.propose(Proposal(place.draw(), COMMIT))
+                assert isinstance(result, Recorded) and result.created
             assert not blocked.done()
         await blocked
         assert (await other_log.read(slow_id)).record.decision == COMMIT
@@ -173,7 +173,7 @@ async def test_participant_counts_abandoned_backends_against_its_connections(
     monkeypatch.setattr(backend_limit, "POLL_SECONDS", 0.01)
     participant = PostgreSQLParticipant("accounts", routed)
     await participant.open(binding())
-    finisher = participant._manager.completer
+    completer = participant._manager.completer
     try:
         async with AsyncExitStack() as outage:
             if cause == "lock":
@@ -182,7 +182,7 @@ async def test_participant_counts_abandoned_backends_against_its_connections(
                 await outage.enter_async_context(missing_standby(url))
             for _ in range(ATTEMPTS):
                 with suppress(DatabaseUnavailable):
-                    async with finisher._checkout() as connection:
+                    async with completer._checkout() as connection:
                         reply = await connection.execute(b"INSERT INTO rows VALUES (1)", 0.1)
                         assert not reply.connected
             # One more began on the connection that `open` left in the transactions' pool.
@@ -190,6 +190,6 @@ async def test_participant_counts_abandoned_backends_against_its_connections(
             if cause == "standby":
                 assert query(url, "SELECT * FROM rows") == []
         await until(lambda: not query(url, ACTIVE))
-        assert (await finisher.execute(b"SELECT 1")).succeeded
+        assert (await completer.execute(b"SELECT 1")).succeeded
     finally:
         await participant.close()

@@ -1,6 +1,6 @@
-"""What a branch is asked before its vote, and what its name and token say.
+"""Pre-commit checks of a branch, and the contents of its gid and token.
 
-The reply table itself is in `test_reply_table.py`.
+The response table has its own test module.
 """
 
 from __future__ import annotations
@@ -113,18 +113,18 @@ async def test_read_only_keeps_its_notification_until_the_decision(
         branch, vote = await vote_after(accounts, "SELECT pg_notify('news', 'now')")
         assert vote.kind is VoteKind.READ_ONLY
         await listener.execute("SELECT 1")
-        assert [each async for each in listener.notifies(timeout=0)] == []
+        assert [notify async for notify in listener.notifies(timeout=0)] == []
         assert await accounts.commit(branch) == FINISHED
-        heard = [each.payload async for each in listener.notifies(timeout=5, stop_after=1)]
-        assert heard == ["now"]
+        payloads = [notify.payload async for notify in listener.notifies(timeout=5, stop_after=1)]
+        assert payloads == ["now"]
 
 
 async def test_another_cluster_is_refused(accounts: PostgreSQL, second_database: str) -> None:
     branch, _ = await vote_after(accounts, UPDATE)
-    opened = accounts._manager
-    assert opened is not None
+    manager = accounts._manager
+    assert manager is not None
     elsewhere = PostgreSQL("accounts", second_database)
-    await elsewhere.open(opened.binding)
+    await elsewhere.open(manager.binding)
     try:
         for end in (elsewhere.commit, elsewhere.rollback):
             with pytest.raises(ConfigurationError, match="another PostgreSQL cluster"):
@@ -155,9 +155,9 @@ async def test_six_sessions_finish_one_branch_and_one_succeeds(
     for _ in tasks:
         await barrier.acquire()
     go.set()
-    answers = await asyncio.gather(*tasks)
-    assert answers.count("done") == 1
-    assert set(answers) <= {"done", "42704", "55000"}
+    results = await asyncio.gather(*tasks)
+    assert results.count("done") == 1
+    assert set(results) <= {"done", "42704", "55000"}
     assert await accounts.commit(branch) == FINISHED
     assert query(database, BALANCE) == [(99,)]
 

@@ -1,4 +1,4 @@
-"""The vote in one exchange: which branches are asked so, and that they answer as ever."""
+"""The fast path votes in one round trip: which branches use it, and that their votes are the same."""
 
 from __future__ import annotations
 
@@ -59,10 +59,10 @@ def bank(database: str, second_database: str) -> Bank:
 
 def _pid(participant: PostgreSQL) -> list[int]:
     assert participant._manager is not None
-    return [each.pgconn.backend_pid for each in participant._manager.pool._idle]
+    return [connection.pgconn.backend_pid for connection in participant._manager.pool._idle]
 
 
-# Which branches.
+# Eligible branches.
 
 
 @pytest.mark.parametrize(
@@ -128,17 +128,18 @@ WRITES: dict[str, tuple[bool, Callable[[AsyncConnection[Any]], Awaitable[None]]]
 
 @pytest.mark.parametrize("how", WRITES)
 async def test_every_way_to_write(bank: Bank, how: str) -> None:
-    goes, write = WRITES[how]
+    is_fast, write = WRITES[how]
     async with bank.coordinator:
-        with watched(bank.accounts) as went:
+        with watched(bank.accounts) as fast_paths:
             async with bank.coordinator.transaction():
                 connection = await bank.accounts.connection()
                 await write(connection)
                 assert (
-                    isinstance(connection, BaseManagedConnection) and connection.has_written == goes
+                    isinstance(connection, BaseManagedConnection)
+                    and connection.has_written == is_fast
                 )
                 await (await bank.ledger.connection()).execute(GIVE)
-    assert went == [goes] and bank.nothing_is_prepared()
+    assert fast_paths == [is_fast] and bank.nothing_is_prepared()
 
 
 def _copy_blocking(connection: Connection[Any]) -> None:
@@ -163,40 +164,41 @@ def _many_blocking(connection: Connection[Any]) -> None:
 
 
 def test_every_way_to_write_in_a_thread(database: str, second_database: str) -> None:
-    ways = (
+    cases = (
         (False, _copy_blocking),
         (True, _pipeline_blocking),
         (False, _on_the_server_blocking),
         (True, _many_blocking),
     )
     with blocking_bank((database, second_database)) as bank:
-        for goes, write in ways:
-            with watched(bank.accounts) as went, bank.coordinator.blocking.transaction():
+        for is_fast, write in cases:
+            with watched(bank.accounts) as fast_paths, bank.coordinator.blocking.transaction():
                 connection = bank.accounts.blocking.connection()
                 write(connection)
                 assert (
-                    isinstance(connection, BaseManagedConnection) and connection.has_written == goes
+                    isinstance(connection, BaseManagedConnection)
+                    and connection.has_written == is_fast
                 ), write
                 bank.ledger.blocking.connection().execute(GIVE)
-            assert went == [goes], write
-        with watched(bank.accounts) as went, bank.coordinator.blocking.transaction():
+            assert fast_paths == [is_fast], write
+        with watched(bank.accounts) as fast_paths, bank.coordinator.blocking.transaction():
             bank.accounts.blocking.session().execute(text(TAKE))
             bank.ledger.blocking.connection().execute(GIVE)
-        assert went == [True]
+        assert fast_paths == [True]
         wait_until(bank.nothing_is_prepared)
 
 
 async def test_a_session_of_sqlalchemy(bank: Bank) -> None:
     async with bank.coordinator:
-        with watched(bank.accounts) as went:
+        with watched(bank.accounts) as fast_paths:
             async with bank.coordinator.transaction():
                 await (await bank.accounts.session()).execute(text(TAKE))
                 await (await bank.ledger.session()).execute(text(GIVE))
-        assert went == [True] and bank.balances() == (99, 101)
+        assert fast_paths == [True] and bank.balances() == (99, 101)
 
 
 async def test_a_reader_beside_a_writer(bank: Bank) -> None:
-    """The reader is asked as ever, and its session ends with the decision."""
+    """The reader uses the regular path, and its transaction ends with the decision."""
     async with bank.coordinator:
         with watched(bank.accounts) as writer, watched(bank.ledger) as reader:
             async with bank.coordinator.transaction():
@@ -223,7 +225,7 @@ async def test_without_a_free_slot_it_waits_for_one(accounts: PostgreSQL, databa
 
 
 async def is_asked_first_at(url: str) -> None:
-    """What is prepared there is examined first, and never goes at once."""
+    """Assert that a branch at `url` is prepared by the regular path, after the pre-commit check."""
     participant = PostgreSQL("accounts", url, pool_size=1)
     await participant.open(binding())
     try:
@@ -236,14 +238,14 @@ async def is_asked_first_at(url: str) -> None:
 
 
 async def test_behind_a_pooler_never(database: str) -> None:
-    """Its sessions are not ours to end: the process that we know serves others by then."""
+    """A pooled backend must not be terminated: by then it may serve other clients."""
     async with pooled(database, "session") as url:
         await is_asked_first_at(url)
     assert gids(database) == []
 
 
 async def test_where_no_role_may_see_when_a_session_began_never(database: str) -> None:
-    """Nobody could tell then whether the session that was to prepare has gone."""
+    """Without the start time, the participant cannot tell whether the preparing session has ended."""
     with other_role(database) as url:
         query(database, "ALTER ROLE app SET role = 'tenant'")
         await is_asked_first_at(url)
@@ -264,7 +266,7 @@ async def test_a_commit_goes_to_no_other_cluster(
     assert await accounts.rollback(Branch(branch.xid, "accounts", vote.token)) == FINISHED
 
 
-# What they answer.
+# Votes.
 
 
 @pytest.mark.parametrize("statement", ["COMMIT; BEGIN", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN"])
@@ -345,8 +347,8 @@ async def test_it_is_prepared_on_the_standby_whatever_the_user_has_set(
         assert vote is not None and vote.kind is VoteKind.ABORTED and "standby" in vote.reason
         assert gids(database) == [str(branch.xid)]  # here, and nowhere else
         assert accounts._manager is not None
-        left = accounts._manager.in_doubt[branch.id]
-        assert isinstance(left, PostgresBranchToken)  # and no session, which serves others
+        in_doubt = accounts._manager.in_doubt[branch.id]
+        assert isinstance(in_doubt, PostgresBranchToken)  # and no session, which serves others
     assert await accounts.rollback(branch) == FINISHED
     assert gids(database) == []
     assert_at_rest(accounts)

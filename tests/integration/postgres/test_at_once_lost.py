@@ -1,4 +1,4 @@
-"""Votes and commits that went at once, and whose answers are late, lost, or never come."""
+"""Fast-path votes and commits whose responses are late or lost."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ CREATE OR REPLACE FUNCTION wait_at_prepare() RETURNS trigger LANGUAGE plpgsql AS
 CREATE CONSTRAINT TRIGGER wait_at_prepare AFTER UPDATE ON account
     DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION wait_at_prepare();
 """
-# It ends with the SQLSTATE of a shutdown, on a session that lives on.
+# Raises the SQLSTATE of a shutdown while the session stays alive.
 FAILING = """
 CREATE OR REPLACE FUNCTION pretend() RETURNS trigger LANGUAGE plpgsql AS
     $$ BEGIN RAISE EXCEPTION 'planted' USING ERRCODE = '57P01'; END $$;
@@ -58,7 +58,7 @@ async def faults(postgres_server: EmbeddedServer) -> AsyncIterator[Proxy]:
 
 @pytest.fixture
 async def participant(proxy: Holding, database: str) -> AsyncIterator[PostgreSQL]:
-    """It reaches `database` through the proxy that holds requests back."""
+    """A participant that connects through the proxy that delays requests."""
     participant = PostgreSQL("accounts", proxy.url(database), pool_size=3)
     await participant.open(binding())
     yield participant
@@ -87,7 +87,7 @@ def locked(database: str) -> Callable[[], psycopg.Connection[object]]:
 
 
 def processes(url: str) -> set[object]:
-    """The sessions of participants in the database."""
+    """Return the backend pids of the participants' sessions in the database."""
     rows = query(
         url,
         "SELECT pid FROM pg_stat_activity WHERE application_name = 'syncpoint' "
@@ -109,21 +109,21 @@ async def until_at_rest(bank: Bank) -> None:
 async def test_a_late_prepare_never_outlives_its_rollback(
     participant: PostgreSQL, proxy: Holding, database: str
 ) -> None:
-    """It is on its way when the rollback is done: the session that it goes to has to be gone."""
+    """The PREPARE is in transit during the rollback, which must terminate its session."""
     branch = await work(participant, UPDATE)
     innocent = await work(participant, GIVE)
-    opened = participant._manager
-    assert opened is not None
-    doomed = opened.branches[branch.id]._session
+    manager = participant._manager
+    assert manager is not None
+    doomed = manager.branches[branch.id]._session
     assert doomed is not None
     proxy.hold(PREPARE)
     voting = asyncio.create_task(vote_at_once(participant, branch))
     await asyncio.wait_for(proxy.held.wait(), 10)
     with pytest.raises(DatabaseUnavailable, match="not prepared yet"):
         await participant.rollback(branch)
-    assert isinstance(opened.in_doubt[branch.id], PostgresServerInfo)
+    assert isinstance(manager.in_doubt[branch.id], PostgresServerInfo)
     with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
-        await voting  # whoever waits hears that there will be no answer
+        await voting  # the waiter learns that no response will come
     assert await until_ended(lambda: participant.rollback(branch)) == FINISHED
     proxy.deliver.set()
     await asyncio.wait_for(proxy.delivered.wait(), 10)
@@ -138,7 +138,7 @@ async def test_a_late_prepare_never_outlives_its_rollback(
 async def test_a_session_that_may_not_be_looked_at_is_not_taken_for_gone(
     proxy: Holding, database: str
 ) -> None:
-    """The role that sessions take on is not allowed to see when those of their login began."""
+    """The role that sessions switch to may not see the start time of their login role's sessions."""
 
     async def configure(connection: AsyncConnection[Any]) -> None:
         await connection.execute("SET ROLE tenant")
@@ -156,7 +156,7 @@ async def test_a_session_that_may_not_be_looked_at_is_not_taken_for_gone(
                     await participant.rollback(branch)
             with pytest.raises(DatabaseUnavailable):
                 await voting
-            proxy.deliver.set()  # late, and nobody could stop it
+            proxy.deliver.set()  # late, and the participant could not prevent it
             await until(lambda: gids(database) == [str(branch.xid)])
             query(database, f"ROLLBACK PREPARED '{branch.xid}'")  # these sessions may not
             assert await until_ended(lambda: participant.rollback(branch)) == FINISHED
@@ -166,7 +166,7 @@ async def test_a_session_that_may_not_be_looked_at_is_not_taken_for_gone(
 
 
 async def test_a_session_in_doubt_serves_nobody_else(accounts: PostgreSQL, database: str) -> None:
-    """The server says that it ends the session, and does not: the rollback will."""
+    """The server reports a termination but keeps the session, so the rollback terminates it."""
     query(database, FAILING)
     assert accounts._manager is not None
     (before,) = accounts._manager.pool._idle
@@ -198,15 +198,15 @@ async def test_a_lost_answer_ends_no_other_session(
 
 
 async def test_a_session_whose_number_another_has_got_is_gone(accounts: PostgreSQL) -> None:
-    """Process numbers come again: who began at another time is somebody else."""
-    opened = accounts._manager
-    assert opened is not None
-    (session,) = opened.pool._idle
-    greeting = session.server_info
-    assert greeting.backend_start_us > 1_500_000_000_000_000
+    """Pids are reused: a backend with a different start time is a different session."""
+    manager = accounts._manager
+    assert manager is not None
+    (session,) = manager.pool._idle
+    server_info = session.server_info
+    assert server_info.backend_start_us > 1_500_000_000_000_000
     branch = Branch(await _a_xid(accounts), "accounts")
-    earlier = replace(greeting, backend_start_us=greeting.backend_start_us - 1)
-    opened.in_doubt[branch.id] = earlier
+    earlier = replace(server_info, backend_start_us=server_info.backend_start_us - 1)
+    manager.in_doubt[branch.id] = earlier
     assert await accounts.rollback(branch) == FINISHED
     assert (await session.execute(b"SELECT 1")).succeeded
 
@@ -220,22 +220,22 @@ async def _a_xid(accounts: PostgreSQL) -> Xid:
 async def test_a_rollback_while_the_prepare_runs(
     database: str, second_database: str, locked: Callable[[], psycopg.Connection[object]]
 ) -> None:
-    """The caller hears of the other branch's no at once, and nothing is left of the driver."""
+    """The caller gets the other branch's no vote immediately, and no driver remains."""
     bank = Bank((database, second_database))
     lock = locked()
     async with bank.coordinator:
-        began = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(TransactionAborted, match="duplicate key"):
             async with bank.coordinator.transaction(timeout=20):
                 await (await bank.accounts.connection()).execute(TAKE)
                 await (await bank.ledger.connection()).execute(TWICE)
-        assert time.monotonic() - began < 10
+        assert time.monotonic() - started < 10
         await until_at_rest(bank)
         assert not running(database, "PREPARE")
         lock.close()
         assert bank.balances() == (100, 100)
-        began = time.monotonic()
-    assert time.monotonic() - began < bank.coordinator.settings.drain_timeout / 2
+        started = time.monotonic()
+    assert time.monotonic() - started < bank.coordinator.settings.drain_timeout / 2
 
 
 async def test_an_answer_that_comes_while_the_rollback_waits_for_it(
@@ -266,13 +266,13 @@ async def test_the_deadline_passes_while_the_prepare_is_in_a_black_hole(
     bank = Bank((database, second_database), (faults.url(database), second_database))
     async with bank.coordinator:
         faults.on(PREPARE, Fault.BLACK_HOLE)
-        began = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(TransactionAborted, match="deadline of 1 s") as aborted:
             async with bank.coordinator.transaction(timeout=1):
                 await (await bank.accounts.connection()).execute(TAKE)
                 await (await bank.ledger.connection()).execute(GIVE)
-        assert 0.9 < time.monotonic() - began < 6 and aborted.value.retryable
-        async with asyncio.timeout(8):  # the answer itself is waited for longer
+        assert 0.9 < time.monotonic() - started < 6 and aborted.value.retryable
+        async with asyncio.timeout(8):  # shorter than the response timeout
             await until_at_rest(bank)
         assert bank.balances() == (100, 100)
 
@@ -337,15 +337,15 @@ async def test_the_server_is_killed_between_the_vote_and_the_commit(
 async def test_a_commit_in_a_black_hole_is_told_at_the_deadline(
     database: str, second_database: str, faults: Proxy
 ) -> None:
-    """It is decided, so the caller hears that it is committed."""
+    """The decision is recorded, so the caller sees a commit."""
     bank = Bank((database, second_database), (faults.url(database), second_database))
     async with bank.coordinator:
         faults.on(b"COMMIT PREPARED", Fault.BLACK_HOLE)
-        began = time.monotonic()
+        started = time.monotonic()
         async with bank.coordinator.transaction(timeout=2):
             await (await bank.accounts.connection()).execute(TAKE)
             await (await bank.ledger.connection()).execute(GIVE)
-        assert faults.fired and 1.9 < time.monotonic() - began < 6
+        assert faults.fired and 1.9 < time.monotonic() - started < 6
         faults.heal()
         await until_at_rest(bank)
     assert bank.balances() == (99, 101)
@@ -356,21 +356,21 @@ async def test_closing_ends_a_commit_that_is_out(
 ) -> None:
     branch = await work(faulty, UPDATE)
     vote = await vote_at_once(faulty, branch)
-    opened = faulty._manager
-    assert vote is not None and opened is not None
+    manager = faulty._manager
+    assert vote is not None and manager is not None
     faults.on(b"COMMIT PREPARED", Fault.BLACK_HOLE)
     branch = Branch(branch.xid, "accounts", vote.token)
     send = faulty.commit_at_once(branch)
     assert send is not None
-    ending = asyncio.create_task(answer_to(send))
+    completion = asyncio.create_task(answer_to(send))
     await until(lambda: faults.fired)
-    (out,) = opened.completer._in_flight
+    (in_flight,) = manager.completer._in_flight
     await faulty.close()
-    assert out.pgconn.status == psycopg.pq.ConnStatus.BAD
+    assert in_flight.pgconn.status == psycopg.pq.ConnStatus.BAD
     async with asyncio.timeout(5):
-        assert await ending is None  # it is to be looked into, later
+        assert await completion is None  # the regular path must resolve it later
     assert gids(database) == [str(branch.xid)]
-    await faulty.open(opened.binding)
+    await faulty.open(manager.binding)
     assert await until_ended(lambda: faulty.commit(branch)) == FINISHED
 
 

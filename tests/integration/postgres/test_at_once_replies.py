@@ -1,4 +1,4 @@
-"""The reply table once more: what goes at once reads every answer as the waiting way does."""
+"""The fast path classifies every response of the response table as the regular path does."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.prompt import AtOnce, vote_at_once
 from tests.support.reply_place import SLOTS, Place
 from tests.support.versions import server_of
 
-SETTLED = ("COMMIT: success", "COMMIT: 42704")  # the others are for whoever repeats it
+SETTLED = ("COMMIT: success", "COMMIT: 42704")  # the regular path retries the other rows
 ROWS = PREPARE.rows | {n: row for n, row in FINISH.rows.items() if n.startswith(SETTLED)}
 
 
@@ -53,9 +53,9 @@ GRANT ALL ON account, seen TO tenant;
 
 
 async def test_deferred_work_is_done_as_the_role_that_caused_it(place: Place) -> None:
-    """And the branch belongs to the role that logged in, who alone can be relied on to end it.
+    """The login role still owns the branch, since only that role is certain to be able to end it.
 
-    Since version 18 the server sees to the first by itself.
+    From version 18, the server itself runs deferred triggers as the role that queued them.
     """
     query(place.url, SEE)
     async with place.participant() as participant:

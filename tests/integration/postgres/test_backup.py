@@ -35,7 +35,7 @@ class Restored:
 async def restored(
     tmp_path: Path, server: EmbeddedServer, database: str
 ) -> AsyncIterator[Restored]:
-    """A transfer has committed in both, then `accounts` fell back to a moment before phase two."""
+    """Commit a transfer, then restore `accounts` to a backup from before phase two."""
     bank = LastingBank(tmp_path, clean_database(server), database)
     backup = BaseBackup(server)
     try:
@@ -55,7 +55,7 @@ async def restored(
 async def test_while_its_record_stands_a_restored_branch_is_committed(restored: Restored) -> None:
     bank = restored.after
     async with bank.coordinator as coordinator:
-        async with asyncio.timeout(20):  # its own sweep may be at it just now
+        async with asyncio.timeout(20):  # the background sweep may be handling it
             while not (report := await coordinator.recover()).clean:
                 await asyncio.sleep(0.05)
         assert report.quarantined == 0
@@ -83,5 +83,5 @@ async def test_below_the_horizon_a_restored_branch_is_shown_and_left_alone(
         for _ in range(3):
             assert len((await coordinator.recover()).incidents) == 1
     assert bank.in_doubt() == [gid] and bank.balances() == (100, 130)
-    query(bank.urls[0], f"COMMIT PREPARED '{gid}'")  # a person has compared both sides
+    query(bank.urls[0], f"COMMIT PREPARED '{gid}'")  # an operator has compared both sides
     assert bank.balances() == (70, 130)

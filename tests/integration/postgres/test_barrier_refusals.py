@@ -1,4 +1,4 @@
-"""What a barrier refuses, and what it notices although it could not be refused."""
+"""Misuse that a barrier rejects, or detects when it cannot prevent it."""
 
 from __future__ import annotations
 
@@ -52,8 +52,8 @@ async def barrier(accounts: PostgreSQL) -> Work:
     return await accounts.barriers.barrier(ROW, timeout=SECONDS)
 
 
-async def refused(barrier: Work, connection: Any, why: str) -> None:
-    with pytest.raises(TransactionError, match=why):
+async def refused(barrier: Work, connection: Any, reason: str) -> None:
+    with pytest.raises(TransactionError, match=reason):
         async with barrier(connection):
             pytest.fail("it was let in")
 
@@ -90,8 +90,8 @@ async def test_a_connection_of_a_global_transaction(barrier: Work, database: str
     ledger = PostgreSQL("ledger", database)
     shop = Coordinator("memory:", cluster="shop", participants=[ledger])
     async with shop, shop.transaction():
-        lease = await ledger.connection()
-        await refused(barrier, lease, "global transaction.*make the step transactional")
+        managed = await ledger.connection()
+        await refused(barrier, managed, "global transaction.*make the step transactional")
 
 
 async def test_another_database(barrier: Work, database: str, second_database: str) -> None:
@@ -103,13 +103,13 @@ async def test_another_database(barrier: Work, database: str, second_database: s
     await elsewhere.barriers.create()
     await elsewhere.close()
     async with connected(second_database) as connection:
-        await refused(barrier, connection, "another database than accounts")
+        await refused(barrier, connection, "a different database than accounts")
     assert query(second_database, f"SELECT count(*) FROM {TABLE}") == [(0,)]
 
 
 async def test_the_other_face_and_other_things(barrier: Work, database: str) -> None:
     with psycopg.connect(database) as connection:
-        await refused(barrier, connection, "asynchronous connection of psycopg")
+        await refused(barrier, connection, "asynchronous connection from psycopg")
     async with connected(database) as connection:
         with pytest.raises(ConfigurationError, match="synchronous connection"), barrier(connection):
             pytest.fail("it was let in")
@@ -186,7 +186,7 @@ async def test_a_role_without_rights_on_the_table(barrier: Work, database: str) 
 async def test_a_server_that_is_away_is_asked_again(
     accounts: PostgreSQL, barrier: Work, database: str, postgres_server: EmbeddedServer
 ) -> None:
-    """And whatever a function of a step has raised then is known for an outage."""
+    """The errors that a step raises during the outage are classified as outages."""
     is_outage = accounts.barriers.is_outage
     engine = create_async_engine(engine_url(database))
     async with connected(database) as connection:
@@ -202,11 +202,11 @@ async def test_a_server_that_is_away_is_asked_again(
             pytest.fail("nobody is there")
     postgres_server.start()
     assert await accounts.barriers.close(ROW) is None
-    assert all(is_outage(each.value) for each in (lost, unreachable, wrapped))
+    assert all(is_outage(caught.value) for caught in (lost, unreachable, wrapped))
     async with connected(database) as connection:
-        with pytest.raises(psycopg.errors.CheckViolation) as its_own:
+        with pytest.raises(psycopg.errors.CheckViolation) as step_error:
             await connection.execute(TAKE, (101,))
-    assert not is_outage(its_own.value) and not is_outage(LookupError())
+    assert not is_outage(step_error.value) and not is_outage(LookupError())
     await engine.dispose()
 
 
@@ -244,7 +244,7 @@ def test_the_command_makes_the_table_once(
     assert barrier_command(config, "create", "accounts") == 0
     created, again = capsys.readouterr().out.splitlines()
     assert created == f"Created table {TABLE} in accounts."
-    assert again == f"It is there already: table {TABLE} in accounts."
+    assert again == f"Already exists: table {TABLE} in accounts."
     assert query(database, f"SELECT count(*) FROM {TABLE}") == [(0,)]
     assert not (tmp_path / "log.db").exists()
     query(database, f"DROP TABLE {TABLE}")
@@ -271,19 +271,19 @@ async def test_a_missing_table_is_found_by_the_check(
         f"sqlite:///{tmp_path}/log.db", cluster="shop", participants=[accounts]
     )
 
-    async def found() -> list[Finding]:
+    async def barrier_findings() -> list[Finding]:
         (checked,) = (await run_checks(coordinator)).participants
-        return [each for each in checked.findings if each.subject == "barriers"]
+        return [finding for finding in checked.findings if finding.subject == "barriers"]
 
-    assert await found() == [], "nobody needs it"
+    assert await barrier_findings() == [], "nobody needs it"
 
     @Sagas(coordinator).step(barrier=accounts, harmless=True)
     async def take(name: str) -> None: ...
 
-    (missing,) = await found()
+    (missing,) = await barrier_findings()
     assert missing.level is Level.MUST_CHANGE
     assert missing.fix == "create it with `syncpoint barrier create accounts`"
     async with coordinator:
         await accounts.barriers.create()
-    (there,) = await found()
-    assert there.level is Level.OK
+    (present,) = await barrier_findings()
+    assert present.level is Level.OK

@@ -49,15 +49,15 @@ async def connected(url: str, **options: Any) -> AsyncIterator[psycopg.AsyncConn
 
 
 async def take(accounts: PostgreSQL, url: str, row: BarrierRow = ROW, amount: int = 1) -> bytes:
-    """A step: takes money from alice once; returns the result that stands."""
+    """Run a step that withdraws from alice once, and return its stored result."""
     barrier = await accounts.barriers.barrier(row, timeout=SECONDS)
     async with connected(url) as connection:
         try:
             async with barrier(connection) as effect:
                 await connection.execute(TAKE, (amount,))
                 effect.result(b"took %d" % amount)
-        except OperationAlreadyFinished as over:
-            return over.result or b"closed"
+        except OperationAlreadyFinished as finished:
+            return finished.result or b"closed"
     return b"took %d" % amount
 
 
@@ -95,7 +95,7 @@ async def test_what_raises_leaves_nothing_and_may_come_again(
             async with barrier(connection):
                 await connection.execute(TAKE, (1,))
                 raise LookupError
-        with pytest.raises(TransactionError, match="nothing of the step happened"):
+        with pytest.raises(TransactionError, match="the step had no effect"):
             async with barrier(connection):
                 await connection.execute(TAKE, (1,))
                 raise psycopg.Rollback
@@ -119,7 +119,7 @@ async def test_what_is_closed_never_happens(accounts: PostgreSQL, database: str)
 
 
 async def closed_at_last(accounts: PostgreSQL) -> bytes | None:
-    """As the engine does: whoever holds the row may do so for longer than one call waits."""
+    """Retry as the engine does: the row may stay locked for longer than one call waits."""
     while True:
         with suppress(TransactionError):
             return await accounts.barriers.close(ROW)
@@ -163,7 +163,7 @@ async def test_the_server_ends_a_sleeper_at_its_deadline(
 
 
 async def two_at_the_same_time(accounts: PostgreSQL, database: str) -> None:
-    """The second gets the result, though the database is serializable unless told otherwise."""
+    """The second attempt gets the result, even where the default isolation level is serializable."""
     strict = f"{database}?options=-c%20default_transaction_isolation%3Dserializable"
     barrier = await accounts.barriers.barrier(ROW, timeout=SECONDS)
     async with connected(strict) as connection:
@@ -220,7 +220,7 @@ CREATE TRIGGER slow BEFORE INSERT ON {TABLE} FOR EACH ROW
 
 
 async def sleeps_while_its_row_is_deleted(accounts: PostgreSQL, url: str) -> None:
-    """It looked at everything before the run was forgotten, and inserts its row afterwards."""
+    """The step starts before the run is purged and inserts its row afterwards."""
     assert await accounts.barriers.close(ROW) is None
     query(url, SLOW)
     async with connected(url) as holder:
@@ -229,7 +229,7 @@ async def sleeps_while_its_row_is_deleted(accounts: PostgreSQL, url: str) -> Non
         await until_somebody_waits(url)
         assert await accounts.barriers.forget(LATER, 10) == 1
         await holder.execute("SELECT pg_advisory_unlock(1)")
-        with pytest.raises(TransactionError, match="forgotten"):
+        with pytest.raises(TransactionError, match="have been purged"):
             await taking
     assert balance(url) == 100
 
@@ -244,7 +244,7 @@ async def test_who_sleeps_while_his_row_is_deleted_sees_the_horizon(
 async def test_that_finds_a_horizon_compared_in_the_insertion(
     accounts: PostgreSQL, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    insert, found = BarrierTable._insert_sql, BarrierTable._status_sql
+    insert, status_sql = BarrierTable._insert_sql, BarrierTable._status_sql
 
     def compared_early(self: BarrierTable, row: BarrierRow, result: str) -> str:
         statement = insert(self, row, result)
@@ -253,7 +253,7 @@ async def test_that_finds_a_horizon_compared_in_the_insertion(
         return statement.replace(" WHERE ", f" WHERE {late} AND ", 1)
 
     def not_compared(self: BarrierTable, row: BarrierRow) -> str:
-        return found(self, row).replace("THEN 'forgotten'", "AND false THEN 'forgotten'")
+        return status_sql(self, row).replace("THEN 'forgotten'", "AND false THEN 'forgotten'")
 
     monkeypatch.setattr(BarrierTable, "_insert_sql", compared_early)
     monkeypatch.setattr(BarrierTable, "_status_sql", not_compared)
@@ -262,7 +262,7 @@ async def test_that_finds_a_horizon_compared_in_the_insertion(
     query(database, "DROP FUNCTION wait_for_the_test CASCADE")
 
 
-# Whose connection it is.
+# Connection types.
 
 
 async def on_autocommit(url: str, barrier: Work) -> None:

@@ -1,4 +1,4 @@
-"""Sessions on a participant's engine that were not enlisted: forgotten, or meant to be outside."""
+"""Sessions on a participant's engine that were not enlisted, by mistake or on purpose."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ def bank(url: str, engine: Any, unenlisted: UnenlistedPolicy) -> tuple[Coordinat
     query(url, FUNCTION)
     accounts = PostgreSQL("accounts", engine)
     settings = Settings(unenlisted_work=unenlisted)
-    made = Coordinator("memory:", cluster="bank", participants=[accounts], settings=settings)
-    return made, accounts
+    coordinator = Coordinator("memory:", cluster="bank", participants=[accounts], settings=settings)
+    return coordinator, accounts
 
 
 def balance(url: str) -> object:
@@ -52,9 +52,7 @@ async def engine(database: str) -> AsyncIterator[AsyncEngine]:
     await engine.dispose()
 
 
-async def test_a_write_on_a_session_that_was_not_enlisted_is_refused(
-    database: str, engine: AsyncEngine
-) -> None:
+async def test_unenlisted_write_is_rejected(database: str, engine: AsyncEngine) -> None:
     derived = engine.execution_options(isolation_level="REPEATABLE READ")
     coordinator, accounts = bank(database, derived, "refuse")
     async with coordinator:
@@ -67,7 +65,8 @@ async def test_a_write_on_a_session_that_was_not_enlisted_is_refused(
                         await session.execute(text("SELECT 1"))
                         await session.execute(text(statement))
                 assert re.match(
-                    rf"{__file__}:\d+ test_a_write.*`await accounts\.enlist", str(raised.value)
+                    rf"{__file__}:\d+ test_unenlisted_write.*`await accounts\.enlist",
+                    str(raised.value),
                 )
         with pytest.raises(TransactionAborted, match="outside the transaction"):
             async with coordinator.transaction(), engine.connect() as connection:
@@ -101,10 +100,10 @@ async def test_what_works_beside_a_transaction_goes_on_and_is_told_once(
         async with AsyncSession(engine) as session:
             await session.execute(text("SELECT balance FROM account"))
 
-    left: list[asyncio.Task[None]] = []
+    tasks: list[asyncio.Task[None]] = []
 
     async def leave() -> None:
-        left.append(asyncio.create_task(read_then_note()))
+        tasks.append(asyncio.create_task(read_then_note()))
 
     async def read_then_note() -> None:
         await ended.wait()
@@ -117,11 +116,11 @@ async def test_what_works_beside_a_transaction_goes_on_and_is_told_once(
         await in_transaction(coordinator.transactional(propagation="not_supported")(note))
         await in_transaction(leave)
         ended.set()
-        await left[0]
+        await tasks[0]
         assert not caplog.records
         for _ in range(2):
             await in_transaction(note)
-    assert [each.what for each in caplog.records] == ["not-enlisted"]  # type: ignore[attr-defined]
+    assert [record.what for record in caplog.records] == ["not-enlisted"]  # type: ignore[attr-defined]
     assert balance(database) == 95
 
 
@@ -177,11 +176,11 @@ async def test_a_session_beside_an_aborted_transaction_is_let_go(
             async with coordinator.transaction(), AsyncSession(engine) as session:
                 await session.execute(text("SELECT 1"))
                 raise KeyError
-    left = weakref.ref(session.sync_session)
+    reference = weakref.ref(session.sync_session)
     del session
-    for _ in range(3):  # what is freed at last lets go of more
+    for _ in range(3):  # each collection can free further objects
         gc.collect()
-    assert left() is None
+    assert reference() is None
 
 
 def test_a_session_of_another_kind_of_database_goes_on(database: str) -> None:

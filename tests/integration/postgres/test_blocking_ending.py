@@ -1,4 +1,4 @@
-"""Taking a connection away from a thread that uses it: at the end, at the deadline, on a signal."""
+"""Revoking a connection that a thread still uses: at commit, at the deadline, on a signal."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def transfer(bank: Bank) -> None:
 
 
 def in_thread(threads: ThreadPoolExecutor, call: Any, *args: Any) -> Future[Any]:
-    """As `asyncio.to_thread`, which carries the transaction along."""
+    """Submit `call` with the current context, as `asyncio.to_thread` does."""
     return threads.submit(copy_context().run, call, *args)
 
 
@@ -43,7 +43,7 @@ def test_a_running_statement_votes_no_and_never_pollutes(bank: Bank) -> None:
         bank.accounts.blocking.connection().execute(SLOW.encode())
 
     with ThreadPoolExecutor(2) as threads:
-        began = time.monotonic()
+        started = time.monotonic()
         with (
             pytest.raises(TransactionAborted, match="still running"),
             bank.coordinator.blocking.transaction(),
@@ -52,9 +52,9 @@ def test_a_running_statement_votes_no_and_never_pollutes(bank: Bank) -> None:
             running_one = in_thread(threads, stray)
             wait_until(lambda: running(bank.direct[0], "pg_sleep"))
             waiting_one = in_thread(threads, lambda: transfer(bank))
-        assert time.monotonic() - began < 10
-        for each in (running_one, waiting_one):
-            assert isinstance(each.exception(10), TransactionError)
+        assert time.monotonic() - started < 10
+        for future in (running_one, waiting_one):
+            assert isinstance(future.exception(10), TransactionError)
     wait_until(lambda: not running(bank.direct[0], "pg_sleep"))  # it was cancelled on the server
     assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
     for _ in range(3):
@@ -99,7 +99,7 @@ def test_what_is_half_done_at_the_end_votes_no(bank: Bank, kind: str) -> None:
 
 
 def test_at_the_deadline_the_body_loses_its_connection(bank: Bank) -> None:
-    seen: list[Exception] = []
+    errors: list[Exception] = []
 
     @bank.coordinator.transactional(timeout=1.5)
     def slow() -> None:
@@ -107,14 +107,14 @@ def test_at_the_deadline_the_body_loses_its_connection(bank: Bank) -> None:
         try:
             bank.accounts.blocking.connection().execute(SLOW.encode())
         except TransactionError as error:
-            seen.append(error)
+            errors.append(error)
             raise
 
-    began = time.monotonic()
+    started = time.monotonic()
     with pytest.raises(TransactionAborted, match=r"deadline of 1\.5 s"):
         slow()
-    assert time.monotonic() - began < 5
-    assert "cannot be used any more" in str(seen[0])
+    assert time.monotonic() - started < 5
+    assert "cannot be used any more" in str(errors[0])
     wait_until(lambda: not running(bank.direct[0], "pg_sleep"))
     assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
 
@@ -148,7 +148,7 @@ def test_a_signal_in_a_statement_stops_it_and_aborts(bank: Bank) -> None:
     assert bank.balances() == (100, 100)
     with bank.coordinator.blocking.transaction():
         transfer(bank)
-        # It was stopped politely: the session itself is as good as before.
+        # The statement was cancelled cleanly, so the session is reused.
         assert bank.accounts.blocking.connection().info.backend_pid == process
     assert bank.balances() == (99, 101)
 
@@ -168,7 +168,7 @@ def test_the_session_is_closed_by_the_thread_that_is_in_it(bank: Bank, breaks: b
             assert connection.pgconn.status == psycopg.pq.ConnStatus.BAD
         entered.set()
         leave.wait()
-        assert connection.pgconn.db  # what is freed tells nothing any more
+        assert connection.pgconn.db  # this would raise if the connection had been freed
         return
         yield 0
 

@@ -1,4 +1,4 @@
-"""The synchronous face on real servers: leases in threads, which the loop's thread ends."""
+"""The sync API on real servers: threads use managed connections that the loop's thread ends."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def transfer(bank: Bank) -> None:
 
 
 def in_thread(threads: ThreadPoolExecutor, call: Any, *args: Any) -> Future[Any]:
-    """As `asyncio.to_thread`, which carries the transaction along."""
+    """Submit `call` with the current context, as `asyncio.to_thread` does."""
     return threads.submit(copy_context().run, call, *args)
 
 
@@ -74,10 +74,10 @@ def test_an_exception_rolls_both_back_and_is_raised_unchanged(bank: Bank) -> Non
 def test_verbs_raise_and_say_what_to_do(bank: Bank) -> None:
     with bank.coordinator.blocking.transaction():
         connection = bank.accounts.blocking.connection()
-        for verb, part in [
+        for method, part in [
             (connection.commit, "returning from the transactional function"),
             (connection.rollback, "raise an exception"),
-            (connection.close, "given back"),
+            (connection.close, "released when the transaction ends"),
             (lambda: connection.set_autocommit(True), "connection of your own"),
             (lambda: setattr(connection, "autocommit", True), "connection of your own"),
             (lambda: connection.tpc_begin("x"), "two-phase commit"),
@@ -86,15 +86,15 @@ def test_verbs_raise_and_say_what_to_do(bank: Bank) -> None:
             (connection.tpc_rollback, "two-phase commit"),
         ]:
             with pytest.raises(TransactionError, match=part):
-                verb()
+                method()
         transfer(bank)
     assert bank.balances() == (99, 101)
 
 
 def test_both_faces_have_the_same_verbs() -> None:
-    verbs = {name for name in dir(BlockingPostgreSQL) if not name.startswith("_")}
-    assert verbs == {"connection", "session", "enlist", "fenced"}
-    assert verbs < {name for name in dir(PostgreSQL) if not name.startswith("_")}
+    methods = {name for name in dir(BlockingPostgreSQL) if not name.startswith("_")}
+    assert methods == {"connection", "session", "enlist", "fenced"}
+    assert methods < {name for name in dir(PostgreSQL) if not name.startswith("_")}
 
 
 def test_the_wrong_face_is_refused_at_once(bank: Bank) -> None:
@@ -130,7 +130,7 @@ def test_threads_of_one_transaction_share_a_branch_and_take_turns(bank: Bank) ->
         return row[0], connection
 
     with ThreadPoolExecutor(8) as threads, bank.coordinator.blocking.transaction():
-        results = [each.result() for each in [in_thread(threads, count, n) for n in range(32)]]
+        results = [future.result() for future in [in_thread(threads, count, n) for n in range(32)]]
         assert [number for number, _ in results] == list(range(32))
         assert len({id(connection) for _, connection in results}) == 1
         transfer(bank)
@@ -208,8 +208,8 @@ def test_a_full_pool_names_the_holders_at_the_deadline(database: str, second_dat
             ):
                 transfer(bank)
             release.set()
-            said = f"{caught.value} {caught.value.__cause__}"
-            assert holder.result(10) in said and caught.value.retryable
+            message = f"{caught.value} {caught.value.__cause__}"
+            assert holder.result(10) in message and caught.value.retryable
         bank.coordinator.transactional(transfer)(bank)
         assert bank.balances() == (99, 101)
 
@@ -250,7 +250,7 @@ def test_a_lease_that_is_forgotten_neither_warns_nor_closes_nor_leaks(bank: Bank
         for _ in range(10):
             bank.coordinator.transactional(transfer)(bank)
         gc.collect()
-    # A sweep may have opened connections of its own meanwhile, but not one a lease.
+    # A sweep may have opened connections meanwhile, but not one per transaction.
     assert len(os.listdir("/proc/self/fd")) < before + 10
     assert query(bank.direct[0], COUNT) == [(2,)]
 
@@ -285,6 +285,6 @@ def test_work_nested_in_a_full_pool_does_not_wait_for_itself(
 
         outer()
         assert bank.balances() == (99, 101)
-        opened = bank.accounts._manager
-        assert opened is not None
-        assert not opened.pool._overflow and len(opened.pool._idle) <= 1
+        manager = bank.accounts._manager
+        assert manager is not None
+        assert not manager.pool._overflow and len(manager.pool._idle) <= 1

@@ -96,10 +96,10 @@ def test_verbs_that_would_end_it_are_refused_and_lose_nothing(shop: Shop) -> Non
         session.add(Author(name="flushed"))
         session.flush()
         session.add(Author(name="pending"))
-        for verb, call in VERBS.items():
-            with pytest.raises(TransactionError) as refused:
+        for method, call in VERBS.items():
+            with pytest.raises(TransactionError) as raised:
                 call(session)
-            assert verb.removeprefix("connection ") in str(refused.value)
+            assert method.removeprefix("connection ") in str(raised.value)
         with session.connection():  # closes nothing
             pass
     assert shop.names[0] == ["flushed", "pending"]
@@ -133,12 +133,12 @@ def test_a_flush_error_reaches_the_caller_or_votes_no(shop: Shop) -> None:
 
 
 def test_events_see_the_true_outcome_and_the_session_is_over(shop: Shop) -> None:
-    heard: list[tuple[str, list[list[str]]]] = []
+    events: list[tuple[str, list[list[str]]]] = []
 
     def work() -> tuple[Session, Author]:
         session = shop.accounts.blocking.session()
         for name in ("after_commit", "after_rollback"):
-            event.listen(session, name, lambda _, name=name: heard.append((name, shop.names)))
+            event.listen(session, name, lambda _, name=name: events.append((name, shop.names)))
         author = Author(name="ursula")
         session.add(author)
         session.flush()
@@ -151,7 +151,7 @@ def test_events_see_the_true_outcome_and_the_session_is_over(shop: Shop) -> None
     assert stored.name == "ursula"  # as after a rollback: transient again
     with shop.coordinator.blocking.transaction():
         session, author = work()
-    assert heard == [("after_rollback", [[], []]), ("after_commit", [["ursula"], []])]
+    assert events == [("after_rollback", [[], []]), ("after_commit", [["ursula"], []])]
     with pytest.raises(DetachedInstanceError):
         _ = author.books
     for use in (lambda: session.execute(text("SELECT 1")), session.commit, session.begin_nested):
@@ -160,11 +160,11 @@ def test_events_see_the_true_outcome_and_the_session_is_over(shop: Shop) -> None
     session.close()
 
 
-@pytest.mark.parametrize("kind", ["its own face", "the other face"])
+@pytest.mark.parametrize("kind", ["sync", "async"])
 def test_the_users_engine_gives_json_functions_level_and_options(database: str, kind: str) -> None:
-    """Of an AsyncEngine the synchronous sessions have these, though not its dialect and events."""
+    """Sync sessions take these from an AsyncEngine too, but not its dialect or events."""
     create_tables(database)
-    create = create_engine if kind == "its own face" else create_async_engine
+    create = create_engine if kind == "sync" else create_async_engine
     engine = create(
         sqlalchemy_url(database),
         isolation_level="REPEATABLE READ",

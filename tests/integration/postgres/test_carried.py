@@ -28,13 +28,13 @@ def schema() -> str:
 
 @pytest.fixture
 def bank(schema: str, database: str, second_database: str) -> Bank:
-    """The log stands beside the ledger."""
+    """A bank whose decision log is in the ledger's database."""
     return Bank(f"{second_database}?schema={schema}", database, second_database)
 
 
 @pytest.fixture
 def points() -> list[str]:
-    """Those that were reached."""
+    """The failpoints that were reached."""
     return []
 
 
@@ -55,14 +55,14 @@ async def record_of(bank: Bank, schema: str, name: str) -> DecisionRecord | None
 
 
 async def transfer(bank: Bank) -> str:
-    """Returns the id, once all has ended."""
+    """Run a transfer to completion and return its transaction id."""
     async with bank.coordinator.transaction() as transaction:
         await bank.take(30)
         await bank.give(30)
         return transaction.id
 
 
-@pytest.mark.parametrize("times", [1, 2], ids=["looked at first", "at once"])
+@pytest.mark.parametrize("times", [1, 2], ids=["regular path", "fast path"])
 async def test_only_the_other_database_prepares(
     bank: Bank, schema: str, points: list[str], times: int
 ) -> None:
@@ -74,7 +74,7 @@ async def test_only_the_other_database_prepares(
     assert "decide:before" not in points
     record = await record_of(bank, schema, name)
     assert record is not None and record.finished
-    assert {each.participant for each in record.decision.branches} == {"accounts", "ledger"}
+    assert {branch.participant for branch in record.decision.branches} == {"accounts", "ledger"}
     assert bank.balances() == (100 - 30 * times, 100 + 30 * times) and bank.in_doubt() == []
 
 
@@ -159,7 +159,7 @@ async def test_a_stale_view_of_the_log_records_nothing(
 
 
 async def test_foreign_tables_must_be_prepared(bank: Bank, schema: str, points: list[str]) -> None:
-    """What is done through them commits in other databases."""
+    """Writes through foreign tables commit in other databases."""
     url = bank.urls[1]
     bank.ledger = PostgreSQL("ledger", url, pool_size=1)  # so that its session is known already
     bank.coordinator = Coordinator(
@@ -206,10 +206,14 @@ async def test_a_role_that_may_not_write_there_prepares(
 async def test_check_says_who_records_decisions(bank: Bank) -> None:
     async with bank.coordinator:
         pass
-    found = {each.name: each.findings for each in (await run_checks(bank.coordinator)).participants}
-    subjects = {name: [each.subject for each in findings] for name, findings in found.items()}
+    by_participant = {
+        item.name: item.findings for item in (await run_checks(bank.coordinator)).participants
+    }
+    subjects = {
+        name: [item.subject for item in findings] for name, findings in by_participant.items()
+    }
     assert "decision log" in subjects["ledger"] and "decision log" not in subjects["accounts"]
-    assert "record the decisions" in found["ledger"][-1].message
+    assert "record the decisions" in by_participant["ledger"][-1].message
 
 
 async def test_a_log_that_was_replaced_takes_no_decision(bank: Bank, schema: str) -> None:

@@ -1,4 +1,4 @@
-"""The socket that stays registered: what goes over it, and what is left of it afterwards."""
+"""The socket channel, which stays registered with the event loop: its traffic and its cleanup."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ async def session(database: str) -> AsyncIterator[ServerConnection]:
 
 
 def registered() -> int:
-    """How many sockets the running loop watches."""
+    """Return the number of sockets that the running loop watches."""
     loop: Any = asyncio.get_running_loop()
     return len(loop._selector.get_map())
 
@@ -49,7 +49,7 @@ def timers() -> int:
     return len(loop._scheduled)
 
 
-# What a lease sends and reads.
+# Traffic of a managed connection.
 
 
 async def test_what_the_socket_does_not_take_at_once(accounts: PostgreSQL) -> None:
@@ -86,7 +86,7 @@ async def test_copy_both_ways(accounts: PostgreSQL) -> None:
 
 
 async def test_two_tasks_write_to_one_copy(accounts: PostgreSQL) -> None:
-    """Not in any order, but neither waits for ever because the other waited after it."""
+    """The order is arbitrary, but no task waits forever because another started waiting later."""
     block = ("z" * 99 + "\n") * 1000
     async with working(accounts) as (transaction, connection):
         await connection.execute("CREATE TABLE heap (filler text)")
@@ -115,10 +115,10 @@ async def test_a_pipeline_that_is_longer_than_any_buffer(accounts: PostgreSQL) -
 async def test_waiting_for_notifications_ends_in_time(accounts: PostgreSQL, seconds: float) -> None:
     async with working(accounts) as (transaction, connection):
         await connection.execute("LISTEN news")
-        began = time.monotonic()
+        started = time.monotonic()
         async with asyncio.timeout(10):
-            assert [each async for each in connection.notifies(timeout=seconds)] == []
-        assert seconds <= time.monotonic() - began + 0.01
+            assert [notify async for notify in connection.notifies(timeout=seconds)] == []
+        assert seconds <= time.monotonic() - started + 0.01
         cursor = await connection.execute("SELECT 1")
         assert await cursor.fetchone() == (1,)
     assert await accounts.rollback(transaction.branch) == FINISHED
@@ -148,31 +148,32 @@ async def test_another_loop_is_refused_instead_of_waiting_for_ever(accounts: Pos
     assert await accounts.rollback(transaction.branch) == FINISHED
 
 
-# Time.
+# Timeouts.
 
 
 async def test_each_exchange_has_its_own_time_and_all_have_one_timer(database: str) -> None:
     times = [0.5, 0.1, 0.4, 0.2, 30.0, 0.3]
-    opened = [await ServerConnection.open(database) for _ in times]
-    before, began = timers(), time.monotonic()
+    connections = [await ServerConnection.open(database) for _ in times]
+    before, started = timers(), time.monotonic()
     ended: list[float] = []
 
     async def ask(session: ServerConnection, seconds: float) -> None:
         sleeps = 0.7 if seconds > 1 else 5.0
         reply = await session.execute(f"SELECT pg_sleep({sleeps})".encode(), seconds)
         assert reply.connected == (seconds > 1) and session.is_connected == (seconds > 1)
-        assert time.monotonic() - began >= min(seconds, 0.7) - 0.01
+        assert time.monotonic() - started >= min(seconds, 0.7) - 0.01
         ended.append(seconds)
 
-    asking = [
-        asyncio.create_task(ask(each, seconds)) for each, seconds in zip(opened, times, strict=True)
+    pending = [
+        asyncio.create_task(ask(connection, seconds))
+        for connection, seconds in zip(connections, times, strict=True)
     ]
     await asyncio.sleep(0)
     assert timers() <= before + 3  # some were earlier than the one that was set
-    await asyncio.gather(*asking)
+    await asyncio.gather(*pending)
     assert ended == sorted(times)
-    for each in opened:
-        each.close()
+    for connection in connections:
+        connection.close()
 
 
 async def test_given_up_it_stands_where_it_stood(session: ServerConnection) -> None:
@@ -196,7 +197,7 @@ async def test_the_time_of_one_exchange_does_not_end_the_next(session: ServerCon
 
 
 async def test_thousands_of_exchanges_leave_no_timer_behind(database: str) -> None:
-    opened = [await ServerConnection.open(database) for _ in range(8)]
+    connections = [await ServerConnection.open(database) for _ in range(8)]
     before = timers()
 
     async def ask(session: ServerConnection) -> None:
@@ -204,9 +205,9 @@ async def test_thousands_of_exchanges_leave_no_timer_behind(database: str) -> No
             assert (await session.execute(b"SELECT 1", 15.0)).rows == (("1",),)
             assert timers() <= before + 2
 
-    await asyncio.gather(*map(ask, opened))
-    for each in opened:
-        each.close()
+    await asyncio.gather(*map(ask, connections))
+    for connection in connections:
+        connection.close()
 
 
 async def test_answers_that_are_there_already_let_others_run(
@@ -223,18 +224,18 @@ async def test_answers_that_are_there_already_let_others_run(
 
     async with working(accounts) as (transaction, connection):
         await connection.execute("CREATE TABLE heap (n int)")
-        beside = asyncio.create_task(other())
+        background = asyncio.create_task(other())
         async with connection.cursor().copy("COPY heap FROM STDIN") as copy:
             await copy.write("1\n")
             before = turns
             for _ in range(20):
                 await copy.write("1\n")
             assert turns >= before + 20
-        beside.cancel()
+        background.cancel()
     assert await accounts.rollback(transaction.branch) == FINISHED
 
 
-# While it idles.
+# Idle connections.
 
 
 async def test_a_session_that_the_server_ends_in_the_pool_is_replaced(
@@ -245,14 +246,14 @@ async def test_a_session_that_the_server_ends_in_the_pool_is_replaced(
         await _transfer(bank)
         assert bank.accounts._manager is not None
         idle = bank.accounts._manager.pool._idle
-        await until(lambda: any(each.channel._is_attached for each in idle))
+        await until(lambda: any(connection.channel._is_attached for connection in idle))
         query(
             database,
             "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity "
             "WHERE application_name = 'syncpoint' AND datname = current_database()",
         )
         # A dead socket is not watched for ever.
-        await until(lambda: not any(each.channel._is_attached for each in idle))
+        await until(lambda: not any(connection.channel._is_attached for connection in idle))
         await _transfer(bank)
         assert bank.balances() == (98, 102)
 
@@ -267,7 +268,7 @@ async def test_what_a_server_says_unasked_is_heard_by_the_next_exchange(database
     async def listen(connection: AsyncConnection[Any]) -> None:
         await connection.execute("LISTEN storm")
 
-    at_rest = registered()
+    baseline = registered()
     participant = PostgreSQL("accounts", database, pool_size=1, configure=listen)
     await participant.open(binding())
     try:
@@ -275,32 +276,32 @@ async def test_what_a_server_says_unasked_is_heard_by_the_next_exchange(database
             branch, _ = await vote_after(participant, UPDATE)
             assert await participant.rollback(branch) == FINISHED
             query(database, "SELECT pg_notify('storm', n::text) FROM generate_series(1, 2000) n")
-            await until(lambda: registered() == at_rest)  # the loop does not spin over it
+            await until(lambda: registered() == baseline)  # the loop does not spin over it
         assert sessions(database) == 1
     finally:
         await participant.close()
 
 
-# The end.
+# Closing.
 
 
 async def test_who_waits_hears_when_the_session_is_closed(session: ServerConnection) -> None:
-    asking = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
+    pending = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
     await asyncio.sleep(0)
     session.close()
     async with asyncio.timeout(5):
-        reply = await asking
+        reply = await pending
     assert not reply.connected and not session.is_connected and not session.is_clean
 
 
 async def test_an_answer_that_nobody_waits_for_any_more_costs_the_session(
     session: ServerConnection,
 ) -> None:
-    asking = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
+    pending = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
     await asyncio.sleep(0)
-    asking.cancel()
+    pending.cancel()
     with pytest.raises(asyncio.CancelledError):
-        await asking
+        await pending
     assert not session.is_connected and not session.is_clean
 
 
@@ -313,12 +314,12 @@ async def test_closing_ends_a_begin_that_is_never_answered(
         assert participant._manager is not None
         async with trial(participant._manager.binding):
             proxy.hold(b"BEGIN")
-            asking = asyncio.create_task(_connection(participant))
+            pending = asyncio.create_task(_connection(participant))
             await asyncio.wait_for(proxy.held.wait(), 10)
             await participant.close()
             async with asyncio.timeout(5):
                 with pytest.raises((TransactionError, psycopg.Error)):
-                    await asking
+                    await pending
         proxy.deliver.set()
     assert registered() <= 1  # what the loop has for itself
 
@@ -328,7 +329,7 @@ async def _connection(participant: PostgreSQL) -> AsyncConnection[Any]:
 
 
 def test_opened_and_closed_it_leaves_nothing(database: str, second_database: str) -> None:
-    """No descriptor, no socket that a loop watches, no loop that is remembered."""
+    """No file descriptor, socket registration or reference to a loop remains."""
     loops: list[weakref.ref[asyncio.AbstractEventLoop]] = []
 
     async def use(bank: Bank, *, close: bool) -> None:
@@ -352,7 +353,7 @@ def test_opened_and_closed_it_leaves_nothing(database: str, second_database: str
     gc.collect()
     assert len(os.listdir("/proc/self/fd")) == len(descriptors)
     bank = Bank((database, second_database))
-    asyncio.run(use(bank, close=False))  # and what it left is none of the next loop's
+    asyncio.run(use(bank, close=False))  # its leftovers must not affect the next loop
     asyncio.run(use(bank, close=True))
     gc.collect()
     assert sum(loop() is not None for loop in loops) <= 1, "closed loops are kept"

@@ -1,4 +1,4 @@
-"""The same sessions in threads and on a loop by turns, many at a time, and beside a fork."""
+"""Connections shared by threads and an event loop: alternately, concurrently and across a fork."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ async def test_threads_and_the_loop_take_turns_on_one_session(
 ) -> None:
     bank = Bank((database, second_database), pool_size=1)
     async with bank.coordinator:
-        with watched(bank.accounts) as went:
+        with watched(bank.accounts) as fast_paths:
             for _ in range(5):
                 await _transfer(bank)
                 await asyncio.to_thread(_transfer_blocking, bank)
@@ -47,7 +47,7 @@ async def test_threads_and_the_loop_take_turns_on_one_session(
                     *(loop.run_in_executor(threads, _transfer_blocking, bank) for _ in range(4)),
                     *(_transfer(bank) for _ in range(4)),
                 )
-        assert went == [True] * 18 and bank.balances() == (82, 118)
+        assert fast_paths == [True] * 18 and bank.balances() == (82, 118)
         await until(lambda: not bank.coordinator.engine().drivers)
         assert_at_rest(bank.accounts)
 
@@ -55,7 +55,7 @@ async def test_threads_and_the_loop_take_turns_on_one_session(
 async def test_a_thread_whose_time_is_up_and_the_loop_beside_it(
     database: str, second_database: str
 ) -> None:
-    """Its session is shut under it by the loop; the next one is sound on either face."""
+    """The loop closes the thread's connection. Its replacement works with both APIs."""
     bank = Bank((database, second_database), pool_size=1)
 
     def late() -> None:
@@ -73,16 +73,16 @@ async def test_a_thread_whose_time_is_up_and_the_loop_beside_it(
 
 
 async def test_whatever_is_cancelled_leaks_nothing(database: str, second_database: str) -> None:
-    """Cancelled at any moment: no connection is lost from the pool, no slot, nothing in doubt."""
+    """Cancellation at any point leaks no connection or slot and leaves no branch in doubt."""
     seed = random.randrange(2**32)
     print(f"seed {seed}: put it in the place of the random one to see the same again")
-    drawn = random.Random(seed)
+    rng = random.Random(seed)
     bank = Bank((database, second_database), pool_size=3)
     async with bank.coordinator:
         for _ in range(16):  # alice can pay for all of them, however many are cancelled too late
             callers = [asyncio.create_task(_transfer(bank)) for _ in range(6)]
-            await asyncio.sleep(drawn.uniform(0, 0.03))
-            for caller in drawn.sample(callers, 4):
+            await asyncio.sleep(rng.uniform(0, 0.03))
+            for caller in rng.sample(callers, 4):
                 caller.cancel()
             for caller in callers:
                 with suppress(asyncio.CancelledError, TransactionError):
@@ -114,16 +114,16 @@ _request: ContextVar[object] = ContextVar("request", default=None)
 async def test_each_exchange_goes_on_in_the_context_of_who_began_it(
     database: str, second_database: str
 ) -> None:
-    """And no registration keeps one, which may hold all that an application knows of a request."""
-    heard: list[object] = []
-    say = "DO $$ BEGIN PERFORM pg_sleep(0.02); RAISE NOTICE 'heard'; END $$"
+    """No registration retains that context, which may hold all of an application's request state."""
+    requests: list[object] = []
+    notice_sql = "DO $$ BEGIN PERFORM pg_sleep(0.02); RAISE NOTICE 'heard'; END $$"
 
     async def serve(request: str) -> None:
         _request.set(request)
         async with bank.coordinator.transaction():
             connection = await bank.accounts.connection()
-            connection.add_notice_handler(lambda _: heard.append(_request.get()))
-            await connection.execute(say)
+            connection.add_notice_handler(lambda _: requests.append(_request.get()))
+            await connection.execute(notice_sql)
             await connection.execute(TAKE)
             await (await bank.ledger.connection()).execute(GIVE)
 
@@ -131,12 +131,12 @@ async def test_each_exchange_goes_on_in_the_context_of_who_began_it(
     async with bank.coordinator:
         for request in ("first", "second"):
             await asyncio.create_task(serve(request))
-        assert heard == ["first", "second"]
+        assert requests == ["first", "second"]
         loop: Any = asyncio.get_running_loop()
         handles = [key.data[0] for key in loop._selector.get_map().values()]
         handles.append(get_deadline_timer(loop)._handle)
         assert len(handles) > 2
-        assert not any(_request in each._context for each in handles if each is not None)
+        assert not any(_request in handle._context for handle in handles if handle is not None)
         for participant in (bank.accounts, bank.ledger):
             assert participant._manager is not None
             for idle in participant._manager.pool._idle:

@@ -1,8 +1,8 @@
-"""A pooler between the service and PostgreSQL, as `syncpoint check` tells it from none.
+"""Detection of a connection pooler by `syncpoint check`.
 
-`Pooler` does to the wire what pgbouncer does: it greets every client itself, with a process id of
-its own making, and lends it a session of the server, for the length of a transaction or of the
-client's connection.
+`Pooler` behaves like pgbouncer on the wire: it performs each client's handshake itself, with an
+invented process id, and assigns it a server session for one transaction or for the whole
+connection.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class _Session:
         self.lock = asyncio.Lock()
         self._pgconn = pgconn
         self._parameters = {
-            each: pgconn.parameter_status(each.encode()) or b"" for each in PARAMETERS
+            name: pgconn.parameter_status(name.encode()) or b"" for name in PARAMETERS
         }
         self._reader: asyncio.StreamReader
         self._writer: asyncio.StreamWriter
@@ -89,14 +89,14 @@ class _Session:
         return session
 
     def greeting(self, process_id: int) -> bytes:
-        told = [_message(b"R", struct.pack("!i", 0))]
+        messages = [_message(b"R", struct.pack("!i", 0))]
         for name, value in self._parameters.items():
-            told.append(_message(b"S", name.encode() + b"\0" + value + b"\0"))
-        told.append(_message(b"K", struct.pack("!ii", process_id, 4711)))
-        return b"".join([*told, _message(b"Z", IDLE)])
+            messages.append(_message(b"S", name.encode() + b"\0" + value + b"\0"))
+        messages.append(_message(b"K", struct.pack("!ii", process_id, 4711)))
+        return b"".join([*messages, _message(b"Z", IDLE)])
 
     async def answers(self, request: bytes, client: asyncio.StreamWriter) -> bytes:
-        """Pass a request on, and back what the server says; the state of its transaction."""
+        """Forward a request, relay the server's responses and return the transaction status."""
         self._writer.write(request)
         if request[:1] not in b"QS":
             return b""  # the server answers at the Sync
@@ -143,26 +143,26 @@ async def pooled(url: str, mode: str) -> AsyncIterator[str]:
 
 
 async def findings(url: str) -> dict[str, Finding]:
-    found = await check_database(
+    results = await check_database(
         UrlConnectionFactory("accounts", url, None), 3, BeginOptions(), None, Settings()
     )
-    return {each.subject: each for each in found}
+    return {finding.subject: finding for finding in results}
 
 
 async def test_the_pooler_is_like_one(database: str) -> None:
-    """In transaction mode two idle clients see one process, which neither was greeted with."""
+    """In transaction mode two idle clients share a backend, whose pid neither handshake reported."""
     async with (
         pooled(database, "transaction") as url,
         await psycopg.AsyncConnection.connect(url, autocommit=True) as first,
         await psycopg.AsyncConnection.connect(url, autocommit=True) as second,
     ):
-        asked = [await each.execute("SELECT pg_backend_pid()") for each in (first, second)]
-        assert await asked[0].fetchone() == await asked[1].fetchone()
-        assert [each.info.backend_pid for each in (first, second)] == [1, 2]
+        cursors = [await client.execute("SELECT pg_backend_pid()") for client in (first, second)]
+        assert await cursors[0].fetchone() == await cursors[1].fetchone()
+        assert [client.info.backend_pid for client in (first, second)] == [1, 2]
 
 
 async def test_a_vote_names_no_life_of_the_server(database: str) -> None:
-    """The server may be started again behind a pooler, and its clients never hear of it."""
+    """A server can restart behind a pooler without its clients noticing."""
     async with pooled(database, "transaction") as url:
         session = await ServerConnection.open(url)
         assert (
@@ -178,14 +178,14 @@ async def test_no_pooler(database: str) -> None:
 
 async def test_a_pooler_in_session_mode_is_noted(database: str) -> None:
     async with pooled(database, "session") as url:
-        found = (await findings(url))["pooler"]
-    assert found.level is Level.NOTE and "pool_mode = session" in found.fix
+        finding = (await findings(url))["pooler"]
+    assert finding.level is Level.NOTE and "pool_mode = session" in finding.fix
 
 
 async def test_a_pooler_in_transaction_mode_must_go(database: str) -> None:
     async with pooled(database, "transaction") as url:
-        found = (await findings(url))["pooler"]
-    assert found.level is Level.MUST_CHANGE and "pool_mode = transaction" in found.message
-    assert "block its COMMIT PREPARED" in found.message
-    assert "connect to the server itself" in found.fix
+        finding = (await findings(url))["pooler"]
+    assert finding.level is Level.MUST_CHANGE and "pool_mode = transaction" in finding.message
+    assert "block its COMMIT PREPARED" in finding.message
+    assert "connect to the server itself" in finding.fix
     assert query(database, "SELECT 1") == [(1,)]

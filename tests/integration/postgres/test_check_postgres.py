@@ -1,4 +1,4 @@
-"""What `syncpoint check` finds on real PostgreSQL servers, and that its fixes mend it."""
+"""Findings of `syncpoint check` on real PostgreSQL servers, and that their fixes work."""
 
 from __future__ import annotations
 
@@ -47,20 +47,20 @@ async def look(
     log: LogId | None = LOG,
     settings: Settings | None = None,
 ) -> dict[str, Finding]:
-    """The findings by their subjects; whatever is not well says what to do."""
+    """Return the findings by subject, asserting that every problem has a fix."""
     source = UrlConnectionFactory("accounts", url, None)
     terms = begin or BeginOptions(), log, settings or Settings()
-    found = await check_database(source, pool_size, *terms, beside)
-    assert len({each.subject for each in found}) == len(found)
+    findings = await check_database(source, pool_size, *terms, beside)
+    assert len({finding.subject for finding in findings}) == len(findings)
     password = psycopg.conninfo.conninfo_to_dict(url).get("password")
-    for each in found:
-        assert each.fix or each.level is OK
-        assert password is None or str(password) not in each.message + each.fix
-    return {each.subject: each for each in found}
+    for finding in findings:
+        assert finding.fix or finding.level is OK
+        assert password is None or str(password) not in finding.message + finding.fix
+    return {finding.subject: finding for finding in findings}
 
 
-def wrong(found: dict[str, Finding]) -> set[str]:
-    return {each.subject for each in found.values() if each.level is MUST}
+def wrong(findings: dict[str, Finding]) -> set[str]:
+    return {finding.subject for finding in findings.values() if finding.level is MUST}
 
 
 def as_role(url: str, role: str) -> str:
@@ -100,7 +100,7 @@ def fresh(database: str) -> Iterator[str]:
 
 @pytest.fixture
 def own(fresh: str, postgres_server: EmbeddedServer) -> Iterator[str]:
-    """The url of a database of the test's own, for rights that are not given back."""
+    """The URL of a private database, for tests that revoke privileges permanently."""
     url = new_database(postgres_server)
     yield url
     query(fresh, f"DROP DATABASE {url.rpartition('/')[2]} WITH (FORCE)")
@@ -108,7 +108,7 @@ def own(fresh: str, postgres_server: EmbeddedServer) -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def careless() -> Iterator[EmbeddedServer]:
-    """A server as somebody sets it up who wants speed and has little memory."""
+    """A server tuned for speed and low memory use at the cost of safety."""
     settings = {
         "fsync": "off",
         "full_page_writes": "off",
@@ -120,31 +120,35 @@ def careless() -> Iterator[EmbeddedServer]:
 
 
 async def test_a_plain_role_on_a_plain_server_is_enough(fresh: str) -> None:
-    found = await look(as_role(fresh, "plain"))
-    assert wrong(found) == set()
-    assert found["role"].level is OK and "role plain may see prepared" in found["role"].message
-    assert "PostgreSQL 18." in found["connection"].message
-    assert found["durability"].level is found["timeouts"].level is found["clock"].level is OK
-    assert found["standbys"].level is NOTE and "promoted" in found["standbys"].message
-    assert "pooler" not in found
+    findings = await look(as_role(fresh, "plain"))
+    assert wrong(findings) == set()
+    assert (
+        findings["role"].level is OK and "role plain may see prepared" in findings["role"].message
+    )
+    assert "PostgreSQL 18." in findings["connection"].message
+    assert (
+        findings["durability"].level is findings["timeouts"].level is findings["clock"].level is OK
+    )
+    assert findings["standbys"].level is NOTE and "promoted" in findings["standbys"].message
+    assert "pooler" not in findings
 
 
 async def test_a_superuser_is_noted(fresh: str) -> None:
-    found = await look(fresh)
-    assert wrong(found) == set()
-    assert found["role"].level is NOTE and "--role-sql" in found["role"].fix
+    findings = await look(fresh)
+    assert wrong(findings) == set()
+    assert findings["role"].level is NOTE and "--role-sql" in findings["role"].fix
 
 
 async def test_what_a_careless_server_must_change(careless: EmbeddedServer) -> None:
-    found = await look(careless.url(), pool_size=10)
-    assert wrong(found) == {"slots", "connections", "fsync", "full_page_writes"}
-    assert "4, of which 3 can be used" in found["slots"].message
-    assert "ALTER SYSTEM SET max_prepared_transactions = 100" in found["slots"].fix
-    assert "12 connections" in found["connections"].message
-    assert "up to 14" in found["connections"].message
-    assert "the adapter sets it on" in found["synchronous_commit"].message
+    findings = await look(careless.url(), pool_size=10)
+    assert wrong(findings) == {"slots", "connections", "fsync", "full_page_writes"}
+    assert "4, of which 3 can be used" in findings["slots"].message
+    assert "ALTER SYSTEM SET max_prepared_transactions = 100" in findings["slots"].fix
+    assert "12 connections" in findings["connections"].message
+    assert "up to 14" in findings["connections"].message
+    assert "the adapter sets it on" in findings["synchronous_commit"].message
     for name in ("fsync", "full_page_writes"):
-        sql, _, reload = found[name].fix.partition("; ")
+        sql, _, reload = findings[name].fix.partition("; ")
         query(careless.url(), sql)
         query(careless.url(), reload)
         while query(careless.url(), f"SHOW {name}") != [("on",)]:
@@ -153,21 +157,23 @@ async def test_what_a_careless_server_must_change(careless: EmbeddedServer) -> N
 
 
 async def test_fewer_slots_than_connections_are_noted(careless: EmbeddedServer) -> None:
-    found = await look(careless.url(), pool_size=2)
-    assert found["slots"].level is NOTE
-    assert "enough for 1 process of pool_size 2" in found["slots"].message
-    assert "max_connections has room for 2" in found["slots"].message
+    findings = await look(careless.url(), pool_size=2)
+    assert findings["slots"].level is NOTE
+    assert "enough for 1 process of pool_size 2" in findings["slots"].message
+    assert "max_connections has room for 2" in findings["slots"].message
 
 
 async def test_slots_that_are_all_in_use(careless: EmbeddedServer) -> None:
     for number in range(4):
         prepare(careless.url(), f"other-{number}")
     try:
-        found = await look(careless.url(), pool_size=3)
+        findings = await look(careless.url(), pool_size=3)
     finally:
         end(careless.url())
-    assert "branches" in wrong(found)
-    assert "4 of 4 slots are in use: 4 of others; the oldest for 0:0" in found["branches"].message
+    assert "branches" in wrong(findings)
+    assert (
+        "4 of 4 slots are in use: 4 of others; the oldest for 0:0" in findings["branches"].message
+    )
 
 
 async def test_synchronous_standbys(careless: EmbeddedServer) -> None:
@@ -183,15 +189,15 @@ async def test_synchronous_standbys(careless: EmbeddedServer) -> None:
 
 async def test_a_standby_and_no_slots() -> None:
     with EmbeddedServer({"hot_standby": "on"}, max_prepared_transactions=0) as server:
-        found = await look(server.url())
-        assert wrong(found) == {"slots"}
-        assert "SET max_prepared_transactions = 100; then restart" in found["slots"].fix
+        findings = await look(server.url())
+        assert wrong(findings) == {"slots"}
+        assert "SET max_prepared_transactions = 100; then restart" in findings["slots"].fix
         server.stop()
         (server._data / "standby.signal").touch()
         embedded.chown_to_server_user(server._data / "standby.signal")
         server.start()
-        found = await look(server.url())
-    assert wrong(found) == {"primary"} and "name the primary" in found["primary"].fix
+        findings = await look(server.url())
+    assert wrong(findings) == {"primary"} and "name the primary" in findings["primary"].fix
 
 
 async def test_revoked_rights_and_their_grants(own: str) -> None:
@@ -201,15 +207,15 @@ async def test_revoked_rights_and_their_grants(own: str) -> None:
         "SELECT ON pg_prepared_xacts",
     ):
         query(own, f"REVOKE {right} FROM PUBLIC")
-    found = await look(url)
-    assert wrong(found) == {"role"} and "branches" not in found
-    query(own, found["role"].fix.partition(": ")[2])
-    found = await look(url)
-    assert wrong(found) == set() and found["role"].level is OK and "branches" in found
+    findings = await look(url)
+    assert wrong(findings) == {"role"} and "branches" not in findings
+    query(own, findings["role"].fix.partition(": ")[2])
+    findings = await look(url)
+    assert wrong(findings) == set() and findings["role"].level is OK and "branches" in findings
     for function in snapshot.RESTORE_DETECTION_FUNCTIONS:
         query(own, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
-    found = await look(url)
-    assert found["role"].level is NOTE and "an older copy" in found["role"].message
+    findings = await look(url)
+    assert findings["role"].level is NOTE and "an older copy" in findings["role"].message
     participant = PostgreSQL("accounts", url)
     await participant.open(binding())  # all else works
     await participant.close()
@@ -226,10 +232,10 @@ async def test_branches_of_ours_of_other_logs_and_of_others(fresh: str) -> None:
     url = as_role(fresh, "worker")
     for name in (gid(LOG), gid(LOG), gid(OTHER_LOG), "somebody"):
         prepare(url, name)
-    told = "4 of 64 slots are in use: 2 ours, 1 of other decision logs, 1 of others; the oldest"
-    found = await look(url)
-    assert told in found["branches"].message and wrong(found) == set()
-    assert not {"old branches", "foreign branches", "owners"} & found.keys()
+    expected = "4 of 64 slots are in use: 2 ours, 1 of other decision logs, 1 of others; the oldest"
+    findings = await look(url)
+    assert expected in findings["branches"].message and wrong(findings) == set()
+    assert not {"old branches", "foreign branches", "owners"} & findings.keys()
     unknown = (await look(url, log=None))["branches"].message
     assert "3 of decision logs, 1 of others" in unknown
 
@@ -237,20 +243,20 @@ async def test_branches_of_ours_of_other_logs_and_of_others(fresh: str) -> None:
 async def test_old_branches_are_told_with_the_way_to_end_them(fresh: str) -> None:
     for name in (gid(LOG), gid(OTHER_LOG), "somebody"):
         prepare(fresh, name)
-    found = await look(fresh, settings=Settings(timeout_max=0.000001))
-    assert found["old branches"].level is found["foreign branches"].level is NOTE
-    assert found["old branches"].message.startswith("1 of ours are prepared for longer")
-    assert "syncpoint recover" in found["old branches"].fix
-    assert found["foreign branches"].message.startswith("2 that are not ours")
-    assert "ROLLBACK PREPARED" in found["foreign branches"].fix
+    findings = await look(fresh, settings=Settings(timeout_max=0.000001))
+    assert findings["old branches"].level is findings["foreign branches"].level is NOTE
+    assert findings["old branches"].message.startswith("1 of ours are prepared for longer")
+    assert "syncpoint recover" in findings["old branches"].fix
+    assert findings["foreign branches"].message.startswith("2 that are not ours")
+    assert "ROLLBACK PREPARED" in findings["foreign branches"].fix
 
 
 async def test_branches_that_another_role_prepared_cannot_be_ended(fresh: str) -> None:
     prepare(as_role(fresh, "first_role"), gid(LOG))
     other = as_role(fresh, "second_role")
-    found = await look(other)
-    assert wrong(found) == {"owners"}
-    assert "connect as first_role" in found["owners"].fix
+    findings = await look(other)
+    assert wrong(findings) == {"owners"}
+    assert "connect as first_role" in findings["owners"].fix
     (name,) = query(fresh, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         query(other, f"ROLLBACK PREPARED '{name[0]}'")
@@ -260,38 +266,40 @@ async def test_branches_that_another_role_prepared_cannot_be_ended(fresh: str) -
 async def test_other_roles_that_use_the_adapter_here(fresh: str) -> None:
     first, second = as_role(fresh, "role_a"), as_role(fresh, "role_b")
     with psycopg.connect(first, application_name="syncpoint"):
-        found = await look(second)
-    assert found["other roles"].level is NOTE and "role_a" in found["other roles"].message
+        findings = await look(second)
+    assert findings["other roles"].level is NOTE and "role_a" in findings["other roles"].message
     assert "other roles" not in await look(second)
 
 
 async def test_limits_of_connections(fresh: str) -> None:
     url = as_role(fresh, "limited")
     query(fresh, "ALTER ROLE limited CONNECTION LIMIT 8")
-    found = await look(url)
-    assert wrong(found) == {"connections"}
-    assert "8 connections are open to role limited" in found["connections"].message
+    findings = await look(url)
+    assert wrong(findings) == {"connections"}
+    assert "8 connections are open to role limited" in findings["connections"].message
     assert (await look(url, pool_size=4))["connections"].message.endswith(
         "room for 1 process at full load"
     )
     shared = await look(url, pool_size=2, beside=[3])
     assert wrong(shared) == {"connections"}
-    told = "up to 13 (pool_size 2 and 3 in 2 databases of this server and 4 to end branches, each)"
-    assert told in shared["connections"].message
+    expected = (
+        "up to 13 (pool_size 2 and 3 in 2 databases of this server and 4 to end branches, each)"
+    )
+    assert expected in shared["connections"].message
 
 
 async def test_databases_of_one_server_share_its_slots(postgres_server: EmbeddedServer) -> None:
-    most = int(str(query(postgres_server.url(), "SHOW max_prepared_transactions")[0][0]))
-    usable = most - round(most * RESERVE_FRACTION)
+    limit = int(str(query(postgres_server.url(), "SHOW max_prepared_transactions")[0][0]))
+    usable = limit - round(limit * RESERVE_FRACTION)
     names = ("accounts", "ledger")
     pair = [PostgreSQL(name, new_database(postgres_server), pool_size=1000) for name in names]
     shop = Coordinator("memory:", cluster="shop", participants=pair)
-    found = (await run_checks(shop)).participants
+    reports = (await run_checks(shop)).participants
     async with shop:
-        assert [each.at_once for each in pair] == [usable // 2] * 2
-    told = [each.message for one in found for each in one.findings if each.subject == "slots"]
-    assert all("the 2000 of its pools in 2 databases of this server" in each for each in told)
-    assert len(told) == 2
+        assert [item.at_once for item in pair] == [usable // 2] * 2
+    messages = [item.message for one in reports for item in one.findings if item.subject == "slots"]
+    assert all("the 2000 of its pools in 2 databases of this server" in item for item in messages)
+    assert len(messages) == 2
 
 
 @pytest.mark.parametrize(
@@ -310,14 +318,14 @@ async def test_timeouts_that_cut_transactions_short(
     levels = {"transaction_timeout": MUST, "statement_timeout": NOTE, "lock_timeout": NOTE}
     for name in (*levels, "idle_in_transaction_session_timeout"):
         query(fresh, made_by.format(name).replace(" d ", f" {database} "))
-    found = await look(url)
-    assert wrong(found) == {"transaction_timeout"}
+    findings = await look(url)
+    assert wrong(findings) == {"transaction_timeout"}
     for name, level in levels.items():
-        assert found[name].level is level and f"{name} is 5 s by ALTER" in found[name].message
+        assert findings[name].level is level and f"{name} is 5 s by ALTER" in findings[name].message
         fix = restored_by.format(name).replace('"d"', f'"{database}"')
-        assert fix in found[name].fix
+        assert fix in findings[name].fix
         query(fresh, fix)
-    assert "sets its own" in found["idle_in_transaction_session_timeout"].message
+    assert "sets its own" in findings["idle_in_transaction_session_timeout"].message
     assert not levels.keys() & (await look(url)).keys()
 
 
@@ -338,9 +346,9 @@ async def test_timeouts_that_cut_nothing(fresh: str) -> None:
 async def test_transactions_that_are_read_only_by_default(fresh: str) -> None:
     url = as_role(fresh, "reader")
     query(fresh, "ALTER ROLE reader SET default_transaction_read_only = on")
-    found = await look(url)
-    assert wrong(found) == {"read only"}
-    query(fresh, found["read only"].fix)
+    findings = await look(url)
+    assert wrong(findings) == {"read only"}
+    query(fresh, findings["read only"].fix)
     assert wrong(await look(url)) == set()
 
 
@@ -369,8 +377,8 @@ async def test_servers_that_are_away_or_refuse_are_findings(
         (fresh.replace(postgres_server.password, "wrong-one"), "correct the user"),
         (postgres_server.url("nowhere"), "CREATE DATABASE"),
     ):
-        found = await look(url)
-        assert wrong(found) == {"connection"} and fix in found["connection"].fix
+        findings = await look(url)
+        assert wrong(findings) == {"connection"} and fix in findings["connection"].fix
 
 
 async def test_a_server_that_does_not_answer(
@@ -379,24 +387,29 @@ async def test_a_server_that_does_not_answer(
     monkeypatch.setattr(inspection, "INSPECTION_TIMEOUT", 0.3)
     async with Proxy(postgres_server.port) as proxy:
         proxy.black_hole()
-        found = await look(proxy.url(fresh))
-    assert wrong(found) == {"connection"}
-    assert "does not answer within 0.3 s" in found["connection"].message
+        findings = await look(proxy.url(fresh))
+    assert wrong(findings) == {"connection"}
+    assert "does not answer within 0.3 s" in findings["connection"].message
 
 
 async def test_a_question_that_is_refused_is_a_finding(own: str) -> None:
     url = as_role(own, "refused")
     query(own, "REVOKE EXECUTE ON FUNCTION pg_is_in_recovery FROM PUBLIC")
-    found = await look(url)
-    assert wrong(found) == {"connection"} and "permission denied" in found["connection"].message
-    assert "--role-sql" in found["connection"].fix
+    findings = await look(url)
+    assert (
+        wrong(findings) == {"connection"} and "permission denied" in findings["connection"].message
+    )
+    assert "--role-sql" in findings["connection"].fix
 
 
 async def test_the_oldest_version_that_is_served() -> None:
     with server_of(13) as server:
-        found = await look(as_role(server.url(), "plain"), pool_size=3)
-        assert wrong(found) == {"fsync"}, "off to save time, and a server of tests need not keep"
-        assert found["version"].level is NOTE and "13 gets no" in found["version"].message
+        findings = await look(as_role(server.url(), "plain"), pool_size=3)
+        assert wrong(findings) == {"fsync"}, "off to save time, and a server of tests need not keep"
+        assert (
+            findings["version"].level is NOTE
+            and "13 no longer receives fixes" in findings["version"].message
+        )
 
 
 async def test_a_database_without_an_encoding_is_read_too(
@@ -410,9 +423,9 @@ async def test_a_database_without_an_encoding_is_read_too(
         with psycopg.connect(url, autocommit=True) as connection:  # a name that is no UTF-8
             connection.pgconn.exec_(b"BEGIN; SELECT pg_current_xact_id()")
             connection.pgconn.exec_(b"PREPARE TRANSACTION 'caf\xe9'")
-        for each in (url, fresh):  # all databases of a server show all branches
-            found = await look(each, settings=Settings(timeout_max=0.000001))
-            assert wrong(found) == set() and "of others" in found["branches"].message
+        for address in (url, fresh):  # all databases of a server show all branches
+            findings = await look(address, settings=Settings(timeout_max=0.000001))
+            assert wrong(findings) == set() and "of others" in findings["branches"].message
         with psycopg.connect(url, autocommit=True) as connection:
             connection.pgconn.exec_(b"ROLLBACK PREPARED 'caf\xe9'")
         end(f"{url}?client_encoding=utf8")
@@ -424,15 +437,15 @@ async def test_a_branch_whose_role_was_dropped(fresh: str) -> None:
     for name in (gid(LOG), "somebody"):
         prepare(as_role(fresh, "leaver"), name)
         query(fresh, "DROP ROLE leaver")
-    found = await look(as_role(fresh, "stays"), settings=Settings(timeout_max=0.000001))
-    assert wrong(found) == {"dropped role"}
-    assert "by a role that was dropped since" in found["foreign branches"].message
-    assert "url of a superuser" in found["dropped role"].fix
+    findings = await look(as_role(fresh, "stays"), settings=Settings(timeout_max=0.000001))
+    assert wrong(findings) == {"dropped role"}
+    assert "by a role that was dropped since" in findings["foreign branches"].message
+    assert "url of a superuser" in findings["dropped role"].fix
     assert "dropped role" not in await look(fresh)
 
 
 def engines(url: str) -> Iterator[Engine | AsyncEngine]:
-    """Each leads to the database by something else than its url."""
+    """Yield engines that reach the database by other means than their URL."""
     parts = psycopg.conninfo.conninfo_to_dict(url)
     nowhere = "postgresql+psycopg://nobody@127.0.0.1:1/nowhere"
     yield create_engine(nowhere, creator=lambda: psycopg.connect(url))
@@ -447,7 +460,7 @@ def engines(url: str) -> Iterator[Engine | AsyncEngine]:
 
 
 async def test_an_engine_is_looked_at_over_its_own_connections(fresh: str) -> None:
-    place = fresh.rpartition("@")[2]
+    address = fresh.rpartition("@")[2]
     for engine in engines(fresh):
 
         @event.listens_for(getattr(engine, "sync_engine", engine), "connect")
@@ -456,10 +469,12 @@ async def test_an_engine_is_looked_at_over_its_own_connections(fresh: str) -> No
             connection.commit()
 
         participant = PostgreSQL("accounts", engine)
-        found = {each.subject: each for each in await participant.check(LOG, Settings())}
-        assert wrong(found) == set() and f" at {place}," in found["connection"].message
-        assert "7 s by what sets its connections up" in found["statement_timeout"].message
-        assert "listeners of the engine" in found["statement_timeout"].fix
+        findings = {
+            finding.subject: finding for finding in await participant.check(LOG, Settings())
+        }
+        assert wrong(findings) == set() and f" at {address}," in findings["connection"].message
+        assert "7 s by what sets its connections up" in findings["statement_timeout"].message
+        assert "listeners of the engine" in findings["statement_timeout"].fix
         assert await participant.waiting([]) == []
         check = await participant.barriers.check()
         assert check is not None and check.level is MUST

@@ -1,4 +1,4 @@
-"""What is refused before anything begins, with the fix, and without the password."""
+"""Preflight checks: their errors include the fix and never the password."""
 
 from __future__ import annotations
 
@@ -75,23 +75,23 @@ async def test_a_server_that_is_down(database: str) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-        told = await refusal(f"postgresql://app:hidden@127.0.0.1:{port}/x")
-    assert "cannot be reached" in told and f"127.0.0.1:{port}/x" in told
+        message = await refusal(f"postgresql://app:hidden@127.0.0.1:{port}/x")
+    assert "cannot be reached" in message and f"127.0.0.1:{port}/x" in message
 
 
 async def test_a_wrong_password(database: str, postgres_server: EmbeddedServer) -> None:
-    told = await refusal(database.replace(postgres_server.password, "wrong-one"))
-    assert "password authentication failed" in told and "correct the user" in told
+    message = await refusal(database.replace(postgres_server.password, "wrong-one"))
+    assert "password authentication failed" in message and "correct the user" in message
 
 
 async def test_no_password(database: str, postgres_server: EmbeddedServer) -> None:
-    told = await refusal(database.replace(f":{postgres_server.password}", ""))
-    assert "is refused by" in told and "put a password into the url" in told
+    message = await refusal(database.replace(f":{postgres_server.password}", ""))
+    assert "is refused by" in message and "put a password into the url" in message
 
 
 async def test_a_missing_database(postgres_server: EmbeddedServer) -> None:
-    told = await refusal(postgres_server.url("nowhere"))
-    assert '"nowhere" does not exist' in told and "CREATE DATABASE" in told
+    message = await refusal(postgres_server.url("nowhere"))
+    assert '"nowhere" does not exist' in message and "CREATE DATABASE" in message
 
 
 def test_what_cannot_configure_a_connection() -> None:
@@ -122,19 +122,21 @@ async def test_a_role_without_room(database: str) -> None:
     query(database, "CREATE ROLE crowded LOGIN PASSWORD 'hidden' CONNECTION LIMIT 0")
     parts = psycopg.conninfo.conninfo_to_dict(database)
     try:
-        told = await refusal(
+        message = await refusal(
             psycopg.conninfo.make_conninfo(**{**parts, "user": "crowded", "password": "hidden"})
         )
     finally:
         query(database, "DROP ROLE crowded")
-    assert 'too many connections for role "crowded"' in told
-    assert "raise max_connections (or the limit of the role" in told
+    assert 'too many connections for role "crowded"' in message
+    assert "raise max_connections (or the limit of the role" in message
 
 
 async def test_prepared_transactions_disabled() -> None:
     with EmbeddedServer(max_prepared_transactions=0) as server:
-        told = await refusal(server.url())
-        assert "ALTER SYSTEM SET max_prepared_transactions = 100" in told and "restart" in told
+        message = await refusal(server.url())
+        assert (
+            "ALTER SYSTEM SET max_prepared_transactions = 100" in message and "restart" in message
+        )
         query(server.url(), "ALTER SYSTEM SET max_prepared_transactions = 100")
         server.stop()
         server.start()
@@ -144,21 +146,21 @@ async def test_prepared_transactions_disabled() -> None:
 
 
 async def test_a_standby(postgres_server: EmbeddedServer) -> None:
-    """A copy of a data directory, told that it is a standby, stays in recovery for ever."""
+    """A data directory marked as a standby stays in recovery indefinitely."""
     with EmbeddedServer({"hot_standby": "on", "wal_level": "replica"}) as server:
         server.stop()
         (server._data / "standby.signal").touch()
         embedded.chown_to_server_user(server._data / "standby.signal")
         server.start()
-        told = await refusal(server.url())
-    assert "standby" in told and "primary" in told
+        message = await refusal(server.url())
+    assert "standby" in message and "primary" in message
 
 
 async def test_identity_and_reopening_on_another_loop(database: str) -> None:
     participant = PostgreSQL("accounts", database)
     assert isinstance(participant, OnePhase)
     identities = [await participant.open(binding())]
-    with pytest.raises(ConfigurationError, match="open already"):
+    with pytest.raises(ConfigurationError, match="already open"):
         await participant.open(binding())
     await participant.close()
 
@@ -265,7 +267,7 @@ def test_the_embedded_server_dies_with_its_owner(tmp_path: Path) -> None:
         "from syncpoint.participants.postgres.embedded import EmbeddedServer\n"
         "import time\n"
         "server = EmbeddedServer().start()\n"
-        "print(server.process_id, server._folder, flush=True)\n"
+        "print(server.process_id, server._directory, flush=True)\n"
         "time.sleep(600)\n"
     )
     owner = subprocess.Popen(

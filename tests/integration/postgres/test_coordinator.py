@@ -255,7 +255,7 @@ def test_two_participants_of_one_name_are_refused(database: str) -> None:
         ({"log": "etcd://a:2379"}, "has no prefix"),
         ({"log": "sqlite://file.db"}, "sqlite:///"),
         ({"log": "mysql://db"}, "no log of the kind mysql"),
-        ({"log": None}, "log is None, which is no URL"),
+        ({"log": None}, "log is None, which is not a URL"),
         ({"log": Path("syncpoint.db")}, "sqlite:///"),
         ({"cluster": "  "}, "cluster is '  '"),
         ({"cluster": 7}, "cluster is 7"),

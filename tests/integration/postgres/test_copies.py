@@ -1,4 +1,4 @@
-"""Two servers that were made from one backup, as shards are from a template, and go on together."""
+"""Two servers cloned from one backup, like shards from a template, used side by side."""
 
 from __future__ import annotations
 
@@ -80,11 +80,13 @@ async def test_a_second_name_of_one_of_them_is_still_refused(shards: Shards) -> 
     with pytest.raises(ConfigurationError, match="'second' and 'again' are one resource"):
         await coordinator.open()
     report = await run_checks(coordinator)
-    told = {
-        each.name: [f for f in each.findings if f.subject == "identity"]
-        for each in report.participants
+    findings = {
+        checked.name: [f for f in checked.findings if f.subject == "identity"]
+        for checked in report.participants
     }
-    assert told["first"] == told["second"] == [] and "name it once" in told["again"][0].fix
+    assert (
+        findings["first"] == findings["second"] == [] and "name it once" in findings["again"][0].fix
+    )
 
 
 async def test_a_connection_to_the_other_one_is_not_taken(shards: Shards) -> None:
@@ -96,11 +98,11 @@ async def test_a_connection_to_the_other_one_is_not_taken(shards: Shards) -> Non
             with pytest.raises(ConfigurationError, match="made from the same backup"):
                 await accounts.enlist(other)
             await accounts.enlist(own)
-            await other.execute("SELECT 1")  # and is its user's
+            await other.execute("SELECT 1")  # the caller can still use it
             await other.rollback()
             await accounts.barriers.create()
             await bank.participants[1].barriers.create()
-            with pytest.raises(ConfigurationError, match="another database than accounts"):
+            with pytest.raises(ConfigurationError, match="a different database than accounts"):
                 async with (await accounts.barriers.barrier(ROW, timeout=9))(other):
                     pytest.fail("it was let in")
 
@@ -118,7 +120,7 @@ async def test_a_url_that_leads_to_the_other_one_later_is_noticed(shards: Shards
                 await bank.transfer()
             proxy.lead_to(second.port)
             assert shards.bank().balances() == before
-            await asyncio.to_thread(second.stop)  # a start anew is no other server
+            await asyncio.to_thread(second.stop)  # a restarted server is still the same one
             await asyncio.to_thread(second.start)
             await bank.transfer()
         assert query(shards.urls[0], "SELECT 1 FROM pg_prepared_xacts") == []

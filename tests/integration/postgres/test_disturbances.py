@@ -1,6 +1,6 @@
-"""What makes others lose atomicity without any crash: the caller is told what both databases hold.
+"""Disturbances that could break atomicity without a crash: the reported outcome matches the data.
 
-Every disturbance on every face, over two servers that are counted afterwards.
+Each disturbance runs with every API on two servers, whose balances are checked afterwards.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ def disturbed(
     disturbed.close()
 
 
-def check(disturbed: Disturbed, told: str, reason: str = "") -> None:
-    """The caller was told that, both databases agree, and the next transfer is as any other."""
-    held = disturbed.bank.balances()
-    assert (disturbed.told, held) == (told, BOTH if told == COMMITTED else NEITHER), (
-        f"{disturbed.told}, {held}: {disturbed.error!r}"
+def check(disturbed: Disturbed, outcome: str, reason: str = "") -> None:
+    """Assert that the caller saw this outcome and that both databases agree with it."""
+    balances = disturbed.bank.balances()
+    assert (disturbed.told, balances) == (outcome, BOTH if outcome == COMMITTED else NEITHER), (
+        f"{disturbed.told}, {balances}: {disturbed.error!r}"
     )
     assert reason in str(disturbed.error)
 
@@ -115,7 +115,7 @@ def test_a_raw_end_of_the_transaction(
 
 @pytest.mark.parametrize("face", FACES)
 def test_what_was_done_before_a_raw_commit_is_beyond_us(disturbed: Disturbed, face: str) -> None:
-    """Nobody can take it back: the caller is told, and the rest is rolled back."""
+    """It cannot be undone: the error says so, and the rest is rolled back."""
     first, second = transfer()
     disturbed.run(face, [first, Step("execute", 0, "COMMIT"), first, second])
     assert (disturbed.told, disturbed.bank.balances()) == (ABORTED, (99, 100))

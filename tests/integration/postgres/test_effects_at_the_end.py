@@ -1,7 +1,7 @@
-"""What takes effect at the end of a session that has no transaction number until then.
+"""Effects that occur at commit, in a transaction that has no xid until then.
 
-In other databases through foreign tables, by cursors WITH HOLD, and by notifications. It is done
-before the vote, refused with the way out, or the caller is told the truth.
+They come from foreign tables, cursors WITH HOLD and notifications. Each one happens before the
+vote, is rejected with a hint, or is reported accurately to the caller.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Places:
         there = {"port": second.port, "password": second.password}
         query(self.near, ELSEWHERE.format(database=database, other=other, **there))
         query(self.far, WRITING)
-        # It takes transaction numbers, which are looked at.
+        # Autovacuum consumes xids, which these tests depend on.
         query(self.near, "ALTER SYSTEM SET autovacuum = off")
         query(self.near, "SELECT pg_reload_conf()")
 
@@ -148,9 +148,9 @@ def test_what_only_seemed_to_read_and_failed_is_told(disturbed: Disturbed) -> No
 def test_beside_another_branch_it_is_refused_and_the_way_out_is_told(
     disturbed: Disturbed, places: Places, face: str
 ) -> None:
-    for way in WAYS if face == "connection" else WAYS[:1]:
-        disturbed.run(face, [Step("execute", 0, way), Step("execute", 1, GIVE)])
-        assert disturbed.told == ABORTED, way
+    for statement in WAYS if face == "connection" else WAYS[:1]:
+        disturbed.run(face, [Step("execute", 0, statement), Step("execute", 1, GIVE)])
+        assert disturbed.told == ABORTED, statement
         assert "accounts: cannot PREPARE" in str(disturbed.error), disturbed.error
         assert TO_THE_OTHER in str(disturbed.error)
         assert (disturbed.bank.balances(), places.notes()) == ((100, 100), [])
@@ -177,7 +177,7 @@ def test_reading_there_goes_on(disturbed: Disturbed, places: Places, face: str) 
 async def test_a_lost_commit_is_run_again_only_if_nothing_took_effect(
     places: Places, statement: str, fault: Fault, told: str, runs: int
 ) -> None:
-    seen = []
+    attempts = []
     async with (
         await psycopg.AsyncConnection.connect(places.near, autocommit=True) as listener,
         Proxy(places.ports[0]) as proxy,
@@ -188,7 +188,7 @@ async def test_a_lost_commit_is_run_again_only_if_nothing_took_effect(
 
         @shop.transactional(attempts=2)
         async def work() -> None:
-            seen.append(statement)
+            attempts.append(statement)
             await (await accounts.connection()).execute(statement.encode())
 
         async with shop:
@@ -202,10 +202,10 @@ async def test_a_lost_commit_is_run_again_only_if_nothing_took_effect(
                 assert await shop.status(error.value.transaction_id) is Status.UNDECIDED
             else:
                 await work()
-        assert proxy.fired == [fault] and len(seen) == runs
+        assert proxy.fired == [fault] and len(attempts) == runs
         await listener.execute("SELECT 1")
-        heard = [each.payload async for each in listener.notifies(timeout=0)]
-    assert heard == (["x"] if "notify" in statement else [])
+        payloads = [notify.payload async for notify in listener.notifies(timeout=0)]
+    assert payloads == (["x"] if "notify" in statement else [])
     assert places.notes() == (["x"] if "writes" in statement and told == COMMITTED else [])
 
 
@@ -217,18 +217,18 @@ async def test_alone_it_commits_with_the_other_database_or_says_what_is_not_know
 
     @shop.transactional(attempts=2)
     async def work(*statements: str) -> None:
-        for each in statements:
-            await (await accounts.connection()).execute(each.encode())
+        for statement in statements:
+            await (await accounts.connection()).execute(statement.encode())
 
     async with shop:
         await work(TAKE, "SELECT writes('x')")
         assert places.notes() == ["x"]
-        # It has refused, or this one has before it was asked.
-        for refused in (["SELECT writes('x')"], ["INSERT INTO entry (note) VALUES ('y'), ('y')"]):
+        # The foreign database rejects the commit, or the local one fails before it is asked.
+        for failing in (["SELECT writes('x')"], ["INSERT INTO entry (note) VALUES ('y'), ('y')"]):
             with pytest.raises(TransactionAborted, match="23505"):
-                await work(TAKE, "SELECT writes('z')", *refused)
+                await work(TAKE, "SELECT writes('z')", *failing)
         assert places.notes() == ["x"]
         assert query(places.near, "SELECT balance FROM account WHERE id = 'alice'") == [(99,)]
         # One of two databases may have committed when the other refuses.
-        with pytest.raises(OutcomeUnknown, match=r"23505.*foreign tables may stand"):
+        with pytest.raises(OutcomeUnknown, match=r"23505.*foreign tables may have been committed"):
             await work("SELECT writes('x')", "INSERT INTO other_entry VALUES ('z')")

@@ -1,4 +1,4 @@
-"""SQLAlchemy engines as the place where a database is, loops, and forks."""
+"""Participants configured with a SQLAlchemy engine, and their use across event loops and forks."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ KINDS = [create_engine, create_async_engine]
 
 @pytest.fixture(params=KINDS, ids=["Engine", "AsyncEngine"])
 async def make(request: pytest.FixtureRequest) -> AsyncIterator[Callable[..., Any]]:
-    """Makes engines of either face, which are disposed of at the end."""
-    made: list[AnyEngine] = []
+    """A factory of sync or async engines, which are disposed of after the test."""
+    engines: list[AnyEngine] = []
 
     def make(*args: Any, **options: Any) -> AnyEngine:
-        made.append(request.param(*args, **options))
-        return made[-1]
+        engines.append(request.param(*args, **options))
+        return engines[-1]
 
     yield make
-    for each in made:
-        if isinstance(each, AsyncEngine):
-            await each.dispose()
+    for engine in engines:
+        if isinstance(engine, AsyncEngine):
+            await engine.dispose()
         else:
-            each.dispose()
+            engine.dispose()
 
 
 def inner(engine: AnyEngine) -> Engine:
@@ -81,19 +81,19 @@ async def test_connections_are_made_by_the_engines_own_means(
     wrong = make_url(sqlalchemy_url(database)).set(password="wrong")
     right = make_url(sqlalchemy_url(database)).password
     engine = make(wrong, isolation_level="REPEATABLE READ", pool_size=1, max_overflow=0)
-    seen: list[str] = []
+    events: list[str] = []
 
     @event.listens_for(inner(engine), "do_connect")
     def give_the_password(_: Any, __: Any, ___: Any, parameters: dict[str, Any]) -> None:
         parameters["password"] = right
-        seen.append("do_connect")
+        events.append("do_connect")
 
     @event.listens_for(inner(engine), "connect")
     def choose_a_path(raw: Any, _: Any) -> None:
         cursor = raw.cursor()
         cursor.execute("SET search_path = pg_catalog, public")
         cursor.close()
-        seen.append("connect")
+        events.append("connect")
 
     bank = Bank((database, second_database), (engine, second_database))
     async with bank.coordinator:
@@ -104,7 +104,7 @@ async def test_connections_are_made_by_the_engines_own_means(
             cursor = await connection.execute("SHOW transaction_isolation")
             assert await cursor.fetchone() == ("repeatable read",)
         await transfer(bank)
-    assert seen == ["do_connect", "connect"] * (len(seen) // 2)
+    assert events == ["do_connect", "connect"] * (len(events) // 2)
     assert bank.balances() == (99, 101)
 
 
@@ -141,9 +141,9 @@ async def test_an_engine_that_cannot_connect_is_an_outage_and_never_shows_its_pa
     engine = make(url)
     bank = Bank((database, second_database), (engine, second_database))
     async with bank.coordinator:
-        opened = bank.accounts._manager
-        assert opened is not None
-        opened.pool._close_idle()
+        manager = bank.accounts._manager
+        assert manager is not None
+        manager.pool._close_idle()
 
         @event.listens_for(inner(engine), "do_connect")
         def fail(*_: object) -> None:
@@ -191,7 +191,7 @@ def test_a_second_loop_is_refused_while_open_and_welcome_afterwards(database: st
     participant = PostgreSQL("accounts", database)
 
     async def open_elsewhere() -> None:
-        with pytest.raises(ConfigurationError, match="is open already"):
+        with pytest.raises(ConfigurationError, match="is already open"):
             await participant.open(binding())
 
     async def open_here() -> None:
@@ -230,7 +230,7 @@ def child(connection):
     else:
         raise AssertionError("the parent's connection was used")
     try:
-        bank.accounts._opened()
+        bank.accounts._require_open()
     except ConfigurationError as error:
         assert "before a fork" in str(error), error
     else:
@@ -276,7 +276,7 @@ print(*bank.balances(), bank.nothing_is_prepared())
 
 
 def run(program: str, *arguments: str) -> list[str]:
-    """The words that a program of its own prints."""
+    """Run `program` in a child process and return the words that it prints."""
     finished = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(program), *arguments],
         cwd=Path(__file__).parents[3],

@@ -1,4 +1,4 @@
-"""What SQLAlchemy and its engine do by themselves to a session or connection that takes part."""
+"""Actions that SQLAlchemy and its engine take on an enlisted session or connection."""
 
 from __future__ import annotations
 
@@ -48,31 +48,31 @@ def blocking_engine(database: str) -> Iterator[Engine]:
     engine.dispose()
 
 
-# Connections that SQLAlchemy gives up.
+# Connections that SQLAlchemy invalidates.
 
 
 def complaints(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize("make", [AsyncSession, AsyncEngine.connect])
 async def test_a_cancelled_statement_leaves_no_connection_open(
     shop: Shop, engine: AsyncEngine, make: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
-    made: list[Any] = []
-    event.listen(engine.sync_engine, "connect", lambda raw, _: made.append(raw))
+    connections: list[Any] = []
+    event.listen(engine.sync_engine, "connect", lambda raw, _: connections.append(raw))
 
     async def request() -> None:
-        async with make(engine) as mine, shop.coordinator.transaction():
-            await shop.accounts.enlist(mine)
-            await mine.execute(text(SLOW))
+        async with make(engine) as external, shop.coordinator.transaction():
+            await shop.accounts.enlist(external)
+            await external.execute(text(SLOW))
 
     task = asyncio.create_task(request())
     await asyncio.to_thread(wait_until, lambda: running(shop.urls[0], "pg_sleep"))
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    assert [raw.closed for raw in made] == [True]
+    assert [raw.closed for raw in connections] == [True]
     assert not complaints(caplog)
 
 
@@ -93,12 +93,12 @@ async def test_a_swallowed_cancellation_votes_no(shop: Shop, engine: AsyncEngine
 async def test_a_deadline_during_a_statement_is_no_error_of_the_pool(
     shop: Shop, engine: AsyncEngine, make: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with make(engine) as mine:
+    async with make(engine) as external:
         with pytest.raises(TransactionAborted, match="deadline"):
             async with shop.coordinator.transaction(timeout=0.5):
-                await shop.accounts.enlist(mine)
-                await mine.execute(text(SLOW))
-        assert await mine.scalar(text("SELECT 1")) == 1
+                await shop.accounts.enlist(external)
+                await external.execute(text(SLOW))
+        assert await external.scalar(text("SELECT 1")) == 1
     assert not complaints(caplog)
 
 
@@ -109,18 +109,18 @@ def test_nor_is_it_in_a_thread(
     make: Callable[..., Any],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    with make(blocking_engine) as mine:
+    with make(blocking_engine) as external:
         with (
             pytest.raises(TransactionAborted, match="deadline"),
             blocking_shop.coordinator.blocking.transaction(timeout=0.5),
         ):
-            blocking_shop.accounts.blocking.enlist(mine)
-            mine.execute(text(SLOW))
-        assert mine.scalar(text("SELECT 1")) == 1
+            blocking_shop.accounts.blocking.enlist(external)
+            external.execute(text(SLOW))
+        assert external.scalar(text("SELECT 1")) == 1
     assert not complaints(caplog)
 
 
-# What the engine's listeners do to a new connection.
+# Engine listeners that run on a new connection.
 
 
 def set_tenant(raw: Any, *_: object) -> None:

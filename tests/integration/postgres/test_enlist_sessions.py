@@ -1,4 +1,4 @@
-"""Sessions and connections of SQLAlchemy that somebody else made, and the other verbs' way out."""
+"""Enlisting SQLAlchemy sessions and connections that the application created."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.support.postgres import query
 
 
 class SharedShop(Shop):
-    """With an engine of somebody's on the first database, of one connection."""
+    """A shop with an application engine on the first database, with a pool of one connection."""
 
     def __init__(self, first: str, second: str) -> None:
         super().__init__(first, second)
@@ -56,7 +56,7 @@ async def shop(database: str, second_database: str) -> AsyncIterator[SharedShop]
 async def test_a_session_takes_part_and_is_its_owners_again(shop: SharedShop) -> None:
     async with AsyncSession(shop.engine) as session:
         for attempt in ("ursula", "octavia"):
-            session.add(Author(name=attempt))  # before it takes part: pending is not work yet
+            session.add(Author(name=attempt))  # pending objects may precede enlistment
             async with shop.transaction():
                 await shop.accounts.enlist(session)
                 await shop.accounts.enlist(session)  # twice is harmless
@@ -76,10 +76,10 @@ async def test_a_session_takes_part_and_is_its_owners_again(shop: SharedShop) ->
 
 
 async def test_an_abort_is_a_rollback_of_the_session(shop: SharedShop) -> None:
-    heard: list[str] = []
+    events: list[str] = []
     session = AsyncSession(shop.engine)
     for name in ("after_commit", "after_rollback"):
-        event.listen(session.sync_session, name, lambda _, name=name: heard.append(name))
+        event.listen(session.sync_session, name, lambda _, name=name: events.append(name))
     author = Author(name="ursula")
     with pytest.raises(RuntimeError):
         async with shop.transaction():
@@ -87,7 +87,7 @@ async def test_an_abort_is_a_rollback_of_the_session(shop: SharedShop) -> None:
             session.add(author)
             await session.flush()
             raise RuntimeError
-    assert heard == ["after_rollback"] and author not in session
+    assert events == ["after_rollback"] and author not in session
     shop.assert_nothing_is_left()
     session.add(Author(name="octavia"))
     await session.commit()
@@ -96,17 +96,17 @@ async def test_an_abort_is_a_rollback_of_the_session(shop: SharedShop) -> None:
 
 
 async def test_a_connection_that_breaks_after_the_vote_changes_no_outcome(shop: SharedShop) -> None:
-    heard: list[str] = []
+    events: list[str] = []
     async with AsyncSession(shop.engine) as session:
-        event.listen(session.sync_session, "after_commit", lambda _: heard.append("commit"))
+        event.listen(session.sync_session, "after_commit", lambda _: events.append("commit"))
         async with shop.transaction() as transaction:
-            # Registered first, so that it runs before the session hears of the outcome.
+            # Registered first, so that it runs before the session is notified of the outcome.
             transaction.after_end(lambda _: raw.driver_connection.pgconn.finish())
             await shop.accounts.enlist(session)
             raw: Any = await (await session.connection()).get_raw_connection()
             (await shop.ledger.session()).add(Author(name="ursula"))
             session.add(Author(name="ursula"))
-        assert heard == ["commit"] and shop.names == [["ursula"], ["ursula"]]
+        assert events == ["commit"] and shop.names == [["ursula"], ["ursula"]]
         assert await session.scalar(select(Author.name)) == "ursula"  # on a new connection
 
 
@@ -128,9 +128,9 @@ async def test_a_connection_takes_part(shop: SharedShop) -> None:
             await shop.accounts.enlist(connection)
             await shop.accounts.enlist(connection)
             await connection.execute(text(insert % "ursula"))
-            for verb in ("commit", "rollback", "invalidate"):
-                with pytest.raises(TransactionError, match=f"{verb}\\(\\)"):
-                    await getattr(connection, verb)()
+            for method in ("commit", "rollback", "invalidate"):
+                with pytest.raises(TransactionError, match=f"{method}\\(\\)"):
+                    await getattr(connection, method)()
             (await shop.ledger.session()).add(Author(name="ursula"))
         assert shop.names == [["ursula"], ["ursula"]]
         with pytest.raises(RuntimeError):
@@ -155,7 +155,7 @@ async def test_the_isolation_level_of_the_engine_holds(shop: SharedShop) -> None
     await engine.dispose()
 
 
-# What is refused while it takes part.
+# Operations that are rejected while enlisted.
 
 
 VERBS: dict[str, Callable[[AsyncSession], Awaitable[object]]] = {
@@ -172,10 +172,10 @@ async def test_verbs_that_would_end_it_are_refused_and_lose_nothing(shop: Shared
         session.add(Author(name="flushed"))
         await session.flush()
         session.add(Author(name="pending"))
-        for verb, call in VERBS.items():
-            with pytest.raises(TransactionError) as refused:
+        for method, call in VERBS.items():
+            with pytest.raises(TransactionError) as raised:
                 await call(session)
-            assert verb in str(refused.value)
+            assert method in str(raised.value)
         with pytest.raises(IntegrityError):
             async with session.begin_nested():
                 session.add(Author(name="flushed"))
@@ -258,7 +258,7 @@ async def test_a_session_of_several_databases_is_kept_to_its_branch(shop: Shared
     shop.assert_nothing_is_left()
 
 
-# What cannot take part, and how it is told.
+# Objects that cannot be enlisted.
 
 
 async def refused(

@@ -1,4 +1,4 @@
-"""Work under a lock: PostgreSQL compares the token in the transaction that it protects."""
+"""Fencing: PostgreSQL checks a lock's token in the transaction that the lock protects."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ SET = "UPDATE account SET balance = %s WHERE id = 'alice'"
 
 
 class Shop:
-    """Two processes, as it were, that share a log and a database."""
+    """Two coordinators that simulate processes sharing a log and a database."""
 
     def __init__(self, url: str, level: IsolationLevel | None = None) -> None:
         async def configure(connection: psycopg.AsyncConnection[Any]) -> None:
@@ -43,8 +43,8 @@ class Shop:
         self.url = url
         self.places = [PostgreSQL("accounts", url, configure=configure) for _ in range(2)]
         self.coordinators = [
-            Coordinator("memory:fences", cluster="shop", participants=[each])
-            for each in self.places
+            Coordinator("memory:fences", cluster="shop", participants=[participant])
+            for participant in self.places
         ]
 
     @property
@@ -63,8 +63,8 @@ async def open_shop(database: str) -> AsyncIterator[Callable[..., Any]]:
 
         async def open_one(level: IsolationLevel | None = None, *, table: bool = True) -> Shop:
             shop = Shop(database, level)
-            for each in shop.coordinators:
-                await stack.enter_async_context(each)
+            for coordinator in shop.coordinators:
+                await stack.enter_async_context(coordinator)
             if table:
                 assert await shop.places[0].fences.create()
                 assert not await shop.places[0].fences.create()
@@ -80,15 +80,15 @@ async def until_somebody_waits(url: str) -> None:
 
 
 async def overtaken(coordinator: Coordinator, name: str) -> Lock:
-    """A lock whose time is over when this returns, so that anybody may take it."""
+    """Acquire a lock that expires immediately, so that another holder can take it."""
     lock = coordinator.lock(name, ttl=0.001)
     await lock.__aenter__()
     return lock
 
 
 async def read(connection: Any) -> int:
-    found = await (await connection.execute(BALANCE)).fetchone()
-    return int(found[0])
+    row = await (await connection.execute(BALANCE)).fetchone()
+    return int(row[0])
 
 
 @pytest.mark.parametrize("level", IsolationLevel)
@@ -99,16 +99,16 @@ async def test_a_new_holder_sees_all_that_the_former_one_has_changed(
     monkeypatch.setattr(fencing, "EVICTION_INTERVAL_SECONDS", 60)
     shop = await open_shop(level)
     (old, accounts), (new, others) = shop.first, shop.second
-    former = await overtaken(old, "alice")
+    stale = await overtaken(old, "alice")
 
     async def act() -> int:
         async with new.lock("alice", wait=5) as lock:
             while True:  # as `attempts` of a transactional function does
                 try:
                     async with others.fenced(lock) as connection:
-                        seen = await read(connection)
-                        await connection.execute(SET, [seen - 10])
-                        return seen
+                        balance = await read(connection)
+                        await connection.execute(SET, [balance - 10])
+                        return balance
                 except TransactionAborted:
                     assert level is not IsolationLevel.READ_COMMITTED
 
@@ -122,17 +122,17 @@ async def test_a_new_holder_sees_all_that_the_former_one_has_changed(
         await until_somebody_waits(shop.url)
         return state
 
-    async with accounts.fenced(former) as connection:
+    async with accounts.fenced(stale) as connection:
         assert await read(connection) == 100
         await connection.execute(SET, [77])
         monkeypatch.setattr(log, "read_key", read_key_and_stall)
     assert await acting[0] == 77
     assert query(shop.url, BALANCE) == [(67,)]
     with pytest.raises(LockLost, match="has seen a later holder"):
-        async with accounts.fenced(former):
+        async with accounts.fenced(stale):
             pass
     with pytest.raises(LockLost):
-        await former.__aexit__(None, None, None)
+        await stale.__aexit__(None, None, None)
 
 
 async def test_a_prepared_branch_of_the_former_holder_ends_first(
@@ -143,20 +143,22 @@ async def test_a_prepared_branch_of_the_former_holder_ends_first(
     table = fence_table.TABLE
     with psycopg.connect(database) as dead:
         dead.execute(
-            fence_table.store_tokens_sql(table, [HeldLock("alice", coordinator.engine().draw())])
+            fence_table.store_tokens_sql(
+                table, [HeldLock("alice", coordinator.engine().generate_id())]
+            )
         )
         dead.execute(SET, [50])
         dead.execute("PREPARE TRANSACTION 'of the former holder'")
     async with coordinator.lock("alice") as lock, asyncio.TaskGroup() as tasks:
 
-        async def look() -> int:
+        async def read_fenced() -> int:
             async with accounts.fenced(lock) as connection:
                 return await read(connection)
 
-        looking = tasks.create_task(look())
+        reading = tasks.create_task(read_fenced())
         await until_somebody_waits(database)
         query(database, "COMMIT PREPARED 'of the former holder'")
-    assert looking.result() == 50
+    assert reading.result() == 50
 
 
 async def test_a_transaction_that_has_lost_its_lock_aborts_everywhere(
@@ -165,7 +167,7 @@ async def test_a_transaction_that_has_lost_its_lock_aborts_everywhere(
     """Also where the exception is swallowed, and where nothing was compared in the database."""
     shop = await open_shop()
     (old, accounts), (new, others) = shop.first, shop.second
-    former = await overtaken(old, "alice")
+    stale = await overtaken(old, "alice")
     with pytest.raises(TransactionAborted, match="not held any more") as aborted:
         async with old.transaction():
             connection = await accounts.connection()
@@ -178,13 +180,13 @@ async def test_a_transaction_that_has_lost_its_lock_aborts_everywhere(
     with pytest.raises(TransactionAborted, match="later holder"):
         async with old.transaction():
             with pytest.raises(LockLost):
-                await accounts.connection(lock=former)
+                await accounts.connection(lock=stale)
     assert query(shop.url, BALANCE) == [(100,)]
     with pytest.raises(LockLost):  # from here on it is known at the beginning
         async with old.transaction():
             pass
     with pytest.raises(LockLost):
-        await former.__aexit__(None, None, None)
+        await stale.__aexit__(None, None, None)
 
 
 async def test_one_database_that_compares_the_token_commits_in_one_phase(
@@ -197,7 +199,7 @@ async def test_one_database_that_compares_the_token_commits_in_one_phase(
             assert await accounts.connection(lock=lock) is connection
             assert await accounts.connection() is connection
             await connection.execute(SET, [90])
-        assert [each async for each in scan_all_records(coordinator.engine().log)] == []
+        assert [record async for record in scan_all_records(coordinator.engine().log)] == []
         tokens = dict(query(database, "SELECT * FROM syncpoint_fence"))
         assert tokens == lock.tokens
         with pytest.raises(ConfigurationError, match="several names"):
@@ -211,7 +213,7 @@ async def test_the_lock_is_named_before_anything_is_read(open_shop: Callable[...
             async with coordinator.transaction():
                 await accounts.connection()
                 await accounts.connection(lock=lock)
-        with pytest.raises(TransactionError, match="another one runs here"):
+        with pytest.raises(TransactionError, match="another one is active"):
             async with coordinator.transaction(), accounts.fenced(lock):
                 pass
 
@@ -229,7 +231,7 @@ async def test_sessions_and_lent_connections_compare_it_too(
 ) -> None:
     shop = await open_shop()
     (old, accounts), (new, others) = shop.first, shop.second
-    former = await overtaken(old, "alice")
+    stale = await overtaken(old, "alice")
     async with new.lock("alice", wait=5) as lock:
         async with new.transaction():
             session = await others.session(lock=lock)
@@ -239,18 +241,18 @@ async def test_sessions_and_lent_connections_compare_it_too(
             await others.enlist(own, lock=lock)
             await own.execute(text("UPDATE account SET balance = balance - 1 WHERE id = 'alice'"))
         async with await psycopg.AsyncConnection.connect(database) as own_connection:
-            for takes_part in (
-                lambda: accounts.session(lock=former),
-                lambda: accounts.enlist(own_connection, lock=former),
+            for enlist in (
+                lambda: accounts.session(lock=stale),
+                lambda: accounts.enlist(own_connection, lock=stale),
             ):
-                former._lost = None
+                stale._lost = None
                 with pytest.raises(LockLost, match="later holder"):
                     async with old.transaction():
-                        await takes_part()
+                        await enlist()
         await engine.dispose()
     assert query(database, BALANCE) == [(59,)]
     with pytest.raises(LockLost):
-        await former.__aexit__(None, None, None)
+        await stale.__aexit__(None, None, None)
 
 
 def test_threads_compare_it_too(database: str) -> None:
@@ -259,17 +261,17 @@ def test_threads_compare_it_too(database: str) -> None:
     first, second = Shop(database).first, Shop(database).second
     (old, accounts), (new, others) = first, second
     with old.blocking, new.blocking:
-        former = old.blocking.lock("alice", ttl=0.001)
-        former.__enter__()
+        stale = old.blocking.lock("alice", ttl=0.001)
+        stale.__enter__()
         with new.blocking.lock("alice", wait=5) as lock:
             with others.blocking.fenced(lock) as connection:
                 connection.execute(SET, [60])
             with new.blocking.transaction():
                 others.blocking.session(lock=lock).execute(text(BALANCE))
-        with pytest.raises(LockLost, match="later holder"), accounts.blocking.fenced(former):
+        with pytest.raises(LockLost, match="later holder"), accounts.blocking.fenced(stale):
             pass
         with pytest.raises(LockLost):
-            former.__exit__(None, None, None)
+            stale.__exit__(None, None, None)
     assert query(database, BALANCE) == [(60,)]
 
 
@@ -292,7 +294,7 @@ async def test_a_function_under_a_lock_compares_it_without_being_told(
 
     @coordinator.transactional(lock=lambda account: f"account/{account}", attempts=3)
     async def take_one(account: str) -> None:
-        if not lost:  # a later holder has been there, as it were
+        if not lost:  # simulate a later holder
             lost.append(1)
             query(database, f"INSERT INTO syncpoint_fence VALUES ('account/{account}', {2**60})")
         connection = await accounts.connection()

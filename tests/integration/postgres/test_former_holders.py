@@ -1,4 +1,4 @@
-"""A lock's former holder neither commits nor blocks its successor, in any schema or role."""
+"""A lock's previous holder neither commits nor blocks its successor, in any schema or role."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The gate with real pools: crossing and nesting never deadlock, idle bodies starve nobody."""
+"""The concurrency limiter with real pools: no deadlocks, and no starvation by idle transactions."""
 
 from __future__ import annotations
 
@@ -113,14 +113,14 @@ async def test_a_wait_ends_in_time_and_names_the_holders(shop: Shop) -> None:
                 transaction.waits_end = transaction.loop.time() + 0.05
                 await note(accounts, "late")
 
-        begun = asyncio.get_running_loop().create_task(late(), context=contextvars.Context())
-        with pytest.raises(TransactionAborted, match=f"now these do: {holder.id}") as raised:
-            await begun
+        task = asyncio.get_running_loop().create_task(late(), context=contextvars.Context())
+        with pytest.raises(TransactionAborted, match=f"Slots are held by: {holder.id}") as raised:
+            await task
     assert raised.value.retryable
 
 
 def of_limited_role(url: str, connections: int) -> str:
-    """The url for a new role that may have so many connections and no more."""
+    """Create a role limited to `connections` connections and return its URL."""
     role = f"limited_{secrets.token_hex(4)}"
     query(url, f"CREATE ROLE {role} LOGIN PASSWORD 'few' CONNECTION LIMIT {connections}")
     query(url, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
@@ -140,15 +140,15 @@ async def test_where_a_server_has_no_room_transactions_wait_instead_of_failing(
         await note(accounts, secrets.token_hex(8))
 
     async with coordinator:
-        once, again = (coordinator.transactional(attempts=most)(write) for most in (1, 3))
+        once, again = (coordinator.transactional(attempts=attempts)(write) for attempts in (1, 3))
         first = await asyncio.gather(*(once() for _ in range(60)), return_exceptions=True)
-        refused = [each for each in first if each is not None]
-        assert 0 < len(refused) < 60
-        for each in refused:
-            assert isinstance(each, TransactionAborted) and each.retryable
-            assert "too many connections" in str(each)
+        rejected = [error for error in first if error is not None]
+        assert 0 < len(rejected) < 60
+        for error in rejected:
+            assert isinstance(error, TransactionAborted) and error.retryable
+            assert "too many connections" in str(error)
         async with asyncio.timeout(20):
             while coordinator.engine().limiter.max_slots > 6:
                 await asyncio.sleep(0)
         await asyncio.gather(*(again() for _ in range(60)))
-    assert notes(database) == 120 - len(refused)
+    assert notes(database) == 120 - len(rejected)

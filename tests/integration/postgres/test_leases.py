@@ -1,4 +1,4 @@
-"""Leases: what user code may do with a connection, and that a dead one never reaches another."""
+"""Managed connections: what user code may do, and that an expired one affects no later user."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def until(condition: Any, seconds: float = 10.0) -> None:
 
 
 def running(url: str, part: str) -> bool:
-    """Whether a session of the database is executing a statement that contains `part`."""
+    """Return True if a session of the database is executing a statement that contains `part`."""
     return bool(
         query(
             url,
@@ -74,11 +74,17 @@ async def test_it_is_a_psycopg_connection_and_one_for_the_transaction(
 
 async def test_concurrent_first_calls_get_one_branch_and_one_begin(accounts: PostgreSQL) -> None:
     async with trial(bound(accounts)) as transaction:
-        leases = await asyncio.gather(*(accounts.connection() for _ in range(8)))
-        assert len({id(lease) for lease in leases}) == 1 and len(transaction.branches) == 1
+        connections = await asyncio.gather(*(accounts.connection() for _ in range(8)))
+        assert (
+            len({id(connection) for connection in connections}) == 1
+            and len(transaction.branches) == 1
+        )
         # Statements of concurrent tasks take turns.
         cursors = await asyncio.gather(
-            *(lease.execute("SELECT %s::int", (n,)) for n, lease in enumerate(leases))
+            *(
+                connection.execute("SELECT %s::int", (n,))
+                for n, connection in enumerate(connections)
+            )
         )
         assert [await cursor.fetchone() for cursor in cursors] == [(n,) for n in range(8)]
     await accounts.rollback(transaction.branch)
@@ -114,13 +120,13 @@ async def test_a_connection_that_opens_while_the_transaction_ends_is_refused(
             while not transaction.branches:
                 await asyncio.sleep(0)
     vote = await participant.prepare(transaction.branch.xid)
-    leased: object = (await asyncio.gather(stray, return_exceptions=True))[0]
-    if isinstance(leased, AsyncConnection):  # BEGIN was faster
+    result: object = (await asyncio.gather(stray, return_exceptions=True))[0]
+    if isinstance(result, AsyncConnection):  # BEGIN was faster
         assert vote.kind is VoteKind.READ_ONLY
         with pytest.raises(TransactionError):
-            await leased.execute("SELECT 1")
+            await result.execute("SELECT 1")
     else:
-        assert vote.kind is VoteKind.ABORTED and isinstance(leased, TransactionError)
+        assert vote.kind is VoteKind.ABORTED and isinstance(result, TransactionError)
     await participant.rollback(transaction.branch)
     assert participant._manager is not None
     assert participant._manager.branches == {} and participant._manager._entries == {}
@@ -131,14 +137,14 @@ async def test_an_ended_branch_cannot_be_begun_again(accounts: PostgreSQL) -> No
     """A second task that was waiting to open the connection comes too late."""
     async with trial(bound(accounts)) as transaction:
         await accounts.connection()
-    opened = accounts._manager
-    assert opened is not None
-    work = opened.branches[transaction.branch.id]
+    manager = accounts._manager
+    assert manager is not None
+    work = manager.branches[transaction.branch.id]
     await accounts.rollback(transaction.branch)
-    session = await opened.pool.acquire(transaction.deadline)
+    session = await manager.pool.acquire(transaction.deadline)
     with pytest.raises(TransactionError, match="is over"):
         await work.begin(session, BeginOptions(), transaction.deadline)
-    assert opened.pool._free_slots == opened.pool.size
+    assert manager.pool._free_slots == manager.pool.size
 
 
 async def test_a_descriptor_stays_open_until_its_waiter_has_let_go(
@@ -165,10 +171,10 @@ def _state(connection: AsyncConnection[Any]) -> psycopg.pq.ConnStatus:
 async def test_verbs_raise_and_say_what_to_do(accounts: PostgreSQL) -> None:
     async with trial(bound(accounts)) as transaction:
         connection = await accounts.connection()
-        for verb, part in [
+        for method, part in [
             (connection.commit, "returning from the transactional function"),
             (connection.rollback, "raise an exception"),
-            (connection.close, "given back"),
+            (connection.close, "released when the transaction ends"),
             (lambda: connection.set_autocommit(True), "connection of your own"),
             (lambda: connection.tpc_begin("x"), "two-phase commit"),
             (connection.tpc_prepare, "two-phase commit"),
@@ -176,7 +182,7 @@ async def test_verbs_raise_and_say_what_to_do(accounts: PostgreSQL) -> None:
             (connection.tpc_rollback, "two-phase commit"),
         ]:
             with pytest.raises(TransactionError, match=part):
-                await verb()
+                await method()
         await connection.execute("SELECT 1")
     await accounts.rollback(transaction.branch)
 
@@ -188,7 +194,7 @@ async def test_outside_a_transaction_or_a_coordinator(database: str, accounts: P
     async with trial(binding()):
         with pytest.raises(ConfigurationError, match="is not open"):
             await closed.connection()
-        with pytest.raises(ConfigurationError, match="another coordinator"):
+        with pytest.raises(ConfigurationError, match="a different coordinator"):
             await accounts.connection()
 
 
@@ -462,7 +468,7 @@ async def test_limits_apply_to_each_statement(database: str) -> None:
     [(ManagedAsyncConnection, AsyncConnection), (ManagedSyncConnection, psycopg.Connection)],
 )
 def test_a_lease_overrides_what_it_must(lease: type[Any], base: type[Any]) -> None:
-    """A new psycopg verb that ends a transaction must be looked at before it is let through."""
+    """A new psycopg method must be reviewed before it is allowed: it might end the transaction."""
     public = {name for name in dir(base) if not name.startswith("_")}
     harmless = {
         "add_notice_handler", "add_notify_handler", "adapters", "autocommit", "broken", "connect",
@@ -494,7 +500,7 @@ async def test_prepares_wait_for_a_slot_until_the_deadline(
     first, second = await worked(30, "alice"), await worked(30, "bob")
     assert (await accounts.prepare(first.xid)).kind is VoteKind.PREPARED
     waiting = asyncio.create_task(accounts.prepare(second.xid))
-    reader = await _reader(accounts)  # who has nothing to prepare needs no slot
+    reader = await _reader(accounts)  # a read-only branch needs no slot
     assert (await accounts.prepare(reader.xid)).kind is VoteKind.READ_ONLY
     assert not waiting.done() and gids(database) == [str(first.xid)]
     await accounts.rollback(first)

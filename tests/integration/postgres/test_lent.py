@@ -1,6 +1,6 @@
-"""What a user has lent is his again before he goes on, however he leaves: whole, or closed.
+"""An external connection is returned to its owner, usable or closed, however the transaction ends.
 
-His pool has one connection, so that the next request shows whether it came back.
+The owner's pool has one connection, so the next request shows whether it was returned.
 """
 
 from __future__ import annotations
@@ -68,26 +68,28 @@ def blocking_borrow(request: pytest.FixtureRequest, database: str) -> Iterator[B
     engine.dispose()
 
 
-def statement(lent: object, sql: str) -> Any:
-    """As the connection or session wants to have it."""
-    return sql if isinstance(lent, psycopg.BaseConnection) else text(sql)
+def statement(external: object, sql: str) -> Any:
+    """Return `sql` in the form that the connection or session accepts."""
+    return sql if isinstance(external, psycopg.BaseConnection) else text(sql)
 
 
 async def works(borrow: Borrow) -> None:
-    """The next request: it reads and writes for itself, and notices nothing."""
-    async with borrow() as mine:
-        await mine.execute(statement(mine, "UPDATE account SET balance = 7 WHERE id = 'bob'"))
-        await mine.commit()
+    """Run the next request, which must be able to write and commit normally."""
+    async with borrow() as external:
+        await external.execute(
+            statement(external, "UPDATE account SET balance = 7 WHERE id = 'bob'")
+        )
+        await external.commit()
 
 
 @contextmanager
 def cancelled_at(point: str, task: asyncio.Task[None]) -> Iterator[list[str]]:
-    """Cancel the task when its transaction comes there; the list says that it did."""
+    """Cancel `task` at the failpoint. The yielded list records that it was reached."""
     reached: list[str] = []
 
-    def handler(each: str) -> None:
-        if each == point and not reached:
-            reached.append(each)
+    def handler(name: str) -> None:
+        if name == point and not reached:
+            reached.append(name)
             task.cancel()
 
     failpoint.install(handler)
@@ -99,9 +101,9 @@ def cancelled_at(point: str, task: asyncio.Task[None]) -> Iterator[list[str]]:
 
 async def test_a_request_cancelled_in_its_commit(bank: Bank, borrow: Borrow) -> None:
     async def request() -> None:
-        async with borrow() as mine, bank.coordinator.transaction():
-            await bank.accounts.enlist(mine)
-            await mine.execute(statement(mine, TAKE))
+        async with borrow() as external, bank.coordinator.transaction():
+            await bank.accounts.enlist(external)
+            await external.execute(statement(external, TAKE))
             await (await bank.ledger.connection()).execute(GIVE.encode())
 
     for point in [f"{name}:{when}" for name in POINTS for when in ("before", "after")]:
@@ -120,9 +122,9 @@ async def test_a_commit_that_hangs_goes_on_without_the_caller(bank: Bank, borrow
     query(bank.direct[0], WAITS_AT_THE_COMMIT)
 
     async def request() -> None:
-        async with borrow() as mine, bank.coordinator.transaction():
-            await bank.accounts.enlist(mine)
-            await mine.execute(statement(mine, TAKE))
+        async with borrow() as external, bank.coordinator.transaction():
+            await bank.accounts.enlist(external)
+            await external.execute(statement(external, TAKE))
 
     with psycopg.connect(bank.direct[0], autocommit=True) as holder:
         holder.execute(HELD)
@@ -140,9 +142,9 @@ async def test_a_second_cancellation_is_obeyed_at_once(bank: Bank, borrow: Borro
     query(bank.direct[0], WAITS_AT_THE_COMMIT)
 
     async def request() -> None:
-        async with borrow() as mine, bank.coordinator.transaction():
-            await bank.accounts.enlist(mine)
-            await mine.execute(statement(mine, TAKE))
+        async with borrow() as external, bank.coordinator.transaction():
+            await bank.accounts.enlist(external)
+            await external.execute(statement(external, TAKE))
 
     with psycopg.connect(bank.direct[0], autocommit=True) as holder:
         holder.execute(HELD)
@@ -157,9 +159,9 @@ async def test_a_second_cancellation_is_obeyed_at_once(bank: Bank, borrow: Borro
 
 async def test_a_pool_whose_block_ends_in_the_function(bank: Bank, database: str) -> None:
     async def work(pool: AsyncConnectionPool, error: Exception | None) -> None:
-        async with bank.coordinator.transaction(), pool.connection() as mine:
-            await bank.accounts.enlist(mine)
-            await mine.execute(TAKE)
+        async with bank.coordinator.transaction(), pool.connection() as external:
+            await bank.accounts.enlist(external)
+            await external.execute(TAKE)
             if error is not None:
                 raise error
 
@@ -174,12 +176,12 @@ async def test_a_pool_whose_block_ends_in_the_function(bank: Bank, database: str
 
 
 async def test_a_block_of_its_own_that_ends_in_the_function(bank: Bank, database: str) -> None:
-    mine: list[psycopg.AsyncConnection[Any]] = []
+    external: list[psycopg.AsyncConnection[Any]] = []
 
     async def work(error: Exception | None) -> None:
         transaction = bank.coordinator.transaction()
         async with transaction, await psycopg.AsyncConnection.connect(database) as connection:
-            mine.append(connection)
+            external.append(connection)
             await bank.accounts.enlist(connection)
             await connection.execute(TAKE)
             if error is not None:
@@ -187,10 +189,10 @@ async def test_a_block_of_its_own_that_ends_in_the_function(bank: Bank, database
 
     with pytest.raises(ZeroDivisionError):
         await work(ZeroDivisionError())
-    assert mine[0].closed
+    assert external[0].closed
     with pytest.raises(TransactionError, match="put the block around the function"):
         await work(None)
-    await mine[1].close()
+    await external[1].close()
     assert bank.balances()[0] == 100
 
 
@@ -201,13 +203,13 @@ def test_a_thread_whose_time_is_up(
         for _ in range(2):
             with (
                 pytest.raises(TransactionAborted, match="deadline"),
-                blocking_borrow() as mine,
+                blocking_borrow() as external,
                 bank.coordinator.blocking.transaction(timeout=0.3),
             ):
-                bank.accounts.blocking.enlist(mine)
-                mine.execute(statement(mine, SLOW))
-            with blocking_borrow() as mine:
-                mine.execute(statement(mine, "SELECT 1"))
+                bank.accounts.blocking.enlist(external)
+                external.execute(statement(external, SLOW))
+            with blocking_borrow() as external:
+                external.execute(statement(external, "SELECT 1"))
 
 
 def test_a_body_that_outlives_its_deadline_writes_nothing_beside(
@@ -215,21 +217,21 @@ def test_a_body_that_outlives_its_deadline_writes_nothing_beside(
 ) -> None:
     with (
         blocking_bank((database, second_database)) as bank,
-        psycopg.connect(database, autocommit=True) as mine,
+        psycopg.connect(database, autocommit=True) as external,
     ):
         with (
             pytest.raises(TransactionAborted, match="deadline"),
             bank.coordinator.blocking.transaction(timeout=0.2),
         ):
-            bank.accounts.blocking.enlist(mine)
-            mine.execute("SELECT 1")
-            pid = mine.info.backend_pid
+            bank.accounts.blocking.enlist(external)
+            external.execute("SELECT 1")
+            pid = external.info.backend_pid
             idle = f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid} AND state = 'idle'"
             wait_until(lambda: query(database, idle))  # it was rolled back
             with pytest.raises(TransactionError, match="cannot be used any more"):
-                mine.execute(TAKE)
+                external.execute(TAKE)
         assert bank.balances()[0] == 100
-        mine.execute(TAKE)
+        external.execute(TAKE)
         assert bank.balances()[0] == 99
 
 
@@ -239,50 +241,52 @@ def test_a_body_that_outlives_its_deadline_writes_nothing_beside(
 @pytest.mark.parametrize("through", ["handlers", "notifies"])
 @pytest.mark.parametrize("databases", [1, 2])
 async def test_notifications_arrive_in_order(bank: Bank, through: str, databases: int) -> None:
-    heard: list[str] = []
+    payloads: list[str] = []
 
-    def tell(payload: str) -> None:
+    def notify(payload: str) -> None:
         query(bank.direct[0], f"SELECT pg_notify('news', '{payload}')")
 
-    mine = await psycopg.AsyncConnection.connect(bank.direct[0], autocommit=True)
-    async with mine:
+    external = await psycopg.AsyncConnection.connect(bank.direct[0], autocommit=True)
+    async with external:
         if through == "handlers":
-            mine.add_notify_handler(lambda each: heard.append(each.payload))
-        await mine.execute("LISTEN news")
+            external.add_notify_handler(lambda message: payloads.append(message.payload))
+        await external.execute("LISTEN news")
         for number in range(3):
-            tell(f"{number} before")
+            notify(f"{number} before")
             async with bank.coordinator.transaction():
-                await bank.accounts.enlist(mine)
-                await mine.execute(TAKE)
-                tell(f"{number} during")
+                await bank.accounts.enlist(external)
+                await external.execute(TAKE)
+                notify(f"{number} during")
                 if databases == 2:
                     await (await bank.ledger.connection()).execute(GIVE.encode())
             if through == "notifies":
-                heard += [each.payload async for each in mine.notifies(timeout=0)]
-        assert heard == [f"{number} {when}" for number in range(3) for when in ("before", "during")]
+                payloads += [message.payload async for message in external.notifies(timeout=0)]
+        assert payloads == [
+            f"{number} {when}" for number in range(3) for when in ("before", "during")
+        ]
 
 
 def test_they_reach_a_thread_and_a_handler_that_fails_changes_nothing(
     database: str, second_database: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    heard: list[str] = []
+    payloads: list[str] = []
 
-    def handler(each: psycopg.Notify) -> None:
-        heard.append(each.payload)
+    def handler(item: psycopg.Notify) -> None:
+        payloads.append(item.payload)
         raise ValueError("secret")
 
     with (
         blocking_bank((database, second_database)) as bank,
-        psycopg.connect(database, autocommit=True) as mine,
+        psycopg.connect(database, autocommit=True) as external,
     ):
-        mine.add_notify_handler(handler)
-        mine.execute("LISTEN news")
+        external.add_notify_handler(handler)
+        external.execute("LISTEN news")
         with bank.coordinator.blocking.transaction():
-            bank.accounts.blocking.enlist(mine)
-            mine.execute(TAKE)
+            bank.accounts.blocking.enlist(external)
+            external.execute(TAKE)
             for payload in "12":
                 query(database, f"SELECT pg_notify('news', '{payload}')")
             bank.ledger.blocking.connection().execute(GIVE)
-        assert heard == ["1", "2"] and bank.balances() == (99, 101)
-    told = [each for each in caplog.records if getattr(each, "what", "") == "handler-failed"]
-    assert len(told) == 2 and "secret" not in caplog.text
+        assert payloads == ["1", "2"] and bank.balances() == (99, 101)
+    failures = [item for item in caplog.records if getattr(item, "what", "") == "handler-failed"]
+    assert len(failures) == 2 and "secret" not in caplog.text

@@ -187,7 +187,7 @@ async def test_pooler_does_not_hide_replaced_server(primary, replacement):
                 query(copy.url(), "SELECT pg_promote()")
             send_heartbeats(f"{copy.url()}?schema={schema}", 1000)
             reasons = []
-            log._keys.continuity.on_restore = lambda server, reason: reasons.append(reason)
+            log._client.continuity.on_restore = lambda server, reason: reasons.append(reason)
             for request in (log.propose(Proposal(lost, ABORT)), log.read(lost)):
                 with pytest.raises(LogUnavailable, match="may lack decisions"):
                     await request
@@ -197,7 +197,7 @@ async def test_pooler_does_not_hide_replaced_server(primary, replacement):
 
 
 async def test_older_copy_without_colocated_decision_is_rejected(database, second_database):
-    """The schema goes back inside a running server, so no session ends."""
+    """The schema is reverted inside a running server, so no session ends."""
     query(second_database, "DROP SCHEMA IF EXISTS log_reverted CASCADE")
     bank = Bank(f"{second_database}?schema=log_reverted", database, second_database)
     async with bank.coordinator as coordinator:
@@ -252,12 +252,12 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
                 await heartbeats.perform(heartbeat)
                 await heartbeats.close()
                 assert (await log.read(decided)).record.decision == COMMIT
-                assert (await log.propose(Proposal(place.draw(), COMMIT))).ours
+                assert (await log.propose(Proposal(place.draw(), COMMIT))).created
 
                 await asyncio.to_thread(standby.stop)
                 await asyncio.to_thread(primary.start)
                 with pytest.raises(LogUnavailable, match="former primary"):
-                    await log._keys.perform(heartbeat, seconds=1.5)
+                    await log._client.perform(heartbeat, seconds=1.5)
         finally:
             standby.stop()
             query(primary.start().url(), "ALTER SYSTEM RESET synchronous_standby_names")

@@ -1,4 +1,4 @@
-"""The decision log in a PostgreSQL database: lost servers and answers, older copies, and rights."""
+"""The decision log in PostgreSQL: lost servers and responses, restores and privileges."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def opened(url: str) -> AsyncIterator[tuple[Log, Place]]:
 
 @pytest.fixture
 def server() -> Iterator[EmbeddedServer]:
-    """One that a test may lose."""
+    """A server that the test may stop or kill."""
     with EmbeddedServer({"wal_level": "replica", "max_wal_senders": "4"}) as server:
         yield server
 
@@ -66,48 +66,46 @@ async def test_of_two_processes_one_decides(url: str) -> None:
     async with opened(url) as (one, place):
         other = await place.open()
         ids = [place.draw() for _ in range(200)]
-        asked = [
-            log.propose(Proposal(each, decision))
-            for each in ids
+        proposals = [
+            log.propose(Proposal(transaction, decision))
+            for transaction in ids
             for log, decision in ((one, COMMIT), (other, ABORT))
         ]
-        answers = await asyncio.gather(*asked)
-        for ours, theirs in zip(answers[::2], answers[1::2], strict=True):
+        results = await asyncio.gather(*proposals)
+        for ours, theirs in zip(results[::2], results[1::2], strict=True):
             assert isinstance(ours, Recorded) and isinstance(theirs, Recorded)
             assert ours.created is not theirs.created and ours.record == theirs.record
 
 
 async def test_a_silent_server_is_given_up_in_time(server: EmbeddedServer) -> None:
     place = PostgresURL.parse(new_log(server))
-    keys = PostgresStore(place, request_seconds=0.5)
-    await keys.open()
+    store = PostgresStore(place, request_seconds=0.5)
+    await store.open()
     step = KVTransaction(then=(Put(b"key", b"value"),))
-    await keys.perform(step)
+    await store.perform(step)
     assert server.process_id is not None
     with psycopg.connect(server.url()) as blocking:
         blocking.execute(f"LOCK TABLE {place.schema}.log")
         with pytest.raises(LogUnavailable, match="no answer within"):
-            await keys.perform(step)
-    assert (await keys.get(Get(b"key"))).pairs[0].value == b"value"
-    await keys.close()
+            await store.perform(step)
+    assert (await store.get(Get(b"key"))).pairs[0].value == b"value"
+    await store.close()
 
 
 async def test_a_process_that_stands_still_inside_a_step_holds_nobody_up(url: str) -> None:
-    """As one does whose machine was lost: the server waits for the second message of its step."""
+    """Simulate a lost machine: the server waits for the second message of its write."""
     place = PostgresURL.parse(url)
-    keys = PostgresStore(place)
-    await keys.open()
+    store = PostgresStore(place)
+    await store.open()
     step = KVTransaction(then=(Put(b"key", b"value"), Put(b"other", b"value")))
-    with closing(psycopg.connect(place.conninfo, autocommit=True)) as standing_still:
-        standing_still.execute(
-            StoreSQL(place.schema).begin_write(collect_access_set(step)).encode()
-        )
-        await keys.perform(step)
-    await keys.close()
+    with closing(psycopg.connect(place.conninfo, autocommit=True)) as stalled:
+        stalled.execute(StoreSQL(place.schema).begin_write(collect_access_set(step)).encode())
+        await store.perform(step)
+    await store.close()
 
 
 async def test_a_session_is_closed_once_nobody_reads_from_it(server: EmbeddedServer) -> None:
-    """libpq ends the process that frees a connection while it is read."""
+    """Freeing a libpq connection while it is being read crashes the process."""
     place = PostgresURL.parse(new_log(server))
     session = await StoreSession.open(place, 5.0)
     with pytest.raises(LogUnavailable, match="no answer within"):
@@ -122,15 +120,15 @@ async def test_a_session_is_closed_once_nobody_reads_from_it(server: EmbeddedSer
 async def test_sessions_that_nobody_needs_are_closed(
     url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keys = PostgresStore(PostgresURL.parse(url))
-    await keys.open()
-    await asyncio.gather(*(keys.get(Get(b"key")) for _ in range(20)))
-    assert len(keys._idle) > 1
+    store = PostgresStore(PostgresURL.parse(url))
+    await store.open()
+    await asyncio.gather(*(store.get(Get(b"key")) for _ in range(20)))
+    assert len(store._idle) > 1
     monkeypatch.setattr(client, "IDLE_SECONDS", 0.0)
     for _ in range(client.MAX_SESSIONS):
-        await keys.get(Get(b"key"))
-    assert len(keys._idle) == 1
-    await keys.close()
+        await store.get(Get(b"key"))
+    assert len(store._idle) == 1
+    await store.close()
 
 
 async def test_an_older_copy_under_a_running_process(server: EmbeddedServer) -> None:
@@ -158,8 +156,8 @@ async def test_a_promoted_standby_raises_the_horizon(server: EmbeddedServer) -> 
         query(standby.url(), "SELECT pg_promote()")
         promoted = url.replace(server.url(), standby.url())
         async with opened(promoted) as (log, _):
-            answer = await log.propose(Proposal(undecided, COMMIT))
-            assert isinstance(answer, BelowHorizon)
+            result = await log.propose(Proposal(undecided, COMMIT))
+            assert isinstance(result, BelowHorizon)
 
 
 async def test_a_lossless_failover_goes_on(server: EmbeddedServer) -> None:
@@ -178,13 +176,13 @@ async def test_with_rights_on_its_tables_alone(postgres_server: EmbeddedServer, 
     admin = postgres_server.url()
     query(admin, 'DROP ROLE IF EXISTS "log\'s role"')
     query(admin, "CREATE ROLE \"log's role\" LOGIN PASSWORD 'secret'")
-    poor = url.replace(f"postgres:{postgres_server.password}", "log%27s%20role:secret")
+    restricted = url.replace(f"postgres:{postgres_server.password}", "log%27s%20role:secret")
     try:
         with pytest.raises(ConfigurationError, match="syncpoint log create"):
-            await open_log(poor)[0].open()
+            await open_log(restricted)[0].open()
         with psycopg.connect(admin, autocommit=True) as connection:
             connection.execute(create_tables_sql(PostgresURL.parse(url).schema, "log's role"))
-        async with opened(poor) as (log, place):
+        async with opened(restricted) as (log, place):
             assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)
             assert await log.forget(10, claims_before_ms=0) == 0
     finally:
@@ -223,7 +221,7 @@ def test_the_commands_make_a_log_and_note_a_restore(
 
 
 async def test_a_full_disk_is_told_at_once(postgres_server: EmbeddedServer, url: str) -> None:
-    """A trigger says what a server says whose disk is full."""
+    """A trigger raises the error of a full disk."""
     async with opened(url) as (log, place):
         schema = PostgresURL.parse(url).schema
         full = "RAISE EXCEPTION 'could not extend file' USING ERRCODE = 'disk_full'"
@@ -247,8 +245,8 @@ async def test_behind_a_pooler(mode: str, postgres_server: EmbeddedServer, url: 
     with Pgbouncer([postgres_server.url()], {"pool_mode": mode}) as pooler:
         (pooled,) = pooler.urls
         async with opened(f"{pooled}?schema={PostgresURL.parse(url).schema}") as (log, place):
-            answers = [log.propose(Proposal(place.draw(), COMMIT)) for _ in range(100)]
-            assert all(isinstance(each, Recorded) for each in await asyncio.gather(*answers))
+            proposals = [log.propose(Proposal(place.draw(), COMMIT)) for _ in range(100)]
+            assert all(isinstance(result, Recorded) for result in await asyncio.gather(*proposals))
 
 
 async def test_what_check_says(postgres_server: EmbeddedServer, url: str) -> None:
@@ -256,13 +254,13 @@ async def test_what_check_says(postgres_server: EmbeddedServer, url: str) -> Non
     before = await log.check(Settings())  # type: ignore[attr-defined]
     assert before.log is None and "the first process that opens it" in str(before.findings)
     schema = PostgresURL.parse(url).schema
-    ((there,),) = query(postgres_server.url(), f"SELECT to_regnamespace('{schema}') IS NOT NULL")
-    assert not there
+    ((exists,),) = query(postgres_server.url(), f"SELECT to_regnamespace('{schema}') IS NOT NULL")
+    assert not exists
     identity = await log.open()
     await log.close()
-    found = await log.check(Settings())  # type: ignore[attr-defined]
-    assert found.log == identity.id
-    assert [each for each in found.findings if each.fix] == []
+    report = await log.check(Settings())  # type: ignore[attr-defined]
+    assert report.log == identity.id
+    assert [finding for finding in report.findings if finding.fix] == []
     wrong, _ = open_log(f"{url}&failover=lossless")
-    found = await wrong.check(Settings())  # type: ignore[attr-defined]
-    assert "synchronous_standby_names" in str(found.findings)
+    report = await wrong.check(Settings())  # type: ignore[attr-defined]
+    assert "synchronous_standby_names" in str(report.findings)

@@ -1,4 +1,4 @@
-"""The decision log in three databases, which are killed, silent, restored and replaced."""
+"""The Paxos log in three databases that are killed, frozen, restored and replaced."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def opened(url: str) -> AsyncIterator[tuple[Log, Place]]:
 
 @asynccontextmanager
 async def written(url: str, count: int = 1) -> AsyncIterator[tuple[Writers, Log, Place]]:
-    """So many processes write, and have begun to."""
+    """Start `count` writing processes and wait for their first decisions."""
     async with opened(url) as (log, place):
         logs = [log, *[await place.open() for _ in range(count - 1)]]
         async with Writers(place, *logs) as writers:
@@ -61,7 +61,7 @@ async def written(url: str, count: int = 1) -> AsyncIterator[tuple[Writers, Log,
 
 
 class Writers:
-    """Processes that decide without end, and remember what they were answered."""
+    """Simulated processes that propose continuously and remember the acknowledged decisions."""
 
     def __init__(self, place: Place, *logs: Log) -> None:
         self.answered: list[TransactionId] = []
@@ -87,17 +87,17 @@ class Writers:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def go_on(self, count: int = 50) -> None:
-        """Until so many more are decided."""
-        wanted = len(self.answered) + count
+        """Wait until `count` more decisions are acknowledged."""
+        target = len(self.answered) + count
         async with asyncio.timeout(60):
-            while len(self.answered) < wanted:
+            while len(self.answered) < target:
                 await asyncio.sleep(0.01)
                 assert not any(task.done() for task in self._tasks)
 
     async def end(self, log: Log) -> None:
-        """All that was answered stands."""
+        """Stop writing and assert that every acknowledged decision is stored."""
         await self.__aexit__()
-        readings = await asyncio.gather(*(log.read(each) for each in self.answered))
+        readings = await asyncio.gather(*(log.read(transaction) for transaction in self.answered))
         assert all(reading.record is not None for reading in readings)
 
 
@@ -108,7 +108,7 @@ def primary_of(log: Log, servers: Servers) -> EmbeddedServer:
 
 
 async def until_whole(url: str, servers: Servers) -> None:
-    """Every database votes, and is in the same ballot."""
+    """Wait until every database votes and is in the same ballot."""
     schema = schema_of(url)
     state = (
         f"SELECT ballot FROM {schema}.acceptor, {schema}.since_crash "
@@ -116,14 +116,14 @@ async def until_whole(url: str, servers: Servers) -> None:
     )
     async with asyncio.timeout(60):
         while True:
-            ballots = {str(query(each.url(), state)) for each in servers}
+            ballots = {str(query(server.url(), state)) for server in servers}
             if len(ballots) == 1 and "[]" not in ballots:
                 return
             await asyncio.sleep(0.1)
 
 
 async def test_killed_databases_cost_no_decision(paxos: Servers, url: str) -> None:
-    """One after the other, the primary first; and all at once, of which one does not come back."""
+    """Kill the primary twice, then all databases together, of which one stays down."""
     async with written(url, 2) as (writers, one, _):
         for _ in range(2):
             victim = primary_of(one, paxos)
@@ -132,8 +132,8 @@ async def test_killed_databases_cost_no_decision(paxos: Servers, url: str) -> No
             await asyncio.to_thread(victim.start)
             await writers.go_on()
             await until_whole(url, paxos)
-        await asyncio.gather(*(asyncio.to_thread(each.kill) for each in paxos))
-        await asyncio.gather(*(asyncio.to_thread(each.start) for each in paxos[:2]))
+        await asyncio.gather(*(asyncio.to_thread(server.kill) for server in paxos))
+        await asyncio.gather(*(asyncio.to_thread(server.start) for server in paxos[:2]))
         await writers.go_on()
         await writers.end(one)
 
@@ -141,7 +141,7 @@ async def test_killed_databases_cost_no_decision(paxos: Servers, url: str) -> No
 async def test_a_process_that_stands_still_inside_a_step_stops_no_database(
     paxos: Servers, url: str
 ) -> None:
-    """It has begun one at the primary, and its machine is lost."""
+    """The process starts a write at the primary, and then its machine is lost."""
     step = KVTransaction(then=(Put(b"log/key", b"value"),))
     async with written(url) as (writers, log, _):
         assert isinstance(log, PaxosLog)
@@ -149,8 +149,8 @@ async def test_a_process_that_stands_still_inside_a_step_stops_no_database(
         reserve = sql.AcceptorSQL(schema_of(url)).reserve(
             Append(view.ballot, view.known, (step,)), 1, collect_access_set(step)
         )
-        with closing(psycopg.connect(primary.url(), autocommit=True)) as standing_still:
-            standing_still.execute(reserve.encode())
+        with closing(psycopg.connect(primary.url(), autocommit=True)) as stalled:
+            stalled.execute(reserve.encode())
             await writers.go_on()
             await until_whole(url, paxos)
         await writers.end(log)
@@ -163,9 +163,9 @@ async def test_behind_poolers_that_lend_a_session_for_a_transaction(
     transactions = {"pool_mode": "transaction", "default_pool_size": "3", "server_login_retry": "1"}
     with ExitStack() as stack:
         by_poolers = url
-        for each in paxos:
-            pooler = stack.enter_context(Pgbouncer([each.url()], transactions))
-            by_poolers = by_poolers.replace(each.address, pooler[0].address)
+        for server in paxos:
+            pooler = stack.enter_context(Pgbouncer([server.url()], transactions))
+            by_poolers = by_poolers.replace(server.address, pooler[0].address)
         by_poolers = by_poolers.replace("/postgres?", "/d0?")
         async with written(by_poolers, 2) as (writers, log, _):
             victim = primary_of(log, paxos)
@@ -190,22 +190,22 @@ async def test_a_silent_primary_is_replaced(paxos: Servers, url: str) -> None:
 async def test_each_process_is_cut_off_from_another_database(paxos: Servers, url: str) -> None:
     """So whichever is the primary, one of them cannot reach it."""
     async with AsyncExitStack() as stack:
-        every = []
+        processes = []
         for _ in range(3):
-            proxies = [await stack.enter_async_context(Proxy(each.port)) for each in paxos]
+            proxies = [await stack.enter_async_context(Proxy(server.port)) for server in paxos]
             by_proxies = url
-            for each, proxy in zip(paxos, proxies, strict=True):
-                by_proxies = by_proxies.replace(each.address, f"127.0.0.1:{proxy.port}")
+            for server, proxy in zip(paxos, proxies, strict=True):
+                by_proxies = by_proxies.replace(server.address, f"127.0.0.1:{proxy.port}")
             writers, log, _ = await stack.enter_async_context(written(by_proxies))
-            every.append((writers, log, proxies))
-        for number, (_, _, proxies) in enumerate(every):
+            processes.append((writers, log, proxies))
+        for number, (_, _, proxies) in enumerate(processes):
             proxies[number].black_hole()
-        await asyncio.gather(*(writers.go_on(20) for writers, _, _ in every))
-        for _, _, proxies in every:
+        await asyncio.gather(*(writers.go_on(20) for writers, _, _ in processes))
+        for _, _, proxies in processes:
             for proxy in proxies:
                 proxy.heal()
-        await asyncio.gather(*(writers.go_on() for writers, _, _ in every))
-        for writers, log, _ in every:
+        await asyncio.gather(*(writers.go_on() for writers, _, _ in processes))
+        for writers, log, _ in processes:
             await writers.end(log)
 
 
@@ -214,14 +214,14 @@ def from_a_base_backup(server: EmbeddedServer, schema: str) -> Callable[[], None
     backup.take()
 
     def restore() -> None:
-        """The server's data are those of the backup from now on."""
+        """Replace the server's data with the backup."""
         replace(server, backup)
 
     return restore
 
 
 def replace(server: EmbeddedServer, copy: BaseBackup) -> None:
-    """The copy goes on in the place of the server."""
+    """Restart `server` on the data of `copy`."""
     server.stop()
     copy.port = server.port
     server._home, copy._home = copy._home, server._home
@@ -256,11 +256,11 @@ def from_a_dump(server: EmbeddedServer, schema: str) -> Callable[[], None]:
 async def test_a_restored_database_is_copied_anew(
     prepare: Callable[[EmbeddedServer, str], Callable[[], None]], paxos: Servers, url: str
 ) -> None:
-    """It had promised and accepted what it does not know any more."""
+    """The restored database has lost promises and values that it had accepted."""
     async with written(url) as (writers, log, _):
         restore = await asyncio.to_thread(prepare, paxos[2], schema_of(url))
         await writers.go_on(200)
-        await asyncio.sleep(2 * 0.5)  # the others take notes twice a second
+        await asyncio.sleep(2 * 0.5)  # the other members record its progress twice a second
         await writers.go_on()
         await asyncio.to_thread(restore)
         await writers.go_on()
@@ -273,27 +273,27 @@ async def test_a_restored_database_is_copied_anew(
 async def test_a_member_is_replaced_under_load(
     paxos: Servers, url: str, postgres_server: EmbeddedServer
 ) -> None:
-    """Processes that name the former database go on."""
-    schema, gone = schema_of(url), paxos[2]
+    """Processes whose URL still names the old database keep working."""
+    schema, removed = schema_of(url), paxos[2]
     query(postgres_server.url(), f"DROP SCHEMA IF EXISTS {schema} CASCADE")
     login = f"CREATE ROLE {schema} SUPERUSER LOGIN PASSWORD 'secret'"
-    for each in (*paxos, postgres_server):
-        query(each.url(), login)
-    named = [each.address for each in paxos]
-    former = url_of(named, paxos[0], schema).replace(
-        f"postgres:{gone.password}", f"{schema}:secret"
+    for server in (*paxos, postgres_server):
+        query(server.url(), login)
+    named = [server.address for server in paxos]
+    old = url_of(named, paxos[0], schema).replace(
+        f"postgres:{removed.password}", f"{schema}:secret"
     )
-    new = former.replace(gone.address, postgres_server.address)
-    async with written(former) as (writers, _, place):
-        await asyncio.to_thread(gone.kill)
+    new = old.replace(removed.address, postgres_server.address)
+    async with written(old) as (writers, _, place):
+        await asyncio.to_thread(removed.kill)
         log = open_log(new)[0]
         assert isinstance(log, PaxosLog)
         await log.create()
         await writers.go_on()
         async with opened(new) as (other, _):
             await asyncio.to_thread(paxos[1].kill)
-            answer = await other.propose(Proposal(place.draw(), COMMIT))
-            assert isinstance(answer, Recorded), "the new member counts"
+            result = await other.propose(Proposal(place.draw(), COMMIT))
+            assert isinstance(result, Recorded), "the new member counts"
             await asyncio.to_thread(paxos[1].start)
             await writers.go_on()
             await writers.end(other)
@@ -302,7 +302,7 @@ async def test_a_member_is_replaced_under_load(
 async def test_two_restored_ones_need_a_person(paxos: Servers, url: str) -> None:
     async with written(url) as (writers, log, place):
         undecided = place.draw()
-        restores = [await asyncio.to_thread(from_a_base_backup, each, "") for each in paxos[1:]]
+        restores = [await asyncio.to_thread(from_a_base_backup, server, "") for server in paxos[1:]]
         await asyncio.sleep(2 * 0.5)
         await writers.go_on(100)
         await writers.end(log)
@@ -318,14 +318,14 @@ async def test_two_restored_ones_need_a_person(paxos: Servers, url: str) -> None
 async def test_old_versions_and_deletions_are_dropped(
     paxos: Servers, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A database that was away meanwhile is copied whole."""
+    """A database that was down meanwhile receives a full copy."""
     monkeypatch.setattr(sql, "TOMBSTONE_RETENTION_SLOTS", 10)
     async with opened(url) as (log, place):
         await asyncio.to_thread(paxos[2].kill)
         for _ in range(5):
             ids = [place.draw() for _ in range(40)]
-            for each in ids:
-                await log.propose(Proposal(each, COMMIT))
+            for item in ids:
+                await log.propose(Proposal(item, COMMIT))
             await log.raise_horizon(place.draw())
             while await log.forget(100, claims_before_ms=0):
                 pass
@@ -336,8 +336,8 @@ async def test_old_versions_and_deletions_are_dropped(
             await writers.go_on(4 * 2 * sql.TOMBSTONE_RETENTION_SLOTS)  # four may share a slot
         await log.forget(100, claims_before_ms=0)
         deletions = f"SELECT count(*) FROM {schema_of(url)}.entry WHERE value IS NULL"
-        for each in paxos:
-            assert int(str(query(each.url(), deletions)[0][0])) < 10
+        for item in paxos:
+            assert int(str(query(item.url(), deletions)[0][0])) < 10
 
 
 async def test_what_check_says(paxos: Servers, url: str) -> None:
@@ -346,12 +346,12 @@ async def test_what_check_says(paxos: Servers, url: str) -> None:
     assert before.log is None and "the first process that opens it" in str(before.findings)
     identity = await log.open()
     await log.close()
-    found = await log.check(Settings())  # type: ignore[attr-defined]
-    assert found.log == identity.id
-    assert "3 of 3 databases have the whole log" in str(found.findings)
+    report = await log.check(Settings())  # type: ignore[attr-defined]
+    assert report.log == identity.id
+    assert "3 of 3 databases have the whole log" in str(report.findings)
     await asyncio.to_thread(paxos[2].kill)
-    found = await log.check(Settings())  # type: ignore[attr-defined]
-    assert "2 of 3 databases have the whole log" in str(found.findings)
+    report = await log.check(Settings())  # type: ignore[attr-defined]
+    assert "2 of 3 databases have the whole log" in str(report.findings)
     with pytest.raises(LogUnavailable, match="all its databases"):
         await open_log(new_log(paxos))[0].open()
 
@@ -359,14 +359,14 @@ async def test_what_check_says(paxos: Servers, url: str) -> None:
 async def test_with_rights_on_its_tables_alone(paxos: Servers, url: str) -> None:
     schema = schema_of(url)
     role = f"poor_{schema}"
-    for each in paxos:
-        query(each.url(), f"CREATE ROLE {role} LOGIN PASSWORD 'secret'")
-    poor = url.replace(f"postgres:{paxos[0].password}", f"{role}:secret")
+    for server in paxos:
+        query(server.url(), f"CREATE ROLE {role} LOGIN PASSWORD 'secret'")
+    restricted = url.replace(f"postgres:{paxos[0].password}", f"{role}:secret")
     with pytest.raises(ConfigurationError, match="syncpoint log create"):
-        await open_log(poor)[0].open()
-    for each in paxos:
-        with psycopg.connect(each.url(), autocommit=True) as connection:
+        await open_log(restricted)[0].open()
+    for server in paxos:
+        with psycopg.connect(server.url(), autocommit=True) as connection:
             connection.execute(sql.create_tables_sql(schema, role).encode())
-    async with opened(poor) as (log, place):
+    async with opened(restricted) as (log, place):
         assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)
         assert await log.forget(10, claims_before_ms=0) == 0

@@ -117,7 +117,7 @@ async def test_restarts_after_acknowledged_restore_raise_no_further_incident(ser
             assert await log.acknowledge(incident.gid)
             for mode in ("fast", "immediate"):
                 decided = place.draw()
-                assert (await log.propose(Proposal(decided, COMMIT))).ours
+                assert (await log.propose(Proposal(decided, COMMIT))).created
                 await asyncio.to_thread(backup.stop, mode)
                 await asyncio.to_thread(backup.start)
                 assert (await log.read(decided)).record.decision == COMMIT

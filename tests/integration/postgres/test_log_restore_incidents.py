@@ -101,18 +101,18 @@ def test_log_promotion_is_shown_until_acknowledged(
 
     async def observe(url, undecided):
         async with Coordinator(url, cluster="shop", participants=[]) as coordinator:
-            answer = await coordinator.engine().log.propose(Proposal(undecided, ABORT))
-            assert isinstance(answer, Recorded if option else BelowHorizon)
-            state = SimpleNamespace(seen=await coordinator.recover())
+            result = await coordinator.engine().log.propose(Proposal(undecided, ABORT))
+            assert isinstance(result, Recorded if option else BelowHorizon)
+            state = SimpleNamespace(sweep=await coordinator.recover())
             assert metrics._incidents(state) == {("decision log", kind): 1}
-            (need,) = list_attention_items(
-                SimpleNamespace(picture=await take_snapshot(coordinator), parked=())
+            (item,) = list_attention_items(
+                SimpleNamespace(snapshot=await take_snapshot(coordinator), parked=())
             ).needs
-            assert need.kind == kind
-            return need.subject
+            assert item.kind == kind
+            return item.subject
 
-    def run(*words):
-        code = cli.main([*words, "--config", str(tmp_path / "syncpoint.toml")])
+    def run(*arguments):
+        code = cli.main([*arguments, "--config", str(tmp_path / "syncpoint.toml")])
         return code, capsys.readouterr().out
 
     with Standby(server) as standby:
@@ -121,12 +121,12 @@ def test_log_promotion_is_shown_until_acknowledged(
         (tmp_path / "syncpoint.toml").write_text(f'cluster = "shop"\nlog = "{promoted}"\n')
         gid = asyncio.run(observe(promoted, undecided))
         commands = ["recover"], ["recover", "--json"], ["list"], ["list", "--json"]
-        for words in (*commands, ["check", "--json"]):
-            assert f"syncpoint forget {gid}" in run(*words)[1], words
+        for arguments in (*commands, ["check", "--json"]):
+            assert f"syncpoint forget {gid}" in run(*arguments)[1], arguments
         assert run("recover")[0] == exit_code
         assert json.loads(run("forget", gid, "--reason", "compared", "--json")[1])["forgotten"]
-        for words in (*commands, ["check", "--json"]):
-            assert gid not in run(*words)[1], words
+        for arguments in (*commands, ["check", "--json"]):
+            assert gid not in run(*arguments)[1], arguments
         assert run("recover")[0] == 0
         assert run("forget", gid, "--reason", "again")[0] == 5
 

@@ -1,4 +1,4 @@
-"""What a long log costs: nothing that is asked all the time reads all of its table."""
+"""Cost of a long log: no frequent operation scans the whole table."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ OTHERS = f"SELECT ('other ' || each)::bytea, 1, 1, 'x'::bytea FROM generate_seri
 
 
 async def use(url: str) -> None:
-    """Decisions that come together, with and without keys, and all that is done with them."""
+    """Run concurrent proposals, with and without keys, and every operation on their records."""
     place = Place(lambda: open_log(url)[0])
     log = await place.open()
     ids = [place.draw() for _ in range(100)]
     commit = Decision(Verdict.COMMIT)
-    answers = await asyncio.gather(*(log.propose(Proposal(each, commit)) for each in ids))
-    assert all(isinstance(each, Recorded) for each in answers)
+    results = await asyncio.gather(*(log.propose(Proposal(item, commit)) for item in ids))
+    assert all(isinstance(item, Recorded) for item in results)
     claim = Claim("key", "order 1")
     await log.propose(Proposal(place.draw(), commit, (claim,)))
     await log.propose(Proposal(ids[0], commit))
@@ -47,14 +47,14 @@ async def use(url: str) -> None:
 
 
 async def rows_read(server: EmbeddedServer, schema: str, table: str) -> int:
-    """By scans of a whole table, once the sessions have ended and said so."""
+    """Return the rows read by sequential scans, after the sessions have reported their statistics."""
     others = f"SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%{schema}%'"
     async with asyncio.timeout(30):
         while query(server.url(), f"{others} AND pid <> pg_backend_pid()") != [(0,)]:
             await asyncio.sleep(0.01)
     where = f"schemaname = '{schema}' AND relname = '{table}'"
-    found = query(server.url(), f"SELECT seq_tup_read FROM pg_stat_user_tables WHERE {where}")
-    return int(str(found[0][0]))
+    rows = query(server.url(), f"SELECT seq_tup_read FROM pg_stat_user_tables WHERE {where}")
+    return int(str(rows[0][0]))
 
 
 async def check(url: str, servers: Sequence[EmbeddedServer], schema: str, insert: str) -> None:
@@ -62,11 +62,11 @@ async def check(url: str, servers: Sequence[EmbeddedServer], schema: str, insert
     await log.open()
     await log.close()
     table = insert.partition(" ")[0]
-    for each in servers:
-        query(each.url(), f"INSERT INTO {schema}.{insert} {OTHERS}")
-    before = [await rows_read(each, schema, table) for each in servers]
+    for server in servers:
+        query(server.url(), f"INSERT INTO {schema}.{insert} {OTHERS}")
+    before = [await rows_read(server, schema, table) for server in servers]
     await use(url)
-    after = [await rows_read(each, schema, table) for each in servers]
+    after = [await rows_read(server, schema, table) for server in servers]
     assert [new - old < ROWS for old, new in zip(before, after, strict=True)] == [True] * len(after)
 
 
@@ -81,16 +81,16 @@ async def test_ids_of_sagas_are_counted_once_for_all_that_go(
 ) -> None:
     counted, read = [], LogStore.read
 
-    async def seen(self: LogStore, *wanted: Get) -> tuple[GetResult, ...]:
-        counted.extend(each for each in wanted if each.count_only)
-        return await read(self, *wanted)
+    async def counting_read(self: LogStore, *requests: Get) -> tuple[GetResult, ...]:
+        counted.extend(request for request in requests if request.count_only)
+        return await read(self, *requests)
 
     place = Place(lambda: open_log(one.new_log(postgres_server))[0])
     log = await opened(place)
     for number in range(7):
         await ended(place, log, f"order {number}", number)
     assert await log.forget_sagas(10, ended_before_ms=7, keep=keep) == 7
-    monkeypatch.setattr(LogStore, "read", seen)
+    monkeypatch.setattr(LogStore, "read", counting_read)
     assert [await log.forget_ids(3, ended_before_ms=7) for _ in range(3)] == [3, 3, 1]
     assert len(counted) == 1
     await place.close()

@@ -1,6 +1,6 @@
-"""The story of transactions on real PostgreSQL servers, told from log records alone.
+"""The history of transactions on real PostgreSQL servers can be read from log records alone.
 
-Nothing that a statement, its result or its error holds is ever among them, at any level.
+No record, at any level, contains data from a statement, its result or its error.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ NOTE = "INSERT INTO entry (note) VALUES (%s)"
 
 
 def password(url: str) -> str:
-    found = urlsplit(url).password
-    assert found, "these servers are to ask for a password"
-    return found
+    secret = urlsplit(url).password
+    assert secret, "these servers are to ask for a password"
+    return secret
 
 
 class Bank:
@@ -73,20 +73,23 @@ async def test_a_commit_and_an_abort_by_a_deferred_constraint(
 ) -> None:
     async with bank.coordinator:
         await bank.transfer(CANARY)
-        told = records.told(bank.id)
-        assert told.took_part == {"accounts", "ledger"}
-        assert told.votes == {"accounts": "prepared", "ledger": "prepared"}
-        assert (told.decided, told.heard) == ([("commit", True)], ("committed", None))
-        assert told.ended == {"accounts": "finished", "ledger": "finished"}
+        history = records.told(bank.id)
+        assert history.took_part == {"accounts", "ledger"}
+        assert history.votes == {"accounts": "prepared", "ledger": "prepared"}
+        assert (history.decided, history.heard) == ([("commit", True)], ("committed", None))
+        assert history.ended == {"accounts": "finished", "ledger": "finished"}
 
         with pytest.raises(TransactionAborted, match=CANARY):
             await bank.transfer(CANARY)
     assert query(second_database, "SELECT count(*) FROM entry") == [(1,)]
-    told = records.told(bank.id)
-    assert told.votes["ledger"] == "aborted" and told.heard == ("aborted", "TransactionAborted")
-    assert (told.decided, told.outcome) == ([], "aborted")
-    refused = records.one("refused", bank.id)
-    assert (refused.participant, refused.reason) == ("ledger", "SQLSTATE 23505")
+    history = records.told(bank.id)
+    assert history.votes["ledger"] == "aborted" and history.heard == (
+        "aborted",
+        "TransactionAborted",
+    )
+    assert (history.decided, history.outcome) == ([], "aborted")
+    rejection = records.one("refused", bank.id)
+    assert (rejection.participant, rejection.reason) == ("ledger", "SQLSTATE 23505")
 
 
 @pytest.mark.parametrize(
@@ -136,8 +139,8 @@ async def test_a_branch_that_cannot_prepare(
                 await (await bank.accounts.connection()).execute(TAKE.encode())
                 with suppress(psycopg.Error):
                     await (await bank.ledger.connection()).execute(text)
-    refused = records.one("refused", bank.id)
-    assert (refused.participant, refused.reason) == ("ledger", reason)
+    rejection = records.one("refused", bank.id)
+    assert (rejection.participant, rejection.reason) == ("ledger", reason)
     assert records.told(bank.id).votes["ledger"] == "aborted"
 
 
@@ -194,16 +197,16 @@ async def test_a_commit_in_one_phase_whose_answer_was_lost(
         async def take() -> None:
             async with bank.coordinator.transaction(timeout=20):
                 await (await accounts.connection()).execute(TAKE.encode())
-                proxy._server_port = 1  # nobody is there for who comes next
+                proxy._server_port = 1  # new connections fail
 
         taking = asyncio.create_task(take())
-        while "retry" not in {vars(each)["what"] for each in records.all}:
+        while "retry" not in {vars(record)["what"] for record in records.all}:
             await asyncio.sleep(0.005)
         proxy._server_port = postgres_servers[0].port
         await taking
         await bank.coordinator.close()
     (name,) = records.transactions()
-    first = next(each for each in records.of(name) if each.what == "retry")
+    first = next(record for record in records.of(name) if record.what == "retry")
     assert (first.participant, first.attempt, first.levelname) == ("accounts", 1, "WARNING")
     assert records.one("answered", name).verdict == "commit"
     assert records.told(name).heard == ("committed", None)
@@ -220,10 +223,10 @@ async def test_a_recovery_and_a_heuristic_outcome(
     records.all.clear()
     await bank.coordinator.open(sweep=False)
     await bank.coordinator.recover()
-    told = records.told(bank.id)
+    history = records.told(bank.id)
     assert records.one("seen", bank.id).participants == ["accounts"]
-    assert told.decided == [("commit", False)]
-    assert told.ended == {"accounts": "finished", "ledger": "heuristic rollback"}
+    assert history.decided == [("commit", False)]
+    assert history.ended == {"accounts": "finished", "ledger": "heuristic rollback"}
     heuristic = records.one("heuristic", bank.id)
     assert heuristic.levelname == "ERROR" and "pg_xact_status" in heuristic.evidence
     assert records.one("recovered", bank.id).outcome == "committed"

@@ -1,4 +1,4 @@
-"""A table changes while services run: prepared statements of before are refused, once."""
+"""A table changes while services run: stale prepared statements fail only once."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""A server that was replaced by an older copy of itself, which is started without recovery.
+"""A server replaced by an older copy of itself, which starts without archive recovery.
 
-It has the timeline of the original and gives out the same transaction numbers again.
+The copy has the timeline of the original and assigns the same xids again.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def server() -> Iterator[EmbeddedServer]:
 
 
 class Copy(BaseBackup):
-    """Takes the place of its origin, and is as busy as that was."""
+    """A backup that replaces its origin and catches up with its xid counter."""
 
     def replace_origin(self) -> None:
         last = next_number(self._origin)
@@ -39,7 +39,7 @@ class Copy(BaseBackup):
 
 
 def next_number(server: EmbeddedServer) -> int:
-    """Uses up the next transaction number."""
+    """Consume and return the next xid."""
     return int(str(query(server.url(), "SELECT pg_current_xact_id()::text")[0][0]))
 
 
@@ -68,18 +68,18 @@ async def test_what_an_older_copy_does_not_have_is_not_called_committed(
                 pytest.raises(HeuristicOutcome, match="older copy of itself") as raised,
             ):
                 await bank.transfer()
-            ((branch, ending),) = raised.value.endings
+            ((branch, outcome),) = raised.value.endings
             assert branch.participant == "accounts"
-            assert ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD
+            assert outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
             await until(lambda: "older-copy" in told(caplog))
             incidents = await bank.incidents()
-            found = {xid.transaction for each in incidents if (xid := Xid.parse(each.gid))}
-            assert found == {finished, branch.xid.transaction}
-            assert {each.participant for each in incidents} == {"accounts"}
+            transactions = {xid.transaction for item in incidents if (xid := Xid.parse(item.gid))}
+            assert transactions == {finished, branch.xid.transaction}
+            assert {item.participant for item in incidents} == {"accounts"}
             for incident in incidents:
                 await bank.coordinator.engine().log.acknowledge(incident.gid)
         assert bank.balances() == (940, 220) and gids(copy.url(DATABASE)) == []
-        async with bank.coordinator as coordinator:  # it is told once
+        async with bank.coordinator as coordinator:  # it is reported only once
             assert (await coordinator.recover()).incidents == []
             await bank.transfer()
         assert told(caplog).count("older-copy") == 1
@@ -88,4 +88,4 @@ async def test_what_an_older_copy_does_not_have_is_not_called_committed(
 
 
 def told(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [getattr(each, "what", "") for each in caplog.records]
+    return [getattr(item, "what", "") for item in caplog.records]

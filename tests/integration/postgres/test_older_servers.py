@@ -1,4 +1,4 @@
-"""A service's whole way on older versions: commit, abort, and recovery after a crash."""
+"""Commit, abort, barriers and crash recovery on older PostgreSQL versions."""
 
 from __future__ import annotations
 
@@ -48,7 +48,9 @@ async def test_a_constraint_of_one_aborts_both(bank: LastingBank) -> None:
     async with bank.coordinator as coordinator:
         with pytest.raises(TransactionAborted, match="23505"):
             async with coordinator.transaction():
-                accounts, ledger = [await each.connection() for each in bank.participants]
+                accounts, ledger = [
+                    await participant.connection() for participant in bank.participants
+                ]
                 await accounts.execute("UPDATE account SET balance = 0 WHERE id = 'alice'")
                 await ledger.execute("INSERT INTO entry (note) VALUES ('x'), ('x')")
     assert bank.balances() == (100, 100) and bank.in_doubt() == []

@@ -1,7 +1,7 @@
-"""The commit of the only database that was written to is the decision, and its answer is lost.
+"""The response to a one-phase commit, which is itself the decision, is lost.
 
-The log knows nothing of it: whoever asks must not be told that nothing was done, and is told what
-was done once the database has answered.
+The log has no record of it. `status` and `abort` must not report an abort, and must report the real
+outcome once the database responds.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from tests.support.proxy import Fault, Proxy
 
 
 class Dying(Proxy):
-    """Nothing passes any more once a fault has struck."""
+    """A proxy that drops all traffic after its first fault."""
 
     def _fault_of(self, data: bytes) -> Fault | None:
         fault = super()._fault_of(data)
-        if fault is not None:  # what struck it still passes
+        if fault is not None:  # the data that triggered the fault still passes
             asyncio.get_running_loop().call_soon(self.black_hole)
         return fault
 
@@ -54,8 +54,8 @@ async def test_an_abort_does_not_answer_for_a_commit_that_is_out(
         for _ in range(2):
             assert await shop.abort(error.transaction_id) is Status.UNDECIDED
             assert await shop.status(error.transaction_id) is Status.UNDECIDED
-        asked = await asyncio.to_thread(shop.blocking.abort, error.transaction_id)
-        assert asked is Status.UNDECIDED
+        status = await asyncio.to_thread(shop.blocking.abort, error.transaction_id)
+        assert status is Status.UNDECIDED
         proxy.heal()
         await until(lambda: not shop.engine().drivers)
         assert await shop.abort(error.transaction_id) is Status.COMMITTED

@@ -1,6 +1,6 @@
-"""A thread's body that runs on after its deadline commits nothing, in no database.
+"""A thread that keeps running after its deadline commits nothing in any database.
 
-The rules are tried in `tests/unit/test_outlived.py`.
+The rules are tested in `tests/unit/test_outlived.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ def test_the_second_half_is_not_committed_without_the_first(
     database: str, second_database: str
 ) -> None:
     with blocking_bank((database, second_database)) as bank:
-        refused: list[TransactionError] = []
+        errors: list[TransactionError] = []
 
         @bank.coordinator.transactional
         def credit() -> None:
@@ -37,12 +37,12 @@ def test_the_second_half_is_not_committed_without_the_first(
             for use in (credit, bank.accounts.blocking.connection, bank.ledger.blocking.session):
                 with pytest.raises(TransactionError) as raised:
                     use()
-                refused.append(raised.value)
-            note()  # what asks to be independent of its caller is
+                errors.append(raised.value)
+            note()  # `requires_new` is independent of the expired transaction
 
         with pytest.raises(TransactionAborted, match=r"deadline of 1 s"):
             transfer()
-        assert len(refused) == 3 and bank.balances() == (100, 100)
+        assert len(errors) == 3 and bank.balances() == (100, 100)
         assert query(database, "SELECT note FROM entry") == [("tried",)]
         assert bank.nothing_is_prepared()
         credit()

@@ -70,7 +70,7 @@ async def cluster(paxos):
 
 
 def cold_backup(cluster, server):
-    backup = server._folder / "cold"
+    backup = server._directory / "cold"
     server.stop()
     subprocess.run(["cp", "-a", server._data, backup], check=True)
     server.start()
@@ -109,8 +109,8 @@ async def test_older_copy_of_primary_changes_no_decision(cluster, take_copy):
     transaction = await cluster.commit()
     await asyncio.to_thread(restore)
     async with opened(cluster.url) as (log, _):
-        answer = await log.propose(Proposal(transaction, ABORT))
-    assert answer.record.decision == COMMIT
+        result = await log.propose(Proposal(transaction, ABORT))
+    assert result.record.decision == COMMIT
 
 
 async def test_undetectable_copy_under_running_process_changes_no_decision(cluster, caplog):
@@ -119,8 +119,8 @@ async def test_undetectable_copy_under_running_process_changes_no_decision(clust
         transaction = place.draw()
         await log.propose(Proposal(transaction, COMMIT))
         restore()
-        answer = await log.propose(Proposal(transaction, ABORT))
-    assert answer.record.decision == COMMIT
+        result = await log.propose(Proposal(transaction, ABORT))
+    assert result.record.decision == COMMIT
     assert "was replaced by an older copy" in caplog.text
 
 
@@ -177,7 +177,7 @@ async def test_restore_of_all_members_seen_by_one_process_is_remembered(cluster)
         restores = [undetectable_copy(cluster, server) for server in cluster.servers]
         transaction = place.draw()
         await log.propose(Proposal(transaction, COMMIT))
-        await log._keys._wait_for_requests()  # or the slowest member gets it after its restore
+        await log._client._wait_for_requests()  # or the slowest member gets it after its restore
         for restore in restores:
             restore()
         with pytest.raises((ConfigurationError, LogUnavailable), match="syncpoint log restored"):
@@ -197,8 +197,8 @@ async def test_older_copy_of_follower_changes_no_decision_when_all_restart(clust
     for server in cluster.servers:
         await asyncio.to_thread(restart, server)
     async with opened(cluster.url) as (log, _):
-        answer = await log.propose(Proposal(transaction, ABORT))
-    assert answer.record.decision == COMMIT
+        result = await log.propose(Proposal(transaction, ABORT))
+    assert result.record.decision == COMMIT
 
 
 async def test_rolling_restart_reports_no_older_copy(cluster, caplog):

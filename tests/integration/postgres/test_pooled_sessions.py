@@ -1,4 +1,4 @@
-"""What a transaction leaves in its session is not found by the next one that gets it."""
+"""Session state from one transaction is not visible to the next transaction on that connection."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ SELECT (SELECT count(*) FROM pg_depend
                ('idle_in_transaction_session_timeout', 'synchronous_commit')),
        current_user, session_user
 """
-"""All that a session keeps, but for numbers of sequences."""
+"""A query for all session state except sequence values."""
 
 LEFT = (
     "CREATE TEMP TABLE scratch AS SELECT 1",
@@ -69,7 +69,7 @@ CREATE FUNCTION set_up() RETURNS void LANGUAGE sql
 
 
 async def configure(connection: psycopg.AsyncConnection[Any]) -> None:
-    """Settings in each of the ways, and things that are to be there for every lease."""
+    """Apply settings in every supported way, and create objects that every transaction must see."""
     await connection.execute("SET search_path = public, pg_catalog")
     await connection.execute("SELECT set_config(%s, %s, false)", ("app.shop", "it's \\ here"))
     await connection.execute("SELECT public.set_up()")
@@ -94,12 +94,12 @@ class Shop:
         """The row that the last of the statements returns, all of them in one transaction."""
         async with self.coordinator.transaction():
             connection = await self.accounts.connection()
-            for each in texts:
-                cursor = await connection.execute(each.encode())
+            for statement in texts:
+                cursor = await connection.execute(statement.encode())
             return await cursor.fetchone() if cursor.description else None
 
     async def leave(self, ending: str, statement: str, *parameters: str) -> None:
-        """Run it in a transaction that ends like this."""
+        """Run `statement` in a transaction that ends as `ending` specifies."""
         try:
             async with self.coordinator.transaction():
                 connection = await self.accounts.connection()
@@ -146,13 +146,13 @@ async def test_the_next_transaction_finds_a_session_as_it_was_opened(
     """Directly or within a function, however the transaction ends."""
     shop = Shop(urls, configure=set_up)
     async with shop.coordinator:
-        opened = await shop.run(STATE)
+        initial = await shop.run(STATE)
         for statement in LEFT:
             await shop.leave("committed", statement)
-            assert await shop.run(STATE) == opened, statement
+            assert await shop.run(STATE) == initial, statement
             for ending in endings:
                 await shop.leave(ending, "SELECT public.run(%s)", statement)
-                assert await shop.run(STATE) == opened, (ending, "within a function", statement)
+                assert await shop.run(STATE) == initial, (ending, "within a function", statement)
         if set_up is not None:
             assert await shop.run("SELECT current_setting('app.shop')") == ("it's \\ here",)
 
@@ -209,7 +209,7 @@ async def by_a_blocking_session(shop: Shop) -> None:
 
 
 async def test_no_row_goes_to_somebodys_temporary_table(shop: Shop, urls: tuple[str, str]) -> None:
-    opened = await shop.run(STATE)
+    initial = await shop.run(STATE)
     ways: tuple[Callable[[Shop], Awaitable[None]], ...] = (
         by_a_connection,
         by_a_session,
@@ -220,11 +220,11 @@ async def test_no_row_goes_to_somebodys_temporary_table(shop: Shop, urls: tuple[
         async with shop.coordinator.transaction():
             await way(shop)
         await _takes_a_row(shop, urls[0], way.__name__)
-        assert await shop.run(STATE) == opened, way.__name__
+        assert await shop.run(STATE) == initial, way.__name__
     for way in (by_a_blocking_connection, by_a_blocking_session):
         await way(shop)
         await _takes_a_row(shop, urls[0], way.__name__)
-        assert await shop.run(STATE) == opened, way.__name__
+        assert await shop.run(STATE) == initial, way.__name__
 
 
 async def _takes_a_row(shop: Shop, url: str, name: str) -> None:
@@ -258,30 +258,30 @@ async def test_what_is_set_on_the_connection_ends_with_the_lease(shop: Shop) -> 
     def blocking() -> tuple[Any, ...]:
         with shop.coordinator.blocking.transaction():
             connection = shop.accounts.blocking.connection()
-            found = state(connection)
+            result = state(connection)
             change(connection, psycopg.ClientCursor)
-        return found
+        return result
 
-    opened = blocking_opened = None
+    initial = blocking_initial = None
     for _ in range(2):
         async with shop.coordinator.transaction():
             connection = await shop.accounts.connection()
-            opened = opened or state(connection)
-            assert state(connection) == opened
+            initial = initial or state(connection)
+            assert state(connection) == initial
             change(connection, psycopg.AsyncClientCursor)
             session = await shop.accounts.session()
             for info in (session.info, (await session.connection()).info):
                 assert info == {}
                 info["tenant"] = "acme"
-        found = await asyncio.to_thread(blocking)
-        blocking_opened = blocking_opened or found
-        assert found == blocking_opened
+        result = await asyncio.to_thread(blocking)
+        blocking_initial = blocking_initial or result
+        assert result == blocking_initial
 
 
 async def test_numbers_of_sequences_are_asked_for_in_vain(
     shop: Shop, urls: tuple[str, str]
 ) -> None:
-    """Else a row would be tied to what somebody else has inserted."""
+    """Otherwise `lastval()` could link a row to another transaction's insert."""
     await shop.run("INSERT INTO entry DEFAULT VALUES")
     with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
         await shop.run("SELECT lastval()")
@@ -305,12 +305,12 @@ async def test_what_a_transaction_leaves_costs_no_session(shop: Shop) -> None:
 
 
 async def test_a_statement_of_a_table_that_has_gone_is_not_used_for_another(shop: Shop) -> None:
-    """psycopg prepares what comes often, and the server refuses another form of its answer."""
+    """psycopg prepares frequent statements, and the server rejects a changed result type."""
     for columns in ("1 AS a", "1 AS a, 2 AS b"):
         making = f"CREATE TEMP TABLE scratch ON COMMIT DROP AS SELECT {columns}"
         for _ in range(7):
-            found = await shop.run(making, "SELECT * FROM scratch")
-        assert len(found) == columns.count("AS")
+            result = await shop.run(making, "SELECT * FROM scratch")
+        assert len(result) == columns.count("AS")
     for table in ("few.orders (id int)", "many.orders (id int, note text)"):
         schema = table.partition(".")[0]
         await shop.run(f"CREATE SCHEMA {schema}", f"CREATE TABLE {table}")
@@ -334,8 +334,8 @@ async def test_what_the_listeners_of_an_engine_set_stays(
 
     shop = Shop(urls, engine)
     async with shop.coordinator:
-        opened = await shop.run(STATE)
-        assert "nobody" in opened
+        initial = await shop.run(STATE)
+        assert "nobody" in initial
         for statement in ("SET app.tenant = 'acme'", "SET statement_timeout = '2min'"):
             await shop.leave("prepared", "SELECT public.run(%s)", statement)
-            assert await shop.run(STATE) == opened
+            assert await shop.run(STATE) == initial

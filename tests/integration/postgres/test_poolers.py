@@ -33,7 +33,7 @@ EACH = 40
 def urls(
     request: pytest.FixtureRequest, database: str, second_database: str
 ) -> Iterator[list[str]]:
-    """Of both databases through a pgbouncer with few connections to each, in the mode asked for."""
+    """URLs of both databases through a pgbouncer with a small pool, in the requested mode."""
     few = {"pool_mode": request.param, "default_pool_size": "5"}
     with Pgbouncer([database, second_database], few) as pooler:
         yield pooler.urls
@@ -51,9 +51,9 @@ async def worker(log: Path, urls: list[str]) -> dict[str, object]:
         stdout=asyncio.subprocess.PIPE,
     )
     try:
-        told, _ = await process.communicate()
-        found: dict[str, object] = json.loads(told)
-        return found
+        output, _ = await process.communicate()
+        result: dict[str, object] = json.loads(output)
+        return result
     finally:
         with suppress(ProcessLookupError):
             process.kill()
@@ -67,8 +67,8 @@ async def test_two_workers_share_a_pooler_and_many_change_one_row(
     query(database, "INSERT INTO account VALUES ('hot', 1000)")
     query(second_database, "ALTER TABLE entry DROP CONSTRAINT entry_note_key")
     async with asyncio.timeout(60):
-        told = await asyncio.gather(*(worker(tmp_path / "log.db", urls) for _ in range(2)))
-    assert [each["errors"] for each in told] == [{}, {}]
+        results = await asyncio.gather(*(worker(tmp_path / "log.db", urls) for _ in range(2)))
+    assert [result["errors"] for result in results] == [{}, {}]
     assert query(database, "SELECT 51200 - sum(balance) FROM account") == [(2 * EACH,)]
     assert query(second_database, "SELECT count(*) FROM entry") == [(2 * EACH,)]
     assert gids(database) == gids(second_database) == []
@@ -138,12 +138,12 @@ async def test_check_compares_the_size_of_the_pooler(
 ) -> None:
     monkeypatch.setattr(snapshot, "PROBE_BEGIN_TIMEOUT", 1.0)  # this machine may be busy
 
-    async def found(pool_size: int) -> Finding:
+    async def size_finding(pool_size: int) -> Finding:
         source = UrlConnectionFactory("accounts", urls[0], None)
         findings = await check_database(source, pool_size, BeginOptions(), None, Settings())
-        return next(each for each in findings if each.subject == "pooler size")
+        return next(finding for finding in findings if finding.subject == "pooler size")
 
-    assert (await found(1)).level is Level.OK
-    small = await found(2)
+    assert (await size_finding(1)).level is Level.OK
+    small = await size_finding(2)
     assert small.level is Level.NOTE and "gives 5 connections" in small.message
     assert "default_pool_size of the pooler to 6" in small.fix

@@ -1,4 +1,4 @@
-"""Lost answers, black holes and killed servers: what is in doubt is told from what is not."""
+"""Lost responses, black holes and killed servers: in-doubt outcomes versus definite ones."""
 
 from __future__ import annotations
 
@@ -142,16 +142,16 @@ async def test_one_phase_commit_lost_is_resolved(
     transaction = await work(proxied)
     proxy.on(b"COMMIT", fault)
     async with asyncio.timeout(20):
-        answer = await proxied.commit_one_phase(transaction.branch)
+        result = await proxied.commit_one_phase(transaction.branch)
     assert proxy.fired == [fault]
-    assert answer[0] is verdict and query(database, BALANCE) == [(balance,)]
-    assert answer[2] is (verdict is Verdict.ABORT)  # running it again may help
+    assert result[0] is verdict and query(database, BALANCE) == [(balance,)]
+    assert result[2] is (verdict is Verdict.ABORT)  # running it again may help
 
 
 async def test_one_phase_commit_that_never_arrived_is_not_waited_for_for_ever(
     proxied: PostgreSQL, proxy: Proxy, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The server's session idles in its transaction: it has to be told to end."""
+    """The server's session is idle in its transaction and must be terminated."""
     monkeypatch.setattr("syncpoint.participants.postgres.twophase.branch.RESPONSE_TIMEOUT", 0.1)
     transaction = await work(proxied, seconds=1)
     proxy.on(b"COMMIT", Fault.BLACK_HOLE)
@@ -168,14 +168,14 @@ async def test_one_phase_commit_is_unknown_after_server_crash(
     transaction = await work(proxied)
     proxy.on(b"COMMIT", Fault.LOSE_ANSWER)
     proxy.on(b"pg_xact_status", Fault.BLACK_HOLE)
-    answer = asyncio.create_task(proxied.commit_one_phase(transaction.branch))
+    result = asyncio.create_task(proxied.commit_one_phase(transaction.branch))
     await until(lambda: Fault.BLACK_HOLE in proxy.fired)
     await asyncio.to_thread(postgres_server.kill)
     await asyncio.to_thread(postgres_server.start)
     proxy.heal()
     async with asyncio.timeout(20):
         with pytest.raises(DatabaseUnavailable, match="may now belong to another transaction"):
-            await answer
+            await result
     assert query(database, BALANCE) == [(99,)]
 
 
@@ -195,7 +195,7 @@ async def test_a_killed_server_keeps_the_promise(
             await accounts.connection()
     assert caught.value.retryable
     await asyncio.to_thread(postgres_server.start)
-    assert [found.xid for found in await accounts.recover()] == [branch.xid]
+    assert [listed.xid for listed in await accounts.recover()] == [branch.xid]
     assert await until_ended(lambda: accounts.commit(branch)) == FINISHED
     assert query(database, BALANCE) == [(99,)]
 
@@ -256,7 +256,7 @@ async def test_cancellation_at_the_deadline_does_not_wait_for_a_black_hole(
     async with trial(proxied._manager.binding, seconds=1) as transaction:
         connection = await proxied.connection()
         proxy.black_hole()
-        began = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(TimeoutError):
             async with asyncio.timeout_at(transaction.deadline), connection.transaction():
                 await connection.execute(UPDATE.encode())
@@ -264,7 +264,7 @@ async def test_cancellation_at_the_deadline_does_not_wait_for_a_black_hole(
             await connection.execute("SELECT 1")
     vote = await proxied.prepare(transaction.branch.xid)
     assert vote.kind is VoteKind.ABORTED
-    assert time.monotonic() - began < 4
+    assert time.monotonic() - started < 4
     proxy.heal()
 
 
@@ -274,13 +274,13 @@ async def test_the_users_exception_survives_a_savepoint_on_a_dead_connection(
     assert proxied._manager is not None
     async with trial(proxied._manager.binding, seconds=1) as transaction:
         connection = await proxied.connection()
-        began = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(ZeroDivisionError):
             async with connection.transaction():
                 proxy.black_hole()
                 await asyncio.sleep(transaction.deadline - asyncio.get_running_loop().time() + 0.01)
                 raise ZeroDivisionError
-        assert time.monotonic() - began < 4
+        assert time.monotonic() - started < 4
     await proxied.prepare(transaction.branch.xid)
     proxy.heal()
 
@@ -290,9 +290,9 @@ async def test_rolling_back_an_idle_session_in_a_black_hole_gives_up_quickly(
 ) -> None:
     transaction = await work(proxied)
     proxy.black_hole()
-    began = time.monotonic()
+    started = time.monotonic()
     assert await proxied.rollback(transaction.branch) == FINISHED
-    assert time.monotonic() - began < 3
+    assert time.monotonic() - started < 3
     proxy.heal()
     transaction = await work(proxied)
     assert (await proxied.prepare(transaction.branch.xid)).kind is VoteKind.PREPARED

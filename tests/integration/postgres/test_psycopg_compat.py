@@ -50,9 +50,9 @@ async def test_repeated_statements_skip_thorough_reset(urls, monkeypatch, ending
     resets = []
     choose = SessionResetPlan.step_after
 
-    def record(tidying, statement, **options):
-        reset = choose(tidying, statement, **options)
-        resets.extend(n for n in ("thorough", "usual", "brief") if getattr(tidying, n) is reset)
+    def record(plan, statement, **options):
+        reset = choose(plan, statement, **options)
+        resets.extend(n for n in ("thorough", "usual", "brief") if getattr(plan, n) is reset)
         return reset
 
     monkeypatch.setattr(SessionResetPlan, "step_after", record)
@@ -73,13 +73,13 @@ async def test_repeated_statements_skip_thorough_reset(urls, monkeypatch, ending
 async def test_sql_prepare_in_known_statement_does_not_leak(urls):
     shop = Shop(urls)
     async with shop.coordinator:
-        opened = await shop.run(STATE)
+        initial = await shop.run(STATE)
         await shop.leave("prepared", "SELECT public.run(%s)", "SELECT 1")
         await shop.leave("prepared", "SELECT public.run(%s)", "PREPARE mine AS SELECT 1")
-        assert await shop.run(STATE) == opened
+        assert await shop.run(STATE) == initial
         await shop.run("PREPARE mine AS SELECT 1", "DEALLOCATE mine")
         await shop.run("PREPARE mine AS SELECT 1")
-        assert await shop.run(STATE) == opened
+        assert await shop.run(STATE) == initial
 
 
 async def test_rollback_keeps_sql_statements_of_configure(urls):
@@ -196,11 +196,11 @@ async def test_changed_internal_falls_back_with_one_warning(urls, monkeypatch, c
     change(monkeypatch)
     shop = Shop(urls, configure=configure)
     async with shop.coordinator:
-        opened = await shop.run(STATE)
+        initial = await shop.run(STATE)
         for ending in ("committed", "prepared", "rolled back"):
             for statement in ("PREPARE mine AS SELECT 1", "SET app.tenant = 'acme'"):
                 await shop.leave(ending, "SELECT public.run(%s)", statement)
-                assert await shop.run(STATE) == opened
+                assert await shop.run(STATE) == initial
         for _ in range(2):
             async with shop.coordinator.transaction():
                 connection = await shop.accounts.connection()
@@ -261,23 +261,23 @@ def private_names(tree):
 
 def find_psycopg_internals(source, internals):
     """Return private imports, and private names on other objects or on psycopg subclasses."""
-    found = set()
+    names_found = set()
     for node in ast.walk(ast.parse(source)):
         if (
             isinstance(node, ast.Import | ast.ImportFrom)
             and "psycopg" in ast.unparse(node).split()[1]
         ):
             if "syncpoint" not in ast.unparse(node):
-                found |= set(private_names(node))
+                names_found |= set(private_names(node))
         elif isinstance(node, ast.ClassDef):
             bases = " ".join(map(ast.unparse, node.bases))
-            if any(word in bases for word in ("Connection", "Cursor", "Transaction", "Lease")):
-                found |= set(private_names(node)) & internals
+            if any(word in bases for word in ("Connection", "Cursor", "Transaction")):
+                names_found |= set(private_names(node)) & internals
         elif isinstance(node, ast.Attribute) and ast.unparse(node.value) != "self":
-            found |= {node.attr} & internals
+            names_found |= {node.attr} & internals
         elif isinstance(node, ast.Call):  # getattr, methodcaller and the like
-            found |= {a.value for a in node.args if isinstance(a, ast.Constant)} & internals
-    return found
+            names_found |= {a.value for a in node.args if isinstance(a, ast.Constant)} & internals
+    return names_found
 
 
 def test_private_psycopg_names_appear_only_in_compat_module():
@@ -291,17 +291,21 @@ def test_private_psycopg_names_appear_only_in_compat_module():
         "from psycopg._preparing import PrepareManager",
         "raw._prepared.clear()",
         "getattr(raw, '_pool', None)",
-        "class Lease(AsyncConnection):\n def _start_query(self): ...",
+        "class Managed(AsyncConnection):\n def _start_query(self): ...",
     ):
         assert find_psycopg_internals(planted, internals), planted
-    postgres = Path(psycopg_compat.__file__).parent
+    postgres = Path(psycopg_compat.__file__).parents[1]
     coordinator = postgres.parents[1] / "coordinator"
-    folders = (postgres, coordinator / "postgresql", coordinator / "paxos")
-    assert all(folder.is_dir() for folder in folders)
-    found = {
+    directories = (
+        postgres,
+        coordinator / "stores" / "postgresql",
+        coordinator / "stores" / "paxos",
+    )
+    assert all(directory.is_dir() for directory in directories)
+    names_found = {
         path.name: names
-        for folder in folders
-        for path in folder.rglob("*.py")
+        for directory in directories
+        for path in directory.rglob("*.py")
         if (names := find_psycopg_internals(path.read_text(), internals))
     }
-    assert found == {"psycopg_compat.py": {"_prepared"}}
+    assert names_found == {"psycopg_compat.py": {"_prepared"}}

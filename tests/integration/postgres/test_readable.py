@@ -1,4 +1,4 @@
-"""Objects are readable for whoever gets them after the commit, and never older than they were."""
+"""ORM objects are readable after the commit, and later work never sees stale values."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def engine(urls: tuple[str, str]) -> AsyncIterator[AsyncEngine]:
 
 
 def read(member: Member) -> tuple[Any, ...]:
-    """As an answer of a web framework does it."""
+    """Read the attributes as a web framework does when it serializes a response."""
     assert member.born is not None
     pets = [pet.name for pet in member.pets]
     return member.name, member.grade, member.changed is not None, pets
@@ -134,7 +134,9 @@ async def test_a_session_that_works_on_sees_what_others_did(
         assert await session.get(Member, 1) is member and member.grade == 20
         member.name = "eve"
         await session.commit()
-        with pytest.raises(IMPLICIT_IO, match="greenlet"):  # its own commits are as ever
+        with pytest.raises(
+            IMPLICIT_IO, match="greenlet"
+        ):  # the session's own commits expire objects as usual
             _ = member.name
 
 
@@ -170,7 +172,7 @@ async def test_a_session_of_the_participant(bank: Bank) -> None:
 
 
 def test_models_of_pydantic_in_a_synchronous_session(urls: tuple[str, str]) -> None:
-    """SQLModel's tables are such, and are never loaded for an answer."""
+    """SQLModel tables are such models, and serialization never triggers their lazy loads."""
     engine = create_engine(sqlalchemy_url(urls[0]))
     with blocking_bank(urls) as bank, Session(engine) as session:
         with bank.coordinator.blocking.transaction():

@@ -1,4 +1,4 @@
-"""Every row of the reply table, on the oldest version and on the newest."""
+"""Every row of the response table, on the oldest and the newest supported version."""
 
 from __future__ import annotations
 

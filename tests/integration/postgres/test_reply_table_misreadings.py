@@ -1,4 +1,4 @@
-"""Every planted misreading of an answer is found by the row of the reply table that is named."""
+"""Every planted classifier bug is detected by its row of the response table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The channel over TLS, whose records end elsewhere than messages, and a whole transfer."""
+"""The channel over TLS, where record and message boundaries differ, and a complete transfer."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def secured_servers() -> Iterator[tuple[SecuredServer, SecuredServer]]:
 
 @pytest.fixture
 def postgres_server(secured_servers: tuple[SecuredServer, SecuredServer]) -> SecuredServer:
-    """In place of the usual one, for the tests above as well."""
+    """Override the default server, also for the imported tests."""
     return secured_servers[0]
 
 

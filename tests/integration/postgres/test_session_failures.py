@@ -1,4 +1,4 @@
-"""SQLAlchemy's AsyncSession in a global transaction: what it refuses, and how its work fails."""
+"""SQLAlchemy's AsyncSession in a global transaction: forbidden operations and failures."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def shop(database: str, second_database: str) -> AsyncIterator[Shop]:
         yield shop
 
 
-# What is refused, and loses nothing.
+# Forbidden operations, which lose no changes.
 
 
 VERBS: dict[str, Callable[[AsyncSession], Awaitable[object]]] = {
@@ -45,11 +45,11 @@ async def test_verbs_that_would_end_it_are_refused_and_lose_nothing(shop: Shop) 
         session.add(Author(name="flushed"))
         await session.flush()
         session.add(Author(name="pending"))
-        for verb, call in VERBS.items():
-            with pytest.raises(TransactionError) as refused:
+        for method, call in VERBS.items():
+            with pytest.raises(TransactionError) as raised:
                 await call(session)
-            assert verb.removeprefix("sync ") in str(refused.value)
-            assert "global transaction" in str(refused.value)
+            assert method.removeprefix("sync ") in str(raised.value)
+            assert "global transaction" in str(raised.value)
         session.add(Author(name="later"))
     assert shop.names[0] == ["flushed", "later", "pending"]
 
@@ -71,21 +71,21 @@ async def test_the_connection_under_it_is_no_way_around(shop: Shop) -> None:
         session.add(Author(name="ursula"))
         await session.flush()
         connection = await session.connection()
-        for verb in ("commit", "rollback", "close", "invalidate"):
-            with pytest.raises(TransactionError, match=f"{verb}\\(\\)"):
-                await getattr(connection, verb)()
+        for method in ("commit", "rollback", "close", "invalidate"):
+            with pytest.raises(TransactionError, match=f"{method}\\(\\)"):
+                await getattr(connection, method)()
         raw = await connection.get_raw_connection()
-        for verb in ("commit", "detach"):
+        for method in ("commit", "detach"):
             with pytest.raises(TransactionError):
-                getattr(raw, verb)()
-        raw.close()  # as the pool's: it is not the end of anything
+                getattr(raw, method)()
+        raw.close()  # as in a pool, this ends nothing
         session.add(Author(name="octavia"))
     assert shop.names[0] == ["octavia", "ursula"]
 
 
 @pytest.mark.parametrize("verb", ["commit", "rollback"])
 async def test_nor_is_its_transaction_object(shop: Shop, verb: str) -> None:
-    """SQLAlchemy's books are closed then, and its session with them; the database's are not."""
+    """SQLAlchemy then considers its transaction and session ended, but the database does not."""
     with pytest.raises(TransactionError) as raised:
         async with shop.coordinator.transaction():
             session = await shop.accounts.session()
@@ -184,15 +184,17 @@ async def test_a_lock_that_times_out_may_be_retried(shop: Shop) -> None:
 
 
 async def test_the_deadline_ends_a_statement_of_the_session(shop: Shop) -> None:
-    heard: list[str] = []
+    events: list[str] = []
     with pytest.raises(TransactionAborted, match="deadline") as aborted:
         async with shop.coordinator.transaction(timeout=1):
             session = await shop.accounts.session()
-            event.listen(session.sync_session, "after_rollback", lambda _: heard.append("rollback"))
+            event.listen(
+                session.sync_session, "after_rollback", lambda _: events.append("rollback")
+            )
             session.add(Author(name="ursula"))
             await session.flush()
             await session.execute(text("SELECT pg_sleep(60)"))
-    assert aborted.value.retryable and heard == ["rollback"]
+    assert aborted.value.retryable and events == ["rollback"]
     shop.assert_nothing_is_left()
 
 
@@ -226,7 +228,7 @@ async def test_a_task_that_still_uses_the_session_at_the_end_costs_the_branch(sh
     shop.assert_nothing_is_left()
 
 
-# A connection that breaks under a session: what SQLAlchemy itself would raise.
+# A broken connection raises the error that SQLAlchemy itself would raise.
 
 
 END_MYSELF = text("SELECT pg_terminate_backend(pg_backend_pid())")

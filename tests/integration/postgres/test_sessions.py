@@ -1,4 +1,4 @@
-"""SQLAlchemy's AsyncSession in a global transaction: what it does there, and what it cannot do."""
+"""SQLAlchemy's AsyncSession in a global transaction: supported operations, events and engines."""
 
 from __future__ import annotations
 
@@ -60,8 +60,8 @@ async def test_one_branch_with_the_connection_and_asked_twice_one_session(shop: 
         assert await shop.accounts.session() is session
         connection = await shop.accounts.connection()
         await connection.execute("INSERT INTO author (name) VALUES ('by hand')")
-        found = (await session.scalars(select(Author))).one()
-        found.name = "by both"
+        author = (await session.scalars(select(Author))).one()
+        author.name = "by both"
         await session.flush()
         cursor = await connection.execute("SELECT name FROM author")
         assert await cursor.fetchall() == [("by both",)]
@@ -103,7 +103,7 @@ async def test_what_sessions_do(shop: Shop) -> None:
 
 
 async def author_books(session: AsyncSession, author: Author) -> list[Book]:
-    """By a lazy load."""
+    """Return the author's books through a lazy load."""
     return await session.run_sync(lambda _: list(author.books))
 
 
@@ -152,17 +152,17 @@ async def test_autocommit_is_refused(shop: Shop) -> None:
 async def test_a_session_costs_no_round_trip_of_its_own(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # By context: a sweep that happens to run meanwhile is nobody's cost.
+    # Count per context, so that a concurrent sweep is not included.
     exchanges: ContextVar[list[None] | None] = ContextVar("exchanges", default=None)
     original = SocketChannel._await_response
 
     def counted(*args: Any) -> None:
-        if (mine := exchanges.get()) is not None:
-            mine.append(None)
+        if (counter := exchanges.get()) is not None:
+            counter.append(None)
         original(*args)
 
     async def cost(work: Callable[[], Awaitable[object]]) -> int:
-        async with shop.coordinator.transaction():  # what only a first time costs
+        async with shop.coordinator.transaction():  # exclude first-use costs
             await work()
         counted_here: list[None] = []
         before = exchanges.set(counted_here)
@@ -186,22 +186,22 @@ async def test_a_session_costs_no_round_trip_of_its_own(
     assert costs == [costs[0]] * 3 and costs[0] > 2
 
 
-# Events, and the time after.
+# Events, and use after the transaction.
 
 
 async def test_events_and_objects_see_the_true_outcome(shop: Shop) -> None:
-    heard: list[str] = []
+    events: list[str] = []
 
     def listen(session: Session) -> None:
         for name in ("before_commit", "after_commit", "after_rollback", "after_soft_rollback"):
-            event.listen(session, name, lambda *_, name=name: heard.append(name))
+            event.listen(session, name, lambda *_, name=name: events.append(name))
 
     @event.listens_for(Session, "before_flush")
     def add_one_more(session: Session, *_: object) -> None:
-        heard.append("before_flush")
+        events.append("before_flush")
 
     async def run(fail: bool) -> Author:
-        heard.clear()
+        events.clear()
         async with shop.coordinator.transaction() as transaction:
             session = await shop.accounts.session()
             listen(session.sync_session)
@@ -215,9 +215,9 @@ async def test_events_and_objects_see_the_true_outcome(shop: Shop) -> None:
     try:
         with pytest.raises(TransactionAborted, match="enough"):
             await run(fail=True)
-        assert heard == ["before_flush", "after_rollback", "after_soft_rollback"]
+        assert events == ["before_flush", "after_rollback", "after_soft_rollback"]
         author = await run(fail=False)
-        assert heard == ["before_commit", "before_flush", "after_commit"]
+        assert events == ["before_commit", "before_flush", "after_commit"]
         assert author.name == "ursula"
     finally:
         event.remove(Session, "before_flush", add_one_more)
@@ -226,15 +226,15 @@ async def test_events_and_objects_see_the_true_outcome(shop: Shop) -> None:
 async def test_before_commit_still_writes_and_after_commit_runs_when_it_is_visible(
     shop: Shop,
 ) -> None:
-    seen: list[list[str]] = []
+    visible: list[list[str]] = []
     async with shop.coordinator.transaction():
         session = await shop.accounts.session()
         event.listen(
             session.sync_session, "before_commit", lambda sync: sync.add(Author(name="audit"))
         )
-        event.listen(session.sync_session, "after_commit", lambda _: seen.extend(shop.names))
+        event.listen(session.sync_session, "after_commit", lambda _: visible.extend(shop.names))
         (await shop.ledger.session()).add(Author(name="octavia"))
-    assert seen == [["audit"], ["octavia"]]
+    assert visible == [["audit"], ["octavia"]]
 
 
 async def test_after_the_end_every_use_is_refused(shop: Shop) -> None:

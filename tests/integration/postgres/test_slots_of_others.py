@@ -1,4 +1,4 @@
-"""Another process may end what this one has prepared: a sweep, or another worker of a service."""
+"""Another process, such as a sweep or another worker, may resolve a branch that this one prepared."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ async def _prepared(accounts: PostgreSQL, account: str) -> Branch:
 async def test_who_waits_gets_the_slot_of_a_branch_that_others_have_ended(
     accounts: PostgreSQL, database: str
 ) -> None:
-    opened = accounts._manager
-    assert opened is not None
-    opened.slots = PreparedSlots(2, poll=opened.recover)  # one is the reserve, one is ours
+    manager = accounts._manager
+    assert manager is not None
+    manager.slots = PreparedSlots(2, poll=manager.recover)  # one is the reserve, one is ours
     first = await _prepared(accounts, "alice")
     query(database, f"COMMIT PREPARED '{first.xid}'")
     second = await _prepared(accounts, "bob")
-    assert [branch for branch, _ in opened.slots.holders()] == [second.id]
-    assert [each.id for each in await accounts.recover()] == [second.id]
-    assert [branch for branch, _ in opened.slots.holders()] == [second.id]
+    assert [branch for branch, _ in manager.slots.holders()] == [second.id]
+    assert [listed.id for listed in await accounts.recover()] == [second.id]
+    assert [branch for branch, _ in manager.slots.holders()] == [second.id]
     query(database, f"ROLLBACK PREPARED '{second.xid}'")
-    assert not await accounts.recover() and not opened.slots.holders()
+    assert not await accounts.recover() and not manager.slots.holders()

@@ -39,7 +39,7 @@ class Pair:
 
 @pytest.fixture
 async def pair(tmp_path: Path, database: str) -> AsyncIterator[Pair]:
-    """Asynchronous, with the coordinator open."""
+    """A primary with an asynchronous standby, and an open coordinator."""
     with EmbeddedServer(UNSAFE_BUT_QUICK) as primary:
         clean_database(primary)
         with Standby(primary) as standby:
@@ -109,24 +109,24 @@ async def test_a_synchronous_standby_promoted_in_doubt_commits(pair: Pair) -> No
 
 
 async def test_an_asynchronous_standby_promoted_in_doubt_may_lose_the_branch(pair: Pair) -> None:
-    """The acknowledged PREPARE is gone: the caller and the log are told, with the evidence."""
+    """The acknowledged PREPARE is lost. The caller and the log both receive the evidence."""
     await pair.standby.catch_up()
     await asyncio.to_thread(pair.standby.stop)
     with pytest.raises(HeuristicOutcome, match="accounts: heuristic hazard") as raised:
         await pair.transfer_while(pair.standby.replace_origin)
     error = raised.value
     assert error.outcome is Outcome.COMMITTED
-    ((branch, ending),) = error.endings
-    assert branch.participant == "accounts" and ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD
-    assert "pg_xact_status" in ending.evidence and "timeline 1 to 2" in ending.evidence
+    ((branch, outcome),) = error.endings
+    assert branch.participant == "accounts" and outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
+    assert "pg_xact_status" in outcome.evidence and "timeline 1 to 2" in outcome.evidence
     assert pair.bank.balances() == (100, 130)
     (incident,) = await pair.bank.incidents()
-    assert (incident.gid, incident.evidence) == (str(branch.xid), ending.evidence)
+    assert (incident.gid, incident.evidence) == (str(branch.xid), outcome.evidence)
     assert await pair.bank.coordinator.status(error.transaction_id) is Status.COMMITTED
 
 
 async def test_an_asynchronous_standby_promoted_after_the_commit_commits_again(pair: Pair) -> None:
-    """The acknowledged COMMIT PREPARED is gone: as long as its record stands it is repeated."""
+    """The acknowledged COMMIT PREPARED is lost, and is repeated as long as its record exists."""
     with ThreadPoolExecutor(1) as thread:
 
         def stop_up_to_date() -> None:
@@ -157,8 +157,8 @@ async def test_a_person_who_rolls_back_what_is_decided_is_told_about(
             pytest.raises(HeuristicOutcome, match="heuristic rollback") as raised,
         ):
             await bank.transfer()
-        ((branch, ending),) = raised.value.endings
-        assert branch.participant == "accounts" and "is aborted" in ending.evidence
+        ((branch, outcome),) = raised.value.endings
+        assert branch.participant == "accounts" and "is aborted" in outcome.evidence
         (incident,) = await bank.incidents()
         assert incident.kind is BranchOutcomeKind.HEURISTIC_ROLLBACK
         assert incident.gid == str(branch.xid)

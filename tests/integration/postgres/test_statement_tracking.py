@@ -44,31 +44,31 @@ async def run_from_mapping(cursor, statement):
 
 @pytest.mark.parametrize("run", [run_many_from_list, run_many_from_iterator, run_from_mapping])
 async def test_sql_prepare_in_parameters_does_not_leak(shop, run):
-    opened = await shop.run(STATE)
+    initial = await shop.run(STATE)
     for statement in ("SELECT 1", PREPARE):
         async with shop.coordinator.transaction():
             await run((await shop.accounts.connection()).cursor(), statement)
-    assert await shop.run(STATE) == opened
+    assert await shop.run(STATE) == initial
 
 
 async def test_sql_prepare_in_composed_statement_does_not_leak(shop):
-    opened = await shop.run(STATE)
+    initial = await shop.run(STATE)
     for last in ("DEALLOCATE mine", None):
         async with shop.coordinator.transaction():
             connection = await shop.accounts.connection()
             await connection.execute(sql.SQL("\nPREPARE mine AS SELECT {}").format(1))
             if last:
                 await connection.execute(last)
-    assert await shop.run(STATE) == opened
+    assert await shop.run(STATE) == initial
 
 
 async def test_sql_prepare_in_retried_statement_does_not_leak(shop):
-    opened = await shop.run(STATE)
+    initial = await shop.run(STATE)
     with pytest.raises(psycopg.errors.UndefinedFunction):
         await shop.run("SELECT cache_query()")
     await shop.run(f"CREATE FUNCTION cache_query() RETURNS void LANGUAGE sql AS '{PREPARE}'")
     await shop.run("SELECT cache_query()")
-    assert await shop.run(STATE) == opened
+    assert await shop.run(STATE) == initial
 
 
 @pytest.mark.parametrize("ending", ["committed", "prepared"])

@@ -40,14 +40,14 @@ async def test_tasks(
 
     @coordinator.transactional
     async def write(note: str) -> None:
-        for each in participants:
-            connection = await each.connection()
+        for participant in participants:
+            connection = await participant.connection()
             await connection.execute("INSERT INTO entry (note) VALUES (%s)", (note,))
 
     async with coordinator, crash_at(coordinator, point, occurrence=occurrence):
         tasks = [write(str(number)) for number in range(2 * AT_ONCE)]
-        ends = await asyncio.gather(*tasks, return_exceptions=True)
-    assert Crashed in {type(end) for end in ends}
+        results = await asyncio.gather(*tasks, return_exceptions=True)
+    assert Crashed in {type(result) for result in results}
     await assert_atomic(coordinator)
     check_agree(database, second_database)
 
@@ -64,15 +64,15 @@ def test_threads(
 
     @coordinator.transactional
     def write(note: str) -> None:
-        for each in participants:
-            connection = each.blocking.connection()
+        for participant in participants:
+            connection = participant.blocking.connection()
             connection.execute("INSERT INTO entry (note) VALUES (%s)", (note,))
 
     with (
         crash_at(coordinator, point, occurrence=occurrence),
         ThreadPoolExecutor(AT_ONCE) as threads,
     ):
-        ends = [threads.submit(write, str(number)) for number in range(2 * AT_ONCE)]
-    assert Crashed in {type(end.exception()) for end in ends}
+        results = [threads.submit(write, str(number)) for number in range(2 * AT_ONCE)]
+    assert Crashed in {type(result.exception()) for result in results}
     assert_atomic_blocking(coordinator)
     check_agree(database, second_database)

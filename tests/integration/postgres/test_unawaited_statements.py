@@ -1,4 +1,4 @@
-"""What was called without `await` never ran, and nothing else of its transaction stays either."""
+"""A call without `await` never runs, so its whole transaction is aborted."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def collected() -> Iterator[None]:
-    """What was forgotten here is thrown away here, and not in a later test."""
+    """Collect this test's unawaited coroutines now, so that they do not warn in a later test."""
     yield
     gc.collect()
 
@@ -32,7 +32,7 @@ INSERT = "INSERT INTO author (name) VALUES ('bob')"
 
 
 class Forgetful:
-    """A shop, and what its second half forgets; `kept` is what a variable still holds."""
+    """Methods that each omit one `await`. `kept` holds a reference to the unawaited object."""
 
     def __init__(self, shop: Shop) -> None:
         self.shop = shop
@@ -119,8 +119,8 @@ class Forgetful:
 
 MISTAKES = [
     name
-    for name, each in vars(Forgetful).items()
-    if inspect.iscoroutinefunction(each) and name[0] != "_"
+    for name, member in vars(Forgetful).items()
+    if inspect.iscoroutinefunction(member) and name[0] != "_"
 ]
 
 

@@ -1,4 +1,4 @@
-"""Which sessions wait for a prepared branch: real waiters on real servers, old ones too."""
+"""Listing the sessions that wait for a prepared branch, on current and old servers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def branch(number: int) -> Branch:
 
 
 class Sessions:
-    """Sessions of users that wait; they are ended with the block."""
+    """User sessions that wait for locks. They are terminated when the block ends."""
 
     def __init__(self, url: str) -> None:
         self.url = url
@@ -69,31 +69,31 @@ class Sessions:
 @contextmanager
 def prepared(url: str, *branches: tuple[Branch, tuple[str, ...]]) -> Iterator[Sessions]:
     """Branches that ran their statements, each in a savepoint, and sessions to wait for them."""
-    for each, statements in branches:
+    for entry, statements in branches:
         with psycopg.connect(url, autocommit=True) as connection:
             connection.execute("BEGIN")
             for statement in statements:
                 with connection.transaction():
                     connection.execute(statement.encode())
-            connection.execute(f"PREPARE TRANSACTION '{each.xid}'".encode())
+            connection.execute(f"PREPARE TRANSACTION '{entry.xid}'".encode())
     try:
         with Sessions(url) as sessions:
             yield sessions
     finally:
-        for each, _ in branches:
-            query(url, f"ROLLBACK PREPARED '{each.xid}'")
+        for entry, _ in branches:
+            query(url, f"ROLLBACK PREPARED '{entry.xid}'")
 
 
 def ask(url: str, *branches: Branch) -> list[BlockedSession]:
-    """What a participant says, which need not be open."""
+    """Return the blocked sessions that a participant reports. It need not be open."""
     participant = PostgreSQL("accounts", url)
     assert isinstance(participant, BlockedSessionReporter)
     return list(asyncio.run(participant.waiting(branches)))
 
 
 def line(waiters: list[BlockedSession]) -> dict[int, int | None]:
-    """Each session, and whom it stands behind."""
-    return {each.session: each.behind for each in waiters}
+    """Map each session to the session that it is queued behind."""
+    return {entry.session: entry.behind for entry in waiters}
 
 
 def test_who_waits_for_a_row_a_table_an_advisory_lock_and_who_queues_behind(
@@ -104,19 +104,19 @@ def test_who_waits_for_a_row_a_table_an_advisory_lock_and_who_queues_behind(
         row = sessions.wait(ALICE)
         second = sessions.wait(ALICE)
         advisory = sessions.wait(ADVISORY)
-        found = ask(database, one)
-        assert line(found) == {row: None, second: row, advisory: None}
-        assert [each.session for each in found] == [row, second, advisory], "longest first"
-        assert {each.query for each in found} == {ALICE, ADVISORY}
-        assert all(each.seconds is not None and 0 <= each.seconds < 60 for each in found)
-        assert {each.branch for each in found} == {one.id}
+        blocked = ask(database, one)
+        assert line(blocked) == {row: None, second: row, advisory: None}
+        assert [entry.session for entry in blocked] == [row, second, advisory], "longest first"
+        assert {entry.query for entry in blocked} == {ALICE, ADVISORY}
+        assert all(entry.seconds is not None and 0 <= entry.seconds < 60 for entry in blocked)
+        assert {entry.branch for entry in blocked} == {one.id}
         assert ask(database, other) == [] == ask(database)
         table = sessions.wait(ALTER)
         reader = sessions.wait(READ)
         both = ask(database, one, other)
-        of_other = [each for each in both if each.branch == other.id]
+        of_other = [entry for entry in both if entry.branch == other.id]
         assert line(of_other) == {table: None, reader: table}
-        of_one = [each for each in both if each.branch == one.id]
+        of_one = [entry for entry in both if entry.branch == one.id]
         assert line(of_one) == {row: None, second: row, advisory: None, table: None, reader: table}
 
 
@@ -140,13 +140,13 @@ def test_only_a_conflicting_lock_is_blamed(database: str) -> None:
     reading = "SELECT 1 FROM account FOR KEY SHARE LIMIT 1"
     with prepared(database, (reader, (reading,)), (writer, (BOB,))) as sessions:
         waiter = sessions.wait(f"BEGIN; {share}")
-        found = ask(database, reader, writer)
-        assert [(each.branch, each.session) for each in found] == [(writer.id, waiter)]
+        blocked = ask(database, reader, writer)
+        assert [(entry.branch, entry.session) for entry in blocked] == [(writer.id, waiter)]
 
 
 @pytest.fixture
 def poor_role(postgres_server: EmbeddedServer) -> Iterator[str]:
-    """The url of a role with no more rights than any other."""
+    """The URL of a role with only the default privileges."""
     clean = clean_database(postgres_server)
     query(clean, "CREATE ROLE poor LOGIN PASSWORD 'poor'")
     try:
@@ -160,11 +160,11 @@ def test_a_role_that_may_not_see_the_query_gets_the_rest(database: str, poor_rol
     with prepared(database, (one, (ALICE,))) as sessions:
         first = sessions.wait(ALICE)
         second = sessions.wait(ALICE)
-        found = ask(poor_role, one)
-        assert line(found) == {first: None, second: first}
-        for each in found:
-            assert each.query == "" and "pg_read_all_stats" in each.note
-            assert each.seconds is not None
+        blocked = ask(poor_role, one)
+        assert line(blocked) == {first: None, second: first}
+        for entry in blocked:
+            assert entry.query == "" and "pg_read_all_stats" in entry.note
+            assert entry.seconds is not None
 
 
 def test_a_long_query_is_shortened(database: str) -> None:
@@ -195,21 +195,21 @@ def test_a_server_of_version_13_tells_too() -> None:
         with prepared(url, (one, (ALICE,))) as sessions:
             first = sessions.wait(ALICE)
             second = sessions.wait(ALICE)
-            found = ask(url, one)
-            assert line(found) == {first: None, second: first}
-            assert all(each.seconds is not None for each in found)
+            blocked = ask(url, one)
+            assert line(blocked) == {first: None, second: first}
+            assert all(entry.seconds is not None for entry in blocked)
 
 
 def test_a_server_that_does_not_answer_raises_without_the_password(database: str) -> None:
     gone = psycopg.conninfo.make_conninfo(database, port=1, password="secret")
     with pytest.raises(DatabaseUnavailable) as raised:
         ask(gone, branch(1))
-    assert "accounts does not tell which sessions wait" in str(raised.value)
+    assert "could not list the waiting sessions of accounts" in str(raised.value)
     assert "secret" not in str(raised.value)
 
 
 def test_a_queue_that_bites_its_tail_comes_to_an_end() -> None:
-    """Sessions that block each other, as two that a parallel query has made one can seem to."""
+    """Sessions can appear to block each other when parallel workers are reported as their leader."""
     gid = str(branch(1).xid)
     held = [(gid, "ExclusiveLock")]
     queue = [
@@ -229,20 +229,26 @@ def test_show_tells_whom_it_blocks(
     update = f"UPDATE account SET balance = balance + 1 WHERE id = {ACCOUNT}"
     arguments = ["show", xid.transaction, "--config", str(config)]
     assert main(arguments) == 0
-    assert "No session waits for what it holds." in capsys.readouterr().out
+    assert "No session is blocked by this transaction." in capsys.readouterr().out
     with Sessions(stage.ledger.url) as sessions:
         first = sessions.wait(update)
         second = sessions.wait(update)
         assert main([*arguments, "--json"]) == 0
-        told = json.loads(capsys.readouterr().out)
+        report = json.loads(capsys.readouterr().out)
         assert [
-            (each["participant"], each["branch"], each["session"], each["behind"], each["query"])
-            for each in told["waiters"]
+            (
+                entry["participant"],
+                entry["branch"],
+                entry["session"],
+                entry["behind"],
+                entry["query"],
+            )
+            for entry in report["waiters"]
         ] == [
             ("ledger", xid.branch, first, None, update),
             ("ledger", xid.branch, second, first, update),
         ]
-        assert told["waiters_unknown"] == {} and told["waiters"][0]["seconds"] >= 0
+        assert report["waiters_unknown"] == {} and report["waiters"][0]["seconds"] >= 0
         assert main(arguments) == 0
         page = capsys.readouterr().out
         assert re.search(rf"ledger +{first} +[0-9.]+ s +the branch +UPDATE account SET", page)
@@ -265,10 +271,11 @@ def test_show_goes_on_where_a_participant_cannot_tell(
     monkeypatch.setattr(PostgreSQL, "waiting", refused)
     arguments = ["show", xid.transaction, "--config", str(config)]
     assert main([*arguments, "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert told["waiters_unknown"] == {"ledger": "too many connections"}
+    report = json.loads(capsys.readouterr().out)
+    assert report["waiters_unknown"] == {"ledger": "too many connections"}
     assert main(arguments) == 0
     assert (
-        "ledger does not tell which sessions wait: too many connections" in capsys.readouterr().out
+        "ledger did not report its blocked sessions: too many connections"
+        in capsys.readouterr().out
     )
     assert main(["recover", "--config", str(config)]) == 0

@@ -1,4 +1,4 @@
-"""Who hears that a deadline passed also hears what was waited for, however it is connected."""
+"""A deadline error names what the transaction was waiting for, with every connection API."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from tests.support.postgres import gids, query
 TAKE = "UPDATE account SET balance = balance + %s WHERE id = 'alice'"
 BY_NAME = text("UPDATE account SET balance = balance + :amount WHERE id = 'alice'")
 ONCE = "INSERT INTO entry (note) VALUES ('once')"
-"""What two transactions do at the same time, and find out when they commit."""
+"""An insert whose conflict with a concurrent one is detected only at commit."""
 SECONDS = 0.5
 SECRET = 471147
 
 
 @contextmanager
 def forgotten_in_psql(url: str) -> Iterator[str]:
-    """Somebody's transaction that is left open and holds the row; its session."""
+    """Lock the row in an open transaction, and yield the start of that session's description."""
     with psycopg.connect(url, application_name="psql") as session:
         session.execute("SELECT * FROM account WHERE id = 'alice' FOR UPDATE")
         yield f"session {session.info.backend_pid} (application psql; idle in transaction, begun "
@@ -102,20 +102,20 @@ WAYS: tuple[Callable[[PostgreSQL, str], Any], ...] = (
 
 
 def told(url: str, body: Callable[[PostgreSQL, str], Any], **options: Any) -> str:
-    """What a caller hears of a transaction that runs this body and is too late."""
+    """Run `body` in a transaction that times out, and return the error message."""
     accounts = PostgreSQL("accounts", url, **options)
     coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])
     call: Any = coordinator.transactional(timeout=SECONDS)(body)
 
     async def run() -> str:
         async with coordinator:
-            began = time.monotonic()
+            started = time.monotonic()
             with pytest.raises(TransactionAborted) as raised:
                 if asyncio.iscoroutinefunction(body):
                     await call(accounts, url)
                 else:
                     await asyncio.to_thread(call, accounts, url)
-            assert time.monotonic() - began < SECONDS + 3
+            assert time.monotonic() - started < SECONDS + 3
             assert raised.value.retryable
         return str(raised.value)
 
@@ -191,7 +191,7 @@ def test_a_statement_that_takes_long(database: str) -> None:
     async def slow(accounts: PostgreSQL, url: str) -> None:
         await (await accounts.connection()).execute("SELECT pg_sleep(%s)", (9,))
 
-    expected = "the deadline of 0.5 s passed: accounts was still at work on `SELECT pg_sleep(%s)`"
+    expected = "the deadline of 0.5 s passed: accounts was still running `SELECT pg_sleep(%s)`"
     assert told(database, slow).startswith(expected)
 
 
@@ -224,12 +224,14 @@ def test_a_loop_that_stood_still_while_the_server_had_answered(database: str) ->
         time.sleep(SECONDS + 0.2)  # noqa: ASYNC251  # as users do it
 
     message = told(database, block)
-    assert message.startswith("the deadline of 0.5 s passed: the event loop stood still")
+    assert message.startswith("the deadline of 0.5 s passed: the event loop was blocked")
 
 
 async def test_a_server_that_does_not_answer() -> None:
     async def silent(question: bytes) -> PostgresReply:
         return await asyncio.get_running_loop().create_future()
 
-    told = await describe_wait("accounts", "SELECT\n  1", 4711, silent, 0.01, {})
-    assert told == "accounts was still at work on `SELECT 1`, and did not tell why"
+    message = await describe_wait("accounts", "SELECT\n  1", 4711, silent, 0.01, {})
+    assert (
+        message == "accounts was still running `SELECT 1`, and the cause could not be read in time"
+    )

@@ -87,12 +87,12 @@ async def crash_and_reuse_xid(server: EmbeddedServer, proxy: Proxy, crash: str) 
 async def until_pooler_reconnects(participant: PostgreSQL) -> None:
     """Wait for a working server connection; the pooler may first hand out a broken one."""
 
-    def answers() -> bool:
+    def responds() -> bool:
         with suppress(psycopg.OperationalError):
             return bool(query(participant._factory.dsn.conninfo, "SELECT 1"))
         return False
 
-    await asyncio.to_thread(wait_until, answers)
+    await asyncio.to_thread(wait_until, responds)
 
 
 @pytest.mark.parametrize("route", ["direct", "transaction"])
@@ -150,8 +150,10 @@ async def test_phase_two_reports_restore_that_a_checkpoint_hides(
             commit_xids_through(copy, PostgresBranchToken.decode(branch.token).xid8)
             query(copy.url(), "CHECKPOINT")
             proxy.lead_to(copy.port)
-            ending = await until_ended(lambda: participant.commit(branch))
-    assert ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD and "from a backup" in ending.evidence
+            outcome = await until_ended(lambda: participant.commit(branch))
+    assert (
+        outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD and "from a backup" in outcome.evidence
+    )
 
 
 async def test_phase_two_trusts_prepared_xid_after_crash(server: EmbeddedServer) -> None:
