@@ -1,6 +1,6 @@
 # Three coordinators, three etcd, two databases and Kafka on one machine, to try Syncpoint on:
 #   docker compose -f docker/compose.yaml up -d --wait
-# Everything listens on 127.0.0.1 only. README.md beside this file tells the addresses.
+# Everything listens on 127.0.0.1 only. README.md in this directory lists the addresses.
 name: syncpoint
 
 x-postgresql: &postgresql
@@ -21,7 +21,7 @@ x-etcd: &etcd
     ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
     ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
     ETCD_INITIAL_CLUSTER: etcd-1=http://etcd-1:2380,etcd-2=http://etcd-2:2380,etcd-3=http://etcd-3:2380
-    # Syncpoint forgets what is old enough; etcd keeps the room of it until it compacts.
+    # Syncpoint purges old records, but etcd frees their space only when it compacts.
     ETCD_AUTO_COMPACTION_MODE: periodic
     ETCD_AUTO_COMPACTION_RETENTION: 5m
   healthcheck:
@@ -37,8 +37,8 @@ x-coordinator: &coordinator
   stop_grace_period: 30s
   environment:
     DATABASE_PASSWORD: ${DATABASE_PASSWORD:-app}
-  # Other machines are answered by TLS alone, and a container's host is one. Whoever has a certificate
-  # that browsers trust names it here instead.
+  # Remote clients, including the container's host, are served over TLS only. If you have a
+  # certificate that browsers trust, set it here instead.
   entrypoint: ["sh", "-ec"]
   command:
     - >-

@@ -31,7 +31,7 @@ async def book(record: Any) -> None:
         order = json.loads(record.value)
         entry = order["request"], order["account"], int(order["amount"])
     except (ValueError, KeyError, TypeError):
-        # This will never be an order: keep it for a person, and go on with the next record.
+        # Not a valid order: keep it for an operator, and continue with the next record.
         await events.send("orders.broken", value=record.value, key=record.key)
         return
     conn = await ledger.connection()

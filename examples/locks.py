@@ -12,7 +12,7 @@ from syncpoint import Coordinator, Lock, LockLost
 
 
 class Stock:
-    """A resource of your own. `compares` says whether it refuses former holders of the lock."""
+    """A resource of your own. If `compares` is set, it rejects stale lock holders."""
 
     def __init__(self, *, compares: bool) -> None:
         self.items = 10

@@ -24,7 +24,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.participant }}: {{ $value }} branches are quarantined"
-          description: They hold their locks until a person ends them. `syncpoint list --state needs-person` names them.
+          description: They hold their locks until an operator ends them. `syncpoint list --state needs-person` names them.
 
       - alert: SyncpointUnreadable
         expr: max(syncpoint_unreadable_records) > 0
