@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from importlib.metadata import EntryPoint, entry_points
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_args, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args, get_type_hints
 
 import msgspec
 
@@ -32,13 +32,62 @@ _LRA_PATH = "/lra-coordinator"
 _PATH = re.compile(r"(/(?!\.+(/|$))[A-Za-z0-9_.~-]+)*")
 
 
-class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Limits and timeouts, in seconds. Defaults suit transactions of milliseconds to minutes."""
+FORMER_SETTING_NAMES = {
+    "max_timeout": "timeout_max",
+    "heartbeat_interval": "beat_interval",
+    "max_concurrency": "active_most",
+    "initial_backoff": "retry_first",
+    "max_backoff": "retry_most",
+}
+"""Maps each renamed setting to its name in releases 0.1.0 and 0.2.0. Both names are accepted.
+
+Both are fields of `Settings`, because `msgspec.structs.replace` accepts only fields. The value is
+stored once, under the former name, so that encoded settings keep their keys. The field with the
+standard name forwards to it.
+"""
+_FORWARDED: Any = msgspec.UNSET
+
+
+def _merge_setting_names(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings under the names that store them; reject names that disagree."""
+    merged = dict(given)
+    for name, former in FORMER_SETTING_NAMES.items():
+        if (value := merged.pop(name, _FORWARDED)) is _FORWARDED:
+            continue
+        if former in merged and merged[former] != value:
+            raise ConfigurationError(
+                f"setting {name} is {value!r}, but its former name {former} is "
+                f"{merged[former]!r}: give only {name}"
+            )
+        merged[former] = value
+    return merged
+
+
+class _SettingsMeta(msgspec.StructMeta):
+    """Checks the keywords of `Settings(...)`; `__post_init__` cannot tell which were given."""
+
+    if not TYPE_CHECKING:  # Type checkers derive the signature from the fields.
+
+        def __call__(cls, *args, **given):
+            return super().__call__(*args, **_merge_setting_names(given))
+
+
+class Settings(
+    msgspec.Struct, metaclass=_SettingsMeta, frozen=True, kw_only=True, forbid_unknown_fields=True
+):
+    """Limits and timeouts, in seconds. Defaults suit transactions of milliseconds to minutes.
+
+    Args:
+        **fields: Any of the fields below, which `docs/settings.md` also lists.
+
+    Raises:
+        ConfigurationError: A setting and its former name are given with different values.
+    """
 
     timeout: float = 30.0
     """The default timeout of a transaction."""
     timeout_max: float = 300.0
-    """The largest timeout a transaction may request. Must be the same throughout a cluster."""
+    """The former name of `max_timeout`."""
     retention: float = 900.0
     """Minimum retention of a finished record. Must exceed twice the largest timeout."""
     key_retention: float = 86_400.0
@@ -54,25 +103,48 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     scan_timeout: float = 3.0
     """How long a sweep waits for one participant to list its branches."""
     beat_interval: float = 0.5
-    """How often a member sends a heartbeat, which lists its in-flight transactions."""
+    """The former name of `heartbeat_interval`."""
     failure_detection_timeout: float = 1.0
     """How long a member of a shared log may be silent before others take over its work."""
     active_most: int = 20
-    """How many transactions may use the databases concurrently. Grows with database latency."""
+    """The former name of `max_concurrency`."""
     saga_threads: int = 100
     """How many synchronous saga steps run concurrently, each in a thread."""
     drain_timeout: float = 10.0
     """How long closing waits for transactions in phase two."""
     retry_first: float = 0.05
-    """The initial backoff before a failed phase two is retried. Doubles each time, with jitter."""
+    """The former name of `initial_backoff`."""
     retry_most: float = 5.0
-    """The maximum backoff between such retries."""
+    """The former name of `max_backoff`."""
     unenlisted_work: UnenlistedPolicy = "warn"
     """The policy for writes that bypass the transaction: `warn`, `refuse` or `allow`."""
     detect_missing_await: bool = True
     """Whether a discarded coroutine fails its transaction or saga; uses a process-wide hook."""
     detect_saga_io: bool = True
     """Whether I/O in a running saga function is rejected; uses process-wide hooks."""
+
+    # These fields have the values and defaults of their former names; see `FORMER_SETTING_NAMES`.
+    max_timeout: float = _FORWARDED
+    """The largest timeout a transaction may request. Must be the same throughout a cluster."""
+    heartbeat_interval: float = _FORWARDED
+    """How often a member sends a heartbeat, which lists its in-flight transactions."""
+    max_concurrency: int = _FORWARDED
+    """How many transactions may use the databases concurrently. Grows with database latency."""
+    initial_backoff: float = _FORWARDED
+    """The initial backoff before a failed phase two is retried. Doubles each time, with jitter."""
+    max_backoff: float = _FORWARDED
+    """The maximum backoff between such retries."""
+
+    def __post_init__(self) -> None:
+        # `msgspec.structs.replace` and `msgspec.convert` fill slots without calling the class.
+        for name, slot in _FORWARDING_SLOTS.items():
+            if (value := slot.__get__(self)) is not _FORWARDED:
+                msgspec.structs.force_setattr(self, FORMER_SETTING_NAMES[name], value)
+                slot.__set__(self, _FORWARDED)
+
+    def __repr__(self) -> str:
+        fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in _standard_fields(self))
+        return f"{type(self).__name__}({fields})"
 
     def validate(self) -> Settings:
         """Check each field and the constraints between fields.
@@ -83,7 +155,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         Raises:
             ConfigurationError: For the first invalid field.
         """
-        for field, unit in (("active_most", "transactions"), ("saga_threads", "threads")):
+        for field, unit in (("max_concurrency", "transactions"), ("saga_threads", "threads")):
             value = getattr(self, field)
             if not isinstance(value, int) or value < 1:
                 raise ConfigurationError(
@@ -98,7 +170,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
             value = getattr(self, field)
             if not isinstance(value, bool):
                 raise ConfigurationError(f"setting {field} is {value!r}: give True or False")
-        for field in self.__struct_fields__:
+        for field in _standard_fields(self):
             if field in ("unenlisted_work", *_DETECTION_SETTINGS):
                 continue
             value = getattr(self, field)
@@ -108,27 +180,38 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
                 raise ConfigurationError(
                     f"setting {field} is {value!r}: give at most {MAX_SECONDS} seconds (30 years)"
                 )
-        if self.timeout > self.timeout_max:
+        if self.timeout > self.max_timeout:
             raise ConfigurationError(
-                f"setting timeout is {self.timeout} s, above timeout_max ({self.timeout_max} s): "
+                f"setting timeout is {self.timeout} s, above max_timeout ({self.max_timeout} s): "
                 "lower the one or raise the other"
             )
-        if self.retention <= 2 * self.timeout_max:
+        if self.retention <= 2 * self.max_timeout:
             raise ConfigurationError(
-                f"setting retention is {self.retention} s: it must be more than twice timeout_max "
-                f"({self.timeout_max} s), or a transaction could outlive its own record"
+                f"setting retention is {self.retention} s: it must be more than twice max_timeout "
+                f"({self.max_timeout} s), or a transaction could outlive its own record"
             )
         if self.failure_detection_timeout < 1:
             raise ConfigurationError(
                 f"setting failure_detection_timeout is {self.failure_detection_timeout} s: give at "
                 "least 1, since a healthy process writes only about four heartbeats per second"
             )
-        if self.retry_first > self.retry_most:
+        if self.initial_backoff > self.max_backoff:
             raise ConfigurationError(
-                f"setting retry_first ({self.retry_first} s) is above retry_most "
-                f"({self.retry_most} s): lower the one or raise the other"
+                f"setting initial_backoff ({self.initial_backoff} s) is above max_backoff "
+                f"({self.max_backoff} s): lower the one or raise the other"
             )
         return self
+
+
+_FORWARDING_SLOTS = {name: vars(Settings)[name] for name in FORMER_SETTING_NAMES}
+for _name, _former in FORMER_SETTING_NAMES.items():
+    setattr(Settings, _name, vars(Settings)[_former])
+
+
+def _standard_fields(settings: Settings) -> list[str]:
+    """Return the names of the fields, without the former names."""
+    former = FORMER_SETTING_NAMES.values()
+    return [name for name in settings.__struct_fields__ if name not in former]
 
 
 def enabled_checks(settings: Settings) -> frozenset[str]:
@@ -356,12 +439,24 @@ def _parse(path: Path, raw: dict[str, Any]) -> Config:
             "participants: each one has a table with its name, such as [participants.accounts]"
         )
     participants = tuple(_parse_participant(name, table) for name, table in tables.items())
-    settings = _parse_table("settings", raw, Settings).validate()
+    settings = _parse_settings(raw)
     log = _resolve_log_path(path.parent, raw["log"])
     if "payload_codec" in raw:
         _require_string("payload_codec", 'payload_codec = "shop.encryption:codec"', raw)
     codec = raw.get("payload_codec", "")
     return Config(path, raw["cluster"], log, participants, settings, _parse_serve(path, raw), codec)
+
+
+def _parse_settings(raw: dict[str, Any]) -> Settings:
+    settings = _parse_table("settings", raw, Settings)
+    # Convert each key separately, so that "5" from the environment equals 5 under the other name.
+    _merge_setting_names(
+        {
+            key: getattr(_parse_table("settings", {"settings": {key: value}}, Settings), key)
+            for key, value in raw.get("settings", {}).items()
+        }
+    )
+    return settings.validate()
 
 
 def _parse_serve(path: Path, raw: dict[str, Any]) -> ServerConfig:

@@ -475,10 +475,10 @@ class Coordinator:
 
     def _resolve_timeout(self, timeout: float | None) -> float:
         seconds = self.settings.timeout if timeout is None else timeout
-        if not isinstance(seconds, int | float) or not 0 < seconds <= self.settings.timeout_max:
+        if not isinstance(seconds, int | float) or not 0 < seconds <= self.settings.max_timeout:
             raise ConfigurationError(
-                f"timeout is {seconds!r}: give seconds above 0 and up to the setting timeout_max "
-                f"({self.settings.timeout_max:g})"
+                f"timeout is {seconds!r}: give seconds above 0 and up to the setting max_timeout "
+                f"({self.settings.max_timeout:g})"
             )
         return seconds
 

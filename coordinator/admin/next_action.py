@@ -216,10 +216,10 @@ def _next_for_in_flight(
         )
     if verdict is not None:
         return NextTransactionAction(
-            f"its owner retries with a backoff of up to {settings.retry_most:g} s, and a sweep "
+            f"its owner retries with a backoff of up to {settings.max_backoff:g} s, and a sweep "
             f"every {settings.sweep_interval:g} s, until it {outcome}",
             NextActor.OWNER,
-            settings.retry_most,
+            settings.max_backoff,
         )
     abort = [f"syncpoint resolve {view.transaction} abort --reason TEXT"]
     if view.seconds_left is not None:
@@ -232,12 +232,12 @@ def _next_for_in_flight(
             remaining,
             abort,
         )
-    max_delay = MISSED_HEARTBEATS * settings.beat_interval + 2 * settings.sweep_interval
+    max_delay = MISSED_HEARTBEATS * settings.heartbeat_interval + 2 * settings.sweep_interval
     if view.age_seconds > max_delay:
         owner = snapshot.members[MemberId(view.owner)]
         return NextTransactionAction(
             f"its owner, process {owner.process} of {owner.host}, is alive but does not report it "
-            f"as running: it may hang. {settings.timeout_max:g} s after a sweep has first seen "
+            f"as running: it may hang. {settings.max_timeout:g} s after a sweep has first seen "
             f"it, it {outcome}. To free its locks now, abort it or stop that process",
             NextActor.SWEEP,
             commands=abort,

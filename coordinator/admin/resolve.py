@@ -215,7 +215,7 @@ async def _roll_back(
     if driver is None:
         driver = await engine.recover(RecoveryCase(transaction, tuple(held), None))
     else:
-        await driver.wait_done(engine.settings.timeout_max)
+        await driver.wait_done(engine.settings.max_timeout)
     if driver.core.phase is Phase.ENDED:
         return ""
     cause = (

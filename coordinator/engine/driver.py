@@ -99,8 +99,8 @@ class DriverContext(Protocol):
     logging_resources: Mapping[str, LoggingLastResource]
     """The participants in the decision log's database, by name. Their commits can record decisions.
     """
-    retry_first: float
-    retry_most: float
+    initial_backoff: float
+    max_backoff: float
 
     def record_completion(self, mark: CompletionMark) -> None:
         """Queue a branch's completion record for a later write to the log."""
@@ -302,7 +302,7 @@ class ActionExecutor:
     async def _retry(
         self, target: str, attempt: Callable[[], Awaitable[_T]], failure: Exception | None = None
     ) -> _T:
-        backoff = (self._context.retry_first, self._context.retry_most)
+        backoff = (self._context.initial_backoff, self._context.max_backoff)
         return await retry_with_backoff(
             target, attempt, self.retry_policy, backoff, self._on_attempt_failed, failure
         )

@@ -142,8 +142,8 @@ class CircuitBreakerContext:
         self.logging_resources: Mapping[str, LoggingLastResource] = {}
         self.log = context.log
         self.stats = context.stats
-        self.retry_first = context.retry_first
-        self.retry_most = context.retry_most
+        self.initial_backoff = context.initial_backoff
+        self.max_backoff = context.max_backoff
         self.record_completion = context.record_completion
         self.on_driver_done = context.on_driver_done
 
@@ -174,9 +174,11 @@ class TransactionEngine:
         self.settings = settings
         self.stats = stats or CoordinatorStats()
         self.payloads = Payloads()
-        self.retry_first = settings.retry_first
-        self.retry_most = settings.retry_most
-        self.limiter = ConcurrencyLimiter(settings.active_most, max_slots=self._max_concurrency())
+        self.initial_backoff = settings.initial_backoff
+        self.max_backoff = settings.max_backoff
+        self.limiter = ConcurrencyLimiter(
+            settings.max_concurrency, max_slots=self._max_concurrency()
+        )
         self.member_count = 1
         self.known_members: Mapping[MemberId, Heartbeat] = {}
         """The live members and their heartbeats, as last read."""
@@ -366,7 +368,7 @@ class TransactionEngine:
         """Drive a transaction found by a sweep as far as is possible now.
 
         Requests to the participants in `unlisted` use their circuit breakers. After `seconds`
-        (default: `timeout_max`) the call returns, and the driver continues in the background.
+        (default: `max_timeout`) the call returns, and the driver continues in the background.
         """
         core = TransactionStateMachine.in_doubt(case.transaction, case.branches)
         context = CircuitBreakerContext(self, unlisted) if unlisted else self
@@ -381,7 +383,7 @@ class TransactionEngine:
         except BaseException:
             self.on_driver_done(driver)
             raise
-        await driver.wait_done(self.settings.timeout_max if seconds is None else seconds)
+        await driver.wait_done(self.settings.max_timeout if seconds is None else seconds)
         return driver
 
     def track_remote(self, transaction: TransactionId, deadline: float) -> None:
@@ -391,7 +393,10 @@ class TransactionEngine:
         as abandoned.
         """
         publish_at = self.loop.time() + PUBLISH_AFTER_SECONDS
-        self._remote_prepared[transaction] = publish_at + 2 * self.settings.beat_interval, deadline
+        self._remote_prepared[transaction] = (
+            publish_at + 2 * self.settings.heartbeat_interval,
+            deadline,
+        )
 
     def untrack_remote(self, transaction: TransactionId) -> None:
         """Stop listing a transaction whose owner has reported its outcome."""
@@ -470,7 +475,7 @@ class TransactionEngine:
     async def _heartbeat_loop(self) -> None:
         failures = 0
         while True:
-            await asyncio.sleep(self.settings.beat_interval)
+            await asyncio.sleep(self.settings.heartbeat_interval)
             self.limiter.max_slots = self._max_concurrency()
             try:
                 await self.members.send_heartbeat(self._build_heartbeat())

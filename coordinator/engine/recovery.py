@@ -101,7 +101,7 @@ class RecoveryLoop:
     def __init__(self, engine: TransactionEngine, unreachable: Mapping[str, str]) -> None:
         self.unreachable = unreachable
         self._engine = engine
-        self._tracker = InDoubtTracker(engine.settings.timeout_max)
+        self._tracker = InDoubtTracker(engine.settings.max_timeout)
         self._housekeeping_at = float("-inf")
         self._alive: set[MemberId] = set()
         self.latest: SweepResult | None = None
@@ -143,7 +143,7 @@ class RecoveryLoop:
         Args:
             progress: Called with the number of processed transactions and the total.
             dry_run: Only observe, and change nothing.
-            seconds: How long to wait for each transaction. Default: `timeout_max`.
+            seconds: How long to wait for each transaction. Default: `max_timeout`.
             shares: If given, leave transactions that are assigned to other members to them.
 
         Raises:

@@ -45,11 +45,11 @@ class _Observation(msgspec.Struct):
 class InDoubtTracker:
     """Tracks unfinished transactions across sweeps, and selects those to recover.
 
-    `timeout_max` is the largest transaction timeout in the cluster, in seconds.
+    `max_timeout` is the largest transaction timeout in the cluster, in seconds.
     """
 
-    def __init__(self, timeout_max: float) -> None:
-        self._timeout_max = timeout_max
+    def __init__(self, max_timeout: float) -> None:
+        self._max_timeout = max_timeout
         self._observations: dict[TransactionId, _Observation] = {}
 
     def select_cases(
@@ -122,7 +122,7 @@ class InDoubtTracker:
         alive: Mapping[MemberId, Heartbeat],
     ) -> bool:
         observation = self._observations[transaction]
-        limit = self._timeout_max if observation.seconds_left is None else observation.seconds_left
+        limit = self._max_timeout if observation.seconds_left is None else observation.seconds_left
         if now - observation.first_seen >= limit:
             return False
         # A member publishes each transaction that is older than a second. Three heartbeats after

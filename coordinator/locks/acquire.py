@@ -232,7 +232,7 @@ async def release(engine: TransactionEngine, name: str, held: KeyAttempt) -> boo
 async def _retry_release(
     engine: TransactionEngine, name: str, held: KeyAttempt, expires: float
 ) -> None:
-    backoff, failures = engine.settings.retry_first, 1
+    backoff, failures = engine.settings.initial_backoff, 1
     try:
         while engine.loop.time() < expires:
             await asyncio.sleep(random.uniform(backoff / 2, backoff))

@@ -46,7 +46,7 @@ def check_unfinished(
     if oldest is not None:
         seconds = max(time.time() - id_time_ms(oldest) / 1000, 0)
         message += f", the oldest is {format_age(seconds)} old"
-    if seconds > settings.timeout_max:
+    if seconds > settings.max_timeout:
         fix = "run `syncpoint recover`, which reports what each of them waits for"
         yield Finding("unfinished", Level.NOTE, message, fix)
     else:

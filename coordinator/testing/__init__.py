@@ -57,13 +57,13 @@ __all__ = [
 
 QUICK = Settings(
     timeout=10.0,
-    timeout_max=30.0,
+    max_timeout=30.0,
     retention=120.0,
     sweep_interval=0.05,
-    beat_interval=0.4,
+    heartbeat_interval=0.4,
     drain_timeout=2.0,
-    retry_first=0.005,
-    retry_most=0.05,
+    initial_backoff=0.005,
+    max_backoff=0.05,
     unenlisted_work="refuse",
 )
 """Settings for tests. Failures are retried almost immediately, the sweep runs every 50 ms, and an

@@ -69,4 +69,4 @@ def rolled_back_blocking(
 
 
 def _resolve_timeout(coordinator: Coordinator, timeout: float | None) -> float:
-    return coordinator.settings.timeout_max if timeout is None else timeout
+    return coordinator.settings.max_timeout if timeout is None else timeout

@@ -53,8 +53,8 @@ class _CalleeContext:
         self.participants = engine.participants
         self.fast_path = engine.fast_path
         self.logging_resources: Mapping[str, LoggingLastResource] = {}
-        self.retry_first = engine.retry_first
-        self.retry_most = engine.retry_most
+        self.initial_backoff = engine.initial_backoff
+        self.max_backoff = engine.max_backoff
         self.report = engine.log.report
         self.proposed: asyncio.Future[Decision] = asyncio.get_running_loop().create_future()
 

@@ -111,7 +111,7 @@ class CallHandler:
         self._end_tasks: set[asyncio.Task[str]] = set()
         # Keyed by call or branch id, and local to this process. Work that another process of the
         # service cannot finish without these entries is left to the recovery sweep.
-        seconds = 2 * coordinator.settings.timeout_max
+        seconds = 2 * coordinator.settings.max_timeout
         self._prepared: ExpiringMap[str, tuple[Branch, ...]] = ExpiringMap(seconds)
         self._abandoned: ExpiringMap[str, None] = ExpiringMap(seconds)
         self._downstream: ExpiringMap[BranchId, Participant] = ExpiringMap(seconds)
@@ -153,7 +153,7 @@ class CallHandler:
             raise CallRejected(status, f"header refused: {error}") from error
         _require_same_log(engine, call.log)
         age = (now_ms() - id_time_ms(transaction_id)) / 1000
-        max_timeout = engine.settings.timeout_max
+        max_timeout = engine.settings.max_timeout
         if transaction_id < engine.horizon or age > 2 * max_timeout:
             raise CallRejected(
                 410,

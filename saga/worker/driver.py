@@ -312,7 +312,7 @@ class SagaDriver:
             self._process_events(action)
 
         settings = self._host.engine.settings
-        delay = min(settings.retry_first * 2.0 ** min(failures, 20), settings.retry_most)
+        delay = min(settings.initial_backoff * 2.0 ** min(failures, 20), settings.max_backoff)
         self._timers[ACTIVATION_RETRY] = asyncio.get_running_loop().call_later(delay, go_on)
 
     def _fire_timer(self, sleep: StepId) -> None:
@@ -515,7 +515,7 @@ class SagaDriver:
         failure: Exception | None = None,
     ) -> _T:
         settings = self._host.engine.settings
-        delays = (settings.retry_first, settings.retry_most)
+        delays = (settings.initial_backoff, settings.max_backoff)
         return await retry_with_backoff(
             resource, operation, RetryMode.FOREVER, delays, self._log_retry, failure
         )

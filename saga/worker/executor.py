@@ -309,7 +309,7 @@ class StepExecutor:
         assert call.attempt is not None and marker is not None
         claim = step_claim(context.run, context.step, context.operation)
         operation, attempt = TransactionalOperation(self._coordinator, claim), call.attempt
-        timeout = self._coordinator.settings.timeout_max  # the call's own deadline is earlier
+        timeout = self._coordinator.settings.max_timeout  # the call's own deadline is earlier
         if body.worker is None:
             async with operation.attempt(attempt, timeout=timeout) as transaction:
                 context.timeout.transaction = transaction

@@ -369,7 +369,7 @@ class TransactionActions:
         if driver is None:
             branches = tuple(snapshot.held.get(transaction, ()))
             driver = await engine.recover(RecoveryCase(transaction, branches, record))
-        await driver.wait_done(engine.settings.timeout_max)
+        await driver.wait_done(engine.settings.max_timeout)
         self._poller.wake()
         if driver.core.phase is Phase.ENDED:
             return ActionResult(dry_run=False, said=f"transaction {transaction}: {driver.outcome}")

@@ -181,14 +181,14 @@ class KafkaCheckRules:
         elif lowest < LAST_RESOURCE_TIMEOUTS_MS[-1]:
             fix = server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)
             yield _must_change(name, f"{message}: too short for any transaction", fix)
-        elif lowest < self._settings.timeout_max * 1000:
-            longest = f"timeout_max ({self._settings.timeout_max:g} s)"
+        elif lowest < self._settings.max_timeout * 1000:
+            longest = f"max_timeout ({self._settings.max_timeout:g} s)"
             yield Finding(
                 name,
                 Level.NOTE,
                 f"{message}: Kafka aborts transactions that take longer, and {longest} "
                 "allows them to",
-                f"{server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)}; or lower timeout_max",
+                f"{server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)}; or lower max_timeout",
             )
         else:
             yield Finding(name, Level.OK, message)
@@ -396,7 +396,7 @@ class KafkaCheckRules:
 
     def _check_open_transactions(self) -> Iterator[Finding]:
         """Report the number and age of open transactions: ours, other logs' and foreign ones."""
-        transactions, limit = self._info.transactions, self._settings.timeout_max
+        transactions, limit = self._info.transactions, self._settings.max_timeout
         if transactions is None:
             return
         ours = [

@@ -180,7 +180,7 @@ def _check_branches(
         yield _must_change("branches", message, fix)
     else:
         yield Finding("branches", Level.OK, message)
-    limit = settings.timeout_max
+    limit = settings.max_timeout
     if old := [branch for branch in ours if branch.age > limit]:
         yield Finding(
             "old branches",

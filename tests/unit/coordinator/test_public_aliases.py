@@ -1,0 +1,159 @@
+"""Public names that were renamed work under both the standard name and the former one."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from importlib import import_module
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import syncpoint
+from syncpoint import ConfigurationError, Settings
+from syncpoint.coordinator.config import FORMER_SETTING_NAMES, load
+
+ALIASES = (
+    ("coordinator.barrier", "Barriers", "BarrierStore"),
+    ("coordinator.barrier", "Effect", "BarrierEffect"),
+    ("coordinator.barrier", "HasBarriers", "BarrierProvider"),
+    ("coordinator.barrier", "OperationOver", "OperationAlreadyFinished"),
+    ("coordinator.config", "PORT_MOST", "MAX_PORT"),
+    ("coordinator.config", "SECONDS_MOST", "MAX_SECONDS"),
+    ("coordinator.config", "Serve", "ServerConfig"),
+    ("coordinator.config", "Unenlisted", "UnenlistedPolicy"),
+    ("coordinator.config", "naming", "errors_in_file"),
+    ("coordinator.config", "networks", "parse_proxy_networks"),
+    ("coordinator.engine.recovery", "Round", "SweepResult"),
+    ("coordinator.errors", "AnotherRequest", "IdempotencyKeyConflict"),
+    ("coordinator.errors", "LockNotTaken", "LockTimeout"),
+    ("coordinator.model", "Ending", "BranchOutcome"),
+    ("coordinator.model", "EndingKind", "BranchOutcomeKind"),
+    ("coordinator.model", "Home", "LogLocation"),
+    ("coordinator.model", "Write", "DecisionSQLBuilder"),
+    ("coordinator.participant", "Binding", "ParticipantBinding"),
+    ("coordinator.participant", "Bounded", "ConcurrencyBounded"),
+    ("coordinator.participant", "Carrier", "LoggingLastResource"),
+    ("coordinator.participant", "Copied", "CloneDetector"),
+    ("coordinator.participant", "EndsBranches", "BranchCompleter"),
+    ("coordinator.participant", "Holding", "ResourceBranchState"),
+    ("coordinator.participant", "NeedsParticipants", "DependentParticipant"),
+    ("coordinator.participant", "Notes", "SharedMetadata"),
+    ("coordinator.participant", "Prompt", "FastPathParticipant"),
+    ("coordinator.participant", "Remembering", "RestoreDetector"),
+    ("coordinator.participant", "Send", "SendRequest"),
+    ("coordinator.participant", "ShowsHoldings", "BranchStateReporter"),
+    ("coordinator.participant", "ShowsWaiters", "BlockedSessionReporter"),
+    ("coordinator.participant", "Slotted", "PreparedSlotReporter"),
+    ("coordinator.participant", "TellsWaits", "WaitReporter"),
+    ("coordinator.participant", "Waiter", "BlockedSession"),
+    ("coordinator.transaction.scope", "Scope", "TransactionScope"),
+    ("participants.kafka.client.cluster", "Cluster", "KafkaCluster"),
+    ("participants.kafka.client.metadata", "Topic", "TopicMetadata"),
+    ("participants.kafka.twophase.responses", "Described", "TransactionDescription"),
+    ("participants.kafka.twophase.responses", "Producer", "ProducerIdAndEpoch"),
+    ("participants.lra.callbacks", "NeverPossible", "PermanentFailure"),
+    ("participants.postgres.embedded", "START_SECONDS_MAX", "START_TIMEOUT"),
+    ("participants.postgres.embedded", "STOP_SECONDS_MAX", "STOP_TIMEOUT"),
+    ("participants.postgres.embedded", "give_to_server", "chown_to_server_user"),
+    ("saga", "State", "SagaState"),
+)
+"""The module below `syncpoint`, the former name and the standard name."""
+
+renamed_settings = pytest.mark.parametrize(("name", "former"), FORMER_SETTING_NAMES.items())
+
+
+def valid_value(name: str) -> float:
+    return getattr(Settings(), name) + 1
+
+
+def load_settings(directory: Path, lines: str) -> Settings:
+    path = directory / "syncpoint.toml"
+    path.write_text(f'cluster = "shop"\nlog = "memory:"\n[settings]\n{lines}\n')
+    return load(path).settings
+
+
+@pytest.mark.parametrize(("module", "former", "name"), ALIASES)
+def test_former_name_is_the_same_object(module: str, former: str, name: str) -> None:
+    imported = import_module(f"syncpoint.{module}")
+    assert getattr(imported, former) is getattr(imported, name)
+
+
+def test_released_kafka_cluster_module_is_importable() -> None:
+    from syncpoint.participants.kafka import cluster
+    from syncpoint.participants.kafka.client.cluster import KafkaCluster
+
+    assert cluster.Cluster is KafkaCluster
+
+
+@pytest.mark.parametrize(
+    ("name", "stored"),
+    [("IdempotencyKeyConflict", "AnotherRequest"), ("LockTimeout", "LockNotTaken")],
+)
+def test_renamed_exception_keeps_its_stored_name(name: str, stored: str) -> None:
+    """Saga journals store the class name, and older releases must be able to read it."""
+    kind = getattr(syncpoint, name)
+    assert kind is getattr(syncpoint, stored)
+    assert kind.__name__ == stored
+    assert pickle.loads(f"csyncpoint.coordinator.errors\n{stored}\n.".encode()) is kind
+
+
+@pytest.mark.parametrize(
+    "error",
+    [syncpoint.IdempotencyKeyConflict("reused", key="k"), syncpoint.LockTimeout("stock", "a", 1)],
+    ids=repr,
+)
+def test_renamed_exception_can_be_pickled(error: Exception) -> None:
+    restored = pickle.loads(pickle.dumps(error))
+    assert (type(restored), str(restored), vars(restored)) == (type(error), str(error), vars(error))
+
+
+@renamed_settings
+def test_setting_accepts_either_keyword(name: str, former: str) -> None:
+    value = valid_value(name)
+    expected = Settings(**{former: value}).validate()
+    for settings in (Settings(**{name: value}), Settings(**{name: value, former: value})):
+        assert getattr(settings, name) == getattr(settings, former) == value
+        assert settings == expected != Settings()
+        assert hash(settings) == hash(expected)
+    assert f" {name}={value!r}" in repr(expected)
+    assert f" {former}=" not in repr(expected)
+
+
+@renamed_settings
+def test_setting_can_be_replaced_under_either_name(name: str, former: str) -> None:
+    settings = Settings(**{name: 1})
+    for value, key in enumerate((former, name, former), 2):
+        settings = msgspec.structs.replace(settings, **{key: value})
+        assert getattr(settings, name) == getattr(settings, former) == value
+    with pytest.raises(AttributeError):
+        setattr(settings, name, 1)
+
+
+@renamed_settings
+def test_setting_survives_copying_and_keeps_its_encoded_key(name: str, former: str) -> None:
+    settings = Settings(**{name: valid_value(name)})
+    encoded = msgspec.to_builtins(settings)
+    assert former in encoded and name not in encoded
+    assert msgspec.convert(encoded, Settings) == settings
+    assert Settings(**msgspec.structs.asdict(settings)) == settings
+    assert pickle.loads(pickle.dumps(settings)) == copy.deepcopy(settings) == settings
+
+
+@renamed_settings
+def test_setting_accepts_either_toml_key(name: str, former: str, tmp_path: Path) -> None:
+    value = valid_value(name)
+    new, old = f"{name} = {value}", f'{former} = "{value}"'
+    for lines in (new, old, f"{new}\n{old}"):
+        assert load_settings(tmp_path, lines) == Settings(**{name: value})
+
+
+@renamed_settings
+def test_setting_rejects_names_that_disagree(name: str, former: str, tmp_path: Path) -> None:
+    default, other = getattr(Settings(), name), valid_value(name)
+    for first, second in ((default, other), (other, default)):
+        with pytest.raises(ConfigurationError, match=f"setting {name} .* name {former} "):
+            Settings(**{name: first, former: second})
+        with pytest.raises(ConfigurationError, match=f"setting {name} .* name {former} "):
+            load_settings(tmp_path, f"{name} = {first}\n{former} = {second}")
