@@ -176,8 +176,8 @@ class EmbeddedServer(ServerProcess, Startable):
         scram_options = ("-cscram_iterations=1",) if read_major_version(self._bin_dir) >= 16 else ()
         self._run(
             "initdb", f"--pgdata={self._data}", "--username=postgres", "--auth=scram-sha-256",
-            f"--pwfile={self._directory / 'password'}", "--encoding=UTF8", "--locale=C", "--no-sync",
-            *scram_options,
+            f"--pwfile={self._directory / 'password'}", "--encoding=UTF8", "--locale=C",
+            "--no-sync", *scram_options,
         )  # fmt: skip
         with (self._data / "postgresql.conf").open("a", encoding="utf-8") as file:
             for name, value in self.settings.items():

@@ -47,8 +47,14 @@ def run_scenario(reporter: DemoReporter, scenario: Callable[[], None]) -> int:
     except (ConfigurationError, BrokenPipeError):
         raise
     except (
-        UnexpectedResult, CrashPointMissed, TransactionError, psycopg.Error, KafkaError, ExceptionGroup, OSError
-    ) as error:  # fmt: skip
+        UnexpectedResult,
+        CrashPointMissed,
+        TransactionError,
+        psycopg.Error,
+        KafkaError,
+        ExceptionGroup,
+        OSError,
+    ) as error:
         cause: BaseException = error
         while isinstance(cause, BaseExceptionGroup):
             cause = cause.exceptions[0]

@@ -82,8 +82,10 @@ async def _check_foreign_keys(client: KeyValueStore, layout: Keyspace) -> list[F
     present = pack_transaction(id_floor(time.time_ns() // 1_000_000))
     by_id = layout.records, layout.pending, layout.runs, layout.active_runs
     by_kind: dict[KeyRange, JsonValueType] = {
-        layout.resources: RegisteredResource, layout.incidents: Incident, layout.operator_decisions: Word
-    }  # fmt: skip
+        layout.resources: RegisteredResource,
+        layout.incidents: Incident,
+        layout.operator_decisions: Word,
+    }
     ahead = (
         Get(key_range.key(present), key_range.end, PAGE_SIZE, keys_only=True) for key_range in by_id
     )

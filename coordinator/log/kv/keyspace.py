@@ -81,8 +81,8 @@ class Keyspace:
         self.copied_ranges = (
             self.records, self.pending, self.claims, self.claims_by_age, self.attempts,
             self.attempts_by_age, self.sagas, self.runs, self.entries, self.active_runs, self.ended,
-            self.runs_by_end_time, self.awaiting, self.tombstones, self.tombstones_by_age, self.resources,
-            self.metadata, self.incidents, self.operator_decisions,
+            self.runs_by_end_time, self.awaiting, self.tombstones, self.tombstones_by_age,
+            self.resources, self.metadata, self.incidents, self.operator_decisions,
         )  # fmt: skip
         """The ranges that `syncpoint log copy` copies."""
 

@@ -88,8 +88,8 @@ class OrphanCollector:
         layout = self._layout
         return [
             layout.records, layout.pending, layout.runs, layout.entries, layout.awaiting,
-            layout.claims_by_age, layout.resources, layout.metadata, layout.incidents, layout.operator_decisions,
-            prefix_range(layout.everything.key(b"member/")),
+            layout.claims_by_age, layout.resources, layout.metadata, layout.incidents,
+            layout.operator_decisions, prefix_range(layout.everything.key(b"member/")),
         ]  # fmt: skip
 
     async def _continue_scan(self) -> None:

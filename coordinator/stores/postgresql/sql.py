@@ -328,8 +328,11 @@ _HEX_PREFIX = "\\" * 4 + "x"
 
 
 _OPERATORS = {
-    CompareOperator.EQUAL: "=", CompareOperator.GREATER: ">", CompareOperator.LESS: "<", CompareOperator.NOT_EQUAL: "<>"
-}  # fmt: skip
+    CompareOperator.EQUAL: "=",
+    CompareOperator.GREATER: ">",
+    CompareOperator.LESS: "<",
+    CompareOperator.NOT_EQUAL: "<>",
+}
 
 
 def _advisory_locks_sql(locks: Iterable[tuple[int, bool]]) -> str:

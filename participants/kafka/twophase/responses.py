@@ -87,10 +87,14 @@ _REQUIRED_ACLS = {
     ),
 }
 _RETRIABLE = {
-    *COORDINATOR_ERRORS, KafkaErrorCode.REQUEST_TIMED_OUT, KafkaErrorCode.NETWORK_EXCEPTION, KafkaErrorCode.KAFKA_STORAGE_ERROR,
-    KafkaErrorCode.NOT_ENOUGH_REPLICAS, KafkaErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
+    *COORDINATOR_ERRORS,
+    KafkaErrorCode.REQUEST_TIMED_OUT,
+    KafkaErrorCode.NETWORK_EXCEPTION,
+    KafkaErrorCode.KAFKA_STORAGE_ERROR,
+    KafkaErrorCode.NOT_ENOUGH_REPLICAS,
+    KafkaErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
     KafkaErrorCode.THROTTLING_QUOTA_EXCEEDED,
-}  # fmt: skip
+}
 
 
 def required_acl(code: int) -> str:
