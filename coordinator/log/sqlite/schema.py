@@ -109,9 +109,9 @@ BEGIN
 END;
 """
 
-TOMBSTONE_TABLE = """-- What is left of forgotten sagas: their ids, lest they run again. `body` is empty where
--- an older program has forgotten one. All of it is beside the version of the tables: a process of
--- that program, which knows nothing of it, goes on and may be started again.
+TOMBSTONE_TABLE = """\
+-- The ids of purged sagas, which must not run again. `body` is empty if an older release purged the
+-- saga. This table is outside the schema version, so older releases can still run and restart.
 CREATE TABLE saga_id (
     id         TEXT PRIMARY KEY,
     run        BLOB NOT NULL,

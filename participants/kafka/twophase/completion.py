@@ -277,10 +277,10 @@ class KafkaBranchCompleter:
             "its outcome can no longer be determined. Find out who else uses ids that begin with "
             "'sp:', and read the topic to see whether its records are committed"
         )
-        raise ConfigurationError(
-            f"{self._name}: "
-            f"{format_evidence(transactional_id, saved, outcome.description, outcome.code, conclusion)}"
+        evidence = format_evidence(
+            transactional_id, saved, outcome.description, outcome.code, conclusion
         )
+        raise ConfigurationError(f"{self._name}: {evidence}")
 
     async def recover(self, log: LogId) -> list[Branch]:
         """List the open branches of a decision log on all brokers. Raises rather than omit any.
