@@ -14,23 +14,47 @@ import os
 import threading
 from collections.abc import Callable, Collection, Coroutine, Sequence
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 from .engine.engine import TransactionEngine
 from .engine.recovery import SweepResult
 from .errors import ConfigurationError, TransactionError
-from .locks.lock import BlockingLock
+from .locks.lock import BlockingLock, LockCoordinator
 from .model import Status
 from .runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, LoopThread, run_on_loop
 from .transaction.context import ensure_no_running_loop, wrong_context_manager
 from .transaction.decorator import get_function_name
-from .transaction.scope import BlockingTransactionScope
-
-if TYPE_CHECKING:
-    from .coordinator import Coordinator
+from .transaction.scope import BlockingTransactionScope, TransactionOptions
 
 _T = TypeVar("_T")
 F = TypeVar("F", bound=Callable[..., Any])
+
+
+class AsyncCoordinator(LockCoordinator, Protocol):
+    """The part of `Coordinator` that its synchronous API wraps."""
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop | None: ...
+
+    def transactional(self) -> Callable[[F], F]: ...
+
+    def options(
+        self, timeout: float | None, key: str | None, propagation: str
+    ) -> TransactionOptions: ...
+
+    def lock_times(self, ttl: float, wait: float | None) -> tuple[float, float | None]: ...
+
+    async def open(self) -> None: ...
+
+    async def close(self) -> None: ...
+
+    async def status(self, transaction: str) -> Status: ...
+
+    async def abort(self, transaction: str) -> Status: ...
+
+    async def recover(
+        self, progress: Callable[[int, int], None] | None = None, *, dry_run: bool = False
+    ) -> SweepResult: ...
 
 
 class BlockingCoordinator:
@@ -40,7 +64,7 @@ class BlockingCoordinator:
     block that loop.
     """
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    def __init__(self, coordinator: AsyncCoordinator) -> None:
         self._coordinator = coordinator
         self._lock = threading.Lock()
         self._loop_thread: LoopThread | None = None

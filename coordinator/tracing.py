@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from .errors import ConfigurationError
 from .events import (
@@ -35,9 +35,6 @@ from .events import (
 from .extras import install_command
 from .model import BranchId, Phase
 from .protocol import TransactionStateMachine
-
-if TYPE_CHECKING:
-    from .engine.driver import TransactionDriver
 
 _api: Any = None
 _tracer: Any = None
@@ -72,19 +69,26 @@ def uninstall() -> None:
     _tracer = None
 
 
-def trace_transaction(driver: TransactionDriver, headers: Mapping[str, str] | None = None) -> None:
+class TracedDriver(Protocol):
+    """The part of a `TransactionDriver` that tracing uses."""
+
+    core: TransactionStateMachine
+    spans: TransactionSpans | None
+
+
+def trace_transaction(driver: TracedDriver, headers: Mapping[str, str] | None = None) -> None:
     """Trace the driver's transaction, as a child of the trace in `headers` if given."""
     if _tracer is not None:
         driver.spans = TransactionSpans(driver.core, _api[1].extract(headers) if headers else None)
 
 
-def end_trace(driver: TransactionDriver) -> None:
+def end_trace(driver: TracedDriver) -> None:
     """End the spans of a transaction that this driver stops handling before it has finished."""
     if driver.spans is not None:
         driver.spans.close()
 
 
-def get_trace_headers(driver: TransactionDriver) -> dict[str, str]:
+def get_trace_headers(driver: TracedDriver) -> dict[str, str]:
     """Return the headers that make a called service's spans children of this transaction's."""
     headers: dict[str, str] = {}
     if driver.spans is not None:

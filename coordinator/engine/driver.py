@@ -14,7 +14,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar, cast
 
 from ..errors import ConfigurationError, LogFull, ProtocolError, TransactionError
 from ..events import (
@@ -78,11 +78,9 @@ from ..protocol import TransactionStateMachine
 from ..runtime import failpoint
 from ..runtime.retry import RetryAbandoned, RetryMode, retry_with_backoff
 from ..runtime.timers import wait_with_timeout
+from ..tracing import TransactionSpans
 from .stats import CoordinatorStats
 from .transaction_logging import LOG_TARGET, DebugTransactionLogger, TransactionLogger
-
-if TYPE_CHECKING:
-    from ..tracing import TransactionSpans
 
 PREPARE_GRACE_SECONDS = 0.25
 _FINAL_PHASES = (Phase.ENDED, Phase.UNKNOWN)

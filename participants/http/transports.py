@@ -4,23 +4,35 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import httpx
 
 from syncpoint.coordinator.transaction.remote import trace_headers
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from .messages import CALL_HEADER
+from .messages import CALL_HEADER, CallMessage, MessageSigner
+from .remote_service import RemoteService
 
-if TYPE_CHECKING:
-    from .participant import Services
+
+class CallRouter(Protocol):
+    """The part of `Services` that its transports use."""
+
+    seal: MessageSigner
+
+    def transaction_for(self, url: httpx.URL, *, blocking: bool) -> GlobalTransaction | None: ...
+
+    def fences_for(self, url: httpx.URL) -> dict[str, str]: ...
+
+    async def begin(
+        self, transaction: GlobalTransaction, url: httpx.URL
+    ) -> tuple[RemoteService, CallMessage]: ...
 
 
 class Transport(httpx.AsyncBaseTransport):
     """Transport for `httpx.AsyncClient`, created by `Services.transport`."""
 
-    def __init__(self, services: Services, inner: httpx.AsyncBaseTransport) -> None:
+    def __init__(self, services: CallRouter, inner: httpx.AsyncBaseTransport) -> None:
         self._services = services
         self._inner = inner
 
@@ -68,7 +80,7 @@ class Transport(httpx.AsyncBaseTransport):
 class BlockingTransport(httpx.BaseTransport):
     """Transport for `httpx.Client`, created by `Services.blocking.transport`."""
 
-    def __init__(self, services: Services, inner: httpx.BaseTransport) -> None:
+    def __init__(self, services: CallRouter, inner: httpx.BaseTransport) -> None:
         self._services = services
         self._inner = inner
 

@@ -9,18 +9,30 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from concurrent.futures import Future
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
 
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from .outbox import Outbox
 from .producer.producer import BranchProducer
 from .producer.records import Batch, Headers
+from .resource_manager import KafkaResourceManager
 
-if TYPE_CHECKING:
-    from .participant import Kafka
+
+class AsyncKafka(Protocol):
+    """The part of `Kafka` that its synchronous API wraps."""
+
+    outbox: Outbox | None
+
+    @property
+    def name(self) -> str: ...
+
+    def _new_batch(self) -> Batch: ...
+
+    def _require_manager(self) -> KafkaResourceManager: ...
 
 
 class BlockingKafka:
@@ -30,7 +42,7 @@ class BlockingKafka:
     event loop, which they would block. They return `concurrent.futures` futures.
     """
 
-    def __init__(self, participant: Kafka) -> None:
+    def __init__(self, participant: AsyncKafka) -> None:
         self._participant = participant
 
     def __repr__(self) -> str:

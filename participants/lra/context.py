@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import httpx
 import msgspec
@@ -13,9 +13,6 @@ import msgspec
 from syncpoint.coordinator.errors import TransactionError
 
 from .protocol import CONTEXT
-
-if TYPE_CHECKING:
-    from .participant import Participant
 
 
 class Action(msgspec.Struct, frozen=True):
@@ -51,11 +48,18 @@ class PossibleDuplicate(ActionRefused):
     """Rejection of work that may already have been done. The caller decides how the action ends."""
 
 
+class NamedParticipant(Protocol):
+    """The part of an LRA `Participant` that identifies its barrier rows."""
+
+    @property
+    def name(self) -> str: ...
+
+
 class ActionContext(msgspec.Struct, frozen=True):
     """The action that code runs in. `task` is "work" in an endpoint, else the callback's name."""
 
     action: Action
-    participant: Participant | None = None
+    participant: NamedParticipant | None = None
     task: str = "work"
 
 

@@ -9,7 +9,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import psycopg
 
@@ -25,11 +25,9 @@ from .barrier_transaction import BarrierTransaction, purged_run_error
 from .connection.factory import ConnectionFactory
 from .diagnostics.read_only_session import open_read_only
 from .managed.base import is_transient
+from .resource_manager import PostgresResourceManager
 from .twophase.replication import UNCONFIRMED
 from .twophase.responses import DatabaseUnavailable, PostgresReply, is_configuration_error
-
-if TYPE_CHECKING:
-    from .resource_manager import PostgresResourceManager
 
 CLOSE_TIMEOUT = 1.0
 """Seconds for which `close` waits for a running operation before it raises."""

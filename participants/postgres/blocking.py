@@ -7,7 +7,7 @@ the user's thread.
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import psycopg
 
@@ -15,13 +15,21 @@ from syncpoint.coordinator.transaction.context import required
 
 from .fencing import fenced_blocking
 from .managed.external import ExternalConnection, enlist_error, unwrap_sync_connection
+from .resource_manager import PostgresResourceManager
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from syncpoint.coordinator.locks.lock import LockHandle
 
-    from .participant import PostgreSQL
+
+class AsyncPostgreSQL(Protocol):
+    """The part of `PostgreSQL` that its synchronous API wraps."""
+
+    @property
+    def name(self) -> str: ...
+
+    def _require_open(self) -> PostgresResourceManager: ...
 
 
 class BlockingPostgreSQL:
@@ -32,7 +40,7 @@ class BlockingPostgreSQL:
     which they would block.
     """
 
-    def __init__(self, participant: PostgreSQL) -> None:
+    def __init__(self, participant: AsyncPostgreSQL) -> None:
         self._participant = participant
 
     def __repr__(self) -> str:
@@ -64,7 +72,7 @@ class BlockingPostgreSQL:
         Returns:
             A context manager that yields the connection and commits when the block ends.
         """
-        return fenced_blocking(self._participant, lock)
+        return fenced_blocking(self._participant.name, lock, self.connection)
 
     def session(self, *, lock: LockHandle | None = None) -> Session:
         """Return the current transaction's SQLAlchemy session; see `PostgreSQL.session`.

@@ -7,9 +7,9 @@ applies. While it is blocked by a previous lock holder, that holder's transactio
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import psycopg
 
@@ -30,13 +30,11 @@ from syncpoint.coordinator.transaction.scope import (
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from . import fence_table
+from .enlistment import Enlistment
 from .fence_table import TABLE, FenceTables
 from .managed.base import is_transient
+from .twophase.completion import BranchCompleter
 from .twophase.responses import DatabaseUnavailable, is_configuration_error
-
-if TYPE_CHECKING:
-    from .participant import PostgreSQL
-    from .resource_manager import PostgresResourceManager, _Enlistment
 
 TABLES_CACHE_SECONDS = 5.0
 EVICTION_INTERVAL_SECONDS = 0.25
@@ -46,13 +44,20 @@ _SETUP_SQLSTATES = ("42P01", "42501")
 """undefined_table and insufficient_privilege, which an operator must fix."""
 
 
+class StatementRunner(Protocol):
+    """The part of `PostgresResourceManager` that runs statements outside any branch."""
+
+    loop: asyncio.AbstractEventLoop
+    completer: BranchCompleter
+
+
 class PostgresFences:
     """Fencing-token checks for one PostgreSQL participant."""
 
-    def __init__(self, name: str, get_manager: Callable[[], PostgresResourceManager]) -> None:
+    def __init__(self, name: str, get_manager: Callable[[], StatementRunner]) -> None:
         self._name = name
         self._get_manager = get_manager
-        self._cached_tables: tuple[PostgresResourceManager, FenceTables] | None = None
+        self._cached_tables: tuple[StatementRunner, FenceTables] | None = None
         self._cached_at = 0.0
         self._purged_at = float("-inf")
         self._purge_task: asyncio.Task[None] | None = None
@@ -74,7 +79,7 @@ class PostgresFences:
         return bool(tables.usable or tables.is_on_search_path)
 
     async def check_tokens(
-        self, transaction: GlobalTransaction, entry: _Enlistment, lock: LockHandle | None
+        self, transaction: GlobalTransaction, entry: Enlistment, lock: LockHandle | None
     ) -> None:
         """Check the tokens of all locks that the branch has not checked yet; on the event loop.
 
@@ -94,7 +99,7 @@ class PostgresFences:
                 self._record_check(transaction, entry, required, held, min(counts))
 
     def check_tokens_blocking(
-        self, transaction: GlobalTransaction, entry: _Enlistment, lock: LockHandle | None
+        self, transaction: GlobalTransaction, entry: Enlistment, lock: LockHandle | None
     ) -> None:
         """Check the tokens for a synchronous transaction; called in its thread."""
         with entry.thread_lock:
@@ -129,7 +134,7 @@ class PostgresFences:
                         await transaction.abort_former_holder(xid)
 
     def _unchecked_locks(
-        self, transaction: GlobalTransaction, entry: _Enlistment, lock: LockHandle | None
+        self, transaction: GlobalTransaction, entry: Enlistment, lock: LockHandle | None
     ) -> Iterator[tuple[LockHandle, Sequence[HeldLock]]]:
         required = [*transaction.guarding, *([] if lock is None else [lock])]
         for candidate in dict.fromkeys(required):
@@ -150,7 +155,7 @@ class PostgresFences:
     def _record_check(
         self,
         transaction: GlobalTransaction,
-        entry: _Enlistment,
+        entry: Enlistment,
         lock: LockHandle,
         held: Sequence[HeldLock],
         rows: int,
@@ -230,25 +235,27 @@ class PostgresFences:
 
 @asynccontextmanager
 async def fenced(
-    participant: PostgreSQL, lock: LockHandle
+    name: str, lock: LockHandle, connect: Callable[..., Awaitable[psycopg.AsyncConnection[Any]]]
 ) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
     """Run the block in a local transaction that first checks the lock's fencing token."""
-    async with TransactionScope(lock.coordinator.engine, _scope_options(participant, lock)):
-        yield await participant.connection(lock=lock)
+    async with TransactionScope(lock.coordinator.engine, _scope_options(name, lock)):
+        yield await connect(lock=lock)
 
 
 @contextmanager
-def fenced_blocking(participant: PostgreSQL, lock: LockHandle) -> Iterator[psycopg.Connection[Any]]:
+def fenced_blocking(
+    name: str, lock: LockHandle, connect: Callable[..., psycopg.Connection[Any]]
+) -> Iterator[psycopg.Connection[Any]]:
     """Run the block in a synchronous local transaction that first checks the fencing token."""
-    with BlockingTransactionScope(lock.coordinator.blocking, _scope_options(participant, lock)):
-        yield participant.blocking.connection(lock=lock)
+    with BlockingTransactionScope(lock.coordinator.blocking, _scope_options(name, lock)):
+        yield connect(lock=lock)
 
 
-def _scope_options(participant: PostgreSQL, lock: LockHandle) -> TransactionOptions:
-    caller = f"{participant.name}.fenced()"
+def _scope_options(name: str, lock: LockHandle) -> TransactionOptions:
+    caller = f"{name}.fenced()"
     if active_transaction() is not None:
         raise TransactionError(
             f"{caller} starts its own transaction, but another one is active: use "
-            f"{participant.name}.connection(lock=lock)"
+            f"{name}.connection(lock=lock)"
         )
     return TransactionOptions(timeout=lock.coordinator.settings.timeout, description=caller)

@@ -278,7 +278,7 @@ class PostgreSQL:
             LockLost: The database has seen a later holder of the lock.
             TransactionError: Another transaction is active.
         """
-        return fenced(self, lock)
+        return fenced(self.name, lock, self.connection)
 
     async def open(self, binding: ParticipantBinding) -> str:
         """Connect and check the server's settings. Called by the coordinator.

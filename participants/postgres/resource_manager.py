@@ -12,7 +12,7 @@ import random
 import threading
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import psycopg
 
@@ -20,10 +20,9 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.coordinator.extras import install_command
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.model import Branch, BranchId, LogLocation, TransactionId
-from syncpoint.coordinator.participant import ParticipantBinding
+from syncpoint.coordinator.participant import Participant, ParticipantBinding
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.runtime.log_setup import log_transaction
-from syncpoint.coordinator.runtime.mutex import Mutex
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -34,6 +33,8 @@ from .connection.pool import PostgresPool
 from .connection.psycopg_objects import convert_connection
 from .connection.server_connection import ServerConnection
 from .diagnostics.lock_waits import describe_wait
+from .enlistment import Enlistment
+from .fencing import PostgresFences
 from .managed.async_connection import ManagedAsyncConnection
 from .managed.base import BranchContext
 from .managed.external import ExternalConnection, managed_class_for
@@ -52,7 +53,6 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from .orm.session import BranchSessionFactory
-    from .participant import PostgreSQL
 
 logger = logging.getLogger("syncpoint.postgres")
 
@@ -61,25 +61,17 @@ MAX_IN_DOUBT = 10_000
 POOLER_WAIT_RANGE = (1.0, 2.0)
 
 
-class _Enlistment:
-    """A transaction's state in this database. `lock` lets only one task open the branch."""
+class PostgresParticipant(Participant, Protocol):
+    """The part of `PostgreSQL` that its resource manager uses."""
 
-    __slots__ = ("branch", "checked_locks", "is_used", "lock", "session", "thread_lock")
-
-    def __init__(self) -> None:
-        self.lock = Mutex()
-        self.thread_lock = threading.Lock()
-        self.branch: PostgresBranch | None = None
-        self.session: Any = None
-        """The SQLAlchemy session on the managed connection, if one was requested."""
-        self.checked_locks: set[LockHandle] = set()
-        """Locks whose fencing tokens were checked, which must precede any user statement."""
-        self.is_used = False
-        """True once user code has received the connection."""
+    fences: PostgresFences
+    neighbours: capacity.ColocatedDatabases
 
     @property
-    def managed(self) -> AnyManagedConnection | None:
-        return self.branch.managed if self.branch is not None else None
+    def pool_size(self) -> int: ...
+
+    @property
+    def idle_timeout(self) -> float: ...
 
 
 class PostgresResourceManager:
@@ -91,7 +83,7 @@ class PostgresResourceManager:
 
     def __init__(
         self,
-        participant: PostgreSQL,
+        participant: PostgresParticipant,
         binding: ParticipantBinding,
         factory: ConnectionFactory,
         begin: BeginOptions,
@@ -140,7 +132,7 @@ class PostgresResourceManager:
         self.server_info = first.server_info
         self._user = first.pgconn.user
         # Keyed by object: reading a transaction's id forces its commit to be logged.
-        self._entries: dict[GlobalTransaction, _Enlistment] = {}
+        self._entries: dict[GlobalTransaction, Enlistment] = {}
         self._transactions: dict[BranchId, GlobalTransaction] = {}
         self._session_factory: BranchSessionFactory | None = None
         self._sessions_lock = threading.Lock()
@@ -153,7 +145,7 @@ class PostgresResourceManager:
         present = self.completer.incarnations.current or self._factory.dsn.address
         return self.server_info.system_identifier, present
 
-    def find_enlistment(self, transaction: GlobalTransaction) -> _Enlistment | None:
+    def find_enlistment(self, transaction: GlobalTransaction) -> Enlistment | None:
         """Return the transaction's enlistment if its branch is open. Thread-safe."""
         entry = self._entries.get(transaction)
         return entry if entry is not None and entry.managed is not None else None
@@ -170,13 +162,13 @@ class PostgresResourceManager:
         assert managed is not None
         return managed
 
-    async def _ensure_branch(self, transaction: GlobalTransaction) -> _Enlistment:
+    async def _ensure_branch(self, transaction: GlobalTransaction) -> Enlistment:
         entry = self._entries.get(transaction)
         if entry is None or entry.branch is None or entry.branch.managed is None:
             entry = await self._open_once(transaction, self._open_branch)
         return entry
 
-    async def _open_branch(self, transaction: GlobalTransaction, entry: _Enlistment) -> None:
+    async def _open_branch(self, transaction: GlobalTransaction, entry: Enlistment) -> None:
         deadline = self._connection_deadline(transaction)
         session = self.pool.acquire_idle() or await self._acquire(transaction, deadline)
         connection_class: type[AnyManagedConnection] = (
@@ -235,7 +227,7 @@ class PostgresResourceManager:
         """
         connection_class = managed_class_for(external.raw, blocking=transaction.blocking)
 
-        async def open_branch(transaction: GlobalTransaction, entry: _Enlistment) -> None:
+        async def open_branch(transaction: GlobalTransaction, entry: Enlistment) -> None:
             session = await external.validate(self._name, self.server_info, self._user)
             try:
                 await self._reject_clone(session.server_info)
@@ -288,7 +280,7 @@ class PostgresResourceManager:
         session: Session = entry.session
         return session
 
-    def _require_enlistment(self, transaction: GlobalTransaction) -> _Enlistment:
+    def _require_enlistment(self, transaction: GlobalTransaction) -> Enlistment:
         entry = self._entries.get(transaction)
         if entry is None:
             raise TransactionError(f"{self._name}: the transaction is over")
@@ -322,15 +314,15 @@ class PostgresResourceManager:
     async def _open_once(
         self,
         transaction: GlobalTransaction,
-        open_branch: Callable[[GlobalTransaction, _Enlistment], Awaitable[None]],
-    ) -> _Enlistment:
+        open_branch: Callable[[GlobalTransaction, Enlistment], Awaitable[None]],
+    ) -> Enlistment:
         """Return the transaction's enlistment; the first task to arrive opens the branch."""
         if transaction.log_id != self.binding.log:
             raise ConfigurationError(
                 f"{self._name} was opened by a different coordinator than the one that runs this "
                 "transaction: use one coordinator for both"
             )
-        entry = self._entries.setdefault(transaction, _Enlistment())
+        entry = self._entries.setdefault(transaction, Enlistment())
         if not entry.lock.try_acquire():
             await entry.lock.wait_acquire()
         try:
@@ -352,7 +344,7 @@ class PostgresResourceManager:
     async def _begin(
         self,
         transaction: GlobalTransaction,
-        entry: _Enlistment,
+        entry: Enlistment,
         session: ServerConnection,
         owner: SessionOwner,
         connection_class: type[AnyManagedConnection],

@@ -3,24 +3,49 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.model import SagaStart
+from syncpoint.coordinator.log.journal import Journal
+from syncpoint.coordinator.model import RunId, SagaStart
 
 from ..core.child_rules import may_start
 from ..core.children import ChildKey
 from ..core.events import ChildReported
 from ..core.model import ChildBlocked, ChildEnded, ChildLinked
+from ..core.protocol import SagaStateMachine
+from ..worker.clock import WorkerClock
 from .stopping import ChildStopper
-
-if TYPE_CHECKING:
-    from ..worker.driver import DriverHost, SagaDriver
 
 MIN_POLL_INTERVAL = 0.02
 MAX_POLL_INTERVAL = 1.0
+
+
+class SupervisedDriver(Protocol):
+    """The part of the parent's or a child's `SagaDriver` that a supervisor uses."""
+
+    machine: SagaStateMachine
+    is_stopped: bool
+
+    def post(self, event: ChildReported) -> None: ...
+
+    async def poll_journal(self) -> None: ...
+
+
+class SupervisorHost(Protocol):
+    """The part of `SagaEngine` that a supervisor uses."""
+
+    engine: TransactionEngine
+    journal: Journal
+    clock: WorkerClock
+
+    @property
+    def drivers(self) -> Mapping[RunId, SupervisedDriver]: ...
+
+    async def wait_for_outcome(self, run: RunId, seconds: float) -> object: ...
 
 
 class ChildSupervisor:
@@ -36,8 +61,8 @@ class ChildSupervisor:
 
     def __init__(
         self,
-        driver: SagaDriver,
-        engine: DriverHost,
+        driver: SupervisedDriver,
+        engine: SupervisorHost,
         parent: SagaStart,
         retry: Callable[[str, Callable[[], Awaitable[None]]], Awaitable[None]],
         on_error: Callable[[BaseException], None],

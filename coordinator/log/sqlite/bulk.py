@@ -9,7 +9,7 @@ slowly in a thread that is rarely scheduled, like the writer.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, TypeVar
+from typing import Protocol, TypeVar
 
 import apsw
 import msgspec
@@ -17,10 +17,7 @@ import msgspec
 from ...model import SagaStart, Verdict
 from ..journal import SagaRun
 from ..rows import AWAITED, EncodedProposal
-from .journals import pack_run
-
-if TYPE_CHECKING:
-    from .store import SQLiteStore
+from .journals import SQLiteJournals, pack_run
 
 MAX_ROWS_PER_STATEMENT = 32
 """Maximum rows per statement. SQLite caches a prepared statement for each row count."""
@@ -31,6 +28,16 @@ BulkStatement = tuple[str, SQLParameters, int]
 _Row = TypeVar("_Row", bound=SQLParameters)
 
 
+class OperationTarget(Protocol):
+    """The part of `SQLiteStore` that runs an operation individually."""
+
+    journals: SQLiteJournals
+
+    def record_answer(self, key: bytes, answer: Verdict) -> Verdict | None: ...
+
+    def exchange(self, name: str, value: str, expected: str | None) -> str: ...
+
+
 class StartSagaOperation(msgspec.Struct, frozen=True):
     """A `Journal.start_saga` request, which is called with the store or written in bulk."""
 
@@ -38,7 +45,7 @@ class StartSagaOperation(msgspec.Struct, frozen=True):
     first: bytes | None
     ended_ms: int | None
 
-    def __call__(self, store: SQLiteStore) -> SagaRun:
+    def __call__(self, store: OperationTarget) -> SagaRun:
         return store.journals.start(self.start, self.first, self.ended_ms)
 
 
@@ -50,7 +57,7 @@ class AppendOperation(msgspec.Struct, frozen=True):
     entry: bytes
     ended_ms: int | None
 
-    def __call__(self, store: SQLiteStore) -> bytes | None:
+    def __call__(self, store: OperationTarget) -> bytes | None:
         return store.journals.append(self.run, self.number, self.entry, self.ended_ms)
 
 
@@ -60,7 +67,7 @@ class RecordAnswerOperation(msgspec.Struct, frozen=True):
     key: bytes
     verdict: Verdict
 
-    def __call__(self, store: SQLiteStore) -> Verdict | None:
+    def __call__(self, store: OperationTarget) -> Verdict | None:
         return store.record_answer(self.key, self.verdict)
 
 
@@ -71,7 +78,7 @@ class CompareAndSetOperation(msgspec.Struct, frozen=True):
     past: str
     expected: str | None
 
-    def __call__(self, store: SQLiteStore) -> str:
+    def __call__(self, store: OperationTarget) -> str:
         return store.exchange(self.name, self.past, self.expected)
 
 

@@ -1,0 +1,32 @@
+"""The state of one global transaction in one PostgreSQL participant."""
+
+from __future__ import annotations
+
+import threading
+from typing import Any
+
+from syncpoint.coordinator.locks.lock import LockHandle
+from syncpoint.coordinator.runtime.mutex import Mutex
+
+from .twophase.branch import AnyManagedConnection, PostgresBranch
+
+
+class Enlistment:
+    """A transaction's state in this database. `lock` lets only one task open the branch."""
+
+    __slots__ = ("branch", "checked_locks", "is_used", "lock", "session", "thread_lock")
+
+    def __init__(self) -> None:
+        self.lock = Mutex()
+        self.thread_lock = threading.Lock()
+        self.branch: PostgresBranch | None = None
+        self.session: Any = None
+        """The SQLAlchemy session on the managed connection, if one was requested."""
+        self.checked_locks: set[LockHandle] = set()
+        """Locks whose fencing tokens were checked, which must precede any user statement."""
+        self.is_used = False
+        """True once user code has received the connection."""
+
+    @property
+    def managed(self) -> AnyManagedConnection | None:
+        return self.branch.managed if self.branch is not None else None
