@@ -1,4 +1,4 @@
-"""Fixtures that every test may ask for; servers are started when the first test asks."""
+"""Fixtures available to every test. Servers start on first use."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ settings.register_profile(
 settings.load_profile("repeatable")
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-    # A shell has started the suite in the background: what tests start must hear Ctrl-C.
+    # The shell started the suite in the background, but subprocesses must still receive Ctrl-C.
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -52,29 +52,29 @@ def pytest_collection_finish() -> None:
 
 
 def _settle() -> None:
-    """What is there now stays: no garbage collection has to look through it again."""
+    """Collect garbage, and exclude the surviving objects from later collections."""
     gc.collect()
     gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Tell where the time went, by folder; what took a while only."""
+    """Report the time spent in each slow test directory."""
     seconds: Counter[str] = Counter()
     for reports in terminalreporter.stats.values():
-        for each in reports:
-            if isinstance(each, pytest.TestReport):
-                seconds[each.nodeid.partition("::")[0].rpartition("/")[0]] += each.duration
-    for folder, took in seconds.most_common():
-        if took > 60:
-            terminalreporter.write_line(f"{took / 60:5.1f} minutes in {folder}")
+        for report in reports:
+            if isinstance(report, pytest.TestReport):
+                seconds[report.nodeid.partition("::")[0].rpartition("/")[0]] += report.duration
+    for directory, duration in seconds.most_common():
+        if duration > 60:
+            terminalreporter.write_line(f"{duration / 60:5.1f} minutes in {directory}")
 
 
 @pytest.fixture(autouse=True, scope="module")
 def new_memory() -> Iterator[None]:
-    """Logs in memory have names: a module that runs a second time, on uvloop, finds none."""
+    """Clear the named in-memory logs, so that a module's second run, on uvloop, starts empty."""
     log._named_memory_logs.clear()
     yield
-    _settle()  # what a module has left open is told in it, and not in a later one
+    _settle()  # report a module's leaks in that module, not in a later one
 
 
 __all__ = [

@@ -1,4 +1,4 @@
-"""Decisions that a log has answered while its servers were disturbed: none may be missing."""
+"""Check that a log keeps every decision that it acknowledged while its servers were failing."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ PROPOSERS = 8
 
 
 async def keeps_what_it_answered(url: str, disturb: Callable[[], Awaitable[object]]) -> None:
-    """Disturb while many propose, and go on until each has proposed again; then read everything."""
+    """Inject a fault under concurrent proposals, then read back every acknowledged decision."""
     place = Place(lambda: open_log(url)[0])
     log = await place.open()
-    answered: list[TransactionId] = []
+    acknowledged: list[TransactionId] = []
     is_disturbed = asyncio.Event()
 
     async def propose() -> None:
@@ -29,21 +29,21 @@ async def keeps_what_it_answered(url: str, disturb: Callable[[], Awaitable[objec
                 await log.propose(Proposal(transaction, Decision(Verdict.COMMIT)))
             except LogUnavailable:
                 continue
-            answered.append(transaction)
+            acknowledged.append(transaction)
             after += was_after
 
-    async def at_some_time() -> None:
-        while len(answered) < 50:
+    async def inject_fault() -> None:
+        while len(acknowledged) < 50:
             await asyncio.sleep(0.001)
         await disturb()
         is_disturbed.set()
 
     try:
         async with asyncio.timeout(90), asyncio.TaskGroup() as group:
-            group.create_task(at_some_time())
+            group.create_task(inject_fault())
             for _ in range(PROPOSERS):
                 group.create_task(propose())
-        for transaction in answered:
+        for transaction in acknowledged:
             assert (await log.read(transaction)).record is not None
     finally:
         await place.close()

@@ -1,4 +1,4 @@
-"""A coordinator over two real databases, for tests that look at both of them afterwards."""
+"""A coordinator over two real databases, for tests that inspect both afterwards."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ SECONDS_MAX = 15.0
 
 
 class Bank:
-    """`accounts` and `ledger` on two servers. A transfer takes from the one and gives to the other.
+    """The databases `accounts` and `ledger` on two servers. A transfer moves money between them.
 
-    `urls` are where the participants connect, which may be through proxies, `direct` the databases.
+    The participants connect to `urls`, which may be proxies. `direct` bypasses them.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class Bank:
         )
 
     def balances(self) -> tuple[int, int]:
-        """What alice has in accounts, and bob in the ledger; both began with 100."""
+        """Return alice's balance in `accounts` and bob's in `ledger`. Both start at 100."""
         (alice, _), (_, bob) = (
             [int(str(row[0])) for row in query(url, BALANCES)] for url in self.direct
         )
@@ -48,7 +48,7 @@ class Bank:
 
 @contextmanager
 def blocking_bank(*args: Any, **options: Any) -> Iterator[Bank]:
-    """A bank whose coordinator is used by the threads of the test."""
+    """Yield a bank for use with the synchronous API."""
     bank = Bank(*args, **options)
     try:
         yield bank
@@ -57,7 +57,7 @@ def blocking_bank(*args: Any, **options: Any) -> Iterator[Bank]:
 
 
 def running(url: str, part: str) -> bool:
-    """Whether a session of the database is executing a statement that contains `part`."""
+    """Return whether a session is executing a statement that contains `part`."""
     return bool(
         query(
             url,
@@ -68,8 +68,8 @@ def running(url: str, part: str) -> bool:
 
 
 def wait_until(condition: Callable[[], object]) -> None:
-    """Poll a condition on the server's side, which no event announces."""
-    give_up = time.monotonic() + SECONDS_MAX
+    """Poll until `condition` holds, and fail on timeout."""
+    deadline = time.monotonic() + SECONDS_MAX
     while not condition():
-        assert time.monotonic() < give_up, "it did not come to pass"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.01)

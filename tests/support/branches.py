@@ -1,4 +1,4 @@
-"""Branches on a real database, worked on and ended the way the engine does it."""
+"""Create and complete branches on a real database, as the engine does."""
 
 from __future__ import annotations
 
@@ -23,15 +23,15 @@ WAIT_SECONDS_MAX = 20.0
 async def working(
     participant: PostgreSQL,
 ) -> AsyncIterator[tuple[TrialTransaction, psycopg.AsyncConnection[Any]]]:
-    """A transaction whose connection the block works on."""
-    opened = participant._manager
-    assert opened is not None
-    async with trial(opened.binding) as transaction:
+    """Yield a transaction and its connection."""
+    manager = participant._manager
+    assert manager is not None
+    async with trial(manager.binding) as transaction:
         yield transaction, await participant.connection()
 
 
 async def work(participant: PostgreSQL, *statements: str) -> Branch:
-    """A branch in which the statements ran, and whose vote is still to be asked for."""
+    """Run statements in a new branch, and return it unprepared."""
     async with working(participant) as (transaction, connection):
         for statement in statements or (UPDATE,):
             await connection.execute(statement.encode())
@@ -39,14 +39,14 @@ async def work(participant: PostgreSQL, *statements: str) -> Branch:
 
 
 async def vote_after(participant: PostgreSQL, *statements: str) -> tuple[Branch, Vote]:
-    """Run statements in a transaction and ask for the vote."""
+    """Run statements in a new branch, and prepare it."""
     branch = await work(participant, *statements)
     vote = await participant.prepare(branch.xid)
     return Branch(branch.xid, participant.name, vote.token), vote
 
 
 async def until_ended(end: Callable[[], Awaitable[BranchOutcome]]) -> BranchOutcome:
-    """Repeat as the engine does."""
+    """Retry `end` while the database is unavailable, as the engine does."""
     async with asyncio.timeout(WAIT_SECONDS_MAX):
         while True:
             try:
@@ -56,7 +56,7 @@ async def until_ended(end: Callable[[], Awaitable[BranchOutcome]]) -> BranchOutc
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Wait until it holds."""
+    """Poll until `condition` holds."""
     async with asyncio.timeout(WAIT_SECONDS_MAX):
         while not condition():
             await asyncio.sleep(0.01)
@@ -76,7 +76,7 @@ async def missing_standby(url: str) -> AsyncIterator[None]:
 
 
 async def _until_commits_wait(url: str) -> None:
-    """A reload returns before the server obeys: commit something until that waits."""
+    """Commit repeatedly until a commit waits, because a reload takes effect asynchronously."""
     commit_something = "SELECT pg_logical_emit_message(true, 'syncpoint', 'something')"
     async with await psycopg.AsyncConnection.connect(url, autocommit=True) as session:
         async with asyncio.timeout(WAIT_SECONDS_MAX):
@@ -91,7 +91,7 @@ async def _until_commits_wait(url: str) -> None:
 
 
 def waiting(url: str) -> list[int]:
-    """The process ids of the sessions in this database that wait for a standby."""
+    """Return the pids of this database's sessions that wait for a standby."""
     rows = query(
         url,
         "SELECT pid FROM pg_stat_activity "
@@ -101,7 +101,7 @@ def waiting(url: str) -> list[int]:
 
 
 async def end_the_wait(url: str, how: str = "pg_cancel_backend") -> None:
-    """Cancel, or with `pg_terminate_backend` end, whoever waits for a standby, once one does."""
+    """Wait until sessions wait for a standby, then signal them with the SQL function `how`."""
     await until(lambda: waiting(url))
     for process in waiting(url):
         query(url, f"SELECT {how}({process})")

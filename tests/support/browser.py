@@ -1,7 +1,7 @@
-"""A headless Chromium for tests, which watches for what a page must never say.
+"""Headless Chromium for dashboard tests.
 
-`page_of` opens a page, and at the end of its block nothing may have failed in it: no exception of a
-script, no error on the console, and so nothing that the Content-Security-Policy forbids.
+A page from `open_page` fails the test on any script exception or console error, which includes
+violations of the Content-Security-Policy.
 """
 
 from __future__ import annotations
@@ -17,24 +17,24 @@ from playwright.sync_api import Browser, Page, sync_playwright
 VARIABLE = "SYNCPOINT_CHROMIUM"
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome")
 MILLISECONDS_MAX = 60_000
-"""For every wait for something on a page."""
+"""The timeout of every wait on a page."""
 
 
 def chromium() -> str:
-    """Where Chromium is; a test that finds none fails and says how to get it."""
+    """Return the path of Chromium, or fail the test with installation instructions."""
     named = os.environ.get(VARIABLE)
     for program in (named,) if named else PROGRAMS:
-        if found := shutil.which(program):
-            return found
+        if path := shutil.which(program):
+            return path
     pytest.fail(
-        f"Chromium is not there: `apt-get install chromium`, or name a program in {VARIABLE}",
+        f"Chromium was not found: run `apt-get install chromium`, or set {VARIABLE}",
         pytrace=False,
     )
 
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """One for all tests of a file; each opens a page of its own, with cookies of its own."""
+    """One browser per test module. Each test opens a page with separate cookies."""
     path = chromium()
     with sync_playwright() as playwright:
         running = playwright.chromium.launch(executable_path=path)
@@ -46,9 +46,9 @@ def browser() -> Iterator[Browser]:
 def page_of(
     browser: Browser, url: str, *, width: int = 1280, height: int = 900, expected: str = ""
 ) -> Iterator[Page]:
-    """A page with cookies of its own, in which nothing may go wrong until the block ends.
+    """Yield a page with separate cookies, and fail if it reports an error.
 
-    An error on the console that has `expected` in it is none, such as that of an answer 401.
+    Console errors that contain `expected`, such as those of a 401 response, are ignored.
     """
     errors: list[str] = []
     context = browser.new_context(
@@ -57,25 +57,27 @@ def page_of(
     context.set_default_timeout(MILLISECONDS_MAX)
     page = context.new_page()
     page.on("pageerror", lambda error: errors.append(str(error)))
-    page.on("console", lambda said: errors.append(said.text) if said.type == "error" else None)
+    page.on(
+        "console", lambda message: errors.append(message.text) if message.type == "error" else None
+    )
     try:
         yield page
-        if wrong := [each for each in errors if not expected or expected not in each]:
-            raise AssertionError("\n".join(wrong))
+        if unexpected := [text for text in errors if not expected or expected not in text]:
+            raise AssertionError("\n".join(unexpected))
     finally:
         context.close()
 
 
 def log_in(page: Page, token: str) -> None:
-    """Give the page to log in a token, as a person does, and wait until that is over."""
+    """Submit a token on the login page, and wait for the redirect."""
     page.goto("/login")
-    page.get_by_label("Token").import_keys(token)
+    page.get_by_label("Token").fill(token)
     page.get_by_role("button", name="Log in").click()
     page.wait_for_url(lambda url: "/login" not in url)
 
 
 def log_in_anew(page: Page, token: str) -> None:
-    """As somebody else, whose browser knows nothing of the one before."""
-    page.goto("about:blank")  # a page that hears that it is logged out goes to /login by itself
+    """Clear the cookies and log in with another token."""
+    page.goto("about:blank")  # a logged-out page would redirect to /login by itself
     page.context.clear_cookies()
     log_in(page, token)

@@ -1,4 +1,4 @@
-"""A channel of conda's on this disk, whose packages hold a program each."""
+"""A local conda channel whose packages contain one program each."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ PLACE = "/a/place/that/is/replaced/when/the/package/is/installed"
 
 
 def add(channel: Path, name: str, version: str, program: str, script: str) -> None:
-    """One more package, with the script as `bin/program`; `PLACE` in it becomes its folder."""
+    """Add a package with `script` as `bin/program`.
+
+    On installation, `PREFIX_PLACEHOLDER` in the script becomes the package's directory.
+    """
     index = {
         "name": name,
         "version": version,
@@ -37,18 +40,18 @@ def add(channel: Path, name: str, version: str, program: str, script: str) -> No
             f"bin/{program}": script,
         }
     )
-    folder = channel / "noarch"
-    folder.mkdir(parents=True, exist_ok=True)
+    directory = channel / "noarch"
+    directory.mkdir(parents=True, exist_ok=True)
     file_name = f"{name}-{version}-0.tar.bz2"
-    (folder / file_name).write_bytes(packed)
-    listed = folder / "repodata.json"
-    packages = json.loads(listed.read_text())["packages"] if listed.exists() else {}
+    (directory / file_name).write_bytes(packed)
+    repodata = directory / "repodata.json"
+    packages = json.loads(repodata.read_text())["packages"] if repodata.exists() else {}
     packages[file_name] = {
         **index,
         "size": len(packed),
         "sha256": hashlib.sha256(packed).hexdigest(),
     }
-    listed.write_text(json.dumps({"info": {"subdir": "noarch"}, "packages": packages}))
+    repodata.write_text(json.dumps({"info": {"subdir": "noarch"}, "packages": packages}))
 
 
 def _packed(files: dict[str, str]) -> bytes:

@@ -1,4 +1,4 @@
-"""Clusters of real servers: one for each kind of log that outlives the loss of a machine."""
+"""Clusters of real servers, one for each replicated log backend."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ STORES = (IN_A_DATABASE, *CLUSTERS)
 
 @contextmanager
 def new_logs(store: str, beside: EmbeddedServer) -> Iterator[Callable[[], str]]:
-    """Gives URLs of logs that are not there yet: in a cluster of its own, or in this server."""
+    """Yield a factory of new log URLs, in a dedicated cluster or in the given PostgreSQL server."""
     if store == IN_A_DATABASE:
         yield lambda: new_log(beside)
         return
@@ -41,7 +41,7 @@ def new_logs(store: str, beside: EmbeddedServer) -> Iterator[Callable[[], str]]:
 
 
 def shared_log(store: str, request: pytest.FixtureRequest) -> str:
-    """The url of a log that is not there yet, in the servers that all tests share."""
+    """Return the URL of a new log in the servers that all tests share."""
     if store == IN_A_DATABASE:
         return new_log(request.getfixturevalue("postgres_server"))
     if store == "paxos":

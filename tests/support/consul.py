@@ -1,4 +1,4 @@
-"""Real Consul servers for tests: one, started once in a test session on first use, or a cluster."""
+"""Real Consul servers: a single one shared by the test session, or a cluster."""
 
 from __future__ import annotations
 
@@ -18,21 +18,24 @@ from tests.support.leading import wait_for_leader
 
 VARIABLE = "SYNCPOINT_CONSUL"
 RELEASE = "1.7"
-"""The newest under a free licence that conda-forge has."""
+"""The newest open-source release on conda-forge."""
 _ANSWER_SECONDS_MAX = 2.0
 
 
 class ConsulServer(ClusterNode):
-    """One of `EmbeddedConsul`; `address` is where clients ask."""
+    """A node of `EmbeddedConsul`. Clients connect to `address`."""
 
     inner_ports: Sequence[int] = ()
 
     @property
     def knows_as_leader(self) -> str:
-        """The inner address of the server that leads; empty while there is none."""
+        """The RPC address of the leader, or an empty string if there is none."""
         url = f"http://{self.address}/v1/status/leader"
-        with suppress(OSError), urllib.request.urlopen(url, timeout=_ANSWER_SECONDS_MAX) as answer:
-            return answer.read().decode().strip().strip('"')
+        with (
+            suppress(OSError),
+            urllib.request.urlopen(url, timeout=_ANSWER_SECONDS_MAX) as response,
+        ):
+            return response.read().decode().strip().strip('"')
         return ""
 
     @property
@@ -45,7 +48,7 @@ class ConsulServer(ClusterNode):
 
 
 class EmbeddedConsul(EmbeddedCluster[ConsulServer]):
-    """A cluster, of one server unless told otherwise."""
+    """A Consul cluster, of one server by default."""
 
     def __init__(self, count: int = 1) -> None:
         super().__init__("consul", [ConsulServer(self, number) for number in range(1, count + 1)])
@@ -59,9 +62,13 @@ class EmbeddedConsul(EmbeddedCluster[ConsulServer]):
 
     def prepare(self) -> None:
         if self._program is None:
-            named = os.environ.get(VARIABLE)
-            folder = None if named else conda.ensure_installed("consul", RELEASE, cache_directory())
-            self._program = Path(named) if named or folder is None else folder / "bin" / "consul"
+            override = os.environ.get(VARIABLE)
+            directory = (
+                None if override else conda.ensure_installed("consul", RELEASE, cache_directory())
+            )
+            self._program = (
+                Path(override) if override or directory is None else directory / "bin" / "consul"
+            )
 
     def _configure(self) -> None:
         ports = free_ports(5 * len(self.each))
@@ -71,7 +78,7 @@ class EmbeddedConsul(EmbeddedCluster[ConsulServer]):
 
     def _command(self, server: ConsulServer) -> Sequence[str]:
         rpc, lan, wan, _ = server.inner_ports
-        joined = [f"-retry-join=127.0.0.1:{each.inner_ports[1]}" for each in self.each]
+        joined = [f"-retry-join=127.0.0.1:{peer.inner_ports[1]}" for peer in self.each]
         ports = f"ports {{ server = {rpc} grpc = -1 dns = -1 }}"
         raft = "performance { raft_multiplier = 1 }"
         return [
@@ -82,9 +89,9 @@ class EmbeddedConsul(EmbeddedCluster[ConsulServer]):
             "-log-level=warn", *joined,
         ]  # fmt: skip
 
-    def _wait_until_ready(self, servers: Sequence[ConsulServer], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[ConsulServer], deadline: float) -> None:
         for server in servers:
-            server.wait_until(partial(ConsulServer.serves.fget, server), give_up, "Consul server")
+            server.wait_until(partial(ConsulServer.serves.fget, server), deadline, "Consul server")
 
 
 @pytest.fixture(scope="session")

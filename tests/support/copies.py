@@ -1,4 +1,4 @@
-"""Servers that begin as a copy of another one: standbys and restored backups."""
+"""PostgreSQL servers that start as a copy of another: standbys and restored backups."""
 
 from __future__ import annotations
 
@@ -40,24 +40,24 @@ class Standby(BaseBackup):
     options = ("--write-recovery-conf",)
 
     async def catch_up(self) -> None:
-        """Wait until it has received everything that its origin has written."""
+        """Wait until the standby has received all WAL that its origin has flushed."""
         ((written,),) = query(self._origin.url(), "SELECT pg_current_wal_flush_lsn()")
         received = f"SELECT pg_last_wal_receive_lsn() >= '{written}'"
         await until(lambda: query(self.url(), received) == [(True,)])
 
     def follows(self) -> bool:
-        """Whether its origin streams to it."""
+        """Return whether the origin streams to this standby."""
         streams = "SELECT 1 FROM pg_stat_replication WHERE state = 'streaming'"
         return bool(query(self._origin.url(), streams))
 
     def replace_origin(self) -> None:
-        """The origin's machine is lost; this server is promoted in its place."""
+        """Kill the origin and promote this standby."""
         self._origin.kill()
         self.start()
         query(self.url(), "SELECT pg_promote()")
 
     def url_of_either(self, database: str) -> str:
-        """Leads to the one of the two that is the primary."""
+        """Return a multi-host URL that connects to the current primary."""
         hosts = f"127.0.0.1:{self._origin.port},127.0.0.1:{self.port}"
         return (
             f"postgresql://postgres:{self.password}@{hosts}/{database}"
@@ -67,7 +67,7 @@ class Standby(BaseBackup):
 
 @contextmanager
 def once_at(point: str, act: Callable[[], None]) -> Iterator[list[str]]:
-    """Do something the first time that a failpoint is reached; yields whether it was."""
+    """Call `act` the first time a failpoint is reached. The yielded list is empty until then."""
     reached: list[str] = []
 
     def handler(name: str) -> None:

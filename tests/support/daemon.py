@@ -1,4 +1,4 @@
-"""A daemon for tests: `syncpoint serve` as a process of its own, on a free port."""
+"""Run `syncpoint serve` in a subprocess on a free port."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ SECONDS_MAX = 100.0
 
 
 class Daemon:
-    """What it says, by HTTP and in its log, which has to be an object a line."""
+    """A running daemon, observed through HTTP and its JSON log."""
 
     def __init__(self, process: subprocess.Popen[bytes], output: Path) -> None:
         self.process = process
@@ -33,12 +33,12 @@ class Daemon:
         self.url = self.wait_for(lambda: self.said("listening"))[0]["url"]
 
     def records(self) -> list[dict[str, Any]]:
-        """Every line of its log so far."""
+        """Return the log records written so far."""
         complete, _, _ = self._output.read_text("utf-8").rpartition("\n")
         return [json.loads(line) for line in complete.splitlines()]
 
-    def said(self, what: str) -> list[dict[str, Any]]:
-        return [each for each in self.records() if each.get("what") == what]
+    def said(self, event: str) -> list[dict[str, Any]]:
+        return [record for record in self.records() if record.get("what") == event]
 
     def get(self, path: str, token: str = "") -> httpx.Response:
         headers = {"Authorization": f"Bearer {token}"} if token else {}
@@ -51,20 +51,20 @@ class Daemon:
         )
 
     def token(self, name: str, role: Role, days: float = 1) -> str:
-        """A new token for it, as `syncpoint token create` makes one."""
-        (folder,) = self._output.parent.glob("*.access")
+        """Create an access token, as `syncpoint token create` does."""
+        (directory,) = self._output.parent.glob("*.access")
         by = Principal("tests", Role.ADMIN, "terminal")
-        return StateDirectory(folder).create_token(by, name, role, days)[1]
+        return StateDirectory(directory).create_token(by, name, role, days)[1]
 
     @cached_property
     def reader(self) -> str:
-        """A token for the tests' own look at it."""
+        """A read-only token for the test's own requests."""
         return self.token("tests", Role.READER)
 
     def metrics(self) -> dict[str, float]:
-        """Every value by its name and labels, without the prefix."""
-        shown = self.get("/metrics", self.reader).text
-        lines = (line.rpartition(" ") for line in shown.splitlines())
+        """Return the metric values by name and labels, without the `syncpoint_` prefix."""
+        text = self.get("/metrics", self.reader).text
+        lines = (line.rpartition(" ") for line in text.splitlines())
         return {
             name.removeprefix("syncpoint_"): float(value)
             for name, _, value in lines
@@ -72,36 +72,33 @@ class Daemon:
         }
 
     def wait_for(self, condition: Callable[[], Any]) -> Any:
-        """What the condition says once it holds; fails with the log if that takes too long."""
-        until = time.monotonic() + SECONDS_MAX
-        while not (found := condition()):
-            if time.monotonic() > until or self.process.poll() is not None:
+        """Return the first truthy result of `condition`. On timeout, fail with the daemon's log."""
+        deadline = time.monotonic() + SECONDS_MAX
+        while not (result := condition()):
+            if time.monotonic() > deadline or self.process.poll() is not None:
                 raise AssertionError(f"{self.process.returncode}: {self._output.read_text()}")
             time.sleep(0.02)
-        return found
+        return result
 
     def wait_until_ready(self) -> dict[str, Any]:
-        """What it says of itself then."""
+        """Wait until the daemon is ready, and return its readiness report."""
         self.wait_for(lambda: self.get("/readyz").status_code == 200)
         return self.readiness()
 
     def readiness(self) -> dict[str, Any]:
-        """All that it says of whether it is ready."""
-        found: dict[str, Any] = self.get("/readyz", self.reader).json()
-        return found
+        """Return the authenticated readiness report."""
+        result: dict[str, Any] = self.get("/readyz", self.reader).json()
+        return result
 
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
-        """The exit code after this signal."""
+        """Send a signal and return the exit code."""
         self.process.send_signal(number)
         return self.process.wait(SECONDS_MAX)
 
 
 @contextmanager
 def daemon(folder: Path, *options: str) -> Iterator[Daemon]:
-    """Run one in a folder, with its `syncpoint.toml` unless the options say otherwise.
-
-    It is killed at the end of the block if it still runs.
-    """
+    """Run a daemon in a directory, by default with its `syncpoint.toml`, and kill it on exit."""
     output = folder / f"daemon-{time.monotonic_ns()}.jsonl"
     command = [sys.executable, "-m", "syncpoint", "serve", "--port", "0", *options]
     with output.open("wb") as file:

@@ -1,4 +1,4 @@
-"""A coordinator in memory with thousands of transactions, and visitors to its HTTP API."""
+"""An in-memory coordinator and clients of its HTTP API, for dashboard tests."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _logs = itertools.count(1)
 
 
 class Place:
-    """An open coordinator without a sweep, with two participants and a visitor to its API."""
+    """A coordinator without a sweep, with two participants and an API client for each role."""
 
     def __init__(self, folder: Path) -> None:
         self.stock, self.bins = Scripted("stock"), Scripted("bins")
@@ -34,18 +34,20 @@ class Place:
         self.visitors = {role: self.house.visitor(self.house.token(role)) for role in Role}
         self._ids = itertools.count(1)
 
-    def leave(self, *where: Scripted, ago_ms: int = 0, member: MemberId = DEAD) -> TransactionId:
-        """Branches of one transaction, prepared by a member that is dead unless told otherwise."""
+    def leave(
+        self, *participants: Scripted, ago_ms: int = 0, member: MemberId = DEAD
+    ) -> TransactionId:
+        """Leave prepared branches of one transaction, by default from a dead member."""
         number = next(self._ids)
         transaction = TransactionId(f"{id_floor(now_ms() - ago_ms)[:-12]}{number:012x}")
         log = self.coordinator.engine().identity.id
-        for place, participant in enumerate(where):
-            xid = Xid(log, member, transaction, BranchId(f"{number:012x}{place:04x}"))
+        for index, participant in enumerate(participants):
+            xid = Xid(log, member, transaction, BranchId(f"{number:012x}{index:04x}"))
             participant.prepared[str(xid)] = Branch(xid, participant.name)
         return transaction
 
     async def look(self) -> None:
-        """As the watcher does now and then."""
+        """Refresh the snapshot, as the poller does periodically."""
         self.house.desk.poller.latest = await self.house.desk.poller._poll()
 
     async def get(self, path: str, role: Role = Role.READER, **query: Any) -> httpx.Response:
@@ -55,5 +57,5 @@ class Place:
         return await self.visitors[role].post(API + path, json=body)
 
     async def version(self, transaction: str) -> str:
-        found: str = (await self.get(f"/transactions/{transaction}")).json()["version"]
-        return found
+        version: str = (await self.get(f"/transactions/{transaction}")).json()["version"]
+        return version

@@ -1,6 +1,7 @@
-"""A service with one saga that goes on when a test lets it: `python -m … CONFIG FOLDER`.
+"""A service with one saga that a test advances: `python -m … CONFIG DIRECTORY`.
 
-It buys, then is refused, then gives back; before each of the last two it waits for a file.
+Its first step succeeds, its second fails, and the first is compensated. The failure and the
+compensation each wait for a file to appear.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ REFUSE, UNDO = "refuse", "undo"
 
 
 class SoldOut(Exception):
-    """A definite answer."""
+    """A declared step error."""
 
 
 async def _until(path: Path) -> None:

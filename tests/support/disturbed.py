@@ -1,7 +1,7 @@
-"""A transfer between two real databases with something disturbing in it, on every face.
+"""A transfer between two real databases with injected faults, through every API variant.
 
-What happens is written as steps, which are taken in the same way by an asynchronous connection or
-session, by a synchronous one, and by connections that were made elsewhere and enlisted.
+A scenario is a list of steps. They run the same way on asynchronous and synchronous connections and
+sessions, and on enlisted external connections.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TIMEOUT = 15.0
 
 
 class Step(NamedTuple):
-    """`do` it in the database of that number: 0 for accounts, 1 for the ledger."""
+    """The action `do` in database number `where`: 0 for `accounts`, 1 for `ledger`."""
 
     do: str
     where: int
@@ -41,9 +41,9 @@ def transfer() -> list[Step]:
 
 
 class Disturbed:
-    """A bank whose two databases are reached through proxies, which run in a thread of their own.
+    """A bank whose two databases are behind proxies, which run in a separate thread.
 
-    `told` is what the caller was told by the last `run`, and `error` with which exception.
+    `told` is the outcome that the caller saw in the last `run`, and `error` is its exception.
     """
 
     def __init__(self, direct: tuple[str, str], ports: tuple[int, int]) -> None:
@@ -66,14 +66,14 @@ class Disturbed:
     def on(self, where: int, request: bytes, fault: Fault) -> None:
         self.proxies[where].on(request, fault)
 
-    def run(self, face: str, steps: Sequence[Step]) -> None:
-        """Take the steps in one transaction and note what the caller is told of it."""
+    def run(self, variant: str, steps: Sequence[Step]) -> None:
+        """Run the steps in one transaction, and record the outcome that the caller sees."""
         self.told, self.error = COMMITTED, None
         try:
-            if face.startswith("blocking"):
-                self._run_blocking(face, steps)
+            if variant.startswith("blocking"):
+                self._run_blocking(variant, steps)
             else:
-                asyncio.run(self._run_async(face, steps))
+                asyncio.run(self._run_async(variant, steps))
         finally:
             self._abandon_open_blocks()
             self._cursor._closed = True  # psycopg would warn that it was not closed in time
@@ -87,18 +87,18 @@ class Disturbed:
                     opened.__exit__(GeneratorExit, GeneratorExit(), None)
         self._held.clear()
 
-    def _run_blocking(self, face: str, steps: Sequence[Step]) -> None:
+    def _run_blocking(self, variant: str, steps: Sequence[Step]) -> None:
         blocking = self.bank.coordinator.blocking
         try:
             blocking.open()
             with (
                 self._told(),
-                self._made_elsewhere(face) as mine,
+                self._made_elsewhere(variant) as external,
                 blocking.transaction(timeout=TIMEOUT),
             ):
                 used = [
-                    self._use_blocking(face, participant, own)
-                    for participant, own in zip(self._participants, mine, strict=True)
+                    self._use_blocking(variant, participant, own)
+                    for participant, own in zip(self._participants, external, strict=True)
                 ]
                 for step in steps:
                     _not_awaited(self._take(step, used[step.where]))
@@ -106,16 +106,16 @@ class Disturbed:
         finally:
             blocking.close()
 
-    async def _run_async(self, face: str, steps: Sequence[Step]) -> None:
+    async def _run_async(self, variant: str, steps: Sequence[Step]) -> None:
         async with self.bank.coordinator:
             connections = [
-                await psycopg.AsyncConnection.connect(url) if face == "enlisted" else None
+                await psycopg.AsyncConnection.connect(url) if variant == "enlisted" else None
                 for url in self._through
             ]
             with self._told():
                 async with self.bank.coordinator.transaction(timeout=TIMEOUT):
                     used = [
-                        await self._use(face, participant, own)
+                        await self._use(variant, participant, own)
                         for participant, own in zip(self._participants, connections, strict=True)
                     ]
                     for step in steps:
@@ -142,26 +142,26 @@ class Disturbed:
 
     @contextmanager
     def _made_elsewhere(self, face: str) -> Iterator[list[Any]]:
-        made = [
+        connections = [
             psycopg.connect(url) if face == "blocking enlisted" else None for url in self._through
         ]
         try:
-            yield made
+            yield connections
         finally:
-            for each in made:
-                if each is not None:
-                    each.close()
+            for connection in connections:
+                if connection is not None:
+                    connection.close()
 
-    async def _use(self, face: str, participant: PostgreSQL, own: Any) -> Any:
-        if face == "session":
+    async def _use(self, variant: str, participant: PostgreSQL, own: Any) -> Any:
+        if variant == "session":
             return await participant.session()
         if own is not None:
             await participant.enlist(own)
             return own
         return await participant.connection()
 
-    def _use_blocking(self, face: str, participant: PostgreSQL, own: Any) -> Any:
-        if face == "blocking session":
+    def _use_blocking(self, variant: str, participant: PostgreSQL, own: Any) -> Any:
+        if variant == "blocking session":
             return participant.blocking.session()
         if own is not None:
             participant.blocking.enlist(own)
@@ -169,7 +169,7 @@ class Disturbed:
         return participant.blocking.connection()
 
     def _take(self, step: Step, used: Any) -> Awaitable[object] | object:
-        """One step on a connection or session of either kind; awaitable on an asynchronous one."""
+        """Run one step on a connection or session. Return an awaitable if that is asynchronous."""
         is_psycopg = isinstance(used, psycopg.BaseConnection)
         match step.do:
             case "execute":
@@ -201,7 +201,7 @@ class Disturbed:
 def _expecting(
     errors: tuple[type[Exception], ...], used: Any, step: Step, is_psycopg: bool
 ) -> Awaitable[object] | object:
-    """A call that fails, and whose error the user swallows."""
+    """Make a call that must fail, and suppress its error as a careless application would."""
 
     def call() -> Any:
         if step.do == "verb":

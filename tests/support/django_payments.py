@@ -1,6 +1,6 @@
-"""A Django service whose views join: `python -m tests.support.django_payments asgi|wsgi PORT`.
+"""A Django service whose views join the caller's transaction: `python -m … asgi|wsgi PORT`.
 
-The environment names its log and its database.
+`SYNCPOINT_LOG` and `LEDGER_URL` name its log and its database.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ coordinator = Coordinator(
 
 @coordinator.transactional
 def give(request: HttpRequest) -> HttpResponse:
-    """An ordinary view, which Django calls in a thread when it is served over ASGI."""
+    """A synchronous view, which Django runs in a thread under ASGI."""
     amount = int(request.GET["amount"])
     conn = ledger.blocking.connection()
     conn.execute("UPDATE account SET balance = balance + %s WHERE id = 'alice'", (amount,))

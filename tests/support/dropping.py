@@ -1,4 +1,4 @@
-"""A reverse proxy on a socket of loopback that drops headers, answers by itself, loses answers."""
+"""A loopback reverse proxy that strips headers, returns its own errors and drops responses."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ from tests.support.services import SECONDS_MAX, serving
 
 
 class Dropping:
-    """Passes requests on to `service`, without the headers in `dropped`, either way."""
+    """Forwards requests to `service`, stripping the headers in `dropped` in both directions."""
 
     def __init__(self, service: str) -> None:
         self.dropped: set[str] = set()
         self.answers_itself: int | None = None
-        """The status that it answers calls with, which then do not reach the service."""
+        """If set, calls get this status and never reach the service."""
         self.loses_answers = False
         self.refuses_orders = False
-        """It answers for the service when that is told how the transaction ends."""
+        """If true, phase-two requests get a 503 and never reach the service."""
         self.passed: list[str] = []
         self._client = httpx.AsyncClient(base_url=service, timeout=SECONDS_MAX, trust_env=False)
 
@@ -37,15 +37,17 @@ class Dropping:
             await self._answer(send, 503, [], b"no service here")
             return
         url = httpx.URL(path=scope["path"], query=scope["query_string"])
-        kept = self._kept(scope["headers"])
+        headers = self._kept(scope["headers"])
         self.passed.append(scope["path"])
-        answer = await self._client.request(scope["method"], url, headers=kept, content=body)
+        response = await self._client.request(scope["method"], url, headers=headers, content=body)
         if is_call and self.loses_answers:
             raise ConnectionError("the server closes the connection")
-        await self._answer(send, answer.status_code, self._kept(answer.headers.raw), answer.content)
+        await self._answer(
+            send, response.status_code, self._kept(response.headers.raw), response.content
+        )
 
     def _kept(self, headers: Any) -> list[tuple[bytes, bytes]]:
-        return [each for each in headers if each[0].decode().lower() not in self.dropped]
+        return [header for header in headers if header[0].decode().lower() not in self.dropped]
 
     async def _answer(self, send: Any, status: int, headers: Any, body: bytes) -> None:
         await send({"type": "http.response.start", "status": status, "headers": headers})
@@ -54,8 +56,8 @@ class Dropping:
 
 @asynccontextmanager
 async def dropping(service: str, *headers: str) -> AsyncIterator[tuple[Dropping, str]]:
-    """The proxy, and its URL."""
+    """Yield the proxy and its URL."""
     proxy = Dropping(service)
-    proxy.dropped = {each.lower() for each in headers}
+    proxy.dropped = {header.lower() for header in headers}
     async with proxy._client, serving(proxy) as url:
         yield proxy, url

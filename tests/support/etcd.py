@@ -1,7 +1,7 @@
-"""Real etcd servers for tests, started once in a test process, on first use.
+"""Real etcd servers, started on first use and shared by a test process.
 
-A server that does not start fails the test that asked for it, with the reason. Every test has a
-prefix of its own.
+A server that cannot start fails the test that requested it, with the reason. Every test uses a
+separate key prefix.
 """
 
 from __future__ import annotations
@@ -24,21 +24,21 @@ from syncpoint.coordinator.stores.etcd.url import EtcdURL
 
 @pytest.fixture(scope="session")
 def etcd_servers() -> Iterator[dict[str, EmbeddedEtcd]]:
-    """One node, three, and one of the oldest version that is supported; not started yet."""
+    """Unstarted clusters: one node, three nodes, and one node of the oldest supported version."""
     servers = {
         "one": EmbeddedEtcd(1, QUICK),
         "three": EmbeddedEtcd(3, QUICK),
         "old": EmbeddedEtcd(1, QUICK, version=OLD),
     }
     yield servers
-    for each in servers.values():
-        each.resume()
-        each.close()
+    for cluster in servers.values():
+        cluster.resume()
+        cluster.close()
 
 
 @pytest.fixture(scope="module", autouse=True)
 def idle_etcd_is_paused() -> Iterator[None]:
-    """Between the modules that use them; else they take a fifth of a core for nothing."""
+    """Pause etcd between test modules, because it uses a fifth of a core when idle."""
     yield
     while _awake:
         _awake.pop().pause()
@@ -60,20 +60,20 @@ def etcd_three(etcd_servers: dict[str, EmbeddedEtcd]) -> EmbeddedEtcd:
 
 
 def running(servers: EmbeddedEtcd) -> EmbeddedEtcd:
-    """All of them, after whatever an earlier test did to them."""
+    """Resume and start every node, whatever state an earlier test left it in."""
     _awake.add(servers)
     servers.resume()
     return servers.start()
 
 
 def new_prefix() -> str:
-    """One that no other test uses."""
+    """Return a unique key prefix."""
     return f"t{secrets.token_hex(6)}"
 
 
 @asynccontextmanager
 async def connected(url: str, **options: Any) -> AsyncIterator[EtcdStore]:
-    """An open client in the block."""
+    """Yield an open client."""
     client = EtcdStore(EtcdURL.parse(url), **options)
     await client.open()
     try:
@@ -83,7 +83,7 @@ async def connected(url: str, **options: Any) -> AsyncIterator[EtcdStore]:
 
 
 def refusal_to_open(url: str) -> str:
-    """Open a client, which has to fail, and return what is said."""
+    """Open a client, which must fail, and return the error's type and message."""
 
     async def opening() -> None:
         async with connected(url, request_seconds=2.0):
@@ -95,17 +95,17 @@ def refusal_to_open(url: str) -> str:
 
 
 def administer(node: EtcdNode, path: str, *, token: str = "", **request: object) -> dict[str, Any]:
-    """What an operator does with etcdctl; `path` such as `auth/enable` is one of its JSON API.
+    """Call etcd's JSON API at `path`, such as `auth/enable`, as an operator's etcdctl would.
 
-    `token` is that of `auth/authenticate`, where users are asked for.
+    If authentication is enabled, pass the `token` from `auth/authenticate`.
     """
     headers = {"Authorization": token} if token else {}
     connection = http.client.HTTPConnection("127.0.0.1", node.port, timeout=10)
     try:
         connection.request("POST", f"/v3/{path}", json.dumps(request), headers)
-        answer = connection.getresponse()
-        content = answer.read()
+        response = connection.getresponse()
+        content = response.read()
     finally:
         connection.close()
-    assert answer.status == 200, content
+    assert response.status == 200, content
     return dict(json.loads(content))

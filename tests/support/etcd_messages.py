@@ -1,7 +1,7 @@
-"""The same messages of etcd's API by the general library, as a second opinion.
+"""etcd's API messages built with the protobuf library, as a reference for Syncpoint's codec.
 
-Written off `api/etcdserverpb/rpc.proto` and `api/mvccpb/kv.proto`; a `*` marks what is repeated,
-`|` what excludes the others that have it.
+Transcribed from `api/etcdserverpb/rpc.proto` and `api/mvccpb/kv.proto`. `*` marks a repeated field,
+and `|` a member of the message's `oneof`.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ _PACKAGE = "etcdserverpb"
 
 
 def _pool() -> descriptor_pool.DescriptorPool:
-    """One of its own, so that it gets in nobody's way who has registered these names."""
+    """Build a private descriptor pool, to avoid clashes with other users of these names."""
     file = descriptor_pb2.FileDescriptorProto(name="rpc", package=_PACKAGE, syntax="proto3")
     messages: dict[str, Any] = {}
     for line in _MESSAGES.strip().splitlines():
@@ -88,13 +88,13 @@ _POOL = _pool()
 
 
 def message(name: str) -> Any:
-    """The class of that name."""
-    found = _POOL.FindMessageTypeByName(f"{_PACKAGE}.{name}")
-    return message_factory.GetMessageClass(found)
+    """Return the message class with this name."""
+    descriptor = _POOL.FindMessageTypeByName(f"{_PACKAGE}.{name}")
+    return message_factory.GetMessageClass(descriptor)
 
 
 def request_of(operation: KVOperation) -> Any:
-    """The message that asks for this operation."""
+    """Return the request message for an operation."""
     match operation:
         case Get(key, end, limit, keys_only, count_only):
             return message("RangeRequest")(
@@ -106,9 +106,9 @@ def request_of(operation: KVOperation) -> Any:
             return message("DeleteRangeRequest")(key=key, range_end=end)
         case KVTransaction(compares, then, otherwise):
             return message("TxnRequest")(
-                compare=[_compare(each) for each in compares],
-                success=[_inside(each) for each in then],
-                failure=[_inside(each) for each in otherwise],
+                compare=[_compare(item) for item in compares],
+                success=[_inside(item) for item in then],
+                failure=[_inside(item) for item in otherwise],
             )
 
 
@@ -135,7 +135,7 @@ def _compare(compare: Compare) -> Any:
 
 
 def answer_of(reply: OperationResult, header: Any = None) -> Any:
-    """The message with which etcd answers so."""
+    """Return the message with which etcd reports this result."""
     match reply:
         case GetResult(pairs, count, more):
             kvs = [
@@ -154,7 +154,7 @@ def answer_of(reply: OperationResult, header: Any = None) -> Any:
             return message("PutResponse")(header=header)
         case DeleteResult(count):
             return message("DeleteRangeResponse")(header=header, deleted=count)
-        case KVTransactionResult(succeeded, answers):
+        case KVTransactionResult(succeeded, results):
             names = {
                 GetResult: "range",
                 PutResult: "put",
@@ -163,7 +163,7 @@ def answer_of(reply: OperationResult, header: Any = None) -> Any:
             }
             inside = message("ResponseHeader")(revision=5)
             responses = [
-                message("ResponseOp")(**{f"response_{names[type(each)]}": answer_of(each, inside)})
-                for each in answers
+                message("ResponseOp")(**{f"response_{names[type(item)]}": answer_of(item, inside)})
+                for item in results
             ]
             return message("TxnResponse")(header=header, succeeded=succeeded, responses=responses)

@@ -1,12 +1,12 @@
-"""A proxy that notes what clients send, and keeps a request back until it is told to deliver it.
+"""A proxy that records requests, and delays one until the test releases it.
 
-    async with Holding(port) as proxy:
+    async with DelayingProxy(port) as proxy:
         proxy.hold(b"PREPARE TRANSACTION")
         ...
         await proxy.held.wait()
         proxy.deliver.set()
 
-What is kept back is delivered even if the client is gone by then, as a slow network does it.
+As on a slow network, a delayed request is delivered even if the client has disconnected.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tests.support.proxy import Proxy, _Link, _read
 
 
 class Holding(Proxy):
-    """Listens on 127.0.0.1 for one server port there."""
+    """A loopback proxy for one local server port that can delay a request."""
 
     def __init__(self, server_port: int) -> None:
         super().__init__(server_port)
@@ -28,11 +28,11 @@ class Holding(Proxy):
         self._hold: bytes | None = None
 
     def hold(self, request: bytes) -> None:
-        """Keep the next request that contains these bytes, and all that follow on its link."""
+        """Delay the next request that contains these bytes, and all later ones on its connection."""
         self._hold = request
 
     def count(self, part: bytes) -> int:
-        """How many requests contained it."""
+        """Return the number of requests that contained `part`."""
         return sum(part in request for request in self.requests)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

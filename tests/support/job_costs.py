@@ -74,7 +74,7 @@ class History:
 
 async def write_in_bulk(log, puts: Iterable[Put]) -> None:
     """Write new keys into an open shared log, without reading them first."""
-    store, remaining = log._keys, iter(puts)
+    store, remaining = log._client, iter(puts)
 
     async def write() -> None:
         while part := tuple(islice(remaining, store.limits.operations - 4)):
@@ -95,7 +95,7 @@ async def grow(url: str, history: History, former: int, size: int, rounds: int) 
         await write_in_bulk(log, history.puts(range(former, size), log.layout, complete=False))
         expiring = range(size, size + rounds * history.due)
         await write_in_bulk(log, history.puts(expiring, log.layout, complete=True))
-        for database in getattr(log._keys, "databases", ()):  # Paxos trims each new row once
+        for database in getattr(log._client, "databases", ()):  # Paxos trims each new row once
             while await database.trim():
                 pass
     finally:
@@ -190,9 +190,9 @@ async def measure(url: str, history: History, size: int, rounds: int) -> list[di
         if hasattr(log, "layout"):
             _count_keys(log._store, total)
         try:
-            for left in reversed(range(rounds)):
+            for remaining_rounds in reversed(range(rounds)):
                 costs.append({})
-                for name, job in _jobs(log, history, size + left * history.due).items():
+                for name, job in _jobs(log, history, size + remaining_rounds * history.due).items():
                     before = replace(total, cpu=time.process_time())
                     await job()
                     costs[-1][name] = Cost(
@@ -210,10 +210,10 @@ def _count_keys(store, total: Cost) -> None:
     """Add to `total` the keys that the log fetches, or has its store count."""
     read = store.read
 
-    async def counted(*wanted):
-        responses = await read(*wanted)
-        for get, found in zip(wanted, responses, strict=True):
-            total.keys += found.count if get.count_only else len(found.pairs)
+    async def counted(*gets):
+        responses = await read(*gets)
+        for get, response in zip(gets, responses, strict=True):
+            total.keys += response.count if get.count_only else len(response.pairs)
         return responses
 
     store.read = counted

@@ -1,7 +1,7 @@
-"""Real Kafka brokers for tests: one, started once in a test process, on first use.
+"""Real Kafka brokers: one is started on first use and shared by a test process.
 
-A broker that does not start fails the test that asked for it, with the reason. Every test has a
-topic of its own; what an earlier test left open in another topic does no harm.
+A broker that cannot start fails the test that requested it, with the reason. Every test has a
+separate topic, so transactions that earlier tests left open do not affect it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
 
 from syncpoint.participants.kafka.embedded import Brokers
 
-# Timed-out transactions are looked for every 10 s unless told otherwise.
+# By default, the broker checks for timed-out transactions only every 10 s.
 QUICK = {"transaction.abort.timed.out.transaction.cleanup.interval.ms": "500"}
 SETTLE_SECONDS_MAX = 60.0
 
@@ -32,7 +32,7 @@ def kafka_brokers() -> Iterator[Brokers]:
 
 @pytest.fixture
 def broker(kafka_brokers: Brokers) -> Brokers:
-    """That broker, running again if an earlier test stopped or paused it."""
+    """The shared broker, running again if an earlier test stopped or paused it."""
     kafka_brokers.resume()
     return kafka_brokers.start()
 
@@ -45,21 +45,21 @@ def topic(broker: Brokers) -> str:
 
 @pytest.fixture
 def new_brokers() -> Iterator[NewBrokers]:
-    """Starts brokers of a test's own, with the arguments of `Brokers`; they end with the test."""
+    """A factory of brokers for one test. It takes the arguments of `Brokers`."""
     with ExitStack() as stack:
         yield lambda *arguments, **options: stack.enter_context(Brokers(*arguments, **options))
 
 
 def new_topic(brokers: Brokers, partitions: int = 1, **settings: object) -> str:
-    """One more topic, with a name that no other has."""
+    """Create a topic with a unique name."""
     return brokers.create_topic(f"t{secrets.token_hex(6)}", partitions, **settings)
 
 
 async def read_committed(servers: str, topic: str) -> list[ConsumerRecord]:
-    """All that a reader of committed records sees once no transaction is open in the topic.
+    """Return the committed records, by partition and offset, once no transaction is open.
 
-    An answer to EndTxn comes before the markers are in the partitions, so this waits for them, and
-    fails where a transaction stays open. By partition, then by offset.
+    The EndTxn response arrives before the markers are written, so this waits for them. It times out
+    if a transaction stays open.
     """
     async with asyncio.timeout(SETTLE_SECONDS_MAX):
         while await stalled(servers, topic):
@@ -68,17 +68,17 @@ async def read_committed(servers: str, topic: str) -> list[ConsumerRecord]:
 
 
 async def read_visible(servers: str, topic: str) -> list[ConsumerRecord]:
-    """All that a reader of committed records sees now: up to the first open transaction."""
+    """Return the records that a `read_committed` consumer sees now."""
     return await _read(servers, topic, "read_committed")
 
 
 async def read_written(servers: str, topic: str) -> list[ConsumerRecord]:
-    """All records that are there, committed, open or aborted."""
+    """Return all records: committed, open and aborted."""
     return await _read(servers, topic, "read_uncommitted")
 
 
 async def stalled(servers: str, topic: str) -> int:
-    """How many offsets readers of committed records wait behind an open transaction for."""
+    """Return the number of offsets between the last stable offset and the high watermark."""
     async with _reader(servers, topic, "read_committed") as committed:
         stable = await _ends(committed)
     async with _reader(servers, topic, "read_uncommitted") as uncommitted:
@@ -89,18 +89,18 @@ async def stalled(servers: str, topic: str) -> int:
 async def _read(servers: str, topic: str, isolation_level: str) -> list[ConsumerRecord]:
     async with _reader(servers, topic, isolation_level) as reader:
         ends = await _ends(reader)
-        found: list[ConsumerRecord] = []
+        records: list[ConsumerRecord] = []
         for partition, end in ends.items():
             while await reader.position(partition) < end:
                 batches = await reader.getmany(timeout_ms=100)
-                found += [record for batch in batches.values() for record in batch]
-    # The broker may have gone on since the ends were asked for.
-    within = [each for each in found if each.offset < ends[TopicPartition(topic, each.partition)]]
+                records += [record for batch in batches.values() for record in batch]
+    # More records may have arrived since the end offsets were fetched.
+    within = [each for each in records if each.offset < ends[TopicPartition(topic, each.partition)]]
     return sorted(within, key=lambda record: (record.partition, record.offset))
 
 
 async def _ends(reader: AIOKafkaConsumer) -> dict[TopicPartition, int]:
-    """Where each partition ends for this reader."""
+    """Return each partition's end offset at this consumer's isolation level."""
     return dict(await reader.end_offsets(list(reader.assignment())))
 
 

@@ -1,4 +1,4 @@
-"""Messages of administrators, which we never send."""
+"""Schemas of Kafka admin requests that only tests send."""
 
 from __future__ import annotations
 

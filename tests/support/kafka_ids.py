@@ -1,7 +1,7 @@
-"""Processes that use transactional ids again, on a coordinator that is a plain value.
+"""Simulate processes that reuse transactional ids against an in-memory transaction coordinator.
 
-`Broker` does what a broker does from `transaction.version` 2 on (KIP-890), and hands a request on a
-second time when it likes, however late. Nobody knows for sure who lives.
+`FakeBroker` behaves like a broker with `transaction.version` 2 (KIP-890), and may deliver a request
+a second time after any delay. Failure detection is unreliable.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _END = struct.Struct(">qh?")
 
 
 class State(msgspec.Struct):
-    """What the coordinator knows of an id; `open` is whose records are in its transaction."""
+    """The coordinator's state of an id. `open` is the transaction whose records are pending."""
 
     producer: ProducerIdAndEpoch
     before: int = -1
@@ -67,14 +67,14 @@ class State(msgspec.Struct):
 
 
 class Broker:
-    """In place of a `KafkaCluster`. `epoch_most` is the last epoch of a producer id."""
+    """A stand-in for `KafkaCluster`. `epoch_most` is the last epoch of a producer id."""
 
     request_timeout = 5.0
 
     def __init__(self, random: Random, epoch_most: int) -> None:
         self.ids: dict[str, State] = {}
         self.ended: Counter[tuple[str, bool]] = Counter()
-        """How often the records of a transaction were committed, or aborted."""
+        """The number of times that each transaction's records were committed or aborted."""
         self._random = random
         self._epoch_most = epoch_most
         self._producers = 0
@@ -83,13 +83,13 @@ class Broker:
     async def pause(self, seconds: float = 0.05) -> None:
         await asyncio.sleep(self._random.random() * seconds)
 
-    def write(self, transactional_id: str, producer: ProducerIdAndEpoch, whose: str) -> bool:
-        """AddPartitionsToTxn and Produce: the records are part of what is open, or refused."""
-        found = self.ids[transactional_id]
-        if found.producer != producer:
+    def write(self, transactional_id: str, producer: ProducerIdAndEpoch, transaction: str) -> bool:
+        """Model AddPartitionsToTxn and Produce. Return False if the producer is fenced."""
+        entry = self.ids[transactional_id]
+        if entry.producer != producer:
             return False
-        assert found.open in ("", whose), "records of two transactions are ended together"
-        found.state, found.open = "Ongoing", whose
+        assert entry.open in ("", transaction), "records of two transactions are ended together"
+        entry.state, entry.open = "Ongoing", transaction
         return True
 
     def _new_producer(self) -> ProducerIdAndEpoch:
@@ -99,29 +99,29 @@ class Broker:
     def end(
         self, name: str, producer_id: int, epoch: int, commit: bool
     ) -> tuple[int, ProducerIdAndEpoch]:
-        """EndTxn v5: the code, and the producer that follows."""
-        found = self.ids[name]
-        now = found.producer
-        overflowed = (found.before, epoch, now.epoch) == (producer_id, self._epoch_most, 0)
-        is_repeated = found.state.startswith("Complete") and (now.epoch == epoch + 1 or overflowed)
+        """Model EndTxn v5. Return the error code and the next producer id and epoch."""
+        entry = self.ids[name]
+        now = entry.producer
+        overflowed = (entry.before, epoch, now.epoch) == (producer_id, self._epoch_most, 0)
+        is_repeated = entry.state.startswith("Complete") and (now.epoch == epoch + 1 or overflowed)
         if now.producer_id != producer_id and not overflowed:
             return 49, now
         if not is_repeated and epoch != now.epoch:
             return 90, now
         if is_repeated:
-            return (0 if commit == (found.state == "CompleteCommit") else 48), now
-        if found.state != "Ongoing" and commit:
+            return (0 if commit == (entry.state == "CompleteCommit") else 48), now
+        if entry.state != "Ongoing" and commit:
             return 48, now
-        if found.open:
-            self.ended[found.open, commit] += 1
-        found.open, found.state = "", "CompleteCommit" if commit else "CompleteAbort"
+        if entry.open:
+            self.ended[entry.open, commit] += 1
+        entry.open, entry.state = "", "CompleteCommit" if commit else "CompleteAbort"
         if epoch == self._epoch_most:
-            found.before, found.producer = producer_id, self._new_producer()
+            entry.before, entry.producer = producer_id, self._new_producer()
         else:
-            found.producer = ProducerIdAndEpoch(producer_id, epoch + 1)
-        return 0, found.producer
+            entry.producer = ProducerIdAndEpoch(producer_id, epoch + 1)
+        return 0, entry.producer
 
-    # What `Ids` and `Finisher` ask.
+    # The methods that `TransactionalIdPool` and `KafkaBranchCompleter` call.
 
     async def features(self) -> Mapping[str, int]:
         return {"transaction.version": 2}
@@ -139,32 +139,36 @@ class Broker:
         self, name: str, seconds: float | None = None
     ) -> TransactionDescription | None:
         await self.pause()
-        found = self.ids.get(name)
-        answer = found and TransactionDescription(found.state, found.producer, FOR_EVER_MS, 0, ())
+        entry = self.ids.get(name)
+        result = entry and TransactionDescription(entry.state, entry.producer, FOR_EVER_MS, 0, ())
         await self.pause()
-        return answer
+        return result
 
-    async def request_coordinator(self, name: str, request: KafkaRequest, seconds: float = 0) -> Any:
+    async def request_coordinator(
+        self, name: str, request: KafkaRequest, seconds: float = 0
+    ) -> Any:
         assert (request.codec.key, request.codec.version) == (26, 5)
-        what = _END.unpack_from(request.content, request.content[0])
+        arguments = _END.unpack_from(request.content, request.content[0])
         await self.pause()
-        code, producer = self.end(name, *what)
+        code, producer = self.end(name, *arguments)
         if self._random.random() < 0.3:
-            self._late.add(asyncio.create_task(self._again(name, *what)))
+            self._late.add(asyncio.create_task(self._again(name, *arguments)))
         await self.pause()
         return SimpleNamespace(
             error_code=code, producer_id=producer.producer_id, producer_epoch=producer.epoch
         )
 
-    async def _again(self, name: str, *what: Any) -> None:
+    async def _again(self, name: str, *arguments: Any) -> None:
         await self.pause(1.0)
-        self.end(name, *what)
+        self.end(name, *arguments)
 
     async def request_all_brokers(self, make_request: Any) -> list[Any]:
         await self.pause()
-        states = [(name, each.producer.producer_id, each.state) for name, each in self.ids.items()]
-        found = [each for each in states if each[2] == "Ongoing"]
-        return [SimpleNamespace(error_code=0, transaction_states=found)]
+        states = [
+            (name, entry.producer.producer_id, entry.state) for name, entry in self.ids.items()
+        ]
+        ongoing = [entry for entry in states if entry[2] == "Ongoing"]
+        return [SimpleNamespace(error_code=0, transaction_states=ongoing)]
 
     async def topic(self, name: str) -> Any:
         return SimpleNamespace(partitions=[0], leaders={0: 1})
@@ -173,11 +177,11 @@ class Broker:
         return 1
 
     def evict_coordinator(self, name: str) -> None:
-        """Nothing is remembered."""
+        """Do nothing: no coordinator is cached."""
 
 
 class Village:
-    """All processes, living and dead, with their log; who counts as alive is a matter of luck."""
+    """All processes, live and dead, and their log. Live ones are sometimes reported as dead."""
 
     def __init__(self, seed: int, epoch_most: int) -> None:
         self.random = Random(seed)
@@ -193,8 +197,8 @@ class Village:
         await self.broker.pause()
         return {
             member: Heartbeat(0, 1, reads_notes=True)
-            for member, each in self.processes.items()
-            if each.lives and self.random.random() > 0.3
+            for member, process in self.processes.items()
+            if process.lives and self.random.random() > 0.3
         }
 
     def start(self) -> Process:
@@ -202,49 +206,49 @@ class Village:
 
 
 class _Notes(LogBackedMetadata):
-    """Everything takes a while."""
+    """Participant metadata with random delays."""
 
-    def __init__(self, village: Village) -> None:
-        super().__init__(village.log, cast(Membership, village))
-        self._village = village
+    def __init__(self, simulation: Village) -> None:
+        super().__init__(simulation.log, cast(Membership, simulation))
+        self._village = simulation
 
     async def read(self) -> Mapping[str, str]:
-        found = await super().read()
+        notes = await super().read()
         await self._village.broker.pause()
-        return found
+        return notes
 
     async def exchange(self, name: str, note: str, expected: str | None) -> str:
         await self._village.broker.pause()
-        stands = await super().exchange(name, note, expected)
+        stored = await super().exchange(name, note, expected)
         await self._village.broker.pause()
-        return stands
+        return stored
 
 
 class Process:
-    """One process, which makes transactions and sweeps."""
+    """A process that runs transactions and sweeps."""
 
-    def __init__(self, village: Village, member: MemberId) -> None:
-        self.village = village
+    def __init__(self, simulation: Village, member: MemberId) -> None:
+        self.village = simulation
         self.member = member
         self.lives = True
-        village.processes[member] = self
-        cluster = cast(KafkaCluster, village.broker)
-        binding = ParticipantBinding(village.log_id, member, "village", notes=_Notes(village))
+        simulation.processes[member] = self
+        cluster = cast(KafkaCluster, simulation.broker)
+        binding = ParticipantBinding(simulation.log_id, member, "village", notes=_Notes(simulation))
         self.ids = TransactionalIdPool("events", cluster, binding)
         self.finisher = KafkaBranchCompleter("events", cluster, self.ids)
 
     async def transact(self) -> None:
-        """One transaction, which may abort, and may lose its id to somebody else."""
-        village, broker = self.village, self.village.broker
+        """Run one transaction, which may abort or lose its id to another process."""
+        simulation, broker = self.village, self.village.broker
         transaction = TransactionId(str(uuid7()))
-        branch_id = BranchId(f"{village.random.getrandbits(64):016x}")
-        xid = Xid(village.log_id, self.member, transaction, branch_id)
+        branch_id = BranchId(f"{simulation.random.getrandbits(64):016x}")
+        xid = Xid(simulation.log_id, self.member, transaction, branch_id)
         taken = await self.ids.acquire(xid, FOR_EVER_MS, 5.0, None)
         if taken is None:
             return
         name, producer = taken.transactional_id, taken.producer
         await self._hesitate()
-        if village.random.random() < 0.2:  # it fails before anything is sent
+        if simulation.random.random() < 0.2:  # it fails before anything is sent
             self.ids.release(branch_id, is_unused=True)
             return
         is_written = broker.write(name, producer, transaction)
@@ -253,33 +257,33 @@ class Process:
         token = KafkaBranchToken(producer.producer_id, producer.epoch, written, (), name)
         branch = Branch(xid, "events", token.encode())
         commits = False
-        if is_written and village.random.random() < 0.8:
-            answer = await village.log.propose(
+        if is_written and simulation.random.random() < 0.8:
+            result = await simulation.log.propose(
                 Proposal(transaction, Decision(Verdict.COMMIT, (branch,)))
             )
-            assert isinstance(answer, Recorded)
-            commits = answer.record.decision.verdict is Verdict.COMMIT
+            assert isinstance(result, Recorded)
+            commits = result.record.decision.verdict is Verdict.COMMIT
         await broker.pause(0.1)
         end = self.finisher.commit(branch, recent=True) if commits else None
         assert await (end or self.finisher.rollback(branch)) == FINISHED
         self.ids.release(branch_id)
-        await broker.pause(0.5)  # marks are lazy
+        await broker.pause(0.5)  # completion records are written lazily
         if commits:
-            await village.log.finish([CompletionMark(transaction, branch_id)])
+            await simulation.log.finish([CompletionMark(transaction, branch_id)])
 
     async def _hesitate(self) -> None:
-        """Sometimes for so long that others may take it for dead."""
+        """Sleep, sometimes long enough for other processes to presume this one dead."""
         await self.village.broker.pause(1.0 if self.village.random.random() < 0.2 else 0.1)
 
-    async def sweep(self, living: Collection[MemberId]) -> None:
-        """End what the dead have left, as recovery does."""
+    async def sweep(self, live_members: Collection[MemberId]) -> None:
+        """Complete the branches of dead members, as recovery does."""
         log = self.village.log
         for branch in await self.finisher.recover(self.village.log_id):
-            if branch.xid.member in living:
+            if branch.xid.member in live_members:
                 continue
-            answer = await log.propose(Proposal(branch.xid.transaction, ABORT))
-            assert isinstance(answer, Recorded)
-            named = {each.id: each for each in answer.record.decision.branches}
+            result = await log.propose(Proposal(branch.xid.transaction, ABORT))
+            assert isinstance(result, Recorded)
+            named = {decided.id: decided for decided in result.record.decision.branches}
             if branch.id in named:
                 await self._commit(named[branch.id])
             else:
@@ -287,7 +291,7 @@ class Process:
         async for record in scan_all_records(log):
             assert not isinstance(record, UndecodableRecord)
             for branch in record.decision.branches:
-                if branch.xid.member not in living:
+                if branch.xid.member not in live_members:
                     await self._commit(branch)
 
     async def _commit(self, branch: Branch) -> None:

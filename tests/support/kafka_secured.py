@@ -1,8 +1,6 @@
-"""A broker that also listens with SASL and with TLS, and where rights must be given.
+"""A broker with additional SASL and TLS listeners, and with ACLs enabled.
 
-One more listener sends its clients elsewhere, as one does whose advertised address is wrong.
-
-Over plain text everybody may do everything; users who come over SASL may do what they are told.
+Another listener advertises a wrong address. Plaintext clients are superusers; SASL users need ACLs.
 """
 
 from __future__ import annotations
@@ -44,8 +42,10 @@ _SETTINGS = {
 
 
 class Secured:
-    """`plain`, `sasl`, `tls` and `astray` are where the broker listens, `certificate` what it
-    shows, and `nowhere` the address to which `astray` sends its clients."""
+    """A broker's listeners `plain`, `sasl`, `tls` and `astray`, and its `certificate`.
+
+    `astray` advertises the unused address `nowhere`.
+    """
 
     def __init__(self, brokers: Brokers, ports: list[int], certificate: Path) -> None:
         self.brokers = brokers
@@ -56,7 +56,7 @@ class Secured:
 
 @contextmanager
 def secured_broker(folder: Path) -> Iterator[Secured]:
-    """`folder` is for the certificate, which is made anew each time."""
+    """Yield a secured broker, with a new certificate in the given directory."""
     keys, certificate = folder / "keys", folder / "certificate.pem"
     options = ["-alias", "broker", "-keystore", str(keys), "-storepass", PASSWORD]
     _keytool(
@@ -69,7 +69,7 @@ def secured_broker(folder: Path) -> Iterator[Secured]:
 
 
 class _Brokers(Brokers):
-    """One broker with three more ports, and one that nobody has."""
+    """One broker with three more listeners, and a reserved port on which nothing listens."""
 
     def _configure(self) -> None:
         super()._configure()
@@ -84,17 +84,17 @@ class _Brokers(Brokers):
 
 
 async def allow(cluster: KafkaCluster, kind: int, prefix: str, *operations: int) -> None:
-    """Give the user `app` these rights on everything of that kind with that prefix.
+    """Allow the user `app` these operations on all resources of this kind and prefix.
 
-    `cluster` is one over plain text.
+    `cluster` must be connected to the plaintext listener.
     """
-    wanted = [
+    acls = [
         (kind, prefix, _PREFIXED, "User:app", "*", operation, _ALLOW) for operation in operations
     ]
-    (answer,) = await cluster.request_all_brokers(
-        lambda: KafkaRequest("CreateAcls", CREATE_ACLS, wanted)
+    (response,) = await cluster.request_all_brokers(
+        lambda: KafkaRequest("CreateAcls", CREATE_ACLS, acls)
     )
-    assert all(code == 0 for code, _ in answer.results), answer
+    assert all(code == 0 for code, _ in response.results), response
 
 
 def _keytool(*arguments: str) -> None:

@@ -1,4 +1,4 @@
-"""A service that writes databases and sends records, for tests that count both afterwards."""
+"""A service that writes to databases and sends records, for tests that verify both."""
 
 from __future__ import annotations
 
@@ -46,23 +46,23 @@ class Store:
         )
 
     async def sell(self, note: str) -> None:
-        """In the running transaction: a row in every database, and a record."""
+        """Insert a row into every database and send a record, in the current transaction."""
         for database in self.databases:
             await (await database.connection()).execute(ENTER.encode(), (note,))
         await self.events.send(self.topic, note.encode(), key=note.encode())
 
     async def sold(self) -> list[set[str]]:
-        """The notes that each database and a reader of committed records have."""
+        """Return the committed notes of each database and of the topic."""
         rows = [query(url, "SELECT note FROM entry") for url in self.urls]
         records = await read_committed(self.servers, self.topic)
-        return [*({str(row[0]) for row in each} for each in rows), values(records)]
+        return [*({str(row[0]) for row in table} for table in rows), values(records)]
 
     def nothing_is_prepared(self) -> bool:
         return all(gids(url) == [] for url in self.urls)
 
 
 async def id_in_use(events: Kafka, branch: Branch) -> str:
-    """The transactional id of a branch of this process, once it has one."""
+    """Wait until a local branch has a transactional id, and return it."""
     assert events._manager is not None
     used = events._manager.id_pool._in_use
     await until(lambda: branch.id in used)
@@ -70,15 +70,15 @@ async def id_in_use(events: Kafka, branch: Branch) -> str:
 
 
 def values(records: Sequence[Any]) -> set[str]:
-    """The values of records as text, of which none is there twice."""
-    found = [record.value.decode() for record in records]
-    assert len(found) == len(set(found)), "a record is there twice"
-    return set(found)
+    """Return the decoded record values, and assert that they are unique."""
+    decoded = [record.value.decode() for record in records]
+    assert len(decoded) == len(set(decoded)), "duplicate record"
+    return set(decoded)
 
 
 @asynccontextmanager
 async def cluster_of(servers: str) -> AsyncIterator[KafkaCluster]:
-    """The brokers, asked by the test itself."""
+    """Yield a separate cluster client for the test's own requests."""
     cluster = KafkaCluster("test", KafkaConnectionConfig.from_options("test", servers))
     await cluster.open()
     try:
@@ -88,17 +88,17 @@ async def cluster_of(servers: str) -> AsyncIterator[KafkaCluster]:
 
 
 async def ids_in(servers: str, *states: str) -> set[str]:
-    """The transactional ids in these states, on all brokers."""
+    """Return the transactional ids in these states, from all brokers."""
     async with cluster_of(servers) as cluster:
-        answers = await cluster.request_all_brokers(lambda: requests.list_transactions(states))
-    return {name for answer in answers for name, *_ in answer.transaction_states}
+        responses = await cluster.request_all_brokers(lambda: requests.list_transactions(states))
+    return {name for response in responses for name, *_ in response.transaction_states}
 
 
 async def settled(servers: str) -> None:
-    """Wait until every end that was asked for has reached the partitions.
+    """Wait until the markers of all ended transactions have reached their partitions.
 
-    To be awaited before a broker that is alone is killed or stopped: one that comes back with
-    markers still to be written may forget them, and what was committed stays unseen (KAFKA-20734).
+    Call this before killing or stopping a single broker: if it restarts with markers pending it may
+    lose them, and committed records stay invisible (KAFKA-20734).
     """
     async with asyncio.timeout(SECONDS_MAX):
         while await ids_in(servers, "PrepareCommit", "PrepareAbort"):
@@ -106,9 +106,9 @@ async def settled(servers: str) -> None:
 
 
 def tell_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever waits in vain says for what two seconds before the deadline, not 50 ms.
+    """Make waits time out two seconds before the transaction's deadline, instead of 50 ms.
 
-    A machine that is busy may take longer than that, and the deadline would be told instead.
+    On a busy machine 50 ms is too short, and the error would name the deadline instead of the wait.
     """
     begin = GlobalTransaction.__init__
 
@@ -120,44 +120,44 @@ def tell_early(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Requests:
-    """The names of the requests that a participant sends to brokers, from `watch` on."""
+    """Records the names of the requests that a participant sends after `watch` is called."""
 
     def __init__(self) -> None:
         self.names: list[str] = []
 
     def watch(self, events: Kafka) -> None:
-        opened = events._manager
-        assert opened is not None
-        ask = opened.cluster.request
+        manager = events._manager
+        assert manager is not None
+        original = manager.cluster.request
 
         async def watched(node: int, request: requests.KafkaRequest, *rest: Any) -> Any:
             self.names.append(request.name)
-            return await ask(node, request, *rest)
+            return await original(node, request, *rest)
 
-        connection_to = opened.cluster.connection_to
+        connection_to = manager.cluster.connection_to
 
         def watched_connection(transactional_id: str) -> Any:
             connection = connection_to(transactional_id)
             return None if connection is None else _Watched(connection, self.names)
 
-        opened.cluster.request = watched  # type: ignore[method-assign]
-        opened.cluster.connection_to = watched_connection  # type: ignore[method-assign]
+        manager.cluster.request = watched  # type: ignore[method-assign]
+        manager.cluster.connection_to = watched_connection  # type: ignore[method-assign]
 
 
 class _Watched:
-    """A connection that one request is sent on without a task."""
+    """Records the requests sent on a connection's fast path."""
 
     def __init__(self, connection: BrokerConnection, names: list[str]) -> None:
         self._connection = connection
         self._names = names
 
-    def ask(self, request: requests.KafkaRequest, until: float) -> asyncio.Future[Any]:
+    def send(self, request: requests.KafkaRequest, until: float) -> asyncio.Future[Any]:
         self._names.append(request.name)
         return self._connection.send(request, until)
 
 
 class KafkaHarness:
-    """A topic as the conformance checks want it."""
+    """A topic adapted to the participant conformance suite."""
 
     def __init__(self, servers: str, topic: str) -> None:
         self.servers = servers
@@ -180,5 +180,5 @@ class KafkaHarness:
 
 
 def topic_of(brokers: Any, **settings: object) -> str:
-    """A topic with three partitions."""
+    """Create a topic with three partitions."""
     return new_topic(brokers, 3, **settings)

@@ -1,4 +1,4 @@
-"""A coordinator over two databases, of which the first is moved, lost or restored meanwhile."""
+"""A coordinator with a durable log, for tests that move, lose or restore one of its databases."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 
 
 class LastingBank:
-    """`accounts` and `ledger` are urls; the log is a file in `folder`, the same for all."""
+    """A bank over two database URLs. Instances with the same directory share a SQLite log."""
 
     def __init__(self, folder: Path, accounts: str, ledger: str) -> None:
         self.urls = accounts, ledger
@@ -28,7 +28,7 @@ class LastingBank:
         )
 
     async def transfer(self) -> TransactionId:
-        """Move 30 from the one to the other."""
+        """Move 30 from `accounts` to `ledger`."""
         async with self.coordinator.transaction() as transaction:
             for participant, amount in zip(self.participants, (-30, 30), strict=True):
                 connection = await participant.connection()

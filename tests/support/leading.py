@@ -1,4 +1,4 @@
-"""Which of several servers leads."""
+"""Find the leader of a cluster."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from syncpoint.coordinator.embedded.process import MAX_START_SECONDS
 
 
 def wait_for_leader(servers: Sequence[Any]) -> Any:
-    """The only one that says so, once there is one."""
-    give_up = time.monotonic() + MAX_START_SECONDS
-    while time.monotonic() < give_up:
-        leading = [each for each in servers if each.is_running and each.is_leader]
-        if len(leading) == 1:
-            return leading[0]
+    """Wait until exactly one server reports that it is the leader, and return it."""
+    deadline = time.monotonic() + MAX_START_SECONDS
+    while time.monotonic() < deadline:
+        leaders = [server for server in servers if server.is_running and server.is_leader]
+        if len(leaders) == 1:
+            return leaders[0]
         time.sleep(0.02)
     raise AssertionError(f"none of {servers} leads")

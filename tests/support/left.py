@@ -1,4 +1,4 @@
-"""What a coordinator that is gone left behind: branches prepared by hand, and records."""
+"""Create the prepared branches and decisions that a dead coordinator would leave behind."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def leave(
     commit: bool = False,
     forgotten: bool = False,
 ) -> list[Xid]:
-    """Prepare a branch in each database, all of one transaction of the log of `config`.
+    """Prepare one transaction's branches in the databases, for the log of `config`.
 
-    With `commit` the decision is recorded; with `forgotten` it is older than the log, which is as
-    far as its horizon reaches.
+    With `commit`, also record the decision. With `forgotten`, date the transaction before the log's
+    horizon.
     """
     return asyncio.run(_leave(config, databases, account, amount, commit, forgotten))
 
@@ -56,9 +56,9 @@ async def _leave(
     await coordinator.open(sweep=False, tolerate_unreachable=True)
     try:
         engine = coordinator.engine()
-        drawn = engine.generate_id()
+        fresh_id = engine.generate_id()
         ago_ms = OLD_MS if forgotten else 0
-        transaction = TransactionId(id_floor(now_ms() - ago_ms)[:13] + drawn[13:])
+        transaction = TransactionId(id_floor(now_ms() - ago_ms)[:13] + fresh_id[13:])
         xids = [
             Xid(engine.identity.id, DEAD, transaction, BranchId(f"{transaction[-12:]}{number:04x}"))
             for number in range(len(databases))
@@ -75,7 +75,7 @@ async def _leave(
 
 
 def prepare(url: str, xid: Xid, account: int, amount: int) -> None:
-    """A branch that has changed one account, in a savepoint as code of users does."""
+    """Prepare a branch that changed one account inside a savepoint, as applications do."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute("BEGIN")
         with connection.transaction():
@@ -84,7 +84,7 @@ def prepare(url: str, xid: Xid, account: int, amount: int) -> None:
 
 
 def end(url: str, verb: str, xid: Xid) -> None:
-    """What somebody types in psql: COMMIT or ROLLBACK."""
+    """Run COMMIT PREPARED or ROLLBACK PREPARED, as an operator would in psql."""
     with psycopg.connect(url, autocommit=True) as connection:
         statement = sql.SQL(verb + " PREPARED {}")  # type: ignore[arg-type]
         connection.execute(statement.format(str(xid)))

@@ -1,8 +1,8 @@
-"""A process that holds a lock, stands still in the middle of its work, and goes on too late.
+"""A process that stalls while it holds a lock, and resumes after losing it.
 
     python -m tests.support.lock_holder LOG RESOURCE
 
-It tells what it does on stdout, a word a line, and goes on after each line on stdin.
+It prints one word per step, and then waits for a line on stdin.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ TTL_SECONDS = 0.3
 
 
 class Resource:
-    """A number in a file, which anybody reads and writes; `token` is the greatest that has come.
+    """A counter in a file, stored with the highest fencing token seen.
 
-    Only one process uses it at a time here, as the others stand still.
+    It needs no locking, because only one process runs at a time in these tests.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
 
     def arrive(self, token: int) -> int | None:
-        """The number, unless a later holder has been here."""
+        """Record the token and return the counter, or return None if the token is stale."""
         number, greatest = msgspec.json.decode(self._path.read_bytes())
         if token < greatest:
             return None
@@ -37,7 +37,7 @@ class Resource:
         return int(number)
 
     def add_one(self, lock: Lock, seen: int) -> bool:
-        """False if the token is compared, and refused."""
+        """Increment the counter. Return False if the lock's token is stale."""
         if self.arrive(lock.token) is None:
             return False
         self.write(seen + 1)
@@ -59,14 +59,14 @@ async def main(url: str, resource: Resource) -> None:
             async with coordinator.lock(NAME, ttl=TTL_SECONDS) as lock:
                 seen = resource.arrive(lock.token)
                 assert seen is not None
-                tell("read")  # and stands still, until somebody else has done the same
+                tell("read")  # stalls until another process has taken the lock
                 tell("written" if resource.add_one(lock, seen) else "refused")
                 try:
                     async with coordinator.transaction():
                         pass
                 except TransactionAborted:
                     tell("aborted")
-                resource.write(seen + 1)  # as if nothing compared a token
+                resource.write(seen + 1)  # as a resource without fencing would allow
         except LockLost:
             tell("lost")
         async with coordinator.lock(NAME, ttl=3600):

@@ -1,4 +1,4 @@
-"""LRA coordinators in this process, and participants that answer as a test wants it."""
+"""In-process LRA coordinators, and mock participants with scripted responses."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ALL = "complete compensate status forget after"
 
 
 class Called(msgspec.Struct, frozen=True):
-    """What a participant got."""
+    """A request that a mock participant received."""
 
     who: str
     what: str
@@ -38,10 +38,10 @@ class Called(msgspec.Struct, frozen=True):
 
 
 class Participants:
-    """An application with any number of participants, each at /NAME/WHAT.
+    """An ASGI application with any number of participants, each at /NAME/CALLBACK.
 
-    `answers` are status and body, by "NAME WHAT": the first one is given once, the last for ever.
-    Those in `hanging` never answer.
+    `answers` maps "NAME CALLBACK" to a list of (status, body). Each is used once, and the last one
+    repeats. Participants in `hanging` never respond.
     """
 
     def __init__(self) -> None:
@@ -52,12 +52,14 @@ class Participants:
 
     @property
     def said(self) -> list[str]:
-        """In the order of the calls."""
-        return [f"{each.who} {each.what}" for each in self.calls]
+        """The calls as "NAME CALLBACK", in order."""
+        return [f"{call.who} {call.what}" for call in self.calls]
 
     def link(self, who: str, what: str = ALL) -> str:
-        """The header with which it joins."""
-        return ", ".join(f'<{self.url}/{who}/{each}>; rel="{each}"' for each in what.split())
+        """Return the Link header with which a participant joins."""
+        return ", ".join(
+            f'<{self.url}/{who}/{callback}>; rel="{callback}"' for callback in what.split()
+        )
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         body = b""
@@ -71,8 +73,8 @@ class Participants:
         self.calls.append(Called(who, what, scope["method"], headers, body.decode()))
         if who in self.hanging:
             await asyncio.Event().wait()
-        answers = self.answers[f"{who} {what}"]
-        status, text = answers.pop(0) if len(answers) > 1 else answers[0]
+        responses = self.answers[f"{who} {what}"]
+        status, text = responses.pop(0) if len(responses) > 1 else responses[0]
         location = [(b"location", text.encode())] if text.startswith("/") else []
         length = [(b"content-length", str(len(text)).encode())]
         start = {"type": "http.response.start", "status": status, "headers": location + length}
@@ -81,18 +83,20 @@ class Participants:
 
 
 class Coordinating(httpx.AsyncClient):
-    """A client of one coordinator, which can be killed; `keeper` is what that works with."""
+    """An HTTP client of one in-process coordinator. `keeper` is that coordinator's manager."""
 
     def __init__(self, folder: Path, log: str, **options: Any) -> None:
         codec = options.pop("payload_codec", None)
         self.coordinator = Coordinator(log, cluster="shop", settings=SETTINGS, payload_codec=codec)
         access = StateDirectory(folder / "access")
         is_open = options.setdefault("is_open", True)
-        entrance = Authenticator(access, open_lra=is_open, hosts=options.pop("hosts", ()))
-        self.interface = LRACoordinatorAPI(access.audit, proxied_hosts=entrance.hosts, **options)
-        desk = APIContext(self.coordinator, HealthMonitor(self.coordinator), access.audit)
+        authenticator = Authenticator(access, open_lra=is_open, hosts=options.pop("hosts", ()))
+        self.interface = LRACoordinatorAPI(
+            access.audit, proxied_hosts=authenticator.hosts, **options
+        )
+        context = APIContext(self.coordinator, HealthMonitor(self.coordinator), access.audit)
         self.access = access
-        self.app = create_app(desk, entrance, self.interface)
+        self.app = create_app(context, authenticator, self.interface)
         super().__init__(transport=httpx.ASGITransport(self.app), base_url=BASE, timeout=60)
 
     @property
@@ -105,9 +109,9 @@ class Coordinating(httpx.AsyncClient):
         return {"Authorization": f"Bearer {self.access.create_token(by, role, role, 1)[1]}"}
 
     async def begin(self, **query: object) -> str:
-        answer = await self.post("/start", params={"ClientID": "shop", **query})
-        assert answer.status_code == 201, answer.text
-        return answer.text
+        response = await self.post("/start", params={"ClientID": "shop", **query})
+        assert response.status_code == 201, response.text
+        return response.text
 
     async def join(self, lra: str, link: str, **headers: str) -> httpx.Response:
         return await self.put(lra, headers={"Link": link, **headers})
@@ -126,7 +130,7 @@ class Coordinating(httpx.AsyncClient):
 async def coordinating(
     folder: Path, log: str = "memory:", **options: Any
 ) -> AsyncIterator[Coordinating]:
-    """A coordinator until the end of the block."""
+    """Run an LRA coordinator, and yield its client."""
     async with Coordinating(folder, log, **options) as client, client.coordinator:
         client.interface.start(client.coordinator)
         try:

@@ -1,4 +1,4 @@
-"""Daemons on one log behind a small proxy, which asks another one when one does not answer."""
+"""Daemons that share a log, behind a small proxy that fails over between them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PAUSE_SECONDS = 0.1
 
 
 class Replica:
-    """One daemon, which is started again after it was killed."""
+    """One daemon, which can be killed and restarted."""
 
     def __init__(self, folder: Path, number: int) -> None:
         self.url = ""
@@ -36,7 +36,7 @@ class Replica:
         self._output = folder / f"daemon-{number}.log"
 
     async def start(self) -> None:
-        """Until it answers."""
+        """Start the daemon and wait until it is ready."""
         self.url = ""
         command = [sys.executable, "-m", "syncpoint", "serve", "--port", "0"]
         size = self._output.stat().st_size if self._output.exists() else 0
@@ -47,14 +47,14 @@ class Replica:
         async with asyncio.timeout(SECONDS_MAX), httpx.AsyncClient() as client:
             while not self.url:
                 await asyncio.sleep(PAUSE_SECONDS)
-                told = self._output.read_text("utf-8")[size:]
-                url = told.partition("answers on ")[2].split("\n")[0] if "\n" in told else ""
+                output = self._output.read_text("utf-8")[size:]
+                url = output.partition("listening on ")[2].split("\n")[0] if "\n" in output else ""
                 if url:
-                    answer = await client.get(f"{url}/readyz")
-                    self.url = url if answer.status_code == 200 else ""
+                    response = await client.get(f"{url}/readyz")
+                    self.url = url if response.status_code == 200 else ""
 
     async def kill(self) -> None:
-        """As `kill -9` does."""
+        """Kill the daemon with SIGKILL."""
         self.url = ""
         if self.process is not None and self.process.returncode is None:
             self.process.send_signal(signal.SIGKILL)
@@ -62,7 +62,7 @@ class Replica:
 
 
 class Replicas:
-    """`kills` counts the daemons that were killed while they answered."""
+    """The failover proxy and its daemons. `kills` counts the active daemons that were killed."""
 
     def __init__(self, folder: Path, count: int) -> None:
         (folder / "syncpoint.toml").write_text(CONFIGURATION)
@@ -73,7 +73,7 @@ class Replicas:
 
     @property
     def _alive(self) -> list[Replica]:
-        return [each for each in self._replicas if each.url]
+        return [replica for replica in self._replicas if replica.url]
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         body = b""
@@ -82,34 +82,36 @@ class Replicas:
             body += message.get("body", b"")
             if not message.get("more_body"):
                 break
-        answer = await self._ask(scope, body)
-        headers = [each for each in answer.headers.raw if each[0].lower() != b"transfer-encoding"]
-        start = {"type": "http.response.start", "status": answer.status_code, "headers": headers}
+        response = await self._ask(scope, body)
+        headers = [
+            header for header in response.headers.raw if header[0].lower() != b"transfer-encoding"
+        ]
+        start = {"type": "http.response.start", "status": response.status_code, "headers": headers}
         await send(start)
-        await send({"type": "http.response.body", "body": answer.content})
+        await send({"type": "http.response.body", "body": response.content})
 
     async def _ask(self, scope: Any, body: bytes) -> httpx.Response:
-        """The answer of the first daemon that gives one."""
+        """Forward a request until a daemon responds."""
         target = scope["raw_path"].decode() + "?" * bool(scope["query_string"])
         target += scope["query_string"].decode()
         async with asyncio.timeout(SECONDS_MAX):
             while True:
-                for each in self._alive[:1]:
+                for replica in self._alive[:1]:
                     try:
-                        answer = await self._client.request(
+                        response = await self._client.request(
                             scope["method"],
-                            each.url + target,
+                            replica.url + target,
                             headers=scope["headers"],
                             content=body,
                         )
-                        if answer.status_code != 503:
-                            return answer
+                        if response.status_code != 503:
+                            return response
                     except httpx.TransportError:
-                        pass  # it was killed: ask the one that goes on
+                        pass  # it was killed: fail over
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def kill_one(self) -> None:
-        """Kill the daemon that answers, once another one can, and start it again."""
+        """Wait for a spare daemon, then kill and restart the active one."""
         while len(self._alive) < 2:
             await asyncio.sleep(PAUSE_SECONDS)
         killed = self._alive[0]
@@ -120,7 +122,7 @@ class Replicas:
         await killed.start()
 
     async def keep_killing(self, seconds: float) -> None:
-        """One every so many seconds."""
+        """Kill the active daemon every `seconds` seconds."""
         while True:
             await asyncio.sleep(seconds)
             await self.kill_one()
@@ -128,18 +130,18 @@ class Replicas:
 
 @asynccontextmanager
 async def replicas(folder: Path, count: int, *, kill_every: float = 0) -> AsyncIterator[Replicas]:
-    """So many daemons until the end of the block; with `kill_every` one is killed that often."""
-    made = Replicas(folder, count)
+    """Run `count` daemons, and kill one every `kill_every` seconds if that is set."""
+    group = Replicas(folder, count)
     killing: asyncio.Task[None] | None = None
     try:
-        await asyncio.gather(*(each.start() for each in made._replicas))
-        async with serving(made) as url:
-            made.url = f"{url}/lra-coordinator"
+        await asyncio.gather(*(replica.start() for replica in group._replicas))
+        async with serving(group) as url:
+            group.url = f"{url}/lra-coordinator"
             if kill_every:
-                killing = asyncio.create_task(made.keep_killing(kill_every))
-            yield made
+                killing = asyncio.create_task(group.keep_killing(kill_every))
+            yield group
             if killing is not None:
                 killing.cancel()
                 await asyncio.wait({killing})
     finally:
-        await asyncio.gather(*(each.kill() for each in made._replicas))
+        await asyncio.gather(*(replica.kill() for replica in group._replicas))

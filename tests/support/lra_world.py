@@ -1,6 +1,6 @@
-"""Long running actions in a world of one thread: daemons crash, and what is sent gets lost.
+"""Deterministic simulation of long running actions with daemon crashes and lost messages.
 
-The keepers, drivers and rules are the real ones, on a log in memory and in virtual time.
+It runs the real managers, drivers and rules on an in-memory log, in virtual time.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ BASE = "http://127.0.0.1/lra-coordinator"
 ACTIONS = 6
 DAEMONS = 3
 CALM_SECONDS = 120.0
-"""So long after the last fault everything has ended."""
+"""Every action must finish within this time after the last fault."""
 
 _T = TypeVar("_T")
 
 
 class Work(msgspec.Struct):
-    """What a participant did for an action; `heard` is the status that it was told at the end."""
+    """A participant's callbacks for one action. `heard` is the final status that it received."""
 
     done: list[str] = []
     heard: str = ""
 
 
 class World:
-    """`troubled` is over when faults are; `wrong` is what should not have happened."""
+    """One simulation. Faults occur while `troubled` is true; `wrong` collects the violations."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
@@ -65,7 +65,7 @@ class World:
         return asyncio.get_running_loop().time()
 
     def start(self) -> None:
-        """One more daemon."""
+        """Start another daemon."""
         self._number += 1
         member = MemberId(f"daemon-{self._number}")
 
@@ -75,12 +75,12 @@ class World:
         engine = SimpleNamespace(
             log=self.log,
             member=member,
-            measures=CoordinatorStats(),
+            stats=CoordinatorStats(),
             settings=Settings(),
             loop=asyncio.get_running_loop(),
-            draw=lambda: TransactionId(str(uuid7())),
-            duty=SimpleNamespace(refuse_new_work=lambda what: None),
-            living=living,
+            generate_id=lambda: TransactionId(str(uuid7())),
+            drain_state=SimpleNamespace(ensure_not_drained=lambda callback: None),
+            live_member_ids=living,
             alive=lambda: asyncio.sleep(0, {}),
             refresh_clock=lambda: asyncio.sleep(0),
             clock=SimpleNamespace(expiry_ms=lambda: int(self.now * 1000)),
@@ -88,20 +88,20 @@ class World:
         )
         coordinator: Any = SimpleNamespace(engine=lambda: engine, log_url="memory:")
         caller: Any = self
-        keeper = self.keepers[member] = LRAManager(coordinator, caller)
-        keeper.start()
+        manager = self.keepers[member] = LRAManager(coordinator, caller)
+        manager.start()
 
     def crash(self) -> None:
-        """One of them stops where it stands, with all that it was asked for."""
+        """Crash a random daemon, with all its pending requests."""
         member = self.chance.choice(sorted(self.keepers))
-        keeper = self.keepers.pop(member)
-        for driver in list(keeper.drivers.values()):
+        manager = self.keepers.pop(member)
+        for driver in list(manager.drivers.values()):
             driver.stop()
-        for task in (*keeper._background, *self._calls.pop(member, ())):
+        for task in (*manager._background, *self._calls.pop(member, ())):
             task.cancel()
 
     async def ask_one(self, request: Callable[[LRAManager], Awaitable[_T]]) -> _T:
-        """The answer of any daemon; who gets none asks another."""
+        """Send a request to a random daemon, and retry on another if it crashes."""
         while True:
             member = self.chance.choice(sorted(self.keepers))
             task = asyncio.ensure_future(request(self.keepers[member]))
@@ -110,92 +110,92 @@ class World:
             if not task.cancelled():
                 return task.result()
 
-    # Participants, in the place of `Caller`.
+    # Participants, in place of `CallbackClient`.
 
-    async def ask(self, lra: LongRunningAction, number: int, what: str) -> ParticipantResponse:
-        """Requests and answers take their time, and some are lost."""
+    async def call(self, lra: LongRunningAction, number: int, callback: str) -> ParticipantResponse:
+        """Deliver a callback with random delays, sometimes losing the request or the response."""
         await asyncio.sleep(self.chance.uniform(0, 0.2))
         if self.troubled and self.chance.random() < 0.15:
             return ParticipantResponse(0, error="the request is lost")
-        url = getattr(lra.participants[number].links, str(what))
-        answer = self._serve(url.split("/")[3], lra, str(what))
+        url = getattr(lra.participants[number].links, str(callback))
+        response = self._serve(url.split("/")[3], lra, str(callback))
         await asyncio.sleep(self.chance.uniform(0, 0.2))
         if self.troubled and self.chance.random() < 0.15:
             return ParticipantResponse(0, error="the answer is lost")
-        return answer
+        return response
 
-    def _serve(self, name: str, lra: LongRunningAction, what: str) -> ParticipantResponse:
+    def _serve(self, name: str, lra: LongRunningAction, callback: str) -> ParticipantResponse:
         work = self.work[name, lra.id]
-        if what == "status":
+        if callback == "status":
             states = {"complete": "Completed", "compensate": "Compensated"}
             return ParticipantResponse(
                 200, states.get(work.done[-1] if work.done else "", "Active")
             )
-        if what == "after":
+        if callback == "after":
             work.heard = lra.status
-        elif what != "forget":
-            if work.done[-1:] == [what]:
-                self.wrong.append(f"{name} can tell its status, and was told to {what} twice")
-            work.done = [*work.done, what]
+        elif callback != "forget":
+            if work.done[-1:] == [callback]:
+                self.wrong.append(f"{name} can tell its status, and was told to {callback} twice")
+            work.done = [*work.done, callback]
         return ParticipantResponse(200)
 
     # Clients.
 
     async def shop(self, number: int, outer: str = "") -> str:
-        """One action with some participants, perhaps with another one inside it."""
+        """Run one action with some participants, and sometimes a nested action."""
         limit = 1_500 if self.chance.random() < 0.2 else 0
-        begun = await self.ask_one(lambda keeper: keeper.begin(BASE, "shop", outer, limit))
-        run = parse_run_id(begun.id)
-        for each in range(self.chance.randint(0, 3)):
-            links = _links(f"p{each}")
+        started = await self.ask_one(lambda manager: manager.begin(BASE, "shop", outer, limit))
+        run = parse_run_id(started.id)
+        for index in range(self.chance.randint(0, 3)):
+            links = _links(f"p{index}")
             try:
                 await self.ask_one(
-                    lambda keeper, links=links: keeper.change(
+                    lambda manager, links=links: manager.change(
                         run, lambda lra: rules.join(lra, links, "", 0)
                     )
                 )
-                self.work[f"p{each}", begun.id] = self.work[f"p{each}", begun.id]
+                self.work[f"p{index}", started.id] = self.work[f"p{index}", started.id]
             except LRARequestError:
-                break  # its time is over
+                break  # its time limit has passed
         if not outer and self.chance.random() < 0.6:
             with suppress(LRARequestError):
-                await self.shop(number, begun.id)
+                await self.shop(number, started.id)
         await asyncio.sleep(self.chance.uniform(0, 2))
         if outer and self.chance.random() < 0.3:
-            return begun.id  # its parent ends it
-        way = self.chance.choice(list(LRAOutcome))
-        ended = await self.ask_one(lambda keeper: keeper.end(run, way))
+            return started.id  # its parent ends it
+        outcome = self.chance.choice(list(LRAOutcome))
+        ended = await self.ask_one(lambda manager: manager.end(run, outcome))
         if not outer and not ended.is_ending:
-            self.told[begun.id] = ended.status
-        return begun.id
+            self.told[started.id] = ended.status
+        return started.id
 
     async def run(self) -> None:
-        """Everything, until a while after the last fault; then look at what has come of it."""
+        """Run the workload with faults, let it settle, and check the result."""
         await self.log.open()
         for _ in range(DAEMONS):
             self.start()
-        shopping = [asyncio.create_task(self.shop(each)) for each in range(ACTIONS)]
+        shopping = [asyncio.create_task(self.shop(index)) for index in range(ACTIONS)]
         for _ in range(self.chance.randint(2, 8)):
             await asyncio.sleep(self.chance.uniform(0, 1.5))
             self.crash()
             self.start()
             if self.chance.random() < 0.5:
-                await self.ask_one(lambda keeper: keeper.scan())
+                await self.ask_one(lambda manager: manager.scan())
         self.troubled = False
         await asyncio.gather(*shopping)
-        keeper, until = next(iter(self.keepers.values())), self.now + CALM_SECONDS
-        found: dict[str, LongRunningAction] = {}
-        while self.now < until and not (found and all(map(_has_ended, found.values()))):
+        manager, until = next(iter(self.keepers.values())), self.now + CALM_SECONDS
+        actions: dict[str, LongRunningAction] = {}
+        while self.now < until and not (actions and all(map(_has_ended, actions.values()))):
             await asyncio.sleep(1)
-            found = {lra.id: lra async for lra in keeper.all(include_ended=True)}
-        self.check(found)
+            actions = {lra.id: lra async for lra in manager.all(include_ended=True)}
+        self.check(actions)
         while self.keepers:
             self.crash()
 
-    def check(self, found: dict[str, LongRunningAction]) -> None:
-        """Each participant did what its action came to, and heard of it."""
-        for lra in found.values():
-            parent = found.get(lra.parent)
+    def check(self, actions: dict[str, LongRunningAction]) -> None:
+        """Check that every participant applied its action's outcome and was notified of it."""
+        for lra in actions.values():
+            parent = actions.get(lra.parent)
             if not _has_ended(lra):
                 self.wrong.append(f"{lra.id} has not ended: {lra.status}")
             if parent and parent.status == "Cancelled" and lra.status != "Cancelled":
@@ -204,8 +204,8 @@ class World:
                 self.wrong.append(f"{lra.id} is {lra.status}, and its client was told otherwise")
         last = {"Closed": "complete", "Cancelled": "compensate"}
         for (name, action), work in self.work.items():
-            lra = found[action]
-            if not any(each.links == _links(name) for each in lra.participants):
+            lra = actions[action]
+            if not any(participant.links == _links(name) for participant in lra.participants):
                 continue
             if work.done[-1:] != [last.get(lra.status)] or work.heard != lra.status:
                 self.wrong.append(f"{name} did {work.done}, heard {work.heard!r}: {lra.status}")
@@ -214,17 +214,17 @@ class World:
 
 
 def _has_ended(lra: LongRunningAction) -> bool:
-    """Or nobody got its id, since the daemon crashed that began it."""
+    """Return whether the action finished, or its daemon crashed before returning its id."""
     return lra.is_finished or (lra.way is None and not lra.participants)
 
 
 def _links(name: str) -> Links:
-    place = f"http://127.0.0.1/{name}"
-    return Links(*(f"{place}/{what}" for what in Links.__struct_fields__))
+    base = f"http://127.0.0.1/{name}"
+    return Links(*(f"{base}/{callback}" for callback in Links.__struct_fields__))
 
 
 def play(seed: int) -> Counter[str]:
-    """What was wrong in the history of this seed."""
+    """Run one simulation and return its violations."""
     from tests.support.virtual import VirtualLoop
 
     world: World | None = None

@@ -1,4 +1,4 @@
-"""Maven for tests: this machine's, or else conda-forge's, which brings a Java along."""
+"""Maven for tests: the installed one, or conda-forge's, which includes Java."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from syncpoint.coordinator.runtime.files import cache_directory
 
 @pytest.fixture
 def narayana_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What the benchmark makes with Maven is there, so that a test hears nothing of it."""
+    """Build the Narayana baseline in advance, so that build output does not reach the test."""
     if shutil.which("mvn") is None:
         programs = conda.ensure_installed("maven", "3.9", cache_directory()) / "bin"
         monkeypatch.setenv("PATH", f"{programs}{os.pathsep}{os.environ['PATH']}")

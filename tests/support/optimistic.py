@@ -1,4 +1,4 @@
-"""A store in memory under `OptimisticStore`: what such stores have in common, without a server."""
+"""An in-memory `OptimisticStore`, for testing the shared logic without a server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from syncpoint.coordinator.stores.snapshot import AccessSet
 
 
 class Shelf:
-    """What clients of one store share."""
+    """The data that all clients of one store share."""
 
     def __init__(self) -> None:
         self.pairs: dict[bytes, KeyValue] = {}
@@ -32,22 +32,22 @@ class OneOrigin:
 class MemoryStore(OptimisticStore):
     limits = StoreLimits(operations=64, counts_every_key=True)
 
-    def __init__(self, shelf: Shelf) -> None:
+    def __init__(self, state: Shelf) -> None:
         super().__init__(EtcdURL(("nowhere:1",), "log"))
-        self._shelf = shelf
+        self._shelf = state
 
     async def open(self) -> None: ...
 
     async def close(self) -> None: ...
 
     async def _read_snapshot(
-        self, found: AccessSet, seconds: float
+        self, accesses: AccessSet, seconds: float
     ) -> Mapping[bytes, VersionedKey]:
-        ranges = [*found.locked_ranges, *((get.key, get.end) for get in found.range_reads)]
+        ranges = [*accesses.locked_ranges, *((get.key, get.end) for get in accesses.range_reads)]
         return {
             key: VersionedKey(pair, pair.modified)
             for key, pair in self._shelf.pairs.items()
-            if key in found.keys or any(start <= key < end for start, end in ranges)
+            if key in accesses.keys or any(start <= key < end for start, end in ranges)
         }
 
     async def _compare_and_write(
@@ -56,25 +56,25 @@ class MemoryStore(OptimisticStore):
         changed: Mapping[bytes, KeyValue | None],
         seconds: float,
     ) -> int | None:
-        shelf = self._shelf
+        state = self._shelf
         assert len(unchanged) <= self.limits.operations, "a server refuses it"
-        for key, seen in unchanged.items():
-            now = shelf.pairs.get(key)
-            if (now and now.modified) != (seen and seen.cas_version):
+        for key, expected in unchanged.items():
+            now = state.pairs.get(key)
+            if (now and now.modified) != (expected and expected.cas_version):
                 return None
-        shelf.revision += 1
+        state.revision += 1
         for key, pair in changed.items():
-            former = shelf.pairs.pop(key, None)
+            previous = state.pairs.pop(key, None)
             if pair is not None:
-                created = former.created if former else shelf.revision
-                shelf.pairs[key] = KeyValue(key, pair.value, created, shelf.revision, 1)
-        return shelf.revision
+                created = previous.created if previous else state.revision
+                state.pairs[key] = KeyValue(key, pair.value, created, state.revision, 1)
+        return state.revision
 
 
 class OptimisticLog(KeyValueLog):
-    def __init__(self, shelf: Shelf) -> None:
+    def __init__(self, state: Shelf) -> None:
         super().__init__("memory", "log")
-        self._shelf = shelf
+        self._shelf = state
 
     def _connect(self) -> MemoryStore:
         return MemoryStore(self._shelf)

@@ -48,23 +48,23 @@ class Book(Base):
 
 
 def create_tables(url: str) -> None:
-    """The tables, empty."""
+    """Create the tables, replacing existing ones."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(TABLES)
 
 
 def names(url: str) -> list[str]:
-    """The authors who are committed."""
+    """Return the committed authors' names."""
     return [str(row[0]) for row in query(url, AUTHORS)]
 
 
 def titles(url: str) -> list[str]:
-    """The books that are committed."""
+    """Return the committed books' titles."""
     return [str(row[0]) for row in query(url, BOOKS)]
 
 
 def sqlalchemy_url(url: str) -> str:
-    """The same database as SQLAlchemy wants to be told."""
+    """Convert a database URL to SQLAlchemy's form."""
     return url.replace("postgresql://", "postgresql+psycopg://", 1)
 
 

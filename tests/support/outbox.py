@@ -1,4 +1,4 @@
-"""A service whose records wait in an outbox, for tests that look at its rows and its topics."""
+"""A service that sends records through an outbox, for tests that inspect its rows and topics."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.kafka import read_committed
 from tests.support.postgres import query
 
 NOBODY = "127.0.0.1:1"
-"""Where no broker is."""
+"""An address on which no broker listens."""
 
 TABLE = "syncpoint_outbox"
 QUICK = Settings(sweep_interval=0.1, beat_interval=0.1, retry_most=0.5)
@@ -25,8 +25,10 @@ SECONDS_MAX = 60.0
 
 
 class Shop:
-    """`ledger` holds the rows of `events`; both belong to `coordinator`, with `accounts` on the
-    database `other` where one is given."""
+    """A coordinator whose `events` use an outbox in `ledger`.
+
+    If `other` is given, `accounts` is a second participant on that database.
+    """
 
     def __init__(
         self,
@@ -53,14 +55,14 @@ class Shop:
         return Relay(self.coordinator, self.events, rows_max=rows_max)
 
     async def send(self, topic: str, keys_and_values: Iterable[tuple[str, int]]) -> None:
-        """In one transaction."""
+        """Send the records in one transaction."""
         async with self.coordinator.transaction(timeout=SECONDS_MAX):
             for key, value in keys_and_values:
                 await self.events.send(topic, b"%d" % value, key=key.encode())
 
 
 def make_table(database: str) -> str:
-    """The outbox, empty; returns the database."""
+    """Create an empty outbox table, and return `database`."""
     with psycopg.connect(database, autocommit=True) as connection:
         connection.execute(f"DROP TABLE IF EXISTS {TABLE}")
         connection.execute(CREATE)
@@ -68,13 +70,13 @@ def make_table(database: str) -> str:
 
 
 def rows(database: str) -> list[int]:
-    """The ids of what waits."""
+    """Return the ids of the unpublished rows."""
     return [int(str(row[0])) for row in query(database, f"SELECT id FROM {TABLE} ORDER BY id")]
 
 
 @asynccontextmanager
 async def working(relay: Relay) -> AsyncIterator[asyncio.Task[None]]:
-    """The relay runs during the block."""
+    """Run the relay in a background task."""
     task: asyncio.Task[None] = asyncio.create_task(relay.run())
     try:
         yield task
@@ -85,7 +87,7 @@ async def working(relay: Relay) -> AsyncIterator[asyncio.Task[None]]:
 
 
 async def until_published(database: str) -> None:
-    """Until nothing waits and nothing is prepared any more."""
+    """Wait until the outbox is empty and no branch is prepared."""
     prepared = "SELECT 1 FROM pg_prepared_xacts WHERE database = current_database()"
     async with asyncio.timeout(SECONDS_MAX):
         while rows(database) or query(database, prepared):
@@ -93,20 +95,17 @@ async def until_published(database: str) -> None:
 
 
 async def check_exactly_once(servers: str, topic: str, sent: Iterable[tuple[str, int]]) -> None:
-    """A reader of committed records gets each of these once, those of a key in their order.
-
-    Raises `AssertionError` that says what is lost, what is doubled, and which key is out of order.
-    """
+    """Assert that each record was committed exactly once, in order within its key."""
     expected: dict[str, list[int]] = defaultdict(list)
     for key, value in sent:
         expected[key].append(value)
-    found: dict[str, list[int]] = defaultdict(list)
+    actual: dict[str, list[int]] = defaultdict(list)
     for record in await read_committed(servers, topic):
-        found[record.key.decode()].append(int(record.value))
+        actual[record.key.decode()].append(int(record.value))
     for key, values in expected.items():
-        lost = set(values) - set(found[key])
+        lost = set(values) - set(actual[key])
         assert not lost, f"lost: {key} {sorted(lost)}"
-        doubled = len(found[key]) - len(set(found[key]))
-        assert not doubled, f"doubled: {key} {found[key]}"
-        assert found[key] == values, f"out of order: {key} {found[key]}"
-    assert found.keys() == expected.keys()
+        doubled = len(actual[key]) - len(set(actual[key]))
+        assert not doubled, f"doubled: {key} {actual[key]}"
+        assert actual[key] == values, f"out of order: {key} {actual[key]}"
+    assert actual.keys() == expected.keys()

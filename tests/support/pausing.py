@@ -1,4 +1,4 @@
-"""Processes that are stopped and go on."""
+"""Suspend and resume processes with SIGSTOP and SIGCONT."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 
 
 def stands_still(process: int) -> bool:
-    """Whether no thread runs any more, which is soon after SIGSTOP and not at once."""
-    each = Path(f"/proc/{process}/task").glob("*/stat")
-    return all(stat.read_text().rpartition(")")[2].split()[0] in "TZ" for stat in each)
+    """Return whether all threads have stopped, which happens shortly after SIGSTOP."""
+    stats = Path(f"/proc/{process}/task").glob("*/stat")
+    return all(stat.read_text().rpartition(")")[2].split()[0] in "TZ" for stat in stats)
 
 
 def pause(server: EmbeddedServer) -> list[int]:
-    """Stop all processes of a PostgreSQL server; returns them."""
-    first = server.process_id
-    assert first is not None
-    os.kill(first, signal.SIGSTOP)  # first, so that it starts no more of them
-    processes = [first, *children_of(first)]
+    """Suspend all processes of a PostgreSQL server, and return their pids."""
+    postmaster = server.process_id
+    assert postmaster is not None
+    os.kill(postmaster, signal.SIGSTOP)  # first, so that it starts no more of them
+    processes = [postmaster, *children_of(postmaster)]
     _signal(processes, signal.SIGSTOP)
     return processes
 
 
 def resume(processes: Sequence[int]) -> None:
-    """The end of `pause`."""
+    """Resume the processes that `pause` suspended."""
     _signal(processes, signal.SIGCONT)
 
 
 @contextmanager
 def stopped(server: EmbeddedServer) -> Iterator[list[int]]:
-    """No process of the server runs while the block does."""
+    """Suspend the server for the duration of the block."""
     processes = pause(server)
     try:
         yield processes
@@ -43,12 +43,12 @@ def stopped(server: EmbeddedServer) -> Iterator[list[int]]:
 
 
 def _signal(processes: Sequence[int], number: signal.Signals) -> None:
-    for each in processes:
+    for pid in processes:
         with suppress(ProcessLookupError):
-            os.kill(each, number)
+            os.kill(pid, number)
 
 
 def children_of(process: int) -> list[int]:
-    """Raises `OSError` when the process has ended."""
-    found = Path(f"/proc/{process}/task/{process}/children").read_text().split()
-    return [int(each) for each in found]
+    """Return the pids of a process's children. Raise `OSError` if it has exited."""
+    pids = Path(f"/proc/{process}/task/{process}/children").read_text().split()
+    return [int(pid) for pid in pids]

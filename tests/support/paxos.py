@@ -24,16 +24,16 @@ _SETTINGS = {**UNSAFE_BUT_QUICK, "max_connections": "300"}
 
 
 class Acceptor(EmbeddedServer):
-    """One of `EmbeddedDatabases`. As their log has one URL, they have one password."""
+    """A server of `EmbeddedDatabases`. All share one password, because the log has one URL."""
 
     _paused: Sequence[int] = ()
 
     def pause(self) -> None:
-        """It keeps its connections and answers nothing."""
+        """Suspend the server. Its connections stay open."""
         self._paused = pause(self)
 
     def resume(self) -> None:
-        """The end of `pause`."""
+        """Resume the server after `pause`."""
         resume(self._paused)
         self._paused = ()
 
@@ -43,8 +43,9 @@ class Acceptor(EmbeddedServer):
 
 
 class EmbeddedDatabases(Startable):
-    """Databases that hold a log together, with the methods of other clusters. They do not wait for
-    the disk unless `settings` say so.
+    """The databases of a Paxos log, with the same methods as the other clusters.
+
+    `fsync` is off unless `settings` enable it.
     """
 
     def __init__(self, count: int = 3, settings: Mapping[str, str] | None = None) -> None:
@@ -53,8 +54,8 @@ class EmbeddedDatabases(Startable):
             Acceptor({**_SETTINGS, **(settings or {})}, major=int(major) if major else None)
             for _ in range(count)
         )
-        for each in self.each:
-            each.password = self.each[0].password
+        for server in self.each:
+            server.password = self.each[0].password
         self._schema = ""
 
     def start(self) -> Self:
@@ -63,26 +64,26 @@ class EmbeddedDatabases(Startable):
         return self
 
     def close(self) -> None:
-        for each in self.each:
-            each.close()
+        for server in self.each:
+            server.close()
 
     def pause(self) -> None:
-        for each in self.each:
-            each.pause()
+        for server in self.each:
+            server.pause()
 
     def resume(self) -> None:
-        for each in self.each:
-            each.resume()
+        for server in self.each:
+            server.resume()
 
     def url(self, schema: str = "syncpoint") -> str:
         self._schema = schema
-        return url_of([each.address for each in self.each], self.each[0], schema)
+        return url_of([server.address for server in self.each], self.each[0], schema)
 
     def leader(self) -> Acceptor:
-        """The database that orders the decisions of the log whose URL was asked for last."""
+        """Return the primary acceptor of the log whose URL was requested last."""
         ballot = f"SELECT ballot FROM {self._schema}.acceptor WHERE is_primary"
-        leading = {each: query(each.url(), ballot) for each in self.each if each.is_running}
-        return max(leading, key=lambda each: [int(str(found)) for (found,) in leading[each]])
+        ballots = {server: query(server.url(), ballot) for server in self.each if server.is_running}
+        return max(ballots, key=lambda server: [int(str(value)) for (value,) in ballots[server]])
 
 
 @pytest.fixture(scope="session")
@@ -93,15 +94,17 @@ def paxos_servers() -> Iterator[Servers]:
 
 @pytest.fixture
 def paxos(paxos_servers: Servers) -> Servers:
-    """All of them, running."""
-    for each in paxos_servers:
-        each.start()
+    """The three servers, running."""
+    for server in paxos_servers:
+        server.start()
     return paxos_servers
 
 
 def new_log(servers: Servers) -> str:
-    """The url of a decision log that is not there yet."""
-    return url_of([each.address for each in servers], servers[0], f"log_{secrets.token_hex(6)}")
+    """Return the URL of a new decision log."""
+    return url_of(
+        [acceptor.address for acceptor in servers], servers[0], f"log_{secrets.token_hex(6)}"
+    )
 
 
 def url_of(addresses: Sequence[str], server: EmbeddedServer, schema: str) -> str:
@@ -110,15 +113,15 @@ def url_of(addresses: Sequence[str], server: EmbeddedServer, schema: str) -> str
 
 
 def without_one(url: str) -> str:
-    """Make the log, and name it with a database that is dead."""
+    """Create the log, and return its URL with one database replaced by a dead address."""
 
     async def make() -> None:
         log, _ = open_log(url)
         await log.open()
         await log.close()
 
-    with ThreadPoolExecutor(1) as elsewhere:
-        elsewhere.submit(asyncio.run, make()).result()
+    with ThreadPoolExecutor(1) as executor:
+        executor.submit(asyncio.run, make()).result()
     hosts = url.partition("@")[2].partition("/")[0]
     dead = f"127.0.0.1:{free_ports(1)[0]}"
     return url.replace(hosts.rpartition(",")[2], dead)

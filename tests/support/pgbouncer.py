@@ -1,6 +1,6 @@
-"""A real pgbouncer between a test and its databases, with its own defaults unless told otherwise.
+"""A real pgbouncer in front of a test's databases, with its default settings unless overridden.
 
-The program is this machine's, or Debian's package, unpacked once into the user's cache.
+It uses the installed program, or Debian's package unpacked into the user's cache.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ VARIABLE = "SYNCPOINT_PGBOUNCER"
 
 
 def find_program() -> Path:
-    """The program, unpacked first if need be; `ConfigurationError` says the ways out."""
-    if named := os.environ.get(VARIABLE):
-        return Path(named)
-    folders = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/usr/local/sbin"])
-    if found := shutil.which("pgbouncer", path=folders):
-        return Path(found)
+    """Return pgbouncer's path, unpacking it if necessary, or raise `ConfigurationError`."""
+    if override := os.environ.get(VARIABLE):
+        return Path(override)
+    search_path = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/usr/local/sbin"])
+    if path := shutil.which("pgbouncer", path=search_path):
+        return Path(path)
     target = _unpacked()
     with exclusive_file_lock(target.with_suffix(".lock")):
         if not target.exists():
@@ -44,7 +44,7 @@ def find_program() -> Path:
                     debian.unpack("pgbouncer", Path(fresh)).rename(target)
             except ConfigurationError as error:
                 raise ConfigurationError(
-                    f"no pgbouncer can be had here ({error}): install it, or name it in {VARIABLE}"
+                    f"pgbouncer is not available ({error}): install it, or set {VARIABLE}"
                 ) from error
     return target / "usr" / "sbin" / "pgbouncer"
 
@@ -54,7 +54,7 @@ def _unpacked() -> Path:
 
 
 class Pgbouncer(EmbeddedCluster[ClusterNode]):
-    """One pgbouncer in front of databases. `settings` are of its section [pgbouncer]."""
+    """One pgbouncer in front of databases. `settings` go into its [pgbouncer] section."""
 
     def __init__(self, urls: Sequence[str], settings: Mapping[str, str] | None = None) -> None:
         super().__init__("pgbouncer", [ClusterNode(self, 1)])
@@ -64,53 +64,53 @@ class Pgbouncer(EmbeddedCluster[ClusterNode]):
 
     @property
     def urls(self) -> list[str]:
-        """Of the same databases through it, in the same order."""
+        """The URLs of the same databases through pgbouncer, in the same order."""
         user = self._databases[0]["user"]
         address = self[0].address
-        return [f"postgresql://{user}@{address}/d{at}" for at in range(len(self._databases))]
+        return [f"postgresql://{user}@{address}/d{index}" for index in range(len(self._databases))]
 
     def prepare(self) -> None:
         self._program = self._program or find_program()
 
     def _configure(self) -> None:
         (self[0].port,) = free_ports(1)
-        folder = self[0]._directory
+        directory = self[0]._directory
         databases = [
-            f"d{at} = host=127.0.0.1 port={each['port']} dbname={each['dbname']}"
-            for at, each in enumerate(self._databases)
+            f"d{index} = host=127.0.0.1 port={database['port']} dbname={database['dbname']}"
+            for index, database in enumerate(self._databases)
         ]
-        # Of several servers each has its own password, so it stands with the database.
+        # Each server has a different password, so it is set per database.
         databases = [
-            f"{line} user={each['user']} password={each['password']}"
-            for line, each in zip(databases, self._databases, strict=True)
+            f"{line} user={database['user']} password={database['password']}"
+            for line, database in zip(databases, self._databases, strict=True)
         ]
         settings = {
             "listen_addr": "127.0.0.1",
             "listen_port": str(self[0].port),
             "unix_socket_dir": "",
             "auth_type": "trust",
-            "auth_file": str(folder / "users"),
+            "auth_file": str(directory / "users"),
             **({"user": "nobody"} if os.getuid() == 0 else {}),  # it refuses to run as root
             **self._settings,
         }
         lines = [f"{name} = {value}" for name, value in settings.items()]
-        (folder / "users").write_text(f'"{self._databases[0]["user"]}" ""\n')
-        (folder / "ini").write_text(
+        (directory / "users").write_text(f'"{self._databases[0]["user"]}" ""\n')
+        (directory / "ini").write_text(
             "\n".join(["[databases]", *databases, "[pgbouncer]", *lines, ""])
         )
 
     def _command(self, server: ClusterNode) -> Sequence[str]:
         assert self._program is not None
-        libraries = {str(each.parent) for each in _unpacked().glob("usr/lib/*/*.so*")}
+        libraries = {str(library.parent) for library in _unpacked().glob("usr/lib/*/*.so*")}
         path = f"LD_LIBRARY_PATH={os.pathsep.join(sorted(libraries))}"
         return ["env", *([path] if libraries else []), str(self._program), "ini"]
 
-    def _wait_until_ready(self, servers: Sequence[ClusterNode], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[ClusterNode], deadline: float) -> None:
         (server,) = servers
         while True:
             with suppress(OSError), socket.create_connection(("127.0.0.1", server.port), 1.0):
                 return
-            if not server.is_running or time.monotonic() > give_up:
+            if not server.is_running or time.monotonic() > deadline:
                 raise ConfigurationError(
                     f"pgbouncer does not serve within {MAX_START_SECONDS:g} s: {server.complaint()}"
                 )

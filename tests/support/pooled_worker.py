@@ -1,7 +1,7 @@
-"""A process that moves money between two databases, behind whatever the urls lead to.
+"""A process that runs transfers between two databases, which may be behind poolers.
 
-`python -m tests.support.pooled_worker LOG COUNT POOL_SIZE TIMEOUT URL URL` prints as JSON how it
-went. Half of the transfers change the same row, and half begin with the other database.
+`python -m … LOG COUNT POOL_SIZE TIMEOUT URL URL` prints a JSON report. Half of the transfers update
+the same row, and half start with the other database.
 """
 
 from __future__ import annotations
@@ -37,21 +37,21 @@ async def work(log: str, count: int, pool_size: int, timeout: float, urls: list[
         for step in (take, note) if number % 2 else (note, take):
             await step(number)
 
-    begun = time.monotonic()
+    started = time.monotonic()
     async with coordinator:
         opened = time.monotonic()
-        answers = await asyncio.gather(
+        results = await asyncio.gather(
             *(transfer(number) for number in range(count)), return_exceptions=True
         )
-    errors = Counter(f"{type(each).__name__}: {each}"[:300] for each in answers if each)
-    told = {
+    errors = Counter(f"{type(result).__name__}: {result}"[:300] for result in results if result)
+    report = {
         "done": count - errors.total(),
         "errors": dict(errors),
-        "opened": round(opened - begun, 2),
+        "opened": round(opened - started, 2),
         "took": round(time.monotonic() - opened, 2),
         "tried_again": sum(attempts.values()) - len(attempts),
     }
-    print(json.dumps(told), flush=True)
+    print(json.dumps(report), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,8 +1,7 @@
-"""Real PostgreSQL servers for tests: two, started once in a test session, on first use.
+"""Two real PostgreSQL servers, started on first use and shared by the test session.
 
-A server that does not start fails the test that asked for it. The fixture `database` is emptied
-before each test, whatever the one before left there. What tests ask it from outside goes over
-connections that are kept: to make one takes longer than most questions.
+A server that cannot start fails the test that requested it. The fixture `database` is reset before
+each test. `query` reuses its connections, because connecting takes longer than most queries.
 """
 
 from __future__ import annotations
@@ -59,15 +58,13 @@ def postgres_server(
 
 @pytest.fixture
 def database(postgres_server: EmbeddedServer) -> str:
-    """The url of the database `trial` on the first server, with the tables of `DEFAULT_SCHEMA` as
-    new.
-    """
+    """The URL of the database `trial` on the first server, with fresh tables from `SCHEMA`."""
     return clean_database(postgres_server)
 
 
 @pytest.fixture
 def second_database(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> str:
-    """The same on the second server."""
+    """Like `database`, on the second server."""
     return clean_database(postgres_servers[1].start())
 
 
@@ -81,12 +78,12 @@ async def accounts(database: str) -> AsyncIterator[PostgreSQL]:
 
 
 def new_log(server: EmbeddedServer) -> str:
-    """The url of a decision log that is not there yet, in a schema of its own."""
+    """Return the URL of a new decision log in a separate schema."""
     return f"{server.url()}?schema=log_{secrets.token_hex(6)}"
 
 
 def clean_database(server: EmbeddedServer) -> str:
-    """End whatever an earlier test left in the database, and make its tables anew."""
+    """End the sessions and branches that an earlier test left, and recreate the tables."""
     url = server.url(DATABASE)
     if url not in _kept:
         if not query(server.url(), f"SELECT 1 FROM pg_database WHERE datname = '{DATABASE}'"):
@@ -99,13 +96,13 @@ def clean_database(server: EmbeddedServer) -> str:
     )
     for gid in gids(url):
         query(url, f"ROLLBACK PREPARED '{gid}'")
-    ((left,),) = query(url, _TABLES)
-    query(url, f"DROP TABLE {left} CASCADE; {SCHEMA}" if left else SCHEMA)
+    ((tables,),) = query(url, _TABLES)
+    query(url, f"DROP TABLE {tables} CASCADE; {SCHEMA}" if tables else SCHEMA)
     return url
 
 
 def new_database(server: EmbeddedServer) -> str:
-    """The url of one more database with the tables."""
+    """Create another database with the tables, and return its URL."""
     url = server.create_database(f"t{secrets.token_hex(6)}")
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(SCHEMA)
@@ -113,14 +110,14 @@ def new_database(server: EmbeddedServer) -> str:
 
 
 def query(url: str, statement: str) -> list[tuple[object, ...]]:
-    """Run a statement from outside and return its rows, if any."""
+    """Run a statement on a separate connection and return its rows, if any."""
     with _connected(url) as connection:
         cursor = connection.execute(statement.encode())
         return cursor.fetchall() if cursor.description else []
 
 
 def keep_connections(url: str) -> None:
-    """Of those that `query` makes from now on, for a database that is often asked."""
+    """Make `query` reuse its connections to this database."""
     _kept.setdefault(url, [])
 
 
@@ -130,40 +127,40 @@ _process = os.getpid()
 
 @atexit.register
 def _close_kept() -> None:
-    for kept in _kept.values():
-        while kept and os.getpid() == _process:
-            kept.pop().close()
+    for cached in _kept.values():
+        while cached and os.getpid() == _process:
+            cached.pop().close()
 
 
 @contextmanager
 def _connected(url: str) -> Iterator[psycopg.Connection]:
-    kept = _kept.get(url) if os.getpid() == _process else None
+    cached = _kept.get(url) if os.getpid() == _process else None
     connection = None
-    while kept and connection is None:
-        connection = kept.pop()
-        told = select.poll()
-        told.register(connection, select.POLLIN)
-        if told.poll(0):  # its server has ended it
+    while cached and connection is None:
+        connection = cached.pop()
+        poller = select.poll()
+        poller.register(connection, select.POLLIN)
+        if poller.poll(0):  # the server has closed it
             connection.close()
             connection = None
     connection = connection or psycopg.connect(url, autocommit=True)
     try:
         yield connection
     finally:
-        if kept is None or connection.broken:
+        if cached is None or connection.broken:
             connection.close()
         else:
-            kept.append(connection)
+            cached.append(connection)
 
 
 def gids(url: str) -> list[str]:
-    """What is prepared in the database, whoever prepared it."""
+    """Return the ids of all prepared transactions in the database."""
     rows = query(url, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
     return [str(row[0]) for row in rows]
 
 
 def sessions(url: str) -> int:
-    """How many sessions of participants are in the database."""
+    """Return the number of participant sessions in the database."""
     rows = query(
         url,
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() "
@@ -173,7 +170,7 @@ def sessions(url: str) -> int:
 
 
 class PostgresHarness:
-    """A database as the conformance checks want it."""
+    """A database adapted to the participant conformance suite."""
 
     def __init__(self, url: str) -> None:
         self.url = url

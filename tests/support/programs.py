@@ -1,7 +1,7 @@
-"""Has the programs of all servers that tests start, before the first test wants one.
+"""Install the server programs that tests need: `python -m tests.support.programs`.
 
-`python -m tests.support.programs`. Some are downloaded or built, once on a machine, which may take
-minutes. What cannot be had is told here, and by each test that needs it.
+Some are downloaded or built, once per machine, which may take minutes. A failure is reported here,
+and again by each test that needs the program.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ WANTED: Mapping[str, Callable[[], object]] = {
 
 
 def main() -> None:
-    """Make them side by side."""
+    """Install all programs concurrently."""
     with ThreadPoolExecutor(len(WANTED)) as threads:
-        making = {name: threads.submit(make) for name, make in WANTED.items()}
-    for name, made in making.items():
-        if error := made.exception():
-            print(f"{name} cannot be had: {one_line(error)}")
+        futures = {name: threads.submit(install) for name, install in WANTED.items()}
+    for name, future in futures.items():
+        if error := future.exception():
+            print(f"{name} is not available: {one_line(error)}")
 
 
 if __name__ == "__main__":

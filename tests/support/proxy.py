@@ -1,12 +1,12 @@
-"""A TCP proxy that loses what it is told to lose, at the moment that a test names.
+"""A TCP proxy that injects a network fault when a given request passes.
 
     async with Proxy(port) as proxy:
         proxy.on(b"PREPARE TRANSACTION", Fault.LOSE_ANSWER)
 
-A rule watches what clients send and fires once, on the link that sent it: `LOSE_REQUEST` cuts the
-link instead of passing it on, `LOSE_ANSWER` passes it on, waits for the server's answer (and not
-for a mere PING of HTTP/2) and cuts then, `BLACK_HOLE` passes nothing on any more, either way, while
-both ends believe to be connected.
+A rule fires once, on the connection that sent the matching request. `LOSE_REQUEST` closes the
+connection without forwarding the request. `LOSE_ANSWER` forwards it and closes the connection when
+the response (not just an HTTP/2 PING) arrives. `BLACK_HOLE` silently drops all further traffic in
+both directions.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class Fault(Enum):
 
 
 class Proxy:
-    """Listens on 127.0.0.1 for one server port there."""
+    """A loopback proxy for one local server port."""
 
     def __init__(self, server_port: int) -> None:
         self.fired: list[Fault] = []
@@ -39,26 +39,26 @@ class Proxy:
         self._listener: asyncio.Server | None = None
 
     def on(self, request: bytes, fault: Fault) -> None:
-        """The next request that contains these bytes meets the fault."""
+        """Inject `fault` into the next request that contains these bytes."""
         self._rules.append((request, fault))
 
     def black_hole(self) -> None:
-        """From now on nothing passes, on no link, old or new."""
+        """Drop all traffic from now on, on existing and new connections."""
         self._black = True
 
     def forget_links(self) -> None:
-        """Nothing passes on those of now, and neither end is told; new ones pass everything."""
+        """Silently drop all traffic on existing connections. New ones work normally."""
         for link in self._links:
             link._black = True
 
     def heal(self) -> None:
-        """New links pass everything again; the old ones are cut."""
+        """Clear all faults and close the existing connections."""
         self._black = False
         self._rules.clear()
         self.cut()
 
     def lead_to(self, server_port: int) -> None:
-        """Another server there from now on; the links to the former one are cut."""
+        """Forward to another server, and close the existing connections."""
         self._server_port = server_port
         self.cut()
 
@@ -68,7 +68,7 @@ class Proxy:
             link.close()
 
     def url(self, direct: str) -> str:
-        """The same database through this proxy."""
+        """Return the URL of the same database through this proxy."""
         parts = urlsplit(direct)
         credentials = (parts.netloc.rpartition("@")[0] + "@") if "@" in parts.netloc else ""
         return urlunsplit(parts._replace(netloc=f"{credentials}127.0.0.1:{self.port}"))
@@ -111,7 +111,7 @@ class Proxy:
 
 
 def is_probed(connection: Any) -> bool:
-    """Whether the kernel probes this one of ours while it rests."""
+    """Return whether TCP keepalive is enabled on a client connection."""
     end = connection._transport.get_extra_info("socket")
     return bool(end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
 
@@ -140,12 +140,12 @@ class _Link:
             self.close()
             return
         requests = asyncio.create_task(self._pass_requests())
-        answers = asyncio.create_task(self._pass_answers())
-        await asyncio.wait({requests, answers}, return_when=asyncio.FIRST_COMPLETED)
+        responses = asyncio.create_task(self._pass_answers())
+        await asyncio.wait({requests, responses}, return_when=asyncio.FIRST_COMPLETED)
         if self._black or self._proxy._black:
-            await self._cut.wait()  # the other end learns nothing of this one's death
+            await self._cut.wait()  # the peer must not notice that this end has closed
         self.close()
-        await asyncio.gather(requests, answers, return_exceptions=True)
+        await asyncio.gather(requests, responses, return_exceptions=True)
         for _, writer in (self._client, self._server):
             with suppress(OSError):
                 await writer.wait_closed()
@@ -174,24 +174,25 @@ class _Link:
     async def _pass_answers(self) -> None:
         assert self._server is not None
         while data := await _read(self._server[0]):
-            answers = self._frames is None or self._frames.have_answer(data)
-            if self._losing_answer and answers:
+            is_response = self._frames is None or self._frames.have_answer(data)
+            if self._losing_answer and is_response:
                 return
             if not self._black and not self._proxy._black:
                 self._client[1].write(data)
 
 
 class _Frames:
-    """What a server sends over HTTP/2: most of its frames answer nothing (RFC 9113, section 6).
+    """Parses a server's HTTP/2 frames, most of which are not responses (RFC 9113, section 6).
 
-    etcd sends a PING as soon as a request arrives, and drops a request whose link is cut then.
+    etcd sends a PING as soon as a request arrives, and drops the request if the connection closes
+    then.
     """
 
     def __init__(self) -> None:
         self._received = b""
 
     def have_answer(self, data: bytes) -> bool:
-        """Whether the headers of an answer are among what has come now."""
+        """Return whether `data` completes a HEADERS frame."""
         self._received += data
         kinds = set()
         while len(self._received) >= 9:

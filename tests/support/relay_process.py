@@ -1,10 +1,7 @@
-"""Relays and services that are killed at a point of their work, each in a fork of this process.
+"""Run relays and services in forked processes, and kill them at a failpoint.
 
-    with Relays() as relays:
-        relays.kill(Plan(...))
-
-As a program it has imported everything, has no thread and no event loop, and opens nothing itself,
-so that its forks are as good as fresh processes.
+The fork server has imported everything but has no threads, event loop or connections, so each fork
+behaves like a fresh process.
 """
 
 from __future__ import annotations
@@ -32,9 +29,10 @@ TAKE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a relay works, and the point at which it is killed, when it comes there so often.
+    """A relay's configuration, and the failpoint at whose `occurrence` it is killed.
 
-    A service instead sends `value` to `topic`, in a transaction with the database `other`.
+    If `other` is set, the process instead sends `value` to `topic` in a transaction with that
+    database.
     """
 
     database: str
@@ -67,7 +65,7 @@ class Relays:
         self._process.communicate()
 
     def kill(self, plan: Plan) -> None:
-        """Run a relay until it is killed; fails if it never came to the point."""
+        """Run a relay until it is killed, and fail if it never reaches the failpoint."""
         assert self._process.stdin is not None and self._process.stdout is not None
         self._process.stdin.write(msgspec.json.encode(plan).decode() + "\n")
         self._process.stdin.flush()
@@ -76,7 +74,7 @@ class Relays:
 
 
 class WatchedRelay(Relay):
-    """Says when a record has left."""
+    """A relay with a failpoint after each record is sent."""
 
     async def _send(self, row: OutboxRow) -> None:
         await super()._send(row)
@@ -84,7 +82,7 @@ class WatchedRelay(Relay):
 
 
 class DeletesFirst(WatchedRelay):
-    """A planted bug: the rows are gone before their records are there."""
+    """A planted bug: rows are deleted before their records are committed."""
 
     async def _publish_batch(self, rows: list[OutboxRow], rows_max: int) -> None:
         async with self._coordinator.transaction():
@@ -95,13 +93,13 @@ class DeletesFirst(WatchedRelay):
 
 
 class DeletesAfter(WatchedRelay):
-    """A planted bug: the records are there before their rows are gone."""
+    """A planted bug: records are committed before their rows are deleted."""
 
     async def _publish_batch(self, rows: list[OutboxRow], rows_max: int) -> None:
         with suppress(ZeroDivisionError):
             async with self._coordinator.transaction():
                 rows += await self._take_rows(rows_max)
-                _ = 1 // 0  # they are only to be looked at
+                _ = 1 // 0  # roll back: only read the rows
         async with self._coordinator.transaction():
             for row in rows:
                 await self._send(row)
@@ -125,13 +123,13 @@ async def _work(plan: Plan) -> None:
 
 
 def _live(plan: Plan) -> None:
-    """Be the relay of the plan, and end without the parent's cleanup."""
-    left = plan.occurrence
+    """Run the plan in the child, and exit without the parent's cleanup."""
+    remaining = plan.occurrence
 
     def reached(point: str) -> None:
-        nonlocal left
-        left -= point == plan.point
-        if not left:
+        nonlocal remaining
+        remaining -= point == plan.point
+        if not remaining:
             os.kill(os.getpid(), signal.SIGKILL)
 
     code = 70

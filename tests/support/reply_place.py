@@ -1,4 +1,4 @@
-"""Where the rows of the reply table are tried: a database on a live server, clean for each row."""
+"""A database on a live server for testing the rows of the reply table, reset for each row."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Place:
         query(self.url, _FAILING)
 
     def clean(self) -> None:
-        """End whatever the row before has left, and make the tables anew."""
+        """End the sessions and branches of the previous row, and recreate the tables."""
         query(self.url, f"SELECT pg_terminate_backend(pid) {_OTHERS}")
         for gid in gids(self.url):
             query(self.url, f"ROLLBACK PREPARED '{gid}'")
@@ -60,7 +60,7 @@ class Place:
             await participant.close()
 
     async def ask(self, *statements: str) -> PostgresReply:
-        """The answer to the last of the statements, each of which is sent whatever happens."""
+        """Run all statements, even after errors, and return the reply to the last one."""
         session = await ServerConnection.open(self.url)
         try:
             for statement in statements:
@@ -105,7 +105,7 @@ Row = Callable[[Place], Awaitable[None]]
 
 
 class Table:
-    """Rows by their names, which begin with the answer as the table of facts names it."""
+    """Test cases by name. Each name starts with the reply as the reference table spells it."""
 
     def __init__(self) -> None:
         self.rows: dict[str, Row] = {}

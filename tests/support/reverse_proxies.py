@@ -1,4 +1,4 @@
-"""Real proxies before a daemon: nginx and Caddy, with configurations that people write."""
+"""Real nginx and Caddy in front of a daemon, with typical configurations."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from syncpoint.coordinator.runtime.files import cache_directory
 
 
 class ReverseProxy(EmbeddedCluster[ClusterNode]):
-    """One, with the text of a server in its configuration, in which `PORT` is where it listens."""
+    """A proxy configured with one server block, in which `PORT` stands for its port."""
 
     program = ""
     release = ""
@@ -36,28 +36,28 @@ class ReverseProxy(EmbeddedCluster[ClusterNode]):
 
     def prepare(self) -> None:
         variable = f"SYNCPOINT_{self.program.upper()}"
-        if named := os.environ.get(variable):
-            self._path = Path(named)
+        if override := os.environ.get(variable):
+            self._path = Path(override)
         else:
-            folder = conda.ensure_installed(self.program, self.release, cache_directory())
-            self._path = folder / "bin" / self.program
+            directory = conda.ensure_installed(self.program, self.release, cache_directory())
+            self._path = directory / "bin" / self.program
 
     @abstractmethod
     def _whole(self, text: str) -> str:
-        """The configuration file with this server in it."""
+        """Return the complete configuration file for this server block."""
 
     def _configure(self) -> None:
         (server,) = self.each
         (server.port,) = free_ports(1)
-        whole = self._whole(self._text.replace("PORT", str(server.port)))
-        (server._directory / "configuration").write_text(whole)
+        config = self._whole(self._text.replace("PORT", str(server.port)))
+        (server._directory / "configuration").write_text(config)
 
-    def _wait_until_ready(self, servers: Sequence[ClusterNode], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[ClusterNode], deadline: float) -> None:
         for server in servers:
             while True:
                 with suppress(OSError), socket.create_connection(("127.0.0.1", server.port)):
                     break
-                if not server.is_running or time.monotonic() > give_up:
+                if not server.is_running or time.monotonic() > deadline:
                     raise ConfigurationError(
                         f"{self.program} does not serve after {MAX_START_SECONDS:g} s: "
                         f"{server.log_tail()}"
@@ -69,8 +69,8 @@ class Nginx(ReverseProxy):
     program, release = "nginx", "1"
 
     def _whole(self, text: str) -> str:
-        places = ("client_body", "proxy", "fastcgi", "scgi", "uwsgi")
-        temporary = "".join(f"{place}_temp_path {place};\n" for place in places)
+        kinds = ("client_body", "proxy", "fastcgi", "scgi", "uwsgi")
+        temporary = "".join(f"{kind}_temp_path {kind};\n" for kind in kinds)
         user, group = pwd.getpwuid(os.getuid()), grp.getgrgid(os.getgid())
         return (
             f"user {user.pw_name} {group.gr_name};\n"
@@ -79,8 +79,8 @@ class Nginx(ReverseProxy):
         )
 
     def _command(self, server: ClusterNode) -> Sequence[str]:
-        folder = str(server._directory)
-        return [str(self._path), "-e", "stderr", "-p", folder, "-c", "configuration"]
+        directory = str(server._directory)
+        return [str(self._path), "-e", "stderr", "-p", directory, "-c", "configuration"]
 
 
 class Caddy(ReverseProxy):

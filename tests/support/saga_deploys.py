@@ -47,8 +47,8 @@ class Deploy:
         """Wait until this process runs the saga, or the saga is parked or has ended."""
         async with asyncio.timeout(10):
             while not self.sagas.engine().drivers:
-                course = await self.course()
-                if course.parked or course.done:
+                state = await self.course()
+                if state.parked or state.done:
                     return
                 await asyncio.sleep(0.005)
 
@@ -66,7 +66,7 @@ class Deploys:
 
     @asynccontextmanager
     async def running(self, body, *, after=0, **options):
-        """Open a deploy `after` so many seconds without a worker; the first one starts the saga."""
+        """Open a deploy after `after` seconds without a worker. The first one starts the saga."""
         deploy = self.define(body, **options)
         with saga_clock(deploy.coordinator) as clock:
             deploy.advance = clock.advance
@@ -84,7 +84,7 @@ class Deploys:
             self.now_ms = clock.now_ms()
 
     async def run(self, body, seconds=0, **options):
-        """Run a deploy for so many seconds, and return the saga's state then."""
+        """Run a deploy for `seconds`, and return the saga's state then."""
         async with self.running(body, **options) as deploy:
             await deploy.advance(seconds)
             return await deploy.course()

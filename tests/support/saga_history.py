@@ -1,6 +1,6 @@
-"""A tiny reference interpreter: it answers a run as chance has it, notes that, and replays it.
+"""A small reference interpreter that gives a saga random responses, records and replays them.
 
-The engine does the same with a journal in the log; here it is a list.
+The engine does the same with a journal in the log; here the journal is a list.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ BEGAN_MS = 1_700_000_000_000
 
 
 class Turn(NamedTuple):
-    """An answer, and what the function asked for before it came."""
+    """A response, and the commands that the function issued before it."""
 
     asked: tuple[SagaCommand, ...]
     key: StepId
@@ -38,11 +38,11 @@ class Turn(NamedTuple):
 
 
 class Changed(Exception):
-    """The function asks for something else than it did."""
+    """The function issued different commands during replay."""
 
 
 class History:
-    """One run of a saga, answered by `chance`, after what a former one has written down."""
+    """One run of a saga, which first replays a recorded history."""
 
     def __init__(
         self,
@@ -52,10 +52,10 @@ class History:
         recorded: Sequence[Turn] = (),
         run_type: type[FunctionRunner] = FunctionRunner,
     ) -> None:
-        """Raises `Changed` naming what was recorded and what came instead."""
+        """Replay `recorded`, and raise `ReplayMismatch` if the function deviates from it."""
         self.turns: list[Turn] = []
         self.asked: list[SagaCommand] = []
-        """All that was ever asked for."""
+        """Every command issued so far."""
         self._steps = steps
         self._open: dict[StepId, SagaCommand] = {}
         self._given_up: set[StepId] = set()
@@ -69,50 +69,50 @@ class History:
     def outcome(self) -> FunctionOutcome | None:
         return self._run.outcome
 
-    def go_on(self, chance: Random, turns: int = 10_000) -> History:
-        """Answer whatever is open, one at a time and in any order, until it ends."""
+    def go_on(self, rng: Random, turns: int = 10_000) -> History:
+        """Respond to pending commands in random order until the function finishes."""
         clock_ms = self.turns[-1].clock_ms if self.turns else BEGAN_MS
         while self.outcome is None and turns:
             turns -= 1
-            key = chance.choice(list(self._open))
-            clock_ms += chance.randrange(1000)
-            self._answer(key, self._any_answer(key, chance), clock_ms)
+            key = rng.choice(list(self._open))
+            clock_ms += rng.randrange(1000)
+            self._answer(key, self._any_answer(key, rng), clock_ms)
         return self
 
     def drop(self) -> None:
         self._run.drop()
 
-    def _any_answer(self, key: StepId, chance: Random) -> CommandResponse:
-        asked = self._open[key]
-        if isinstance(asked, TimerCommand):
+    def _any_answer(self, key: StepId, rng: Random) -> CommandResponse:
+        command = self._open[key]
+        if isinstance(command, TimerCommand):
             return TimerElapsed()
-        assert isinstance(asked, StepCommand)
-        if key in self._given_up and not asked.kind.retriable:
+        assert isinstance(command, StepCommand)
+        if key in self._given_up and not command.kind.retriable:
             return StepAbandoned()
-        step = self._steps[asked.name]
-        if asked.kind.retriable or chance.random() < 0.7:
-            return StepResult(step.result.encode(f"{chance.randrange(100)}"))
-        if chance.random() < 0.5:
+        step = self._steps[command.name]
+        if command.kind.retriable or rng.random() < 0.7:
+            return StepResult(step.result.encode(f"{rng.randrange(100)}"))
+        if rng.random() < 0.5:
             return DeclaredError(step.errors.encode(step.errors.classes[0]("no")))
         return StepFailure("OSError", "gone")
 
-    def _answer(self, key: StepId, answer: CommandResponse, clock_ms: int) -> None:
-        self.turns.append(Turn(self._latest, key, answer, clock_ms))
+    def _answer(self, key: StepId, response: CommandResponse, clock_ms: int) -> None:
+        self.turns.append(Turn(self._latest, key, response, clock_ms))
         del self._open[key]
-        self._latest = self._take(self._run.resume(key, answer, clock_ms))
+        self._latest = self._take(self._run.resume(key, response, clock_ms))
 
-    def _take(self, asked: list[SagaCommand]) -> tuple[SagaCommand, ...]:
-        self.asked += asked
-        for each in asked:
-            match each:
+    def _take(self, commands: list[SagaCommand]) -> tuple[SagaCommand, ...]:
+        self.asked += commands
+        for command in commands:
+            match command:
                 case StepCommand(key) | TimerCommand(key):
-                    self._open[key] = each
+                    self._open[key] = command
                 case AbandonCommand(key):
                     if isinstance(self._open[key], TimerCommand):
                         del self._open[key]
                     else:
                         self._given_up.add(key)
-        return tuple(asked)
+        return tuple(commands)
 
     def _compare(self, turn: Turn) -> None:
         if turn.asked != self._latest or turn.key not in self._open:
@@ -120,7 +120,7 @@ class History:
 
 
 def replay_file(path: str) -> int:
-    """Replay the recorded programs of a file, in a process of their own; returns how many."""
+    """Replay the programs recorded in a file, and return their number."""
     from tests.support.saga_programs import perform, sagas
 
     with open(path, "rb") as file:
@@ -131,6 +131,7 @@ def replay_file(path: str) -> int:
 
 
 if __name__ == "__main__":
-    pass  # as whoever wrote the file knows it
+    # The pickled classes belong to the importable module, not to `__main__`.
+    import importlib
 
-    print(replay_file(sys.argv[1]), "replayed")
+    print(importlib.import_module(__spec__.name).replay_file(sys.argv[1]), "replayed")

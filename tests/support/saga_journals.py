@@ -1,4 +1,4 @@
-"""Journals of sagas in a log file, written entry by entry, for tests of who reads them."""
+"""Write saga journals into a log file entry by entry, for tests of the code that reads them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ OWNER = MemberId("a" * 16)
 
 
 class JournalFile:
-    """A log file beside its configuration, and the sagas in it."""
+    """A SQLite log with saga journals, and its configuration file."""
 
     def __init__(self, folder: Path) -> None:
         self.log = folder / "syncpoint.db"
@@ -35,7 +35,7 @@ class JournalFile:
         self.config.write_text(f'cluster = "shop"\nlog = "sqlite:///{self.log}"\n')
 
     def write(self, saga: str, *events: JournalEvent | tuple[JournalEvent, ...]) -> RunId:
-        """A saga that its owner has taken, and these entries, of one event or of several."""
+        """Write an owned saga with one entry for each event or tuple of events."""
         run = RunId(str(uuid_utils.uuid7()))
         asyncio.run(
             self._write(SagaStart(saga, run, "place_order"), (OwnerChanged(OWNER), *events))
@@ -63,25 +63,27 @@ class JournalFile:
             await log.close()
 
     def events(self, saga: str) -> list[JournalEvent]:
-        """What the journal has, in order."""
+        """Return the journal's events in order."""
         return asyncio.run(self._events(saga))
 
     async def _events(self, saga: str) -> list[JournalEvent]:
         log = SQLiteLog(str(self.log))
         await log.open()
         try:
-            found = await log.find_saga(saga)
-            assert found is not None
-            run = found.start.run
+            saga_run = await log.find_saga(saga)
+            assert saga_run is not None
+            run = saga_run.start.run
             data = await log.entries(run, 0, 1000)
-            entries = [codec.decode_entry(each, run=run, number=n) for n, each in enumerate(data)]
+            entries = [
+                codec.decode_entry(encoded, run=run, number=n) for n, encoded in enumerate(data)
+            ]
             return [event for entry in entries for event in entry.events]
         finally:
             await log.close()
 
 
 def started(name: str, arguments: bytes = b'{"order":"42"}', **kind: bool) -> StepStarted:
-    """A step of that name begins; `kind` as for `StepPolicy`, by default it can be compensated."""
+    """Return a step's start event. `kind` sets its `StepPolicy`; the default is compensatable."""
     return StepStarted(
         StepId(f"{name}:1:0"), name, arguments, StepPolicy(**(kind or {"compensatable": True}))
     )

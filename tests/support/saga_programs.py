@@ -1,7 +1,7 @@
-"""Saga functions as values, so that tests can draw them: a program is the argument of one function.
+"""Saga functions as data, so that Hypothesis can generate them: one saga interprets a program.
 
-Whatever the function does depends on all that it was answered so far, in order: each step is called
-with the number of answers before it, and what is returned is the whole trail.
+Its behaviour depends on the order of all earlier responses: each step receives the number of
+responses so far, and the saga returns the whole trail.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ async def undo(result: str | Unknown, name: str, before: int) -> None: ...
 
 @sagas.saga
 async def perform(program: Program) -> list[str]:
-    """Do what the program says, and return all that was heard, in order."""
+    """Run the program, and return all responses in order."""
     trail: list[str] = []
 
     async def go(part: Program) -> None:
@@ -108,23 +108,23 @@ async def perform(program: Program) -> list[str]:
                 await asyncio.sleep(seconds)
                 trail.append(f"{asyncio.get_running_loop().time():.3f}")
             case Sequence(parts, times):
-                for each in parts * times:
-                    await go(each)
+                for child in parts * times:
+                    await go(child)
             case Gather(parts):
                 await asyncio.gather(*map(go, parts))
             case Group(parts):
                 async with asyncio.TaskGroup() as group:
-                    for each in parts:
-                        group.create_task(go(each))
+                    for child in parts:
+                        group.create_task(go(child))
             case First(parts):
-                tasks = [asyncio.create_task(go(each)) for each in parts]
-                done, left = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-                for task in left:
+                tasks = [asyncio.create_task(go(child)) for child in parts]
+                done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                for task in pending:
                     task.cancel()
                 trail.append(f"{len(done)} of {len(parts)}")
                 await asyncio.gather(*tasks)
             case Completed(parts):
-                for one in asyncio.as_completed([go(each) for each in parts]):
+                for one in asyncio.as_completed([go(child) for child in parts]):
                     await one
                     trail.append("one")
             case Within(seconds, inner):

@@ -1,4 +1,4 @@
-"""A saga function run by hand: a test sees what it asks for, and answers as it likes."""
+"""Drive a saga function manually: the test sees its commands and supplies the responses."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ BEGAN_MS = 1_700_000_000_000
 
 
 class NoHome:
-    """For definitions whose sagas are run by hand."""
+    """A runner for registries whose sagas are only driven manually."""
 
     async def start(self, saga: Any, saga_id: str | None, arguments: bytes, digest: str) -> Any:
         raise AssertionError("nothing starts sagas here")
@@ -37,12 +37,12 @@ class NoHome:
 
 
 def definitions() -> SagaRegistry:
-    """An empty set of definitions, for one test."""
+    """Return an empty registry for one test."""
     return SagaRegistry(NoHome())
 
 
 class Played:
-    """One run: `asked` has what was asked for last, by its names, and `open` what waits."""
+    """One run. `asked` lists the latest commands as text, and `open` holds the pending ones."""
 
     def __init__(
         self, sagas: SagaRegistry, saga: SagaFunction[..., Any, Any], *args: Any, run: str = "run"
@@ -60,7 +60,7 @@ class Played:
         return self.run.outcome
 
     def result(self, step: str, value: Any = None) -> list[str]:
-        """The first open call of that step returned `value`."""
+        """Complete the first pending call of a step with `value`."""
         return self._end(step, StepResult(self.sagas.steps[step].result.encode(value)))
 
     def declared(self, step: str, error: Exception) -> list[str]:
@@ -73,43 +73,43 @@ class Played:
         return self._end(step, StepAbandoned())
 
     def wake(self, after: float) -> list[str]:
-        """The open sleep that was to last so many seconds is over."""
-        for asked in self.open.values():
-            if isinstance(asked, TimerCommand) and asked.seconds == after:
+        """Fire the pending timer whose duration is `after` seconds."""
+        for command in self.open.values():
+            if isinstance(command, TimerCommand) and command.seconds == after:
                 self.now_ms += int(after * 1000)
-                return self.answer(asked.sleep, TimerElapsed())
+                return self.answer(command.sleep, TimerElapsed())
         raise AssertionError(f"nobody sleeps {after} seconds: {self.open}")
 
     def versions(self, number: int) -> list[str]:
-        """The version that was asked for is that one."""
-        key = next(key for key, each in self.open.items() if isinstance(each, VersionCommand))
+        """Respond to the pending version command with `number`."""
+        key = next(key for key, command in self.open.items() if isinstance(command, VersionCommand))
         return self.answer(key, VersionResponse(number))
 
-    def answer(self, key: StepId, answer: CommandResponse) -> list[str]:
+    def answer(self, key: StepId, response: CommandResponse) -> list[str]:
         del self.open[key]
-        return self._take(self.run.resume(key, answer, self.now_ms))
+        return self._take(self.run.resume(key, response, self.now_ms))
 
-    def _end(self, step: str, answer: CommandResponse) -> list[str]:
-        for key, asked in self.open.items():
-            if isinstance(asked, StepCommand) and asked.name == step:
-                return self.answer(key, answer)
+    def _end(self, step: str, response: CommandResponse) -> list[str]:
+        for key, command in self.open.items():
+            if isinstance(command, StepCommand) and command.name == step:
+                return self.answer(key, response)
         raise AssertionError(f"{step} is not asked for: {self.open}")
 
-    def _take(self, asked: list[SagaCommand]) -> list[str]:
-        self.asked = [self._shown(each) for each in asked]
+    def _take(self, commands: list[SagaCommand]) -> list[str]:
+        self.asked = [self._shown(command) for command in commands]
         return self.asked
 
-    def _shown(self, asked: SagaCommand) -> str:
-        match asked:
+    def _shown(self, command: SagaCommand) -> str:
+        match command:
             case StepCommand(key, name, arguments):
-                self.open[key] = asked
+                self.open[key] = command
                 args, kwargs = self.sagas.steps[name].parameters.decode(arguments)
                 return f"{name}({', '.join(map(str, [*args, *kwargs.values()]))})"
             case TimerCommand(key, seconds):
-                self.open[key] = asked
+                self.open[key] = command
                 return f"sleep({seconds:g})"
             case VersionCommand(key, name, newest):
-                self.open[key] = asked
+                self.open[key] = command
                 return f"version({name}, {newest})"
             case AbandonCommand(key):
                 if isinstance(self.open[key], TimerCommand):

@@ -1,8 +1,8 @@
-"""A service with sagas, as a module that `--app` names, and as a program that is killed in a step.
+"""A saga service, used as an `--app` module and as a program that is killed during a step.
 
-Its folder, named by SAGA_SERVICE, has a file `done` with what the steps have done, and the log
-unless SAGA_LOG names another. What stands in the file `code` is the version of its code; a step
-that the file `stuck` names never ends.
+Its directory, `SAGA_SERVICE`, holds the log unless `SAGA_LOG` is set. The file `done` lists the
+completed steps, `code` selects the version of the saga, and the step named in `stuck` never
+returns.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ sagas = Sagas(coordinator)
 
 
 def read(name: str) -> str:
-    """What stands in a file of the folder; empty if it is not there."""
+    """Return the content of a file in the directory, or an empty string if it is missing."""
     path = FOLDER / name
     return path.read_text() if path.exists() else ""
 
 
 async def do(what: str) -> None:
-    """Note that it is done, or never come to an end."""
+    """Record a step as done, unless the test makes it hang or fail."""
     if read("stuck") == what:
         await asyncio.to_thread(wait_to_be_killed)
     if read("failing") == what:
@@ -89,6 +89,7 @@ async def main(order: str, seconds: float) -> None:
 
 
 if __name__ == "__main__":
-    pass  # as `--app` knows it
+    # Define the saga under the module name that `--app` uses, not under `__main__`.
+    import importlib
 
-    asyncio.run(main(sys.argv[1], float(sys.argv[2])))
+    asyncio.run(importlib.import_module(__spec__.name).main(sys.argv[1], float(sys.argv[2])))

@@ -1,4 +1,4 @@
-"""Sagas' values as a reader would say them: for traces and transcripts."""
+"""Format saga events and actions for traces and transcripts."""
 
 from __future__ import annotations
 
@@ -55,11 +55,11 @@ from syncpoint.saga.core.model import (
 )
 
 EPOCH_MS = 1_760_000_000_000
-"""When simulated worlds and transcripts begin."""
+"""The start time of simulations and transcripts."""
 
 
 def tell(value: Any) -> str:
-    """An event, an action, or a part of one."""
+    """Format an event, an action, or a part of one."""
     match value:
         case StepStarted(step, attempt=attempt):
             return f"Started {step}" + _in(attempt)
@@ -68,8 +68,8 @@ def tell(value: Any) -> str:
         case AttemptFailed(step, operation, failure, counts):
             is_outage = isinstance(failure, StepFailure) and not counts
             return f"Failed {_of(step, operation)} {tell(failure)}{', an outage' * is_outage}"
-        case StepEnded(step, answer):
-            return f"Ended {step} {tell(answer)}"
+        case StepEnded(step, response):
+            return f"Ended {step} {tell(response)}"
         case SagaCompensating(cause):
             return f"Compensating for {cause.error or cause.step} {cause.message}".rstrip()
         case CompensationStarted(step, result, attempt):
@@ -90,9 +90,9 @@ def tell(value: Any) -> str:
         case SagaParked(reason):
             return f"Parked: {reason}"
         case SagaFinished(state, result, cause, skipped):
-            left = [f", {each.step} skipped by {each.by}: {each.reason}" for each in skipped]
-            why = "" if cause is None else f"for {cause.error or cause.step}"
-            return f"Done {state} {result.decode()}{why}{''.join(left)}".rstrip()
+            skips = [f", {item.step} skipped by {item.by}: {item.reason}" for item in skipped]
+            cause_text = "" if cause is None else f"for {cause.error or cause.step}"
+            return f"Done {state} {result.decode()}{cause_text}{''.join(skips)}".rstrip()
         case StepResult(result):
             return result.decode()
         case DeclaredError(error):
@@ -121,18 +121,20 @@ def _tell_more(value: Any) -> str:
         case TimerFired(sleep, clock_ms):
             return f"Slept {sleep} {clock_ms}"
         case TimersSet(turn, timers):
-            shown = ", ".join(f"{timer.kind} {timer.duration_ms / 1000:g} s" for timer in timers)
-            return f"TimersSet in turn {turn}: {shown}"
+            durations = ", ".join(
+                f"{timer.kind} {timer.duration_ms / 1000:g} s" for timer in timers
+            )
+            return f"TimersSet in turn {turn}: {durations}"
         case TimerElapsed(is_early):
             return "Woken early" if is_early else "Woken"
         case JournalLoaded(entries):
             return f"Opened with {len(entries)} entries"
-        case ActivationCompleted(asked, outcome):
-            parts = [tell(each) for each in asked] + ([tell(outcome)] if outcome else [])
+        case ActivationCompleted(commands, outcome):
+            parts = [tell(item) for item in commands] + ([tell(outcome)] if outcome else [])
             return f"Turned: {', '.join(parts) or 'waits'}"
-        case CallCompleted(step, operation, answer, _, counts):
+        case CallCompleted(step, operation, response, _, counts):
             outage = "" if counts else ", an outage"
-            return f"Answered {_of(step, operation)} {tell(answer)}{outage}"
+            return f"Answered {_of(step, operation)} {tell(response)}{outage}"
         case CallDeferred(step, operation):
             return f"Not now {_of(step, operation)}"
         case StepFenced(step, operation, result):
@@ -147,8 +149,8 @@ def _tell_more(value: Any) -> str:
             return f"Call {_of(started.step, operation)}{known}{_in(attempt)}{again}"
         case FenceStep(started, operation, attempt):
             return f"Close {_of(started.step, operation)}{_in(attempt)}"
-        case ResumeFunction(key, answer):
-            return f"Reply {key} {tell(answer)}"
+        case ResumeFunction(key, response):
+            return f"Reply {key} {tell(response)}"
         case ChildLinked(step, child) | ChildEnded(step, child):
             return f"{type(value).__name__} {child} of {step}"
         case StopChild(link):

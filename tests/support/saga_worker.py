@@ -1,6 +1,7 @@
-"""The protocol core and a saga function together, in one thread, with a list for a journal.
+"""The saga state machine and a saga function in one thread, with a list as the journal.
 
-Chance says what happens next, and when the process dies; the next one goes on with the journal.
+The order of events and the crashes are random. After a crash, a new process resumes from the
+journal.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from tests.support.saga_history import BEGAN_MS
 
 
 class Worker:
-    """Processes, one after the other, that run one saga to its end."""
+    """Successive processes that run one saga to completion."""
 
     def __init__(
         self,
@@ -66,7 +67,7 @@ class Worker:
         self._clock_ms = BEGAN_MS
 
     def run(self, crash_rate: float) -> SagaFinished | None:
-        """The end that everybody is told; None if the saga was parked."""
+        """Return the saga's final event, or None if it was parked."""
         while True:
             ended = self._process(crash_rate)
             if isinstance(ended, SagaFinished):
@@ -95,25 +96,25 @@ class Worker:
             self._function.drop()
 
     def _perform(self, actions: list[SagaAction]) -> SagaFinished | ReleaseSaga | None:
-        left = deque(actions)
-        while left:
-            match left.popleft():
+        pending = deque(actions)
+        while pending:
+            match pending.popleft():
                 case StartFunction(clock_ms):
-                    turned = ActivationCompleted(
+                    activation = ActivationCompleted(
                         tuple(self._function.start(clock_ms)), self._function.outcome
                     )
-                    left.extendleft(reversed(self._core.step(turned)))
-                case ResumeFunction(key, answer, clock_ms):
-                    asked = self._function.resume(key, answer, clock_ms)
-                    turned = ActivationCompleted(tuple(asked), self._function.outcome)
-                    left.extendleft(reversed(self._core.step(turned)))
+                    pending.extendleft(reversed(self._core.step(activation)))
+                case ResumeFunction(key, response, clock_ms):
+                    commands = self._function.resume(key, response, clock_ms)
+                    activation = ActivationCompleted(tuple(commands), self._function.outcome)
+                    pending.extendleft(reversed(self._core.step(activation)))
                 case AppendEntry(number, events):
                     assert number == len(self.journal)
                     self.journal.append(JournalEntry(self._token, self._clock_ms, events))
                     self._open["journal"] = EntryRecorded(number, self.journal[-1])
                 case CallStep(started, operation):
-                    answer = self._any_answer(started.name, operation)
-                    event = CallCompleted(started.step, operation, answer, self._clock_ms)
+                    response = self._any_answer(started.name, operation)
+                    event = CallCompleted(started.step, operation, response, self._clock_ms)
                     self._open[started.step, operation] = event
                 case StartTimer(sleep, due_ms):
                     self._open[sleep] = TimerDue(sleep, max(due_ms, self._clock_ms))

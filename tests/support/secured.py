@@ -1,4 +1,4 @@
-"""A PostgreSQL server that speaks TLS, and clients that insist on it, as in production."""
+"""A PostgreSQL server that requires TLS, as in production."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer, chown_to_se
 
 
 class SecuredServer(EmbeddedServer):
-    """Lets nobody in without TLS; with its urls a client checks the server's certificate."""
+    """A TLS-only server whose URLs make clients verify its certificate."""
 
     def _init_data_directory(self) -> None:
         self.settings["ssl"] = "on"

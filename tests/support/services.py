@@ -1,6 +1,6 @@
-"""Two services that share nothing but a log: real servers on sockets of loopback, in this process.
+"""Two in-process services on loopback sockets that share only a decision log.
 
-`orders` takes from alice in its database and calls `payments`, which gives to her in its own.
+The shop debits alice in its database and calls `payments`, which credits her in another.
 """
 
 from __future__ import annotations
@@ -42,17 +42,17 @@ async def serving(app: Any) -> AsyncIterator[str]:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Poll a condition that no event announces."""
+    """Poll until `condition` holds."""
     async with asyncio.timeout(SECONDS_MAX):
         while not condition():
             await asyncio.sleep(0.02)
 
 
 class Wire(httpx.AsyncHTTPTransport):
-    """Real requests, of which the next `lost` ones get no answer although they were served.
+    """A real transport that drops the responses to the next `lost` requests.
 
-    While `repeats` is set, each is sent twice, as some proxies do; `second` is the status of the
-    second answer.
+    While `repeats` is set, each request is sent twice, as some proxies do. `second` is the status
+    of the second response.
     """
 
     lost = 0
@@ -73,11 +73,10 @@ class Wire(httpx.AsyncHTTPTransport):
 
 
 class Payments:
-    """A service with a database of its own.
+    """The called service, with its own database.
 
-    `asked` are the requests that reached it, by path, `orders` what came for the second phase.
-
-    `before` is awaited when a call begins to work.
+    `asked` lists the paths of its requests, and `orders` the bodies of its phase-two requests.
+    `before` is awaited at the start of each call.
     """
 
     def __init__(
@@ -91,7 +90,7 @@ class Payments:
         self.orders: list[bytes] = []
         self.before: Callable[[], Any] | None = None
         self.strip: str = ""
-        """A header that a proxy before the service drops from its answers."""
+        """A header that the proxy in front of the service strips from responses."""
         self.app = FastAPI()
         self.app.add_middleware(TransactionMiddleware, coordinator=self.coordinator, secret=secret)
         self.app.post("/give")(self.coordinator.transactional(self.give))
@@ -110,7 +109,7 @@ class Payments:
         async def passed(message: Any) -> None:
             if message["type"] == "http.response.start":
                 dropped = self.strip.lower().encode()
-                headers = [each for each in message["headers"] if each[0].lower() != dropped]
+                headers = [header for header in message["headers"] if header[0].lower() != dropped]
                 message = {**message, "headers": headers}
             await send(message)
 
@@ -124,7 +123,7 @@ class Payments:
 
 
 class Shop:
-    """The calling side, with everything that tests look at."""
+    """The calling service, with the state that tests inspect."""
 
     def __init__(self, log: str, databases: tuple[str, str], payments: Payments, url: str) -> None:
         self.databases = databases
@@ -154,16 +153,16 @@ class Shop:
 
     def balances(self) -> tuple[int, int]:
         here, there = (
-            query(each, "SELECT balance FROM account WHERE id = 'alice'")[0][0]
-            for each in self.databases
+            query(url, "SELECT balance FROM account WHERE id = 'alice'")[0][0]
+            for url in self.databases
         )
         return int(str(here)), int(str(there))
 
     def in_doubt(self) -> list[str]:
-        return [gid for each in self.databases for gid in gids(each)]
+        return [gid for url in self.databases for gid in gids(url)]
 
     async def settled(self) -> tuple[int, int]:
-        """The balances once nothing is prepared anywhere."""
+        """Wait until no branch is prepared, and return the balances."""
         await until(lambda: not self.in_doubt())
         return self.balances()
 

@@ -1,6 +1,6 @@
-"""The two databases of the demonstration on the servers of the tests, for those of commands.
+"""The demo's two databases on the shared test servers, for tests of CLI commands.
 
-Each module has databases of its own, dropped at its end.
+Each test module gets separate databases, which are dropped afterwards.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ACCOUNT, AMOUNT = 3, 100
 
 
 class DatabaseStage(DemoEnvironment):
-    """A stage without a topic."""
+    """A demo environment without a topic."""
 
     def prepared(self) -> list[str]:
         return self.snapshot().branches
@@ -48,19 +48,19 @@ def stage(
 
 @pytest.fixture
 def config(stage: DatabaseStage, tmp_path: Path) -> Path:
-    """Of a service whose log is new."""
+    """The configuration file of a service with a new log."""
     assert stage.prepared() == []
     return stage.write_config(tmp_path)
 
 
 @pytest.fixture
 def made_log(config: Path) -> None:
-    """A service has been open once: without its log most commands have nothing to tell of."""
+    """Create the log, which most commands require."""
     make_log(config)
 
 
 def make_log(config: Path) -> None:
-    """As the first that opens it, without any participant."""
+    """Create the log by opening it once, without participants."""
 
     async def open_once() -> None:
         log, _ = open_log(Coordinator.from_config(config).log_url)

@@ -1,4 +1,4 @@
-"""What happened to a transaction, told again from captured log records and from nothing else."""
+"""Reconstruct a transaction's history from captured log records alone."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ ID = re.compile(r"\btransaction ([0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[0-9a-f]{4
 
 @dataclass
 class Told:
-    """One transaction. `decided` is each answer of the log: what stands, and whether we wrote it.
+    """One transaction, as its log records describe it.
 
-    `heard` is what the caller was told: the outcome, and the exception's class.
+    `decided` lists each recorded verdict and whether this process wrote it. `heard` is the outcome
+    and exception class that the caller saw.
     """
 
     took_part: set[str] = field(default_factory=set)
@@ -31,7 +32,7 @@ class Told:
 
 
 class Records(logging.Handler):
-    """Everything that our loggers say, from DEBUG on."""
+    """Captures all records of Syncpoint's loggers."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -41,55 +42,58 @@ class Records(logging.Handler):
         self.all.append(record)
 
     def of(self, transaction: str) -> list[Any]:
-        """By the field, never by the text."""
-        return [each for each in self.all if getattr(each, "transaction", None) == transaction]
+        """Return the records whose `transaction` field matches, ignoring their text."""
+        return [entry for entry in self.all if getattr(entry, "transaction", None) == transaction]
 
     def whats(self, transaction: str) -> list[str]:
         return [record.what for record in self.of(transaction)]
 
     def one(self, what: str, transaction: str | None = None) -> Any:
-        """The only record of that word; fails if there are others, or none."""
+        """Return the only record of this event, and fail unless there is exactly one."""
         records = self.all if transaction is None else self.of(transaction)
-        (record,) = [each for each in records if getattr(each, "what", None) == what]
+        (record,) = [entry for entry in records if getattr(entry, "what", None) == what]
         return record
 
     def transactions(self) -> list[str]:
-        """Every id, in the order of the first record."""
-        ids = [getattr(each, "transaction", None) for each in self.all]
-        return list(dict.fromkeys(each for each in ids if each is not None))
+        """Return the transaction ids in order of first appearance."""
+        ids = [getattr(entry, "transaction", None) for entry in self.all]
+        return list(dict.fromkeys(entry for entry in ids if entry is not None))
 
     def told(self, transaction: str) -> Told:
-        """Read in order, by the fields alone."""
-        told = Told()
+        """Summarize a transaction from the fields of its records."""
+        summary = Told()
         for record in self.of(transaction):
             match record.what:
                 case "enlisted":
-                    told.took_part.add(record.participant)
+                    summary.took_part.add(record.participant)
                 case "voted":
-                    assert record.participant not in told.votes, "told twice"
-                    told.votes[record.participant] = str(record.vote)
+                    assert record.participant not in summary.votes, "told twice"
+                    summary.votes[record.participant] = str(record.vote)
                 case "proposed":
-                    told.proposed.append(str(record.verdict))
+                    summary.proposed.append(str(record.verdict))
                 case "decided":
-                    told.decided.append((str(record.verdict), record.ours))
+                    summary.decided.append((str(record.verdict), record.ours))
                 case "finished":
-                    told.ended[record.participant] = str(record.ending)
+                    summary.ended[record.participant] = str(record.ending)
                 case "ended":
-                    told.outcome = str(record.outcome)
+                    summary.outcome = str(record.outcome)
                 case "told":
-                    assert told.heard is None, "told twice"
-                    told.heard = (str(record.outcome), record.error)
-        return told
+                    assert summary.heard is None, "told twice"
+                    summary.heard = (str(record.outcome), record.error)
+        return summary
 
     def texts(self) -> str:
-        """Every record as any handler could see it: message, arguments, fields, traceback."""
+        """Return everything that a handler could see: messages, arguments, fields, tracebacks."""
         formatter = logging.Formatter()
-        return "\n".join(f"{formatter.format(each)} {vars(each)!r}" for each in self.all)
+        return "\n".join(f"{formatter.format(entry)} {vars(entry)!r}" for entry in self.all)
 
 
 @contextmanager
 def recording() -> Iterator[Records]:
-    """Records at DEBUG. At the end: each record has a word, and the id that its text names."""
+    """Capture records at DEBUG level.
+
+    On exit, assert that each has an event name, and a `transaction` field that matches its text.
+    """
     records, logger = Records(), logging.getLogger("syncpoint")
     level = logger.level
     logger.addHandler(records)
@@ -101,14 +105,14 @@ def recording() -> Iterator[Records]:
         logger.removeHandler(records)
     for record in records.all:
         assert getattr(record, "what", None), f"{record.name} said {record.getMessage()!r} alone"
-        named = ID.search(record.getMessage())
-        assert named is None or named[1] == getattr(record, "transaction", None), (
+        match = ID.search(record.getMessage())
+        assert match is None or match[1] == getattr(record, "transaction", None), (
             record.getMessage()
         )
 
 
 @pytest.fixture
 def records() -> Iterator[Records]:
-    """What our loggers say during the test."""
+    """The records that Syncpoint logs during the test."""
     with recording() as records:
         yield records

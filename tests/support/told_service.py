@@ -1,4 +1,4 @@
-"""A service that does what it is told, a word a line, and answers each: `python -m … LOG`."""
+"""A service process that runs one command per line of stdin and replies: `python -m … LOG`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from syncpoint.testing import Memory
 
 
 class ToldService:
-    """The process, as the test sees it."""
+    """The test's handle on the service process."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
@@ -25,7 +25,7 @@ class ToldService:
         return self._process.stdout.readline().strip()
 
     def do(self, word: str) -> str:
-        """What it answers once it has done that."""
+        """Send a command and return the reply."""
         assert self._process.stdin is not None
         self._process.stdin.write(f"{word}\n")
         self._process.stdin.flush()
@@ -47,17 +47,17 @@ def told_service(log: str) -> Iterator[ToldService]:
 async def serve(log: str) -> None:
     stock, ledger = Memory("stock"), Memory("ledger")
     coordinator = Coordinator(log, cluster="shop", participants=[stock, ledger])
-    let_go = asyncio.Event()
+    released = asyncio.Event()
 
     @coordinator.transactional(propagation="requires_new")
     async def sell() -> None:
         await stock.put("sold", 1)
         await ledger.put("paid", 1)
 
-    async def hold(begun: asyncio.Event) -> None:
+    async def hold(started: asyncio.Event) -> None:
         async with coordinator.transaction(timeout=300):
-            begun.set()
-            await let_go.wait()
+            started.set()
+            await released.wait()
             await sell()
 
     async with coordinator:
@@ -66,11 +66,11 @@ async def serve(log: str) -> None:
         while word := (await asyncio.to_thread(sys.stdin.readline)).strip():
             try:
                 if word == "hold":
-                    begun = asyncio.Event()
-                    holding = asyncio.create_task(hold(begun))
-                    await begun.wait()
+                    started = asyncio.Event()
+                    holding = asyncio.create_task(hold(started))
+                    await started.wait()
                 elif word == "let go" and holding is not None:
-                    let_go.set()
+                    released.set()
                     await holding
                 else:
                     await sell()

@@ -1,4 +1,4 @@
-"""The tools of development, run on the repository as they are by hand."""
+"""Run development tools on the repository."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ SECONDS_MAX = 240
 
 
 def run_tool(tool: str, *arguments: str, codes: Collection[int] = (0,)) -> str:
-    """What a tool of this environment prints, which ends with one of these codes."""
+    """Run a tool of this environment and return its output. Fail on an exit code not in `codes`."""
     program = shutil.which(tool, path=f"{Path(sys.executable).parent}{os.pathsep}{os.defpath}")
     if program is None:
         pytest.fail(f"{tool} is not installed: run `make setup`", pytrace=False)
-    done = subprocess.run(
+    result = subprocess.run(
         [program, *arguments],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT), "NO_COLOR": "1"},
@@ -29,7 +29,7 @@ def run_tool(tool: str, *arguments: str, codes: Collection[int] = (0,)) -> str:
         timeout=SECONDS_MAX,
         check=False,
     )
-    if done.returncode not in codes:
-        told = f"{tool} {' '.join(arguments)}\n{done.stdout}{done.stderr}"
-        pytest.fail(told, pytrace=False)
-    return done.stdout
+    if result.returncode not in codes:
+        output = f"{tool} {' '.join(arguments)}\n{result.stdout}{result.stderr}"
+        pytest.fail(output, pytrace=False)
+    return result.stdout

@@ -1,4 +1,4 @@
-"""An event loop whose clock is virtual: seconds pass in no time, and always the same."""
+"""An event loop with a deterministic virtual clock."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Its clock jumps to the next timer; waiting for nothing at all is a failure."""
+    """An event loop whose clock jumps to the next timer, and which fails on a deadlock."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -27,7 +27,7 @@ class _Jumping(selectors.SelectSelector):
 
     def select(self, timeout: float | None = None) -> Any:
         if timeout is None:
-            raise AssertionError("everybody waits, and nothing will ever happen")
+            raise AssertionError("deadlock: every task is waiting and no timer is set")
         self._loop.now += max(timeout, 0.0)
         return super().select(0)
 

@@ -1,4 +1,4 @@
-"""Asking the daemon's application without a port or a process."""
+"""Send requests to the daemon's ASGI application without a socket or a process."""
 
 from __future__ import annotations
 
@@ -20,11 +20,13 @@ TERMINAL = Principal("tests", Role.ADMIN, "terminal")
 
 
 class House:
-    """An application over a coordinator that is not open, and who may come in."""
+    """The daemon's application and its access state, over a coordinator that is not open."""
 
-    def __init__(self, folder: Path, coordinator: Coordinator | None = None, **place: Any) -> None:
+    def __init__(
+        self, folder: Path, coordinator: Coordinator | None = None, **options: Any
+    ) -> None:
         self.folder = StateDirectory(folder / "access")
-        self.entrance = Authenticator(self.folder, **place)
+        self.entrance = Authenticator(self.folder, **options)
         self.coordinator = coordinator or Coordinator("memory:", cluster="shop")
         self.desk = APIContext(self.coordinator, HealthMonitor(self.coordinator), self.folder.audit)
         self.app: Starlette = create_app(self.desk, self.entrance)
@@ -33,7 +35,7 @@ class House:
         return self.folder.create_token(TERMINAL, name, role, days)[1]
 
     def visitor(self, token: str = "", **headers: str) -> httpx.AsyncClient:
-        """Asks with this token, if any, and with these headers."""
+        """Return a client that sends this token, if any, and these headers."""
         if token:
             headers["Authorization"] = f"Bearer {token}"
         transport = httpx.ASGITransport(self.app, raise_app_exceptions=True)
@@ -42,8 +44,8 @@ class House:
         )
 
     async def browser(self, role: Role = Role.READER, **headers: str) -> httpx.AsyncClient:
-        """Has logged in, and keeps its cookie."""
-        visitor = self.visitor(**headers)
-        answer = await visitor.post("/login", data={"token": self.token(role)})
-        assert answer.status_code == 200 and visitor.cookies
-        return visitor
+        """Return a client that is logged in with a session cookie."""
+        client = self.visitor(**headers)
+        response = await client.post("/login", data={"token": self.token(role)})
+        assert response.status_code == 200 and client.cookies
+        return client

@@ -1,4 +1,4 @@
-"""A service on two stores in memory that keep what they were asked and what they answered."""
+"""A service over two in-memory participants that record their votes and outcomes."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from tests.support.told import Told
 
 
 class Witnessed(Memory):
-    """Keeps which transactions it took part in, what it voted and how it ended each."""
+    """A participant that records its transactions, votes and branch outcomes."""
 
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self.refuses = False
         self.ending: BranchOutcome | None = None
-        """What it says instead of the truth."""
+        """If set, `commit` returns this outcome instead of committing."""
         self.took_part: list[str] = []
         self.votes: dict[str, str] = {}
         self.ended: dict[str, str] = {}
@@ -46,14 +46,14 @@ class Witnessed(Memory):
         return vote
 
     async def commit(self, branch: Branch) -> BranchOutcome:
-        ending = self.ending or await super().commit(branch)
-        self.ended[branch.xid.transaction] = str(ending.kind)
-        return ending
+        branch_outcome = self.ending or await super().commit(branch)
+        self.ended[branch.xid.transaction] = str(branch_outcome.kind)
+        return branch_outcome
 
     async def rollback(self, branch: Branch) -> BranchOutcome:
-        ending = await super().rollback(branch)
-        self.ended[branch.xid.transaction] = str(ending.kind)
-        return ending
+        branch_outcome = await super().rollback(branch)
+        self.ended[branch.xid.transaction] = str(branch_outcome.kind)
+        return branch_outcome
 
 
 class WitnessedShop:
@@ -72,7 +72,7 @@ class WitnessedShop:
             await asyncio.sleep(work)
 
     async def verdict(self) -> str | None:
-        """What really stands in the log."""
+        """Return the verdict stored in the log."""
         record = (await self.coordinator.engine().log.read(TransactionId(self.id))).record
         return None if record is None else str(record.decision.verdict)
 
@@ -83,14 +83,14 @@ class WitnessedShop:
         outcome: str | None,
         heard: tuple[str, str | None] | None,
     ) -> Told:
-        """With what the participants themselves have kept."""
+        """Build the expected summary from the participants' own records."""
         stores = (self.stock, self.ledger)
         return Told(
-            {each.name for each in stores if self.id in each.took_part},
-            {each.name: each.votes[self.id] for each in stores if self.id in each.votes},
+            {store.name for store in stores if self.id in store.took_part},
+            {store.name: store.votes[self.id] for store in stores if self.id in store.votes},
             proposed,
             decided,
-            {each.name: each.ended[self.id] for each in stores if self.id in each.ended},
+            {store.name: store.ended[self.id] for store in stores if self.id in store.ended},
             outcome,
             heard,
         )

@@ -1,6 +1,6 @@
-"""Real ZooKeeper servers for tests: one, started once in a session on first use, or a cluster.
+"""Real ZooKeeper servers: a single one shared by the test session, or a cluster.
 
-The program is Debian's package, unpacked once into the user's cache, on the Java of Kafka's tests.
+They run Debian's package, unpacked into the user's cache, on the Java that Kafka's tests use.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ VARIABLE = "SYNCPOINT_ZOOKEEPER_JARS"
 
 
 def find_jars() -> Path:
-    """The folder with ZooKeeper's jars, unpacked first if need be."""
-    if named := os.environ.get(VARIABLE):
-        return Path(named)
+    """Return the directory of ZooKeeper's jars, unpacking them if necessary."""
+    if override := os.environ.get(VARIABLE):
+        return Path(override)
     target = cache_directory() / "zookeeper-debian"
     with exclusive_file_lock(target.with_suffix(".lock")):
         if not target.exists():
@@ -40,11 +40,14 @@ class ZooKeeperServer(ClusterNode):
     inner_ports: Sequence[int] = ()
 
     def says(self) -> bytes:
-        """Of itself; nothing while it does not serve."""
-        with suppress(OSError), socket.create_connection(("127.0.0.1", self.port), 2.0) as asking:
-            asking.sendall(b"srvr")
-            asking.settimeout(2.0)
-            return b"".join(iter(lambda: asking.recv(4096), b""))
+        """Return the output of `srvr`, or nothing if the server is not serving."""
+        with (
+            suppress(OSError),
+            socket.create_connection(("127.0.0.1", self.port), 2.0) as connection,
+        ):
+            connection.sendall(b"srvr")
+            connection.settimeout(2.0)
+            return b"".join(iter(lambda: connection.recv(4096), b""))
         return b""
 
     @property
@@ -57,14 +60,14 @@ class ZooKeeperServer(ClusterNode):
 
 
 class EmbeddedZooKeeper(EmbeddedCluster[ZooKeeperServer]):
-    """A cluster, of one server unless told otherwise."""
+    """A ZooKeeper cluster, of one server by default."""
 
     flags: Sequence[str] = ("-Xmx128m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
-    """For a quick start, and for small logs."""
+    """JVM flags for a fast start with small logs."""
 
     def __init__(self, count: int = 1) -> None:
-        each = [ZooKeeperServer(self, number) for number in range(1, count + 1)]
-        super().__init__("zookeeper", each)
+        servers = [ZooKeeperServer(self, number) for number in range(1, count + 1)]
+        super().__init__("zookeeper", servers)
         self._jars: Path | None = None
 
     def leader(self) -> ZooKeeperServer:
@@ -80,30 +83,30 @@ class EmbeddedZooKeeper(EmbeddedCluster[ZooKeeperServer]):
         ports = free_ports(3 * len(self.each))
         for server in self.each:
             server.port, *server.inner_ports = ports.pop(), ports.pop(), ports.pop()
-        together = [
-            f"server.{each.number}=127.0.0.1:{each.inner_ports[0]}:{each.inner_ports[1]}"
-            for each in self.each
+        peers = [
+            f"server.{peer.number}=127.0.0.1:{peer.inner_ports[0]}:{peer.inner_ports[1]}"
+            for peer in self.each
         ]
         for server in self.each:
-            folder = server._directory
-            (folder / "data").mkdir()
-            (folder / "data" / "myid").write_text(str(server.number))
+            directory = server._directory
+            (directory / "data").mkdir()
+            (directory / "data" / "myid").write_text(str(server.number))
             lines = [
                 "tickTime=500", "initLimit=20", "syncLimit=10", "dataDir=data",
                 "clientPortAddress=127.0.0.1", f"clientPort={server.port}",
                 "admin.enableServer=false", "4lw.commands.whitelist=srvr",
-                *(together if len(together) > 1 else []),
+                *(peers if len(peers) > 1 else []),
             ]  # fmt: skip
-            (folder / "zoo.cfg").write_text("\n".join([*lines, ""]))
+            (directory / "zoo.cfg").write_text("\n".join([*lines, ""]))
 
     def _command(self, server: ZooKeeperServer) -> Sequence[str]:
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
         return [find_java().program, *self.flags, "-cp", f"{self._jars}/*", main, "zoo.cfg"]
 
-    def _wait_until_ready(self, servers: Sequence[ZooKeeperServer], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[ZooKeeperServer], deadline: float) -> None:
         for server in servers:
             serves = partial(getattr, server, "serves")
-            server.wait_until(serves, give_up, "ZooKeeper server")
+            server.wait_until(serves, deadline, "ZooKeeper server")
 
 
 @pytest.fixture(scope="session")
