@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 import time
 from collections.abc import Coroutine
 from typing import Any
@@ -22,6 +21,7 @@ from ..log.base import KeyAttempt, KeyState, Log
 from ..log.codec import pack_transaction, unpack_transaction
 from ..log.journal import Journal
 from ..model import LOCKS, Claim, MemberId, RunId, TransactionId, id_floor, id_time_ms
+from ..runtime.backoff import Backoff, jitter
 from ..runtime.log_setup import log_event, retry_level
 from . import rules
 
@@ -68,7 +68,7 @@ class LockAcquisition:
             del engine.awaited_locks[self]
 
     async def _poll(self, deadline: float) -> KeyAttempt:
-        engine, backoff = self._engine, INITIAL_POLL_SECONDS
+        engine, backoff = self._engine, Backoff(INITIAL_POLL_SECONDS, MAX_POLL_SECONDS)
         is_run = rules.holder_to_run(self._holder) is not None
         if not is_run:
             await engine.members.register_holder(engine.settings.key_retention)
@@ -96,8 +96,7 @@ class LockAcquisition:
             remaining = deadline - engine.loop.time()
             if remaining <= 0:
                 raise await self._timeout_error(current)
-            await asyncio.sleep(min(random.uniform(backoff / 2, backoff), remaining))
-            backoff = min(backoff * 2, MAX_POLL_SECONDS)
+            await asyncio.sleep(min(jitter(backoff.advance()), remaining))
             state = await engine.log.read_key(self._claim)
 
     async def _try_claim(self, current: KeyAttempt | None) -> tuple[KeyState, KeyAttempt]:
@@ -232,11 +231,10 @@ async def release(engine: TransactionEngine, name: str, held: KeyAttempt) -> boo
 async def _retry_release(
     engine: TransactionEngine, name: str, held: KeyAttempt, expires: float
 ) -> None:
-    backoff, failures = engine.settings.initial_backoff, 1
+    backoff, failures = Backoff(engine.settings.initial_backoff, MAX_BACKOFF_SECONDS), 1
     try:
         while engine.loop.time() < expires:
-            await asyncio.sleep(random.uniform(backoff / 2, backoff))
-            backoff = min(backoff * 2, MAX_BACKOFF_SECONDS)
+            await backoff.sleep()
             try:
                 await try_release(engine.log, name, held)
             except TransactionError as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol
@@ -13,6 +12,7 @@ from syncpoint.participants.lra.protocol import ParticipantStatus
 
 from ..errors import LogUnavailable
 from ..model import MemberId
+from ..runtime.backoff import Backoff, jitter
 from ..runtime.log_setup import (
     describe_error_type,
     format_traceback_locations,
@@ -109,7 +109,7 @@ class LRADriver:
         return self._task
 
     async def _run(self) -> None:
-        run, backoff, failures = self.state.run, INITIAL_BACKOFF, 0
+        run, backoff, failures = self.state.run, Backoff(INITIAL_BACKOFF, MAX_BACKOFF), 0
         try:
             while True:
                 self._wakeup.clear()
@@ -124,12 +124,11 @@ class LRADriver:
                 if not self.state.lra.has_pending_callbacks:
                     break
                 await self._notify_pass_finished()
-                backoff = (
-                    INITIAL_BACKOFF
-                    if self.state.entries > before
-                    else min(backoff * 2, MAX_BACKOFF)
-                )
-                await self._wait(random.uniform(backoff / 2, backoff))
+                if self.state.entries > before:
+                    backoff.reset()
+                else:
+                    backoff.advance()
+                await self._wait(jitter(backoff.delay))
         except LRAOwnershipLost:
             pass
         except Exception as error:

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import random
 from collections.abc import Awaitable, Callable
 from enum import Enum
 from typing import TypeVar
 
 from ..errors import ProtocolError
+from .backoff import Backoff
 
 _T = TypeVar("_T")
 
@@ -46,7 +45,7 @@ async def retry_with_backoff(
         ProtocolError: Raised by `attempt`; it is never retried.
         RetryAbandoned: The action failed and `mode` is ONCE.
     """
-    backoff, max_backoff = backoff_range
+    backoff = Backoff(*backoff_range)
     failures = 0
     while True:
         try:
@@ -61,5 +60,4 @@ async def retry_with_backoff(
             failures += 1
             on_failure(description, failures, error)
         failure = None
-        await asyncio.sleep(random.uniform(backoff / 2, backoff))
-        backoff = min(backoff * 2, max_backoff)
+        await backoff.sleep()

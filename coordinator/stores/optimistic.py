@@ -14,6 +14,7 @@ from collections.abc import Mapping
 import msgspec
 
 from ..errors import LogUnavailable, ProtocolError
+from ..runtime.backoff import Backoff
 from .base import StoreLimits, StoreRolledBack
 from .operations import GetResult, KeyValue, KVTransaction, KVTransactionResult, PutIfAbsent
 from .retrying import RetryingStore
@@ -92,7 +93,7 @@ class OptimisticStore(RetryingStore):
 
     async def _attempt(self, txn: KVTransaction, seconds: float) -> KVTransactionResult:
         clock = asyncio.get_running_loop().time
-        deadline, backoff = clock() + seconds, 0.001
+        deadline, backoff = clock() + seconds, Backoff(0.001, _MAX_CONFLICT_BACKOFF)
         access = collect_access_set(txn)
         entries = self._cached_snapshot(txn)
         while True:
@@ -111,12 +112,11 @@ class OptimisticStore(RetryingStore):
             if revision is not None:
                 return _with_revision(result, revision)
             entries = None
-            if clock() + backoff > deadline:
+            if clock() + backoff.delay > deadline:
                 raise LogUnavailable(
                     "write to the decision log timed out after repeated compare-and-set conflicts"
                 )
-            await asyncio.sleep(random.uniform(0, backoff))
-            backoff = min(backoff * 2, _MAX_CONFLICT_BACKOFF)
+            await asyncio.sleep(random.uniform(0, backoff.advance()))
 
     async def _write(
         self,

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import os
-import random
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from ..errors import ConfigurationError, LogUnavailable
+from ..runtime.backoff import Backoff
 from .base import INITIAL_BACKOFF, MAX_BACKOFF, REQUEST_SECONDS, is_transient
 from .operations import Get, GetResult, KVTransaction, KVTransactionResult
 
@@ -37,15 +37,14 @@ async def retry_until_timeout(
     False.
     """
     clock = asyncio.get_running_loop().time
-    deadline, backoff = clock() + seconds, INITIAL_BACKOFF
+    deadline, backoff = clock() + seconds, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
     while True:
         try:
             return await attempt(min(deadline - clock(), ATTEMPT_SECONDS))
         except LogUnavailable as error:
-            if not (is_open() and is_transient(error)) or clock() + backoff > deadline:
+            if not (is_open() and is_transient(error)) or clock() + backoff.delay > deadline:
                 raise
-        await asyncio.sleep(random.uniform(backoff / 2, backoff))
-        backoff = min(backoff * 2, MAX_BACKOFF)
+        await backoff.sleep()
 
 
 def check_not_forked(process: int, client: str) -> None:

@@ -30,6 +30,7 @@ from ..errors import (
 )
 from ..locks import rules
 from ..locks.lock import AsyncLock, BlockingLock, LockCoordinator
+from ..runtime.backoff import exponential_delay
 from .context import (
     active_transaction,
     ensure_no_running_loop,
@@ -388,7 +389,7 @@ def is_stale_plan_error(error: BaseException) -> bool:
 
 def backoff_delay(attempt: int) -> float:
     """Return the seconds to wait before a retry, with full jitter (AWS, "Exponential Backoff")."""
-    ceiling: float = min(INITIAL_BACKOFF_SECONDS * 2**attempt, MAX_BACKOFF_SECONDS)
+    ceiling = exponential_delay(INITIAL_BACKOFF_SECONDS, attempt, MAX_BACKOFF_SECONDS)
     return random.uniform(0.0, ceiling)
 
 

@@ -26,6 +26,7 @@ from ..errors import (
 )
 from ..log.base import BelowHorizon, DecisionRecord, KeyAttempt, KeyState, Log, Proposal
 from ..model import ABORT, Claim, Outcome, TransactionId, id_time_ms
+from ..runtime.backoff import Backoff
 from ..runtime.log_setup import log_transaction
 from .fingerprint_codec import split_attachment
 from .transaction import GRACE_SECONDS
@@ -90,7 +91,7 @@ async def resolve_attempt(
         The record, or None if the log has purged transactions of that age. In that case the attempt
         committed only if it holds its claim.
     """
-    seconds = INITIAL_POLL_SECONDS
+    backoff = Backoff(INITIAL_POLL_SECONDS, MAX_POLL_SECONDS)
     while True:
         reading = await log.read(transaction)
         record = reading.record
@@ -102,8 +103,7 @@ async def resolve_attempt(
             if isinstance(await log.propose(Proposal(transaction, ABORT)), BelowHorizon):
                 return None
             continue
-        await pause(seconds)
-        seconds = min(seconds * 2, MAX_POLL_SECONDS)
+        await pause(backoff.advance())
 
 
 async def begin_with_key(engine: TransactionEngine, key: str, timeout: float) -> TransactionDriver:

@@ -11,6 +11,7 @@ from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId, SagaStart
+from syncpoint.coordinator.runtime.backoff import Backoff
 
 from ..core.child_rules import may_start
 from ..core.children import ChildKey
@@ -146,7 +147,7 @@ class ChildSupervisor:
                 if (driver := engine.drivers.get(run)) is not None:
                     await driver.poll_journal()
 
-        interval = MIN_POLL_INTERVAL
+        backoff = Backoff(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
         while True:
             await self._retry("the log", advance)
             if stopper.is_finished:
@@ -158,7 +159,6 @@ class ChildSupervisor:
                     ChildReported(ChildBlocked(link.step, link.saga, stopper.blocked))
                 )
             if runs := stopper.runs:
-                await engine.wait_for_outcome(runs[0], interval)
+                await engine.wait_for_outcome(runs[0], backoff.advance())
             else:
-                await asyncio.sleep(interval)
-            interval = min(interval * 2, MAX_POLL_INTERVAL)
+                await asyncio.sleep(backoff.advance())

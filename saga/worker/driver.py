@@ -29,6 +29,7 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime import failpoint
+from syncpoint.coordinator.runtime.backoff import exponential_delay
 from syncpoint.coordinator.runtime.exhaustion import ResourceExhausted, is_resource_exhaustion
 from syncpoint.coordinator.runtime.log_setup import (
     describe_error_type,
@@ -312,7 +313,7 @@ class SagaDriver:
             self._process_events(action)
 
         settings = self._host.engine.settings
-        delay = min(settings.initial_backoff * 2.0 ** min(failures, 20), settings.max_backoff)
+        delay = exponential_delay(settings.initial_backoff, min(failures, 20), settings.max_backoff)
         self._timers[ACTIVATION_RETRY] = asyncio.get_running_loop().call_later(delay, go_on)
 
     def _fire_timer(self, sleep: StepId) -> None:

@@ -14,7 +14,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
-import random
 import socket
 import ssl
 from collections.abc import Callable, Coroutine
@@ -38,6 +37,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime.backoff import exponential_delay, jitter
 from syncpoint.coordinator.runtime.exhaustion import is_resource_exhaustion
 from syncpoint.coordinator.runtime.log_setup import (
     format_traceback_locations,
@@ -113,8 +113,6 @@ logger = logging.getLogger("syncpoint.sagas")
 MAX_BACKOFF = 30.0
 """Maximum seconds between two attempts of a step or of a compensation."""
 
-MAX_DOUBLINGS = 100
-"""Bounds the backoff exponent, since a step that fails for days does so thousands of times."""
 
 MAX_SHORTAGE_RETRIES = 10
 """After this many failures, which take minutes, a resource shortage is an ordinary failure."""
@@ -158,7 +156,7 @@ class StepExecutor:
         step = self._get_step(call)
         if call.failures:
             delay = backoff_delay(step.options.backoff, call.failures)
-            await self.clock.pause(random.uniform(delay / 2, delay))
+            await self.clock.pause(jitter(delay))
         if _get_function(call, step).is_coroutine:
             return await self._attempt(run, call, step, None, marker)
         worker = await self._threads.acquire_thread()
@@ -359,7 +357,7 @@ def _is_transient(call: CallStep, step: StepFunction[..., Any, Any], error: Base
 
 def backoff_delay(backoff: float, failures: int) -> float:
     """Return the maximum delay in seconds before the next attempt."""
-    return min(backoff * 2.0 ** min(failures - 1, MAX_DOUBLINGS), MAX_BACKOFF)
+    return exponential_delay(backoff, failures - 1, MAX_BACKOFF)
 
 
 def log_step_failure(run: RunId, call: CallStep, error: BaseException) -> None:

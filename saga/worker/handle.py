@@ -14,6 +14,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId
+from syncpoint.coordinator.runtime.backoff import Backoff
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.values.stored import to_plain
@@ -85,12 +86,12 @@ class RunHandle:
             return await self._wait_for_result()
 
     async def _wait_for_result(self) -> Any:
-        interval, polled = INITIAL_POLL_INTERVAL, SagaJournalState()
+        backoff, polled = Backoff(INITIAL_POLL_INTERVAL, MAX_POLL_INTERVAL), SagaJournalState()
         while True:
             engine = self._engine()
             is_local = self._run in engine.drivers
             done = await engine.wait_for_outcome(
-                self._run, LOCAL_POLL_INTERVAL if is_local else interval
+                self._run, LOCAL_POLL_INTERVAL if is_local else backoff.delay
             )
             if done is not None:
                 return self._return_or_raise(done)
@@ -115,7 +116,7 @@ class RunHandle:
                 raise self._blocked_error(
                     f"it is parked, {polled.parked}" if polled.parked else reason
                 )
-            interval = min(interval * 2, MAX_POLL_INTERVAL)
+            backoff.advance()
 
     async def status(self) -> SagaState:
         self._check_outside_start_transaction()

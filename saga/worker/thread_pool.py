@@ -19,6 +19,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, NoReturn, Protocol, TypeVar
 
+from syncpoint.coordinator.runtime.backoff import Backoff
 from syncpoint.coordinator.runtime.exhaustion import is_resource_exhaustion
 from syncpoint.coordinator.runtime.log_setup import log_event, retry_level
 
@@ -79,7 +80,8 @@ class SagaThreadPool:
     async def acquire_thread(self) -> StepThread:
         """Wait for a slot and return a new thread for one call of a step."""
         await self._acquire_slot()
-        loop, delay, failures = asyncio.get_running_loop(), INITIAL_BACKOFF, 0
+        loop, failures = asyncio.get_running_loop(), 0
+        backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         try:
             while True:
                 try:
@@ -90,8 +92,7 @@ class SagaThreadPool:
                     failures += 1
                     log_shortage(failures, "a step waits", error)
                 self.evict_all()
-                await asyncio.sleep(delay)
-                delay = min(delay * 2, MAX_BACKOFF)
+                await asyncio.sleep(backoff.advance())
         except BaseException:
             self._release_slot()
             raise

@@ -8,11 +8,11 @@ reason is read afterwards.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections import deque
 from collections.abc import Coroutine, Sequence
 
 from ...errors import LogFull, LogUnavailable, ProtocolError
+from ...runtime.backoff import Backoff
 from ...stores.base import INITIAL_BACKOFF, MAX_BACKOFF, REQUEST_SECONDS, is_transient
 from ...stores.operations import KVOperation, KVTransaction, Put, PutIfAbsent
 from ...stores.retrying import KeysLocked, retry_until_timeout
@@ -210,7 +210,7 @@ class ProposalQueue:
         task.add_done_callback(self._tasks.discard)
 
     async def _send_batches(self) -> None:
-        backoff = INITIAL_BACKOFF
+        backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         try:
             while self._can_send(in_flight=self._batches_in_flight - 1):
                 ready = asyncio.Event()
@@ -234,10 +234,9 @@ class ProposalQueue:
                     continue
                 except Exception as error:
                     self._retry_or_fail(jobs, error)
-                    await asyncio.sleep(random.uniform(backoff / 2, backoff))
-                    backoff = min(backoff * 2, MAX_BACKOFF)
+                    await backoff.sleep()
                     continue
-                backoff = INITIAL_BACKOFF
+                backoff.reset()
                 for job, outcome in zip(jobs, outcomes, strict=True):
                     if outcome.succeeded:
                         self._complete(

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from starlette.datastructures import Headers
 from starlette.types import Message, Receive, Scope
 
+from ...runtime.backoff import exponential_delay
 from ..errors import HTTPProblem
 
 MAX_HEADER_BYTES = 32_768
@@ -65,7 +66,7 @@ class LoginThrottle:
         self._failures[address] = count, now + FAILURE_WINDOW_SECONDS
         if len(self._failures) > MAX_TRACKED_CLIENTS:
             del self._failures[next(iter(self._failures))]
-        return min(INITIAL_LOGIN_DELAY * 2.0 ** min(count - 1, 10), MAX_LOGIN_DELAY)
+        return exponential_delay(INITIAL_LOGIN_DELAY, count - 1, MAX_LOGIN_DELAY)
 
 
 class RequestBody:

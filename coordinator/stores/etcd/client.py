@@ -18,6 +18,7 @@ import msgspec
 
 from ...errors import ConfigurationError, LogFull, LogUnavailable, one_line
 from ...extras import install_command
+from ...runtime.backoff import Backoff
 from ..base import (
     INITIAL_BACKOFF,
     MAX_BACKOFF,
@@ -179,10 +180,8 @@ class EtcdStore:
     ) -> _Response:
         """Try the members in turn, with backoff, and return the first valid response."""
         clock = asyncio.get_running_loop().time
-        retry_deadline, backoff = (
-            clock() + (self._request_seconds if seconds is None else seconds),
-            INITIAL_BACKOFF,
-        )
+        retry_deadline = clock() + (self._request_seconds if seconds is None else seconds)
+        backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while True:
             deadline = min(retry_deadline, clock() + _ATTEMPT_SECONDS)
             try:
@@ -190,11 +189,10 @@ class EtcdStore:
             except LogUnavailable as error:
                 if (
                     not (self._members and is_transient(error))
-                    or clock() + backoff > retry_deadline
+                    or clock() + backoff.delay > retry_deadline
                 ):
                     raise
-            await asyncio.sleep(random.uniform(backoff / 2, backoff))
-            backoff = min(backoff * 2, MAX_BACKOFF)
+            await backoff.sleep()
 
     async def _attempt(
         self, method: bytes, request: bytes, decode: Callable[[bytes], _Response], deadline: float

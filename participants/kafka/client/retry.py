@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+from syncpoint.coordinator.runtime.backoff import Backoff
+
 INITIAL_BACKOFF, MAX_BACKOFF = 0.01, 0.25
 
 
@@ -15,7 +17,7 @@ class RequestRetryBudget:
     def __init__(self, seconds: float) -> None:
         self._clock = asyncio.get_running_loop().time
         self._deadline = self._clock() + seconds
-        self._backoff = INITIAL_BACKOFF
+        self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
 
     @property
     def remaining(self) -> float:
@@ -24,6 +26,5 @@ class RequestRetryBudget:
 
     async def back_off(self) -> bool:
         """Sleep before a retry, at most until the deadline. Return whether time remains."""
-        await asyncio.sleep(min(self._backoff, max(self.remaining, 0)))
-        self._backoff = min(self._backoff * 2, MAX_BACKOFF)
+        await asyncio.sleep(min(self._backoff.advance(), max(self.remaining, 0)))
         return self.remaining > 0

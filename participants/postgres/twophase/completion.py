@@ -29,6 +29,7 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.coordinator.participant import SendRequest
+from syncpoint.coordinator.runtime.backoff import Backoff
 from syncpoint.coordinator.runtime.log_setup import log_branch, retry_level
 from syncpoint.coordinator.runtime.timers import get_deadline_timer
 
@@ -236,7 +237,7 @@ class BranchCompleter:
         query: Callable[[ServerConnection], Awaitable[_T | None]],
     ) -> _T:
         """Retry `query` on the token's server, with backoff, until it returns a value."""
-        backoff, attempt = 0.02, 0
+        backoff, attempt = Backoff(0.02, MAX_BACKOFF), 0
         while True:
             attempt += 1
             try:
@@ -252,8 +253,7 @@ class BranchCompleter:
                 log_branch(
                     logger, retry_level(attempt), self._name, xid, "retry", message, **fields
                 )
-            await asyncio.sleep(backoff)
-            backoff = min(backoff * 2, MAX_BACKOFF)
+            await asyncio.sleep(backoff.advance())
 
     async def find_lost(self, branches: Sequence[Branch]) -> Sequence[Branch]:
         """Return the committed branches that the server's current timeline lacks."""
