@@ -9,7 +9,7 @@ import msgspec
 from ..locks import acquire, rules
 from ..log.base import PAGE_SIZE, KeyAttempt, Log
 from ..members.base import Heartbeat, Membership
-from ..model import LOCKS, Claim, MemberId, TransactionId, id_time_ms
+from ..model import LOCKS, Claim, MemberId, id_time_ms
 
 
 class LockWaiter(msgspec.Struct, frozen=True):
@@ -105,8 +105,3 @@ async def force_release(log: Log, view: LockView) -> bool:
     if held is None or f"{held.transaction}+{held.timeout_ms}" != view.version:
         return False
     return await acquire.try_release(log, view.name, held)
-
-
-def get_ticket(view: LockView) -> TransactionId:
-    """Return the id under which the holder's claim is stored in the log."""
-    return TransactionId(view.version.partition("+")[0])

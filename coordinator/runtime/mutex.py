@@ -2,6 +2,10 @@
 
 `asyncio.Lock` needs three coroutines and six calls for each use, which is a large part of the cost
 of opening a branch.
+
+The two also differ while the lock passes to a waiter: `asyncio.Lock.locked()` is False until the
+waiter runs, whereas `Mutex.is_locked` stays True. The PostgreSQL fast path relies on that, so that
+it never prepares or commits a branch ahead of a task that is queued for it.
 """
 
 from __future__ import annotations
