@@ -458,6 +458,14 @@ class Coordinator:
     ) -> TransactionOptions:
         """Validate the arguments of `transaction` and return them as `TransactionOptions`.
 
+        Args:
+            timeout: Seconds allowed for the transaction, or None for `Settings.timeout`.
+            key: An idempotency key, or None.
+            propagation: `required`, `requires_new` or `mandatory`.
+
+        Returns:
+            The validated options.
+
         Raises:
             ConfigurationError: An argument is invalid.
         """
@@ -511,6 +519,13 @@ class Coordinator:
 
     def lock_times(self, ttl: float, wait: float | None) -> tuple[float, float | None]:
         """Validate and return the `ttl` and `wait` arguments of `lock`.
+
+        Args:
+            ttl: Seconds after which the lock expires unless it is renewed.
+            wait: Seconds to wait for the lock, or None.
+
+        Returns:
+            The validated `ttl` and `wait`.
 
         Raises:
             ConfigurationError: A value is out of range.

@@ -60,7 +60,10 @@ class TransactionError(Exception):
 class TransactionAborted(TransactionError):
     """The transaction was rolled back. It had no effect and never will.
 
-    Attributes:
+    `transaction_id` and `retryable` are also attributes.
+
+    Args:
+        reason: The error message.
         transaction_id: The transaction's id, if known.
         retryable: True if running the whole function again may succeed.
     """
@@ -78,10 +81,13 @@ class LockTimeout(TransactionAborted):
 
     Retrying may succeed.
 
-    Attributes:
+    `lock`, `holder` and `since_ms` are also attributes.
+
+    Args:
         lock: The name of the lock.
         holder: A description of the current holder.
         since_ms: When the holder acquired the lock, in Unix milliseconds by the holder's clock.
+        since: `since_ms` as text for the error message.
     """
 
     def __init__(self, lock: str, holder: str, since_ms: int, *, since: str = "") -> None:
@@ -100,8 +106,11 @@ class LockLost(TransactionError):
     end of a lock's block, this exception says nothing about commits inside the block, only that
     another holder may have worked concurrently.
 
-    Attributes:
+    `lock` is also an attribute.
+
+    Args:
         lock: The name of the lock.
+        reason: Why the lock was lost.
     """
 
     def __init__(self, lock: str, reason: str) -> None:
@@ -115,10 +124,14 @@ class OutcomeUnknown(TransactionError):
     Do not retry before you know the outcome. Call `await coordinator.status(error.transaction_id)`,
     or `await coordinator.abort(...)` to force a decision now.
 
-    Attributes:
+    `transaction_id` and `recorded` are also attributes.
+
+    Args:
+        reason: Why the outcome is unknown.
         transaction_id: The transaction's id.
         recorded: False if the decision log cannot know the outcome either. Check the only database
             that was written to, or the called service that may have committed on its own.
+        where: Completes the hint "look ..." in the error message if `recorded` is False.
     """
 
     def __init__(
@@ -141,7 +154,9 @@ class OutcomeUnknown(TransactionError):
 class AlreadyDecided(TransactionError):
     """The idempotency key was used before, and that transaction already has an outcome.
 
-    Attributes:
+    The arguments are also attributes.
+
+    Args:
         key: The idempotency key.
         transaction_id: The transaction that used the key.
         outcome: The outcome of that transaction.
@@ -171,7 +186,9 @@ class HeuristicOutcome(TransactionError):
 
     An operator must repair the data.
 
-    Attributes:
+    The arguments are also attributes.
+
+    Args:
         transaction_id: The transaction's id.
         outcome: The decision.
         endings: The branches that contradict the decision, each with its outcome and evidence.
@@ -223,8 +240,11 @@ class SagaCompensated(TransactionError):
     `__cause__` is the exception that triggered compensation: the original exception if its step
     declares it, otherwise a `StepFailed`.
 
-    Attributes:
+    `saga` is also an attribute.
+
+    Args:
         saga: The saga's id.
+        reason: The explanation in the error message.
     """
 
     def __init__(self, saga: str, reason: str) -> None:
@@ -237,8 +257,11 @@ class CompensationFailed(TransactionError):
 
     `__cause__` is set as for `SagaCompensated`.
 
-    Attributes:
+    `saga` and `left` are also attributes.
+
+    Args:
         saga: The saga's id.
+        reason: The explanation in the error message.
         left: Each step that was not undone, with the reason.
     """
 
@@ -257,7 +280,9 @@ class StepFailed(TransactionError):
     The original exception is never raised, because it is not available when the saga resumes in
     another process.
 
-    Attributes:
+    The arguments are also attributes.
+
+    Args:
         error: The class name of the original exception.
         message: The message of the original exception.
     """
@@ -274,7 +299,12 @@ class StepFailed(TransactionError):
 
 
 class NoSuchSaga(TransactionError):
-    """No saga has this id: it was never started, or it finished long ago and was purged."""
+    """No saga has this id: it was never started, or it finished long ago and was purged.
+
+    Args:
+        saga: The saga's id.
+        reason: The explanation in the error message.
+    """
 
     def __init__(self, saga: str, reason: str = "") -> None:
         explanation = (
@@ -285,7 +315,12 @@ class NoSuchSaga(TransactionError):
 
 
 class SagaEnded(TransactionError):
-    """The saga has finished or is compensating, so it accepts no events. Nothing was sent."""
+    """The saga has finished or is compensating, so it accepts no events. Nothing was sent.
+
+    Args:
+        saga: The saga's id.
+        reason: The explanation in the error message.
+    """
 
     def __init__(self, saga: str, reason: str) -> None:
         super().__init__(f"saga {saga} {reason}")
@@ -309,7 +344,10 @@ class IdempotencyKeyConflict(ConfigurationError):
 
     This is a caller error. The first request keeps the key.
 
-    Attributes:
+    `key` and `transaction_id` are also attributes.
+
+    Args:
+        reason: The error message.
         key: The idempotency key.
         transaction_id: The transaction of the first request.
     """

@@ -141,6 +141,17 @@ class Memory:
         return self._open_branches[branch].get(key, self.store.committed.get(key))
 
     async def open(self, binding: ParticipantBinding) -> str:
+        """Attach to a coordinator. See `Participant.open`.
+
+        Args:
+            binding: The coordinator's identity and shared metadata.
+
+        Returns:
+            The identity of the store.
+
+        Raises:
+            ConfigurationError: The participant is already open.
+        """
         if self._binding is not None and self._process != os.getpid():
             await self.close()  # the open state was inherited through a fork
         if self._binding is not None:
@@ -156,6 +167,14 @@ class Memory:
         self._xids.clear()
 
     async def prepare(self, xid: Xid) -> Vote:
+        """Vote on a branch. See `Participant.prepare`.
+
+        Args:
+            xid: The branch to prepare.
+
+        Returns:
+            The vote.
+        """
         writes = self._open_branches.get(xid.branch)
         if writes is None:
             return Vote(VoteKind.ABORTED, reason=f"nothing is open in {self._name} under {xid}")
@@ -166,6 +185,17 @@ class Memory:
         return Vote(VoteKind.PREPARED, token=b"\x01")
 
     async def commit(self, branch: Branch) -> BranchOutcome:
+        """Apply a prepared branch's writes. See `Participant.commit`.
+
+        Args:
+            branch: The branch to commit.
+
+        Returns:
+            How the branch ended.
+
+        Raises:
+            ProtocolError: The branch was not prepared.
+        """
         if branch.id in self.store.prepared:
             self._apply(self.store.prepared.pop(branch.id)[1])
             self.store.ended[branch.id] = Verdict.COMMIT
@@ -183,6 +213,14 @@ class Memory:
         )
 
     async def rollback(self, branch: Branch) -> BranchOutcome:
+        """Discard a branch's writes. See `Participant.rollback`.
+
+        Args:
+            branch: The branch to roll back.
+
+        Returns:
+            How the branch ended.
+        """
         if self.store.ended.get(branch.id) is Verdict.COMMIT:
             return BranchOutcome(BranchOutcomeKind.HEURISTIC_COMMIT, f"{branch.xid} was committed")
         self.store.prepared.pop(branch.id, None)
@@ -190,6 +228,14 @@ class Memory:
         return FINISHED
 
     async def commit_one_phase(self, branch: Branch) -> tuple[Verdict, str, bool]:
+        """Commit a branch without preparing it. See `OnePhase.commit_one_phase`.
+
+        Args:
+            branch: The branch to commit.
+
+        Returns:
+            The verdict, the reason for an abort, and whether a retry may succeed.
+        """
         writes = self._open_branches.get(branch.id)
         if writes is None:
             return Verdict.ABORT, f"nothing is open in {self._name} under {branch.xid}", False
@@ -198,6 +244,7 @@ class Memory:
         return Verdict.COMMIT, "", False
 
     async def recover(self) -> Collection[Branch]:
+        """Return the prepared branches. See `Participant.recover`."""
         log = self._require_binding().log
         xids = [xid for xid, _ in self.store.prepared.values()]
         return [Branch(xid, self._name) for xid in xids if xid.log == log]

@@ -1,4 +1,4 @@
-"""`Sagas`, the entry point for defining and running steps and sagas."""
+"""`Sagas`, the entry point for defining and running steps and sagas, and its synchronous API."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Distributed transactions for Python: the public names.
+"""Distributed transactions for Python: two-phase commit, sagas and locks.
 
-Participants are in `syncpoint.postgres`, `syncpoint.kafka` and `syncpoint.http`, since each needs
-libraries of its own; what a service's tests need is in `syncpoint.testing`.
+Start with `Coordinator` for transactions and locks, and with `Sagas` for sagas. The participants
+have optional dependencies, so they are in separate modules: `syncpoint.postgres`,
+`syncpoint.kafka`, `syncpoint.http` and `syncpoint.lra`. Test helpers are in `syncpoint.testing`.
 """
 
 from __future__ import annotations

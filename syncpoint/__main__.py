@@ -1,4 +1,4 @@
-"""`python -m syncpoint` is the command `syncpoint`."""
+"""Entry point of `python -m syncpoint`, which is equivalent to the `syncpoint` command."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Services that call each other over HTTP as participants; needs the extra `http`."""
+"""Transactions across HTTP services. Requires `syncpoint[http]`.
+
+The caller uses the `Services` participant. The called service installs `TransactionMiddleware`
+(ASGI) or `WSGITransactionMiddleware`.
+"""
 
 from __future__ import annotations
 

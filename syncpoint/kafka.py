@@ -1,4 +1,4 @@
-"""Kafka topics as participants; needs the extra `kafka`."""
+"""The Kafka participant, transactional consumer and outbox relay. Requires `syncpoint[kafka]`."""
 
 from __future__ import annotations
 

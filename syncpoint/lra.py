@@ -1,4 +1,4 @@
-"""Python services in long running actions (MicroProfile LRA); needs the extra `http`."""
+"""Participants in MicroProfile Long Running Actions (LRA). Requires `syncpoint[http]`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""PostgreSQL databases as participants; needs the extra `postgres`."""
+"""The PostgreSQL participant. Requires `syncpoint[postgres]`."""
 
 from __future__ import annotations
 

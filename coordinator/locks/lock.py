@@ -258,7 +258,15 @@ class Lock:
 
 
 class AsyncLock(Lock):
-    """A lock for use with `async with`; see `Coordinator.lock`."""
+    """A lock for use with `async with`; see `Coordinator.lock`.
+
+    Args:
+        coordinator: The coordinator whose decision log stores the lock.
+        names: The names to lock together.
+        ttl: Seconds after which the lock expires unless it is renewed.
+        wait: Seconds to wait for the lock, or None.
+        guards_all: True if every participant that supports fencing checks the token automatically.
+    """
 
     async def renew(self) -> None:
         """Extend the lock to `ttl` seconds from now.

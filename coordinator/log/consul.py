@@ -1,4 +1,7 @@
-"""Decision log in Consul, shared by processes on many machines."""
+"""Decision log in Consul, shared by processes on many machines.
+
+The module also implements `syncpoint check` for the Consul servers.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Decision log in three or five PostgreSQL databases, of which a majority must be up.
 
-`syncpoint check` for a Paxos log: each database, the voting members, and the contents.
-
-No table is created.
+The module also implements `syncpoint check` for this log: each database, the voting members and the
+contents. The check creates no table.
 """
 
 from __future__ import annotations

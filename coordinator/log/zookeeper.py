@@ -1,4 +1,7 @@
-"""Decision log in ZooKeeper, shared by processes on many machines."""
+"""Decision log in ZooKeeper, shared by processes on many machines.
+
+The module also implements `syncpoint check` for the ZooKeeper servers.
+"""
 
 from __future__ import annotations
 

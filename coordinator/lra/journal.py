@@ -1,6 +1,4 @@
-"""Storage of LRAs in the decision log's saga journals, with compare-and-set updates.
-
-Binary encoding of an LRA's journal entries.
+"""Encoding and storage of LRAs in the log's saga journals, with compare-and-set updates.
 
 An entry is a saga journal entry with one extra field, which readers that do not know LRAs ignore.
 They see a saga that they cannot run, either with a pivot step `close` or compensating. Operator

@@ -31,10 +31,18 @@ class PayloadCodec(Protocol):
     """
 
     def encode(self, data: bytes) -> bytes:
-        """Return the bytes to store for `data`. They may differ between calls."""
+        """Return the bytes to store for `data`. They may differ between calls.
+
+        Args:
+            data: The serialized payload.
+        """
 
     def decode(self, data: bytes) -> bytes:
-        """Return the bytes that `encode` was given. Raise any exception if that is impossible."""
+        """Return the bytes that `encode` was given. Raise any exception if that is impossible.
+
+        Args:
+            data: Stored bytes that `encode` returned.
+        """
 
 
 def is_encoded(data: bytes) -> bool:

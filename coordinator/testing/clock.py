@@ -26,7 +26,11 @@ _TIMESTAMP_LENGTH = 13
 
 
 class SagaClock(WorkerClock):
-    """A fake clock for sagas. Create it with `with saga_clock(coordinator) as clock:`."""
+    """A fake clock for sagas. Create it with `with saga_clock(coordinator) as clock:`.
+
+    Args:
+        coordinators: The coordinators whose sagas use this clock.
+    """
 
     def __init__(self, coordinators: tuple[Coordinator, ...]) -> None:
         self._coordinators = coordinators
@@ -85,12 +89,30 @@ class SagaClock(WorkerClock):
     # For sagas.
 
     def now_ms(self) -> int:
+        """Return the fake time in Unix milliseconds."""
         return self._now_ms
 
     def dated(self, run: RunId) -> RunId:
+        """Adjust the timestamp in a new run id to this clock.
+
+        Args:
+            run: A run id generated from the real time.
+
+        Returns:
+            The adjusted run id.
+        """
         return RunId(id_floor(self._now_ms)[:_TIMESTAMP_LENGTH] + run[_TIMESTAMP_LENGTH:])
 
     def ring_at(self, due_ms: int, ring: Callable[[], object]) -> _FakeTimer:
+        """Schedule a callback on the fake clock.
+
+        Args:
+            due_ms: The due time in Unix milliseconds.
+            ring: The callback.
+
+        Returns:
+            A timer that can be cancelled.
+        """
         self._timer_count += 1
         timer = _FakeTimer(ring)
         heappush(self._timers, (due_ms, self._timer_count, timer))
@@ -99,6 +121,11 @@ class SagaClock(WorkerClock):
         return timer
 
     async def pause(self, seconds: float) -> None:
+        """Wait out the backoff before a step is retried.
+
+        Args:
+            seconds: The delay.
+        """
         task, elapsed = asyncio.current_task(), asyncio.get_running_loop().create_future()
         assert task is not None
         timer = self.ring_at(self._now_ms + round(seconds * 1000), lambda: elapsed.set_result(None))

@@ -67,7 +67,13 @@ def crash_at(coordinator: Coordinator, point: str, *, occurrence: int = 1) -> Cr
 
 
 class Crash:
-    """The context manager that `crash_at` returns."""
+    """The context manager that `crash_at` returns.
+
+    Args:
+        coordinator: The coordinator to crash.
+        point: One of `POINTS`.
+        occurrence: Crash when the point is reached for this time, counting from 1.
+    """
 
     def __init__(self, coordinator: Coordinator, point: str, occurrence: int) -> None:
         self._coordinator = coordinator

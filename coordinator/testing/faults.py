@@ -36,6 +36,9 @@ class AnswerLost(ConnectionError):
 class Fault:
     """An active injected fault.
 
+    Args:
+        what: A description of the fault.
+
     Attributes:
         what: A description of the fault.
         struck: The number of calls that it has made fail.

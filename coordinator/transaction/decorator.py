@@ -1,4 +1,4 @@
-"""The implementation of `@coordinator.transactional`.
+"""The implementation of `@coordinator.transactional`, including its retries and per-call locks.
 
 The decorator checks once, at definition time, whether the function is a coroutine function. Any
 other function runs in a synchronous transaction. If it then returns an awaitable or a generator,

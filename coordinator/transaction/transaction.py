@@ -58,7 +58,15 @@ GRACE_SECONDS = 1.0
 
 
 class GlobalTransaction:
-    """A running transaction, as yielded by `async with coordinator.transaction() as txn:`."""
+    """A running transaction, as yielded by `async with coordinator.transaction() as txn:`.
+
+    Args:
+        engine: The engine that runs the transaction.
+        driver: The driver of its commit protocol.
+        timeout: Seconds allowed for the work and the commit.
+        blocking: True for a synchronous transaction.
+        outer: The enclosing transaction, if any.
+    """
 
     def __init__(
         self,
@@ -167,7 +175,11 @@ class GlobalTransaction:
         return self._driver.core.phase is Phase.ENDED
 
     def belongs_to(self, engine: TransactionEngine) -> bool:
-        """Return True if `engine` runs this transaction."""
+        """Return True if `engine` runs this transaction.
+
+        Args:
+            engine: The engine of an open coordinator.
+        """
         return self._engine is engine
 
     def __repr__(self) -> str:
@@ -283,6 +295,9 @@ class GlobalTransaction:
         """Propose abort for a prepared transaction of a lock's former holder.
 
         Recovery then completes its branches according to the decision that the log holds.
+
+        Args:
+            xid: A prepared branch of the former holder's transaction.
         """
         if xid.log == self.log_id:
             await self._engine.log.propose(Proposal(xid.transaction, Decision(Verdict.ABORT)))
@@ -613,7 +628,11 @@ class GlobalTransaction:
             self.note_outcome(cancelled)
 
     def note_outcome(self, error: BaseException) -> None:
-        """Add a note with the transaction's id and outcome to `error`."""
+        """Add a note with the transaction's id and outcome to `error`.
+
+        Args:
+            error: The exception that leaves the transaction block.
+        """
         error.add_note(f"transaction {self._driver.core.id}: {self._driver.outcome}")
 
     @property

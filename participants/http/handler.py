@@ -1,4 +1,7 @@
-"""Framework-independent logic of a called service: validate calls, vote and run phase two."""
+"""Framework-independent logic of a called service: validate calls, vote and run phase two.
+
+`ExpiringMap` remembers recent calls for a limited time.
+"""
 
 from __future__ import annotations
 

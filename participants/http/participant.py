@@ -96,6 +96,10 @@ class Services:
         """Return the transaction to propagate to `url`, or None if there is none or `url` is
         foreign.
 
+        Args:
+            url: The URL of the request.
+            blocking: True if the client is synchronous.
+
         Raises:
             TransactionError: The transaction can no longer commit, or the client is synchronous and
                 the transaction is not, or vice versa.
@@ -115,7 +119,11 @@ class Services:
         return transaction
 
     def fences_for(self, url: httpx.URL) -> dict[str, str]:
-        """Return the fencing header for the locks held here, if `url` is one of the services."""
+        """Return the fencing header for the locks held here, if `url` is one of the services.
+
+        Args:
+            url: The URL of the request.
+        """
         return {} if self._find_base_url(url) is None else fence_headers()
 
     async def begin(
@@ -123,6 +131,13 @@ class Services:
     ) -> tuple[RemoteService, CallMessage]:
         """Start a call, on the transaction's event loop. Returns the service and the header
         message.
+
+        Args:
+            transaction: The calling transaction.
+            url: The URL of the request.
+
+        Returns:
+            The called service, and the message for the request header.
         """
         base = self._find_base_url(url)
         assert base is not None and self._sender is not None
@@ -141,6 +156,14 @@ class Services:
     # Participant interface. `RemoteService` finishes the remote branches; there are no local ones.
 
     async def open(self, binding: ParticipantBinding) -> str:
+        """Create the HTTP transport for phase two. See `Participant.open`.
+
+        Args:
+            binding: The coordinator's identity and shared metadata.
+
+        Returns:
+            The identity of this participant.
+        """
         self._binding = binding
         # A bare transport takes half the CPU time per request of an httpx client.
         self._sender = httpx.AsyncHTTPTransport(
@@ -154,14 +177,38 @@ class Services:
             await sender.aclose()
 
     async def prepare(self, xid: Xid) -> Vote:
+        """Reject the call: branches belong to the called services, not to this participant.
+
+        Args:
+            xid: The branch to prepare.
+
+        Raises:
+            ProtocolError: Always.
+        """
         raise ProtocolError(
             f"{self._name} has no branch {xid}: called services vote in their responses"
         )
 
     async def commit(self, branch: Branch) -> BranchOutcome:
+        """Reject the call: branches belong to the called services, not to this participant.
+
+        Args:
+            branch: The branch to commit.
+
+        Raises:
+            ProtocolError: Always.
+        """
         raise ProtocolError(f"{self._name} has no branch {branch.xid}")
 
     async def rollback(self, branch: Branch) -> BranchOutcome:
+        """Reject the call: branches belong to the called services, not to this participant.
+
+        Args:
+            branch: The branch to roll back.
+
+        Raises:
+            ProtocolError: Always.
+        """
         raise ProtocolError(f"{self._name} has no branch {branch.xid}")
 
     async def recover(self) -> Collection[Branch]:
@@ -169,7 +216,15 @@ class Services:
         return ()
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
-        """Check that each service responds and would participate. See `Checkable.check`."""
+        """Check that each service responds and would participate. See `Checkable.check`.
+
+        Args:
+            log: The id of the decision log, if known.
+            settings: The coordinator's settings.
+
+        Returns:
+            The findings.
+        """
         async with httpx.AsyncClient(
             verify=self.verify, timeout=SECOND_PHASE_TIMEOUT, trust_env=False
         ) as client:
@@ -177,7 +232,15 @@ class Services:
             return await asyncio.gather(*checks)
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """Describe a transaction's unanswered calls. See `WaitReporter.waits_of`."""
+        """Describe a transaction's unanswered calls. See `WaitReporter.waits_of`.
+
+        Args:
+            transaction: The transaction's id.
+            seconds: The time limit for the diagnosis.
+
+        Returns:
+            One description for each wait.
+        """
         called = [
             services
             for key, services in self._remote_services.items()

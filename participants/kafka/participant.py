@@ -240,7 +240,15 @@ class Kafka:
     # Participant interface.
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
-        """Find the outbox database among the coordinator's participants. See `Meets`."""
+        """Find the outbox database among the coordinator's participants. See `Meets`.
+
+        Args:
+            participants: The coordinator's participants, by name.
+
+        Raises:
+            ConfigurationError: The outbox is misconfigured, or two participants conflict over one
+                cluster.
+        """
         if self.outbox is None:
             return
         self.outbox.meet(participants)
@@ -307,7 +315,14 @@ class Kafka:
             await manager.close()
 
     async def prepare(self, xid: Xid) -> Vote:
-        """Vote once all records and offsets are acknowledged. See `Participant.prepare`."""
+        """Vote once all records and offsets are acknowledged. See `Participant.prepare`.
+
+        Args:
+            xid: The branch to prepare.
+
+        Returns:
+            The vote.
+        """
         manager = self._require_manager()
         open_branch = manager.open_branches.get(xid.branch)
         if open_branch is None:
@@ -320,7 +335,17 @@ class Kafka:
             return vote
 
     async def commit(self, branch: Branch) -> BranchOutcome:
-        """Commit a branch. See `Participant.commit`. `KafkaUnavailable` may be retried."""
+        """Commit a branch. See `Participant.commit`. `KafkaUnavailable` may be retried.
+
+        Args:
+            branch: The branch to commit.
+
+        Returns:
+            How the branch ended.
+
+        Raises:
+            ProtocolError: The branch was not prepared.
+        """
         manager = await self._connected_manager()
         open_branch = manager.open_branches.get(branch.id)
         if open_branch is not None:
@@ -338,7 +363,11 @@ class Kafka:
         return ending
 
     def prepare_at_once(self, xid: Xid) -> SendRequest | None:
-        """Return the fast-path prepare, if available. See `FastPathParticipant.prepare_at_once`."""
+        """Return the fast-path prepare, if available. See `FastPathParticipant.prepare_at_once`.
+
+        Args:
+            xid: The branch to prepare.
+        """
         manager = self._require_manager()
         open_branch = manager.open_branches.get(xid.branch)
         send = None if open_branch is None else open_branch.prepare_nowait()
@@ -356,7 +385,11 @@ class Kafka:
         return prepare
 
     def commit_at_once(self, branch: Branch) -> SendRequest | None:
-        """Return the fast-path commit, if available. See `FastPathParticipant.commit_at_once`."""
+        """Return the fast-path commit, if available. See `FastPathParticipant.commit_at_once`.
+
+        Args:
+            branch: The branch to commit.
+        """
         manager = self._require_manager()
         send = manager.completer.commit_nowait(branch) if manager.is_recent(branch.id) else None
         if send is None:
@@ -373,7 +406,14 @@ class Kafka:
         return commit
 
     async def rollback(self, branch: Branch) -> BranchOutcome:
-        """Roll back a branch. See `Participant.rollback`. `KafkaUnavailable` may be retried."""
+        """Roll back a branch. See `Participant.rollback`. `KafkaUnavailable` may be retried.
+
+        Args:
+            branch: The branch to roll back.
+
+        Returns:
+            How the branch ended.
+        """
         manager = await self._connected_manager()
         open_branch = manager.open_branches.get(branch.id)
         if open_branch is not None:
@@ -396,6 +436,16 @@ class Kafka:
         """Resolve a last resource. See `LastResource.ask`.
 
         EndTxn is the decision; the broker serializes competing commits and aborts.
+
+        Args:
+            branch: The branch whose outcome decides the transaction.
+            commit: True to request a commit, False to request an abort.
+
+        Returns:
+            The decision, which may differ from the request.
+
+        Raises:
+            ProtocolError: The branch was not prepared.
         """
         manager = await self._connected_manager()
         open_branch = manager.open_branches.get(branch.id)
@@ -419,12 +469,28 @@ class Kafka:
     # Diagnostics.
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
-        """Check the brokers, topics and outbox. See `Checkable.check`."""
+        """Check the brokers, topics and outbox. See `Checkable.check`.
+
+        Args:
+            log: The id of the decision log, if known.
+            settings: The coordinator's settings.
+
+        Returns:
+            The findings.
+        """
         findings = await check_cluster(self._name, self.location, self.mode, log, settings)
         return findings if self.outbox is None else [*findings, *await self.outbox.check()]
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """Describe a transaction's unacknowledged sends. See `WaitReporter.waits_of`."""
+        """Describe a transaction's unacknowledged sends. See `WaitReporter.waits_of`.
+
+        Args:
+            transaction: The transaction's id.
+            seconds: The time limit for the diagnosis.
+
+        Returns:
+            One description for each wait.
+        """
         open_branches = [] if self._manager is None else self._manager.open_branches.values()
         descriptions = [
             open_branch.producer.wait_description
@@ -438,7 +504,14 @@ class Kafka:
         return acl_commands(self._name, self.location)
 
     async def holdings(self, branches: Collection[Branch]) -> Sequence[ResourceBranchState]:
-        """Describe the branches' state at the brokers. See `BranchStateReporter.holdings`."""
+        """Describe the branches' state at the brokers. See `BranchStateReporter.holdings`.
+
+        Args:
+            branches: The branches to describe.
+
+        Returns:
+            The state of the branches.
+        """
         manager = await self._connected_manager()
         located = [await manager.completer.with_token(branch) for branch in branches]
         return await describe_branches(self._name, manager.cluster, str(self.location), located)

@@ -2,11 +2,10 @@
 
 All of it belongs to one event loop, to which the threads of synchronous transactions submit work.
 
-Check, when a participant opens, that the brokers support its mode.
-
-The supported API versions reveal the broker version. InitProducerId reveals whether a timeout is
-allowed: it returns error 50 above `transaction.max.timeout.ms` (KIP-98). A mode is never silently
-downgraded, and each error names the fix.
+When the participant opens, this module checks that the brokers support its mode. The supported API
+versions reveal the broker version. InitProducerId reveals whether a timeout is allowed: it returns
+error 50 above `transaction.max.timeout.ms` (KIP-98). A mode is never silently downgraded, and each
+error names the fix.
 """
 
 from __future__ import annotations

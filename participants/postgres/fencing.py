@@ -2,6 +2,8 @@
 
 The check is an ordinary statement of the branch, so its lock waits are diagnosed and the deadline
 applies. While it is blocked by a previous lock holder, that holder's transaction is aborted.
+
+`fenced` and `fenced_blocking` run a local transaction that begins with this check.
 """
 
 from __future__ import annotations

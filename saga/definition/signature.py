@@ -3,10 +3,9 @@
 Annotations are resolved at definition time. Forward references are resolved, and their errors
 reported, when they are first needed.
 
-The instances whose methods are steps and sagas: one per class in each process.
-
-`self` is not recorded. The process that continues a saga uses its own registered instance, so a
-call through any other instance would run on a different object after a crash.
+If steps and sagas are methods, each process registers one instance per class. `self` is not
+recorded. The process that continues a saga uses its own registered instance, so a call through any
+other instance would run on a different object after a crash.
 """
 
 from __future__ import annotations

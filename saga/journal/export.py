@@ -1,7 +1,7 @@
 """Read the journals of unfinished sagas from a log, and write and read them as a file.
 
 The file is JSON Lines: a header, one line for each saga, and a trailer with their number, which
-reveals a truncated file. Start records and entries keep the bytes and checksums of `saga.codec`.
+reveals a truncated file. Start records and entries keep the bytes and checksums of `codec`.
 """
 
 from __future__ import annotations

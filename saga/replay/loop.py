@@ -7,11 +7,9 @@ order. Loop methods that would do I/O raise an error.
 
 The design follows Temporal's workflow event loop.
 
-Make `asyncio.as_completed` start coroutines in list order on a saga's event loop.
-
-It puts them into a set and starts them in the order of their memory addresses, which differs
-between replays. Unlike tasks, coroutines cannot be given a hash, so the loop looks up the original
-list.
+The loop also makes `asyncio.as_completed` start coroutines in list order. That function puts them
+into a set and starts them in the order of their memory addresses, which differs between replays.
+Unlike tasks, coroutines cannot be given a hash, so the loop looks up the original list.
 """
 
 from __future__ import annotations

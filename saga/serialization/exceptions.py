@@ -4,10 +4,9 @@ A step's declared errors are reconstructed as their own class, even in another p
 step lists the classes. For any other exception the journal stores the class name and the message,
 and no class is looked up by that name.
 
-Encode the arguments and attributes of a declared exception, and restore them.
-
-They are decoded by the annotations of the exception's class and its `__init__`; plain values need
-none. Of any other value only the text is stored, and using it raises an error that explains this.
+A declared exception's arguments and attributes are stored too. They are decoded by the annotations
+of the exception's class and its `__init__`; plain values need none. Of any other value only the
+text is stored, and using it raises an error that explains this.
 """
 
 from __future__ import annotations

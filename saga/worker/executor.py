@@ -3,10 +3,8 @@
 Any exception from a function becomes an outcome. An outage of the log or of a participant says
 nothing about the step, and does not use up an attempt.
 
-Recognize errors caused by the network or by a temporarily busy or unavailable server.
-
-Such an error says nothing about the request itself, so the step is retried before the saga is
-compensated.
+An error caused by the network or by a temporarily busy or unavailable server says nothing about the
+request itself, so the step is retried before the saga is compensated.
 """
 
 from __future__ import annotations

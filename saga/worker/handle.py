@@ -1,4 +1,7 @@
-"""The implementations of `Handle`, which turn a saga's outcome into a result or an exception."""
+"""The implementations of `Handle`, which turn a saga's outcome into a result or an exception.
+
+A handle either refers to a run that this process started, or looks a saga up by its id.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
 """The context of the running step or compensation, and the API that its code can use.
 
-Like the current transaction, it is stored in a context variable.
+Like the current transaction, the context is stored in a context variable.
+
+The module also defines the errors for an attempt that times out or discards a coroutine.
 """
 
 from __future__ import annotations

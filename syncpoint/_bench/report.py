@@ -1,4 +1,4 @@
-"""Print benchmark results as tables, or as one JSON object per line."""
+"""Evaluate benchmark targets, and print results as tables or as one JSON object per line."""
 
 from __future__ import annotations
 

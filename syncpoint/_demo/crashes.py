@@ -1,4 +1,7 @@
-"""The demo's three crash scenarios: kill a transfer, inspect the servers, and recover."""
+"""The demo's three crash scenarios: kill a transfer, inspect the servers, and recover.
+
+The module also generates concurrent transfers as traffic.
+"""
 
 from __future__ import annotations
 

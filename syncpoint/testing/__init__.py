@@ -1,4 +1,8 @@
-"""For a service's own tests; see `docs/testing.md`."""
+"""Helpers for testing applications that use Syncpoint. See `docs/testing.md`.
+
+They include an in-memory coordinator and participant, fault and crash injection, a fake clock for
+sagas, and replay checks.
+"""
 
 from __future__ import annotations
 

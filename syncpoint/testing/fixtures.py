@@ -1,7 +1,8 @@
-"""Fixtures for pytest, with or without a plugin for asyncio.
+"""Fixtures for pytest, which work with or without an asyncio plugin.
 
-# conftest.py
-pytest_plugins = ["syncpoint.testing.fixtures"]
+Enable them in `conftest.py`:
+
+    pytest_plugins = ["syncpoint.testing.fixtures"]
 """
 
 from __future__ import annotations

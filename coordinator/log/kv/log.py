@@ -4,6 +4,8 @@ Every change is one store transaction that compares the values it depends on. No
 an earlier read, a lease or a clock. Concurrent proposals share a transaction.
 
 After a lost response the transaction is retried for up to five seconds, and finds its own writes.
+
+The module also raises the horizon and purges the finished records below it.
 """
 
 from __future__ import annotations

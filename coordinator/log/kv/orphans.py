@@ -1,4 +1,4 @@
-"""Deletion of the parts of large values that no key refers to; see `coordinator.stores.parts`.
+"""Deletion of the parts of large values that no key refers to; see `stores.chunked`.
 
 Interrupted writes and deletions leave such orphans, and release 0.2.0 never deleted any part.
 """

@@ -5,9 +5,8 @@ requests share a transaction. SQLite keeps `-wal` and `-shm` files next to the l
 `.lock` file. None may be deleted, copied or opened by another library while the log is open. See
 `writer` for the handling of full disks, I/O errors and corruption.
 
-Batching of one event loop's requests for the SQLite writer thread.
-
-One batch is in flight at a time. Requests that arrive meanwhile form the next one.
+`SQLiteBatcher` batches one event loop's requests for the writer thread. One batch is in flight at a
+time. Requests that arrive meanwhile form the next one.
 """
 
 from __future__ import annotations

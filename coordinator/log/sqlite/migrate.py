@@ -1,6 +1,7 @@
-"""Export of an SQLite log as the keys of a key-value log, for `syncpoint log copy`.
+"""Export and import of an SQLite log as the keys of a key-value log, for `syncpoint log copy`.
 
-No other process has the file open during the export. It is marked as moved and never used again.
+No other process has the source file open during an export. It is marked as moved and never used
+again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Queries about cluster members."""
+"""Queries about cluster members, and the operator action that drains one."""
 
 from __future__ import annotations
 

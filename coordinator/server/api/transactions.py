@@ -1,11 +1,10 @@
-"""Transaction queries for the HTTP API and the dashboard.
+"""Transaction queries and operator actions for the HTTP API and the dashboard.
 
 Lists come from the latest poll; a single transaction is read live.
 
-Operator actions on transactions: retry, resolve and acknowledge, singly or in bulk.
-
-These call the same functions as the CLI. Every action supports a dry run and requires a reason and
-the version that the caller saw, so that it is never based on stale state.
+The actions are retry, resolve and acknowledge, singly or in bulk. They call the same functions as
+the CLI. Every action supports a dry run and requires a reason and the version that the caller saw,
+so that it is never based on stale state.
 """
 
 from __future__ import annotations

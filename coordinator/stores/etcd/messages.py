@@ -1,13 +1,11 @@
-"""Direct protobuf encoding of the few etcd requests that the log needs.
+"""Direct protobuf encoding and decoding of the few etcd messages that the log needs.
 
 The protobuf library creates an object for every field. A decision log sends transactions of
 hundreds of small operations, for which that costs ten times as much as these functions. Also, two
 packages that both bundle etcd's definitions cannot be imported together. Field numbers are from
 `api/etcdserverpb/rpc.proto` in etcd's repository.
 
-Direct protobuf decoding of etcd's responses; `requests` explains why no library is used.
-
-Unknown fields are skipped. Malformed input raises `ValueError`.
+Decoding skips unknown fields. Malformed input raises `ValueError`.
 """
 
 from __future__ import annotations

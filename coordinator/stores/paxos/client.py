@@ -1,4 +1,7 @@
-"""The Paxos store's client, which executes the plans of `Proposer` against the databases."""
+"""The Paxos store's client, which executes the plans of `Proposer` against the databases.
+
+The module also creates the tables in those databases.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A key-value store in ZooKeeper.
+"""A key-value store in ZooKeeper, and queries for the status of its servers.
 
 Each read is preceded by a check that must pass through the quorum, because a partitioned server
 would otherwise return stale data. Later reads on the same connection are at least as recent.

@@ -43,7 +43,10 @@ _SASL_ERRORS: dict[int, str] = {
 class KafkaUnavailable(TransactionError):
     """The brokers timed out or are temporarily unavailable. The call may be retried.
 
-    Attributes:
+    `sent` is also an attribute.
+
+    Args:
+        message: The error message.
         sent: False if the request certainly did not reach a broker.
     """
 

@@ -3,6 +3,8 @@
 A full server rejects a connection immediately, which fails a transaction. A full pooler such as
 PgBouncer silently queues it instead, so a slow response means the same. In both cases the limit
 drops, the coordinator admits fewer transactions, and the limit then grows by one per interval.
+
+Participants on the same server are grouped, because they compete for its connections.
 """
 
 from __future__ import annotations

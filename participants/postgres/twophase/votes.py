@@ -1,17 +1,14 @@
-"""Build votes, and the reasons for a no vote.
+"""The pre-commit check of a branch, its vote, and the reasons for a no vote.
 
 Server messages may quote row data, so the caller gets the message and the logs only the SQLSTATE.
 
-Hints for work that PostgreSQL cannot prepare. No I/O.
+A no vote includes a hint if PostgreSQL cannot prepare the work. A short transaction on this
+database alone commits without PREPARE, so the same work succeeds there. A trigger, function or
+library may have done the work without the user's knowledge. `docs/transactions.md` lists all cases.
 
-A short transaction on this database alone commits without PREPARE, so the same work succeeds there.
-A trigger, function or library may have done the work without the user's knowledge.
-`docs/transactions.md` lists all cases.
-
-The pre-commit check, which reads a branch's state and readies it for PREPARE or COMMIT.
-
-If the database has foreign tables, the branch's locks are read too, because nothing else reveals
-writes to other databases. Otherwise that query is skipped: it costs more than all the rest.
+The pre-commit check reads a branch's state and readies it for PREPARE or COMMIT. If the database
+has foreign tables, the branch's locks are read too, because nothing else reveals writes to other
+databases. Otherwise that query is skipped: it costs more than all the rest.
 """
 
 from __future__ import annotations
