@@ -24,11 +24,21 @@ from ..participant import Participant
 from .assertions import assert_atomic, assert_atomic_blocking
 from .clock import SagaClock, saga_clock
 from .crash import POINTS, Crash, Crashed, crash_at
-from .faults import AnswerLost, Fault, lose_answer, refuse, unreachable
+from .faults import (
+    AnswerLost,
+    Fault,
+    ResponseLost,
+    lose_answer,
+    lose_response,
+    refuse,
+    unreachable,
+    vote_no,
+)
 from .replay import assert_replays, assert_replays_blocking, check_replay
 from .rollback import rolled_back, rolled_back_blocking
 
 __all__ = [
+    "FAST_SETTINGS",
     "POINTS",
     "QUICK",
     "AnswerLost",
@@ -39,6 +49,7 @@ __all__ = [
     "MemoryStore",
     "ReplayProblem",
     "ReplayReport",
+    "ResponseLost",
     "SagaClock",
     "assert_atomic",
     "assert_atomic_blocking",
@@ -48,14 +59,16 @@ __all__ = [
     "coordinator",
     "crash_at",
     "lose_answer",
+    "lose_response",
     "refuse",
     "rolled_back",
     "rolled_back_blocking",
     "saga_clock",
     "unreachable",
+    "vote_no",
 ]
 
-QUICK = Settings(
+FAST_SETTINGS = Settings(
     timeout=10.0,
     max_timeout=30.0,
     retention=120.0,
@@ -71,7 +84,7 @@ unenlisted write during a transaction raises an error.
 """
 
 
-def coordinator(*participants: Participant, settings: Settings = QUICK) -> Coordinator:
+def coordinator(*participants: Participant, settings: Settings = FAST_SETTINGS) -> Coordinator:
     """Create a coordinator with a new in-memory log, which survives closing and simulated crashes.
 
     Args:
@@ -83,3 +96,7 @@ def coordinator(*participants: Participant, settings: Settings = QUICK) -> Coord
     """
     log = f"memory:testing-{secrets.token_hex(8)}"
     return Coordinator(log, cluster="testing", participants=participants, settings=settings)
+
+
+# An alias for the name of earlier releases.
+QUICK = FAST_SETTINGS

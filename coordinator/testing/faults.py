@@ -53,7 +53,9 @@ class Fault:
 
 
 @contextmanager
-def lose_answer(target: Participant | Coordinator, verb: str, *, times: int = 1) -> Iterator[Fault]:
+def lose_response(
+    target: Participant | Coordinator, verb: str, *, times: int = 1
+) -> Iterator[Fault]:
     """Let a call take effect, and then fail it as if its response had been lost.
 
     Args:
@@ -90,7 +92,7 @@ def lose_answer(target: Participant | Coordinator, verb: str, *, times: int = 1)
 
 
 @contextmanager
-def refuse(
+def vote_no(
     participant: Participant,
     reason: str = "refused by the test",
     *,
@@ -215,3 +217,11 @@ def _decline_fast_path(*_: object) -> None:
 def _assert_triggered(fault: Fault) -> None:
     if not fault.struck:
         raise AssertionError(f"{fault.what} was never asked for in the block: nothing was tested")
+
+
+# Saga journals store the class name, so the class keeps its released name.
+ResponseLost = AnswerLost
+
+# Aliases for the names of earlier releases.
+lose_answer = lose_response
+refuse = vote_no

@@ -58,6 +58,10 @@ ALIASES = (
     ("participants.postgres.embedded", "STOP_SECONDS_MAX", "STOP_TIMEOUT"),
     ("participants.postgres.embedded", "give_to_server", "chown_to_server_user"),
     ("saga", "State", "SagaState"),
+    ("testing", "AnswerLost", "ResponseLost"),
+    ("testing", "QUICK", "FAST_SETTINGS"),
+    ("testing", "lose_answer", "lose_response"),
+    ("testing", "refuse", "vote_no"),
 )
 """The module below `syncpoint`, the former name and the standard name."""
 
