@@ -69,6 +69,13 @@ class Lock:
 
     Pass this object to code that works on behalf of the holder. Tasks of one process are separate
     owners, so a task that locked the same name again would wait for the holder.
+
+    Args:
+        coordinator: The coordinator whose decision log stores the lock.
+        names: The names to lock together.
+        ttl: Seconds after which the lock expires unless it is renewed.
+        wait: Seconds to wait for the lock, or None.
+        guards_all: True if every participant that supports fencing checks the token automatically.
     """
 
     def __init__(
@@ -258,15 +265,7 @@ class Lock:
 
 
 class AsyncLock(Lock):
-    """A lock for use with `async with`; see `Coordinator.lock`.
-
-    Args:
-        coordinator: The coordinator whose decision log stores the lock.
-        names: The names to lock together.
-        ttl: Seconds after which the lock expires unless it is renewed.
-        wait: Seconds to wait for the lock, or None.
-        guards_all: True if every participant that supports fencing checks the token automatically.
-    """
+    """A lock for use with `async with`; see `Coordinator.lock`."""
 
     async def renew(self) -> None:
         """Extend the lock to `ttl` seconds from now.

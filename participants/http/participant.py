@@ -129,8 +129,7 @@ class Services:
     async def begin(
         self, transaction: GlobalTransaction, url: httpx.URL
     ) -> tuple[RemoteService, CallMessage]:
-        """Start a call, on the transaction's event loop. Returns the service and the header
-        message.
+        """Start a call, on the transaction's event loop.
 
         Args:
             transaction: The calling transaction.
