@@ -25,23 +25,28 @@ CHECK_SECONDS = 60.0
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.ballots", description=__doc__)
-    parser.add_argument("--histories", type=int, default=20_000, help="so many with all rules")
-    parser.add_argument("--rules", action="store_true", help="find a history for each rule anew")
+    parser.add_argument(
+        "--histories", type=int, default=20_000, help="histories to run with all rules"
+    )
+    parser.add_argument("--rules", action="store_true", help="search for a new seed for each rule")
     parser.add_argument("--suites", action="store_true", help="on servers that are killed, too")
     arguments = parser.parse_args()
-    began = time.monotonic()
-    wrong = [seed for seed in range(arguments.histories) if breaks(seed)]
-    seconds = time.monotonic() - began
-    print(f"{arguments.histories} histories in {seconds:.0f} s; contradictions: {wrong or 'none'}")
+    started = time.monotonic()
+    failing_seeds = [seed for seed in range(arguments.histories) if breaks(seed)]
+    seconds = time.monotonic() - started
+    print(
+        f"{arguments.histories} histories in {seconds:.0f} s; contradictions: "
+        f"{failing_seeds or 'none'}"
+    )
     if arguments.rules:
         for name in (name for name, rule in RULES.items() if rule.seed is not None):
             print(f"{name:16}{search(range(100_000), name)}", flush=True)
     failures = suites() if arguments.suites else 0
-    return 1 if wrong or failures else 0
+    return 1 if failing_seeds or failures else 0
 
 
 def suites() -> int:
-    """Every check with a dead database, and while one after the other is killed."""
+    """Run every check with one dead database, then while the databases are killed in turn."""
     with EmbeddedDatabases() as databases:
         servers = databases.each
         dead = asyncio.run(
@@ -69,13 +74,13 @@ async def while_killed(servers: Servers) -> int:
     return await checking
 
 
-async def check_all(how: str, urls: list[str], *, again: bool = False) -> int:
+async def check_all(label: str, urls: list[str], *, again: bool = False) -> int:
     failures = 0
     for (name, check), url in zip({**CHECKS, **JOURNAL_CHECKS}.items(), urls, strict=True):
-        where = PaxosURL.parse(url)
+        paxos_url = PaxosURL.parse(url)
         if again:
-            await _made(where)
-        place = Place(lambda where=where: PaxosLog(where))  # type: ignore[misc]
+            await _made(paxos_url)
+        place = Place(lambda paxos_url=paxos_url: PaxosLog(paxos_url))  # type: ignore[misc]
         try:
             async with asyncio.timeout(CHECK_SECONDS):
                 await check(place)
@@ -84,14 +89,14 @@ async def check_all(how: str, urls: list[str], *, again: bool = False) -> int:
             print(f"{name}: {type(error).__name__}: {error}", flush=True)
         finally:
             await place.close()
-    print(f"while {how}: {len(urls) - failures} of {len(urls)} checks passed", flush=True)
+    print(f"while {label}: {len(urls) - failures} of {len(urls)} checks passed", flush=True)
     return failures
 
 
-async def _made(where: PaxosURL) -> None:
-    """To make a log, all databases have to answer."""
+async def _made(paxos_url: PaxosURL) -> None:
+    """Create the log, retrying until all databases respond, as creation requires."""
     while True:
-        log = PaxosLog(where)
+        log = PaxosLog(paxos_url)
         try:
             await log.open()
         except Exception:

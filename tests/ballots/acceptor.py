@@ -1,4 +1,4 @@
-"""A database of the log as a model: what `coordinator.paxos.statements` does in SQL."""
+"""In-memory model of a Paxos acceptor, mirroring the SQL in `coordinator.stores.paxos.sql`."""
 
 from __future__ import annotations
 
@@ -34,11 +34,11 @@ NOBODY: frozenset[str] = frozenset()
 
 
 class Broken(AssertionError):
-    """A promise of the log was broken."""
+    """A guarantee of the log was violated."""
 
 
 class Write(msgspec.Struct, frozen=True):
-    """Puts a value unless one stands, or deletes what stands."""
+    """A write that sets a key if it is absent, or deletes it if `value` is None."""
 
     key: str
     value: str | None
@@ -48,7 +48,7 @@ History = tuple[Write, ...]
 
 
 class Copied(msgspec.Struct, frozen=True):
-    """What a primary shows to a database that joins."""
+    """The state that a primary sends to a joining database."""
 
     state: AcceptorState
     rows: tuple[EntryRow, ...]
@@ -56,7 +56,7 @@ class Copied(msgspec.Struct, frozen=True):
 
 
 class Tables(msgspec.Struct, frozen=True):
-    """What is on disk, and `history`: all writes in the order of slots, which no request reads."""
+    """The stored tables, plus `history`: all writes in slot order, which no request reads."""
 
     state: AcceptorState
     rows: tuple[EntryRow, ...] = ()
@@ -64,13 +64,13 @@ class Tables(msgspec.Struct, frozen=True):
 
 
 class Acceptor:
-    """Each request is one transaction. `has` tells which rules hold."""
+    """One database; each request is one transaction. `has(rule)` is true for enabled rules."""
 
     def __init__(self, id: str, has: Callable[[str], bool]) -> None:
         self._has = has
         self._nonces = 0
-        nothing = AcceptorState(id, 0, 0, 0, 0, 0, False, NOBODY, NOBODY, NOBODY, False, f"{id}0")
-        self.tables = self.disk = Tables(nothing)
+        initial = AcceptorState(id, 0, 0, 0, 0, 0, False, NOBODY, NOBODY, NOBODY, False, f"{id}0")
+        self.tables = self.disk = Tables(initial)
 
     @property
     def state(self) -> AcceptorState:
@@ -78,14 +78,14 @@ class Acceptor:
         return state if self._has("votes") else _changed(state, votes=True)
 
     def do(self, request: AcceptorRequest) -> Any:
-        answer = self._do(request)
+        response = self._do(request)
         if self._has("commit first") or not isinstance(request, Append):
             self.disk = self.tables
         self.check()
-        return answer
+        return response
 
     def check(self) -> None:
-        """The table shows what the history says."""
+        """Verify that the rows match the history."""
         state: dict[str, str] = {}
         for write in self.tables.history:
             if write.value is None:
@@ -95,10 +95,10 @@ class Acceptor:
         if state != self._standing():
             raise Broken(f"{self.state.id} shows {self._standing()} after {self.tables.history}")
 
-    # What happens to a database.
+    # Faults and maintenance.
 
     def crash(self, backup: Tables | None = None) -> None:
-        """It comes back with what was on disk, or with a backup."""
+        """Restart from the state on disk, or from `backup`."""
         self._nonces += 1
         tables = backup or self.disk
         nonce = f"{self.state.id}{self._nonces}"
@@ -142,12 +142,12 @@ class Acceptor:
                 is_new = state.promised < ballot
                 if state.votes and (is_new or (state.promised == ballot and not self._has("once"))):
                     return self._set(_changed(state, promised=ballot))
-            case StartBallot(ballot, members, former, admits):
+            case StartBallot(ballot, members, previous, admits):
                 if state.votes and state.promised == ballot:
                     return self._set(
                         _changed(
                             state, ballot=ballot, is_primary=True, members=members, admits=admits,
-                            former=former if self._has("open") else members,
+                            former=previous if self._has("open") else members,
                         )
                     )  # fmt: skip
             case OpenBallot(ballot):
@@ -193,8 +193,8 @@ class Acceptor:
         for write in append.work:
             last += 1
             history += (write,)
-            stands = write.key in self._standing()
-            if stands == (write.value is None):
+            exists = write.key in self._standing()
+            if exists == (write.value is None):
                 rows.append(EntryRow(write.key, last, last, write.value))
         chosen = max(self.state.chosen, append.known)
         self._set(
@@ -227,7 +227,7 @@ class Acceptor:
         return LogPosition(state.id, accept.ballot, last)
 
     def copy(self, ballot: int) -> Copied | None:
-        """At the primary, for one that joins."""
+        """Return the primary's state for a joining database."""
         state = self.state
         if not (state.votes and state.is_primary and state.ballot == ballot):
             return None
@@ -262,8 +262,8 @@ class Acceptor:
     def _noted(self, state: AcceptorState, request: Append | Accept) -> AcceptorState:
         notes = dict(state.notes)
         for note in request.notes:
-            former = notes.get(note.id)
-            if former is None or (former.ballot, former.last) < (note.ballot, note.last):
+            previous = notes.get(note.id)
+            if previous is None or (previous.ballot, previous.last) < (note.ballot, note.last):
                 notes[note.id] = note
         return _changed(state, notes=notes)
 

@@ -1,4 +1,4 @@
-"""The rules of the agreement, and what goes wrong without each of them."""
+"""The rules of the Paxos protocol, and the failure that occurs without each of them."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class ReadsShortLog(Proposer):
 
 
 class Everybody(frozenset[str]):
-    """All nonces that there may be."""
+    """A set that contains every nonce."""
 
     def __contains__(self, _: object) -> bool:
         return True
@@ -80,7 +80,7 @@ class Everybody(frozenset[str]):
 
 
 class AtOnce(Proposer):
-    """It believes nobody, so that every crash leads to a copy."""
+    """A proposer that never restores a vote, so that every crash leads to a copy."""
 
     def may_restore_vote(self, database: int, states: dict[int, AcceptorState]) -> bool:
         return False
@@ -92,22 +92,24 @@ class AtOnce(Proposer):
 
 class Rule(msgspec.Struct, frozen=True):
     without: str
-    """What happens then."""
+    """The failure that occurs without the rule."""
     seed: int | None
-    """Of a history in which it does. One that is too rare for that is told in `test_ballots.py`."""
+    """A seed that shows the failure; None if it is so rare that `test_ballots.py` scripts it."""
     proposer: type[Proposer] = Proposer
 
 
 RULES = {
-    "promise": Rule("a process that slept writes beside the new primary", 47),
+    "promise": Rule("a paused process writes concurrently with the new primary", 47),
     "commit first": Rule("a primary crashes, and gives a slot out a second time", 482),
     "once": Rule("two processes begin the same ballot", 308),
     "majority": Rule("there are two logs", 33, AnyMinority),
-    "highest ballot": Rule("a long log that no majority had replaces what stands", 488, LongestLog),
+    "highest ballot": Rule(
+        "a long log that no majority had replaces chosen slots", 488, LongestLog
+    ),
     "this ballot": Rule("an old slot that reached a majority late is written over", 2252),
     "truncate": Rule("an own slot stays beneath the one of the primary", 203),
-    "contiguous": Rule("a step is missing, and nobody notices", 11),
-    "confirm": Rule("a former primary shows what has changed", 62, Unconfirmed),
+    "contiguous": Rule("a missing slot goes unnoticed", 11),
+    "confirm": Rule("a previous primary returns stale data", 62, Unconfirmed),
     "deletions": Rule("a forgotten record is back", 68),
     "votes": Rule("after a crash a forgotten slot is given out a second time", 14),
     "notes": Rule("after a restore a forgotten slot is given out a second time", 4315, Credulous),
@@ -125,20 +127,20 @@ RULES = {
 }
 """A database
 
-- takes part in no ballot below the one that it has `promise`d, and promises each `once`;
-- answers an append after the `commit first`;
-- takes a slot only in `this ballot`, and none before those below it (`contiguous`);
-- that joins a ballot `truncate`s its log to what it knows to stand, and is copied whole if it lacks
-  `deletions` that were dropped;
-- `votes` after a crash only if no other `notes` that it had more, or else when it was copied whole
-  in a ballot that was begun afterwards (`admitted`).
+- participates in no ballot below the one that it has `promise`d, and promises each `once`;
+- responds to an append only after committing it (`commit first`);
+- accepts a slot only in `this ballot`, and only after all lower ones (`contiguous`);
+- `truncate`s its log to the chosen slots on joining a ballot, and is copied whole if it lacks
+  `deletions` that were trimmed;
+- `votes` after a crash only if no other member's `notes` show that it had more, or after it was
+  copied whole in a ballot that started later (`admitted`).
 
-A process begins a ballot with a `majority`, at the database with the `highest ballot` and then the
-longest log, which is `open` to writes once a majority of the former members knows the new ones. It
-`confirm`s what it has read.
+A process starts a ballot with a `majority`, at the database with the `highest ballot` and then the
+longest log. The ballot is `open` to writes once a majority of the previous members knows the new
+ones. The process `confirm`s its reads.
 
-Against older copies, a process has every member `verify` that it still has what the notes say, and
-the primary what its `followers` have. It believes restarted members only to reach a majority with
-the `newest log`, the `most advanced` first, after a `wait for all`. A primary must have the
-`known slots` of a process to write for it, and to serve its reads (`known reads`).
+To detect restored copies, a process has every member `verify` its log against the notes, and the
+primary against its `followers`. It trusts restarted members only to reach a majority with the
+`newest log`, the `most advanced` first, after a `wait for all`. A primary must have the `known
+slots` of a process to write for it, and to serve its reads (`known reads`).
 """

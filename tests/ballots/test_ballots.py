@@ -1,4 +1,4 @@
-"""The databases of a log agree in random histories, and would not without any of the rules."""
+"""The databases of a Paxos log agree in random histories, and every rule is necessary."""
 
 from __future__ import annotations
 
@@ -51,62 +51,62 @@ class Story:
     def steps(
         self, process: Proposer, plan: Plan[None], lost: Collection[int]
     ) -> Iterator[Broadcast]:
-        """Yields what is asked, before anybody hears it."""
-        answers: Any = None
+        """Run a plan, yielding each broadcast before it is delivered."""
+        responses: Any = None
         while True:
             try:
-                ask = plan.send(answers)
+                broadcast = plan.send(responses)
             except StopIteration:
                 return
-            if isinstance(ask, Backoff):
-                answers = None
+            if isinstance(broadcast, Backoff):
+                responses = None
                 continue
-            yield ask
-            answers = [
-                None if place in lost else self._ask(process, place, request)
-                for place, request in ask.calls
+            yield broadcast
+            responses = [
+                None if database in lost else self._ask(process, database, request)
+                for database, request in broadcast.calls
             ]
-            prompt = [
-                None if place == self.slow else answer
-                for (place, _), answer in zip(ask.calls, answers, strict=True)
+            without_slow = [
+                None if database == self.slow else response
+                for (database, _), response in zip(broadcast.calls, responses, strict=True)
             ]
-            if ask.waits_for_stragglers and ask.is_enough(prompt):
-                answers = prompt
+            if broadcast.waits_for_stragglers and broadcast.is_enough(without_slow):
+                responses = without_slow
 
-    def _ask(self, process: Proposer, place: int, request: AcceptorRequest) -> Any:
-        answer = self.world._execute(Call(place, request))
-        if isinstance(answer, Copied):
-            answer = self.world._execute(Call(place, answer))
-        if isinstance(answer, LogPosition):
-            process.note_position(answer)
-        return answer
+    def _ask(self, process: Proposer, database: int, request: AcceptorRequest) -> Any:
+        response = self.world._execute(Call(database, request))
+        if isinstance(response, Copied):
+            response = self.world._execute(Call(database, response))
+        if isinstance(response, LogPosition):
+            process.note_position(response)
+        return response
 
 
 @pytest.mark.parametrize("without", ["", "admitted"])
 def test_a_restored_database_joins_no_ballot_that_was_there_before(without: str) -> None:
-    """It may have promised a later one, which somebody is about to begin."""
-    story = Story(without)
-    one, other, restored = story.process(), story.process(), story.world.acceptors[2]
-    story.write(one, "first")
+    """It may have promised a later ballot that another process is about to start."""
+    scenario = Story(without)
+    one, other, restored = scenario.process(), scenario.process(), scenario.world.acceptors[2]
+    scenario.write(one, "first")
     backup = restored.disk
     for value in ("second", "third"):  # the others remember that it had them
-        story.write(one, value)
-    begun = story.steps(other, other.find_view(), lost={0})
-    while not isinstance(next(begun).calls[0][1], StartBallot):
+        scenario.write(one, value)
+    election = scenario.steps(other, other.find_view(), lost={0})
+    while not isinstance(next(election).calls[0][1], StartBallot):
         pass
     restored.crash(backup)
 
-    def go_on() -> None:
-        story.write(one, "fourth", lost={1})
-        for _ in begun:
+    def resume() -> None:
+        scenario.write(one, "fourth", lost={1})
+        for _ in election:
             pass
-        story.write(other, "fifth", lost={0})
+        scenario.write(other, "fifth", lost={0})
 
     if without:
         with pytest.raises(Broken):
-            go_on()
+            resume()
     else:
-        go_on()
+        resume()
 
 
 def expect_contradiction(without: str):
@@ -114,82 +114,82 @@ def expect_contradiction(without: str):
 
 
 def story_with_lagging_member(without: str, *, keeps_notes: bool):
-    """Return a story in which the third member lacks a decision, and a copy of the primary too."""
-    story = Story(without)
-    process, (primary, follower, _) = story.process(), story.world.acceptors
-    story.write(process, "first")
+    """Return a scenario in which the third member and a copy of the primary lack a decision."""
+    scenario = Story(without)
+    process, (primary, follower, _) = scenario.process(), scenario.world.acceptors
+    scenario.write(process, "first")
     copy = primary.disk
-    story.write(process, "second", lost={2})
+    scenario.write(process, "second", lost={2})
     if not keeps_notes:  # real notes are written only twice a second
         follower.disk = follower.tables = msgspec.structs.replace(
             follower.disk, state=msgspec.structs.replace(follower.state, notes={})
         )
-    return story, process, primary, copy
+    return scenario, process, primary, copy
 
 
 @pytest.mark.parametrize("without", ["", "verify", "followers"])
 def test_undetectable_copy_of_primary_loses_its_vote(without: str) -> None:
-    story, _, primary, copy = story_with_lagging_member(without, keeps_notes=without == "verify")
+    scenario, _, primary, copy = story_with_lagging_member(without, keeps_notes=without == "verify")
     primary.roll_back(copy)
     with expect_contradiction(without):
-        story.write(story.process(), "third")
-        assert len(story.world.told) == 3
+        scenario.write(scenario.process(), "third")
+        assert len(scenario.world.told) == 3
 
 
 @pytest.mark.parametrize("without", ["", "known slots"])
 def test_running_process_does_not_write_at_undetectable_copy(without: str) -> None:
-    story, process, primary, copy = story_with_lagging_member(without, keeps_notes=False)
+    scenario, process, primary, copy = story_with_lagging_member(without, keeps_notes=False)
     primary.roll_back(copy)
     with expect_contradiction(without):
-        story.write(process, "third")
-        assert len(story.world.told) == 3
+        scenario.write(process, "third")
+        assert len(scenario.world.told) == 3
 
 
 @pytest.mark.parametrize("without", ["", "known reads"])
 def test_running_process_does_not_read_undetectable_copy(without: str) -> None:
-    story, process, primary, copy = story_with_lagging_member(without, keeps_notes=False)
+    scenario, process, primary, copy = story_with_lagging_member(without, keeps_notes=False)
     primary.roll_back(copy)
     with expect_contradiction(without):
-        list(story.steps(process, story.world._read(process), ()))
+        list(scenario.steps(process, scenario.world._read(process), ()))
 
 
 @pytest.mark.parametrize("without", ["", "most advanced", "wait for all"])
 def test_restored_follower_and_lagging_member_do_not_elect(without: str) -> None:
     """No note proves the loss, and the only member with the decision is slow and has restarted."""
-    story = Story(without)
-    process, (primary, follower, _) = story.process(), story.world.acceptors
-    story.write(process, "first")
+    scenario = Story(without)
+    process, (primary, follower, _) = scenario.process(), scenario.world.acceptors
+    scenario.write(process, "first")
     copy = follower.disk
-    story.write(process, "second", lost={2})
+    scenario.write(process, "second", lost={2})
     follower.crash(copy)
     primary.crash()
-    story.slow = 0
+    scenario.slow = 0
     with expect_contradiction(without):
-        story.write(story.process(), "third")
-        assert len(story.world.told) == 3
+        scenario.write(scenario.process(), "third")
+        assert len(scenario.world.told) == 3
 
 
 @pytest.mark.parametrize("without", ["", "newest log"])
 def test_restarted_member_with_newest_log_takes_part_in_election(without: str) -> None:
-    story = Story(without)
-    process, (primary, follower, _) = story.process(), story.world.acceptors
-    story.write(process, "first")
+    scenario = Story(without)
+    process, (primary, follower, _) = scenario.process(), scenario.world.acceptors
+    scenario.write(process, "first")
     copy = follower.disk
-    story.write(process, "second", lost={2})
+    scenario.write(process, "second", lost={2})
     follower.roll_back(copy)
     primary.crash()
     with expect_contradiction(without):
-        story.write(story.process(), "third")
-        assert len(story.world.told) == 3
+        scenario.write(scenario.process(), "third")
+        assert len(scenario.world.told) == 3
 
 
 def test_member_with_proven_loss_stops_the_log_until_the_others_are_back() -> None:
-    story = Story("")
-    process, primary = story.process(), story.world.acceptors[0]
-    story.write(process, "first")
+    scenario = Story("")
+    process, primary = scenario.process(), scenario.world.acceptors[0]
+    scenario.write(process, "first")
     copy = primary.disk
-    story.write(process, "second")
+    scenario.write(process, "second")
     primary.crash(copy)
-    story.write(story.process(), "refused", lost={1})
-    story.write(story.process(), "third")
-    assert [write.key for write in story.world.told] == ["first", "second", "third"]
+    scenario.write(scenario.process(), "refused", lost={1})
+    scenario.write(scenario.process(), "third")
+    assert [write.key for write in scenario.world.told] == ["first", "second", "third"]

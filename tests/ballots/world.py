@@ -1,6 +1,6 @@
-"""Random histories of processes and databases: calls are lost or late, databases crash.
+"""Random histories of processes and databases, with lost or late calls and crashes.
 
-One number draws a whole history, so that it can be run again.
+A seed determines a whole history, so that it can be replayed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ RESTORES = ("late", "backup", "restore", "restore")
 
 
 class Call(msgspec.Struct):
-    """A request on its way to the database at this place; one that joins has the copy first."""
+    """A request in flight to one database. A join first fetches the primary's copy."""
 
     place: int
     request: AcceptorRequest | Copied
@@ -33,9 +33,9 @@ class Call(msgspec.Struct):
 class Worker:
     """A task of a process, with the calls that it waits for."""
 
-    def __init__(self, proposer: Proposer, life: Iterator[Any]) -> None:
+    def __init__(self, proposer: Proposer, plan: Iterator[Any]) -> None:
         self.proposer = proposer
-        self.life: Any = life
+        self.life: Any = plan
         self.ask: Broadcast | Backoff = next(self.life)
         self.calls = self._calls()
         self.is_over = False
@@ -60,82 +60,84 @@ class Worker:
 
 
 class World:
-    """`without` is the rule that does not hold here."""
+    """One simulated history; `without` names the rule to disable."""
 
     def __init__(self, seed: int, without: str = "") -> None:
-        self.draw = draw = Random(seed)
+        self.draw = rng = Random(seed)
         self.without = without
         self.kind = RULES[without].proposer if without else Proposer
         self.told: History = ()
-        """The longest log that anybody was told of."""
-        count = draw.choice((3, 3, 3, 5))
-        spare = draw.choice((0, 0, 0, 1, 2))
-        self.acceptors = [Acceptor("abcdefg"[each], self.has) for each in range(count + spare)]
+        """The longest log that was returned to any process."""
+        count = rng.choice((3, 3, 3, 5))
+        spare = rng.choice((0, 0, 0, 1, 2))
+        self.acceptors = [Acceptor("abcdefg"[number], self.has) for number in range(count + spare)]
         self.count = count
         self.late: list[Call] = []
         self.backup: tuple[Acceptor, Tables] | None = None
-        self.loss = draw.choice((0.0, 0.05, 0.2, 0.35))
-        self.disasters = draw.choice((0.0, 0.05, 0.15))
-        self.crashes = draw.choice((3, 6))
-        self.kinds = draw.choice((EVERYTHING, RESTORES))
-        self.sleep = draw.choice((0.0, 0.0, 0.7, 0.9))
+        self.loss = rng.choice((0.0, 0.05, 0.2, 0.35))
+        self.disasters = rng.choice((0.0, 0.05, 0.15))
+        self.crashes = rng.choice((3, 6))
+        self.kinds = rng.choice((EVERYTHING, RESTORES))
+        self.sleep = rng.choice((0.0, 0.0, 0.7, 0.9))
         self.keeps_copies = False
         self.copies: list[tuple[Acceptor, Tables]] = []
         self.steps: list[tuple[Any, ...]] = []
-        """What has happened, for people."""
+        """A trace of the events, for debugging."""
 
     def has(self, rule: str) -> bool:
         return rule != self.without
 
     def run(self) -> None:
-        """Raises `Broken`."""
+        """Run the history, raising `InvariantViolation` on a contradiction."""
         self._found()
         self._run_processes()
 
     def _run_processes(self) -> None:
-        draw = self.draw
-        proposers = [self.kind(len(self.acceptors)) for _ in range(draw.choice((2, 2, 3)))]
-        owners = [*proposers, *(each for each in proposers if draw.random() < 0.3)]
-        writes = draw.choice((1, 2, 4))
-        workers = [Worker(each, self._life(each, writes)) for each in owners]
+        rng = self.draw
+        proposers = [self.kind(len(self.acceptors)) for _ in range(rng.choice((2, 2, 3)))]
+        owners = [*proposers, *(proposer for proposer in proposers if rng.random() < 0.3)]
+        writes = rng.choice((1, 2, 4))
+        workers = [Worker(proposer, self._life(proposer, writes)) for proposer in owners]
         awake = workers[0]
-        for _ in range(draw.choice((60, 150, 300, 600))):
-            workers = [each for each in workers if not each.is_over]
+        for _ in range(rng.choice((60, 150, 300, 600))):
+            workers = [worker for worker in workers if not worker.is_over]
             if not workers:
                 return
-            if awake.is_over or draw.random() >= self.sleep:
-                awake = draw.choice(workers)
+            if awake.is_over or rng.random() >= self.sleep:
+                awake = rng.choice(workers)
             self._step(awake)
-            self.copies += [(each, each.disk) for each in self.acceptors if self.keeps_copies]
-            if draw.random() < self.disasters:
+            self.copies += [
+                (acceptor, acceptor.disk) for acceptor in self.acceptors if self.keeps_copies
+            ]
+            if rng.random() < self.disasters:
                 self._disaster()
 
     def _found(self) -> None:
-        """A log in the first databases; the others are spare."""
-        members = frozenset(each.state.id for each in self.acceptors[: self.count])
-        for each in self.acceptors:
-            is_member = each.state.id in members
-            state = msgspec.structs.replace(each.state, votes=True)
+        """Create the log in the first `count` databases; the others are spares."""
+        members = frozenset(acceptor.state.id for acceptor in self.acceptors[: self.count])
+        for acceptor in self.acceptors:
+            is_member = acceptor.state.id in members
+            state = msgspec.structs.replace(acceptor.state, votes=True)
             if is_member:
                 state = msgspec.structs.replace(state, members=members, former=members)
-            each.tables = each.disk = Tables(state)
+            acceptor.tables = acceptor.disk = Tables(state)
         first = self.acceptors[0]
         state = msgspec.structs.replace(first.state, promised=1, ballot=1, is_primary=True)
         first.tables = first.disk = Tables(state)
 
-    # What processes do.
+    # Process behaviour.
 
     def _life(self, proposer: Proposer, writes: int) -> Plan[None]:
-        draw = self.draw
+        rng = self.draw
         for number in range(writes):
-            if draw.random() < 0.2:
+            if rng.random() < 0.2:
                 yield from self._read(proposer)
-            if len(self.acceptors) > self.count and draw.random() < 0.3:
+            if len(self.acceptors) > self.count and rng.random() < 0.3:
                 yield from self._change(proposer)
-            if draw.random() < 0.1 and proposer.view is not None:
+            if rng.random() < 0.1 and proposer.view is not None:
                 yield from proposer.catch_up_all(proposer.view)
-            value = None if draw.random() < 0.2 else f"{self.draw.getrandbits(20)}.{number}"
-            yield from self._write(proposer, Write(draw.choice("xyz"), value))
+            value = None if rng.random() < 0.2 else f"{self.draw.getrandbits(20)}.{number}"
+            yield from self._write(proposer, Write(rng.choice("xyz"), value))
         yield from self._read(proposer)
 
     def _write(self, proposer: Proposer, write: Write) -> Plan[None]:
@@ -153,20 +155,24 @@ class World:
             if proposer.view is None:
                 yield from proposer.find_view()
             if proposer.view is not None:
-                seen = yield from proposer.read(proposer.view, ())
-                if seen is not None:
-                    return self._tell(seen.result[: seen.last], before)
+                reading = yield from proposer.read(proposer.view, ())
+                if reading is not None:
+                    return self._tell(reading.result[: reading.last], before)
 
     def _change(self, proposer: Proposer) -> Plan[None]:
-        """Replace a member by a database that is none."""
-        view, draw = proposer.view, self.draw
+        """Replace a member with a spare database."""
+        view, rng = proposer.view, self.draw
         if view is not None:
-            others = [each.state.id for each in self.acceptors if each.state.id not in view.members]
-            gone = draw.choice(sorted(view.members))
-            yield from proposer.find_view((view.members - {gone}) | {draw.choice(others)})
+            others = [
+                acceptor.state.id
+                for acceptor in self.acceptors
+                if acceptor.state.id not in view.members
+            ]
+            removed = rng.choice(sorted(view.members))
+            yield from proposer.find_view((view.members - {removed}) | {rng.choice(others)})
 
     def _tell(self, log: History, before: int = 0) -> None:
-        """What is told extends, or is extended by, what was; and it is never older."""
+        """Check that a returned log is consistent with all earlier ones, and not stale."""
         short, long = sorted((log, self.told), key=len)
         if long[: len(short)] != short:
             raise Broken(f"told {log} after {self.told}")
@@ -174,29 +180,29 @@ class World:
             raise Broken(f"read {log} when {self.told[:before]} was known")
         self.told = long
 
-    # What happens on the way.
+    # Message delivery and faults.
 
     def _step(self, worker: Worker) -> None:
-        draw = self.draw
+        rng = self.draw
         waiting = [call for call in worker.calls if not call.is_over]
         if waiting:
-            call = draw.choice(waiting)
-            fate = (
+            call = rng.choice(waiting)
+            delivery = (
                 "done"
-                if draw.random() >= self.loss
-                else draw.choice(("mute", "late", "late", "lost"))
+                if rng.random() >= self.loss
+                else rng.choice(("mute", "late", "late", "lost"))
             )
-            self.steps.append((id(worker.proposer), call.place, fate, call.request))
-            if fate in ("done", "mute"):
-                answer = self._execute(call)
-                if isinstance(answer, Copied):
-                    call.request = answer
+            self.steps.append((id(worker.proposer), call.place, delivery, call.request))
+            if delivery in ("done", "mute"):
+                response = self._execute(call)
+                if isinstance(response, Copied):
+                    call.request = response
                     return
-                if fate == "done":
-                    call.answer = answer
-                    if isinstance(answer, LogPosition):
-                        worker.proposer.note_position(answer)
-            elif fate == "late":
+                if delivery == "done":
+                    call.answer = response
+                    if isinstance(response, LogPosition):
+                        worker.proposer.note_position(response)
+            elif delivery == "late":
                 self.late.append(Call(call.place, call.request))
             call.is_over = True
         waiting = [call for call in worker.calls if not call.is_over]
@@ -204,7 +210,7 @@ class World:
             waiting
             and isinstance(worker.ask, Broadcast)
             and worker.ask.is_enough(worker.answers)
-            and draw.random() < 0.5
+            and rng.random() < 0.5
         ):
             self.late += [Call(call.place, call.request) for call in waiting]
             waiting = []
@@ -222,15 +228,15 @@ class World:
                 return acceptor.do(call.request)
 
     def _disaster(self) -> None:
-        draw = self.draw
-        victim = draw.choice(self.acceptors)
-        kind = draw.choice(self.kinds)
+        rng = self.draw
+        victim = rng.choice(self.acceptors)
+        kind = rng.choice(self.kinds)
         self.steps.append((kind, victim.state.id))
         if kind == "late" and self.late:
-            call = self.late.pop(draw.randrange(len(self.late)))
-            answer = self._execute(call)
-            if isinstance(answer, Copied):
-                self.late.append(Call(call.place, answer))
+            call = self.late.pop(rng.randrange(len(self.late)))
+            response = self._execute(call)
+            if isinstance(response, Copied):
+                self.late.append(Call(call.place, response))
         elif kind == "crash" and self.crashes:
             self.crashes -= 1
             victim.crash()
@@ -243,11 +249,13 @@ class World:
             victim.trim()
 
     def _is_old(self, owner: Acceptor, backup: Tables) -> bool:
-        """The others remember more than the backup has, unless nothing has happened since."""
+        """Return whether the backup is current, or all other members' notes prove it stale."""
         now, then = owner.state, backup.state
         if (now.promised, now.ballot, now.last) == (then.promised, then.ballot, then.last):
             return True
-        others = (each.state.notes.get(now.id) for each in self.acceptors if each is not owner)
+        others = (
+            acceptor.state.notes.get(now.id) for acceptor in self.acceptors if acceptor is not owner
+        )
         return all(
             note is not None and (note.ballot, note.last) > (then.ballot, then.last)
             for note in others
@@ -262,7 +270,7 @@ class RestoredWorld(World):
     """
 
     def run(self) -> None:
-        draw = self.draw
+        rng = self.draw
         self.kinds = ("late", "late", "crash", "trim")
         self.acceptors = self.acceptors[: self.count]
         self._found()
@@ -270,20 +278,20 @@ class RestoredWorld(World):
         self._run_processes()
         self.keeps_copies = False
         self.late.clear()
-        victim, copy = draw.choice(self.copies)
-        is_undetectable = draw.random() < 0.5
+        victim, copy = rng.choice(self.copies)
+        is_undetectable = rng.random() < 0.5
         if is_undetectable:
             victim.roll_back(copy)
         else:
             victim.crash(copy)
-        for each in self.acceptors:
-            if draw.random() < 0.2:
-                each.crash()
+        for acceptor in self.acceptors:
+            if rng.random() < 0.2:
+                acceptor.crash()
         self._write_without_loss(is_prompt=is_undetectable)
         self._run_processes()
 
     def _write_without_loss(self, *, is_prompt: bool) -> None:
-        """Write with a new process; with `is_prompt`, every member responds within the patience."""
+        """Write with a new process; with `is_prompt`, every member responds in time."""
         proposer, before = self.kind(self.count), len(self.told)
         worker = Worker(proposer, self._write(proposer, Write("restored", "yes")))
         loss, self.loss = self.loss, 0.0
@@ -297,7 +305,7 @@ class RestoredWorld(World):
 
 
 def breaks(seed: int, without: str = "") -> str:
-    """Run a history; what went wrong in it, or nothing."""
+    """Run a history, and return its violation or an empty string."""
     try:
         (RestoredWorld if seed % 3 == 2 else World)(seed, without).run()
     except Broken as error:
@@ -306,5 +314,5 @@ def breaks(seed: int, without: str = "") -> str:
 
 
 def search(seeds: Sequence[int], without: str = "") -> int | None:
-    """The first history that goes wrong."""
+    """Return the first seed whose history has a violation."""
     return next((seed for seed in seeds if breaks(seed, without)), None)

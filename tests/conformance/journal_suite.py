@@ -1,6 +1,6 @@
-"""What every log promises of the journals of sagas, as checks like those of `log_suite`.
+"""Conformance checks for saga journals, in the style of `log_suite`.
 
-`JOURNAL_CHECKS` maps a name to an async function of a `Place`.
+`JOURNAL_CHECKS` maps a name to an async function of a `LogHarness`.
 """
 
 from __future__ import annotations
@@ -28,49 +28,49 @@ def journal_check(function: Check) -> Check:
     return function
 
 
-async def opened(place: Place) -> WholeLog:
-    return cast(WholeLog, await place.open())
+async def opened(harness: Place) -> WholeLog:
+    return cast(WholeLog, await harness.open())
 
 
-def start_of(place: Place, saga: str, definition: str = "place_order") -> SagaStart:
-    """A start of its own, as each caller draws it."""
-    run = RunId(place.draw())
+def start_of(harness: Place, saga: str, definition: str = "place_order") -> SagaStart:
+    """Return a saga start with a new run id."""
+    run = RunId(harness.draw())
     return SagaStart(saga, run, definition, b"arguments of " + run.encode())
 
 
-async def started(place: Place, log: WholeLog, saga: str, *entries: bytes) -> RunId:
-    """A saga that goes on, with these entries in its journal."""
-    start = start_of(place, saga)
+async def started(harness: Place, log: WholeLog, saga: str, *entries: bytes) -> RunId:
+    """Start a saga, and append `entries` to its journal."""
+    start = start_of(harness, saga)
     assert await log.start_saga(start) == SagaRun(start)
     for number, entry in enumerate(entries):
         assert await log.append(start.run, number, entry) == entry
     return start.run
 
 
-async def ended(place: Place, log: WholeLog, saga: str, ended_ms: int) -> RunId:
-    run = await started(place, log, saga, b"first")
+async def ended(harness: Place, log: WholeLog, saga: str, ended_ms: int) -> RunId:
+    run = await started(harness, log, saga, b"first")
     assert await log.append(run, 1, b"done", ended_ms=ended_ms) == b"done"
     return run
 
 
 async def shown(log: WholeLog, limit: int, *, unended_only: bool = True) -> list[RunId]:
-    """The runs of a whole scan, by pages of `limit`."""
-    found: list[RunId] = []
+    """Return the runs of a full scan, in pages of `limit`."""
+    runs: list[RunId] = []
     after: RunId | None = None
     while True:
         page = await log.sagas(after, limit, unended_only=unended_only)
         assert len(page.runs) <= limit
-        found += [each.start.run for each in page.runs]
+        runs += [run.start.run for run in page.runs]
         after = page.after
         if after is None:
-            return found
-        assert page.runs[-1].start.run == after, "the next page goes on where this one ended"
+            return runs
+        assert page.runs[-1].start.run == after, "the next page starts where this one ended"
 
 
 @journal_check
-async def a_saga_starts_once_under_its_id(place: Place) -> None:
-    one, other = await opened(place), await opened(place)
-    first, second, another = (start_of(place, saga) for saga in ("17", "17", "18"))
+async def saga_starts_once_per_id(harness: Place) -> None:
+    one, other = await opened(harness), await opened(harness)
+    first, second, another = (start_of(harness, saga) for saga in ("17", "17", "18"))
     assert await one.find_saga("17") is None
     assert await one.start_saga(first) == SagaRun(first)
     assert await one.start_saga(first) == SagaRun(first), "asked again"
@@ -81,9 +81,9 @@ async def a_saga_starts_once_under_its_id(place: Place) -> None:
 
 
 @journal_check
-async def a_first_entry_stands_with_its_start_or_not_at_all(place: Place) -> None:
-    one, other = await opened(place), await opened(place)
-    first, second, short = (start_of(place, saga) for saga in ("17", "17", "18"))
+async def first_entry_is_atomic_with_start(harness: Place) -> None:
+    one, other = await opened(harness), await opened(harness)
+    first, second, short = (start_of(harness, saga) for saga in ("17", "17", "18"))
     assert await one.start_saga(first, b"first") == SagaRun(first, 1)
     assert await other.start_saga(second, b"second") == SagaRun(first, 1)
     assert await one.start_saga(first, b"first") == SagaRun(first, 1), "asked again"
@@ -92,7 +92,7 @@ async def a_first_entry_stands_with_its_start_or_not_at_all(place: Place) -> Non
     assert await other.append(first.run, 0, b"late") == b"first"
     assert await other.append(first.run, 1, b"next") == b"next"
     assert await one.start_saga(short, b"done", ended_ms=17) == SagaRun(short, 1, 17)
-    with pytest.raises(ProtocolError, match="out of turn"):
+    with pytest.raises(ProtocolError, match="out of sequence"):
         await other.append(short.run, 1, b"after the end")
     assert await shown(one, 10) == [first.run]
     assert await one.forget_sagas(10, ended_before_ms=18) == 1
@@ -100,22 +100,22 @@ async def a_first_entry_stands_with_its_start_or_not_at_all(place: Place) -> Non
 
 
 @journal_check
-async def racing_starts_agree(place: Place) -> None:
-    logs = [await opened(place) for _ in range(3)]
+async def racing_starts_agree(harness: Place) -> None:
+    logs = [await opened(harness) for _ in range(3)]
     for number in range(20):
-        starts = [start_of(place, f"order {number}") for _ in range(6)]
-        found = await asyncio.gather(
+        starts = [start_of(harness, f"order {number}") for _ in range(6)]
+        results = await asyncio.gather(
             *(logs[n % 3].start_saga(start) for n, start in enumerate(starts))
         )
-        assert len(set(found)) == 1
-        assert found[0].start in starts
-        assert await logs[0].find_saga(f"order {number}") == found[0]
+        assert len(set(results)) == 1
+        assert results[0].start in starts
+        assert await logs[0].find_saga(f"order {number}") == results[0]
 
 
 @journal_check
-async def a_run_belongs_to_one_saga(place: Place) -> None:
-    log = await opened(place)
-    start = start_of(place, "17")
+async def run_belongs_to_one_saga(harness: Place) -> None:
+    log = await opened(harness)
+    start = start_of(harness, "17")
     await log.start_saga(start)
     with pytest.raises(ProtocolError, match="another saga"):
         await log.start_saga(SagaStart("18", start.run, "place_order"))
@@ -123,9 +123,12 @@ async def a_run_belongs_to_one_saga(place: Place) -> None:
 
 
 @journal_check
-async def an_entry_is_written_once(place: Place) -> None:
-    one, other = await opened(place), await opened(place)
-    run, stranger = await started(place, one, "17"), await started(place, one, "18", b"its own")
+async def entry_is_written_once(harness: Place) -> None:
+    one, other = await opened(harness), await opened(harness)
+    run, other_run = (
+        await started(harness, one, "17"),
+        await started(harness, one, "18", b"its own"),
+    )
     assert await one.append(run, 0, b"first") == b"first"
     assert await other.append(run, 0, b"late") == b"first"
     assert await other.append(run, 1, b"") == b""
@@ -133,80 +136,80 @@ async def an_entry_is_written_once(place: Place) -> None:
     assert await one.append(run, 1, b"late", ended_ms=1) == b""
     assert await one.append(run, 0, b"first") == b"first", "asked again"
     assert await one.entries(run, 0, 10) == (b"first", b"")
-    assert await one.entries(stranger, 0, 10) == (b"its own",)
-    found = await other.find_saga("17")
-    assert found is not None and (found.entries, found.ended_ms) == (2, None)
+    assert await one.entries(other_run, 0, 10) == (b"its own",)
+    saga = await other.find_saga("17")
+    assert saga is not None and (saga.entries, saga.ended_ms) == (2, None)
 
 
 @journal_check
-async def racing_appends_agree(place: Place) -> None:
-    logs = [await opened(place) for _ in range(2)]
-    run = await started(place, logs[0], "17")
-    stands = []
+async def racing_appends_agree(harness: Place) -> None:
+    logs = [await opened(harness) for _ in range(2)]
+    run = await started(harness, logs[0], "17")
+    recorded = []
     for number in range(20):
         entries = [f"{number} by {writer}".encode() for writer in range(4)]
-        found = await asyncio.gather(
+        results = await asyncio.gather(
             *(logs[n % 2].append(run, number, entry) for n, entry in enumerate(entries))
         )
-        assert len(set(found)) == 1
-        assert found[0] in entries
-        stands.append(found[0])
-    assert await logs[1].entries(run, 0, 100) == tuple(stands)
+        assert len(set(results)) == 1
+        assert results[0] in entries
+        recorded.append(results[0])
+    assert await logs[1].entries(run, 0, 100) == tuple(recorded)
 
 
 @journal_check
-async def appends_of_many_sagas_leave_each_other_alone(place: Place) -> None:
-    log = await opened(place)
-    runs = [await started(place, log, f"{number}") for number in range(8)]
+async def concurrent_appends_are_independent(harness: Place) -> None:
+    log = await opened(harness)
+    runs = [await started(harness, log, f"{number}") for number in range(8)]
     for number in range(3):
         calls = [log.append(run, number, f"{run} {number}".encode()) for run in runs]
-        unknown = log.append(RunId(place.draw()), number, b"nobody's")
+        unknown = log.append(RunId(harness.draw()), number, b"nobody's")
         gap = log.append(runs[0], 7, b"too early")
-        *found, nothing, refused = await asyncio.gather(
+        *results, nothing, rejected = await asyncio.gather(
             *calls, unknown, gap, return_exceptions=True
         )
-        assert found == [f"{run} {number}".encode() for run in runs]
-        assert nothing is None and isinstance(refused, ProtocolError)
+        assert results == [f"{run} {number}".encode() for run in runs]
+        assert nothing is None and isinstance(rejected, ProtocolError)
     for run in runs:
         assert await log.entries(run, 0, 10) == tuple(f"{run} {n}".encode() for n in range(3))
 
 
 @journal_check
-async def a_journal_has_no_gaps_and_ends_once(place: Place) -> None:
-    log = await opened(place)
-    run = await started(place, log, "17", b"first")
-    with pytest.raises(ProtocolError, match="out of turn"):
+async def journal_has_no_gaps_and_ends_once(harness: Place) -> None:
+    log = await opened(harness)
+    run = await started(harness, log, "17", b"first")
+    with pytest.raises(ProtocolError, match="out of sequence"):
         await log.append(run, 2, b"third")
     assert await log.append(run, 1, b"done", ended_ms=17) == b"done"
-    with pytest.raises(ProtocolError, match="out of turn"):
+    with pytest.raises(ProtocolError, match="out of sequence"):
         await log.append(run, 2, b"after the end")
     assert await log.append(run, 1, b"done again", ended_ms=18) == b"done"
     assert await log.entries(run, 0, 10) == (b"first", b"done")
-    found = await log.find_saga("17")
-    assert found is not None and (found.entries, found.ended_ms) == (2, 17)
-    again = await log.start_saga(start_of(place, "17"))
-    assert again == found, "an ended saga answers who starts it again"
+    saga = await log.find_saga("17")
+    assert saga is not None and (saga.entries, saga.ended_ms) == (2, 17)
+    again = await log.start_saga(start_of(harness, "17"))
+    assert again == saga, "starting a finished saga again returns it"
 
 
 @journal_check
-async def entries_come_by_number(place: Place) -> None:
-    log = await opened(place)
+async def entries_are_read_by_number(harness: Place) -> None:
+    log = await opened(harness)
     entries = tuple(f"{number}".encode() for number in range(12))
-    run = await started(place, log, "17", *entries)
+    run = await started(harness, log, "17", *entries)
     for first, limit in ((0, 100), (0, 5), (5, 5), (10, 5), (11, 1), (12, 5), (40, 5)):
         assert await log.entries(run, first, limit) == entries[first : first + limit]
-    assert await log.entries(RunId(place.draw()), 0, 10) == ()
+    assert await log.entries(RunId(harness.draw()), 0, 10) == ()
 
 
 @journal_check
-async def runs_that_have_grown_are_told_from_those_that_have_not(place: Place) -> None:
-    one, other = await opened(place), await opened(place)
-    starts = [start_of(place, f"{number}") for number in range(150)]
+async def grown_reports_only_runs_with_new_entries(harness: Place) -> None:
+    one, other = await opened(harness), await opened(harness)
+    starts = [start_of(harness, f"{number}") for number in range(150)]
     await asyncio.gather(*(one.start_saga(start, b"first") for start in starts))
     runs = [start.run for start in starts]
-    stranger = RunId(place.draw())
+    other_run = RunId(harness.draw())
     assert await other.grown({}) == ()
-    assert await other.grown({**dict.fromkeys(runs, 1), stranger: 0}) == ()
+    assert await other.grown({**dict.fromkeys(runs, 1), other_run: 0}) == ()
     for run in runs[::70]:
         await one.append(run, 1, b"second")
     assert sorted(await other.grown(dict.fromkeys(runs, 1))) == runs[::70]
@@ -214,10 +217,10 @@ async def runs_that_have_grown_are_told_from_those_that_have_not(place: Place) -
 
 
 @journal_check
-async def appends_are_not_subject_to_the_horizon(place: Place) -> None:
-    log = await opened(place)
-    run, unstarted = await started(place, log, "17"), start_of(place, "18")
-    await log.raise_horizon(place.draw())
+async def appends_are_not_subject_to_the_horizon(harness: Place) -> None:
+    log = await opened(harness)
+    run, unstarted = await started(harness, log, "17"), start_of(harness, "18")
+    await log.raise_horizon(harness.draw())
     assert await log.append(run, 0, b"first") == b"first"
     assert await log.start_saga(unstarted) == SagaRun(unstarted)
     await log.forget(100, claims_before_ms=1 << 47)
@@ -225,16 +228,16 @@ async def appends_are_not_subject_to_the_horizon(place: Place) -> None:
 
 
 @journal_check
-async def what_no_log_can_keep_is_refused(place: Place) -> None:
-    log = await opened(place)
+async def journal_rejects_unstorable_values(harness: Place) -> None:
+    log = await opened(harness)
     longest = b"x" * MAX_ENTRY_BYTES
-    run = await started(place, log, "17", longest)
+    run = await started(harness, log, "17", longest)
     for call in (
         log.append(run, 1, longest + b"x"),
-        log.start_saga(SagaStart("18", RunId(place.draw()), "place_order", longest + b"x")),
-        log.start_saga(SagaStart("18", RunId(place.draw()), "place_order", b"x"), longest),
-        log.start_saga(SagaStart("\ud800", RunId(place.draw()), "place_order")),
-        log.start_saga(SagaStart("18", RunId(place.draw().upper() + " "), "place_order")),
+        log.start_saga(SagaStart("18", RunId(harness.draw()), "place_order", longest + b"x")),
+        log.start_saga(SagaStart("18", RunId(harness.draw()), "place_order", b"x"), longest),
+        log.start_saga(SagaStart("\ud800", RunId(harness.draw()), "place_order")),
+        log.start_saga(SagaStart("18", RunId(harness.draw().upper() + " "), "place_order")),
     ):
         with pytest.raises(ProtocolError):
             await call
@@ -243,10 +246,10 @@ async def what_no_log_can_keep_is_refused(place: Place) -> None:
 
 
 @journal_check
-async def a_scan_of_sagas_goes_by_pages(place: Place) -> None:
-    log = await opened(place)
+async def saga_scan_is_paginated(harness: Place) -> None:
+    log = await opened(harness)
     assert await shown(log, 10) == []
-    starts = [start_of(place, f"{number}", f"definition {number % 2}") for number in range(9)]
+    starts = [start_of(harness, f"{number}", f"definition {number % 2}") for number in range(9)]
     for number, start in enumerate(reversed(starts)):
         await log.start_saga(start)
         for entry in range(number):
@@ -263,34 +266,34 @@ async def a_scan_of_sagas_goes_by_pages(place: Place) -> None:
 
 
 @journal_check
-async def reads_of_journals_see_every_answer_given_before(place: Place) -> None:
-    one, other = await opened(place), await opened(place)
+async def journal_reads_are_linearizable(harness: Place) -> None:
+    one, other = await opened(harness), await opened(harness)
     for number in range(20):
-        start = start_of(place, f"{number}")
+        start = start_of(harness, f"{number}")
         assert await other.find_saga(start.saga) is None
         await one.start_saga(start)
-        found, _ = await asyncio.gather(other.find_saga(start.saga), one.find_saga("nobody's"))
-        assert found == SagaRun(start)
+        saga, _ = await asyncio.gather(other.find_saga(start.saga), one.find_saga("nobody's"))
+        assert saga == SagaRun(start)
         await one.append(start.run, 0, b"first")
         assert await other.entries(start.run, 0, 10) == (b"first",)
 
 
 @journal_check
-async def journals_outlive_their_processes(place: Place) -> None:
-    run = await started(place, await opened(place), "17", b"first", b"second")
-    await place.close()
-    log = await opened(place)
+async def journals_outlive_their_processes(harness: Place) -> None:
+    run = await started(harness, await opened(harness), "17", b"first", b"second")
+    await harness.close()
+    log = await opened(harness)
     assert await log.entries(run, 0, 10) == (b"first", b"second")
     assert await log.append(run, 2, b"third") == b"third"
 
 
 @journal_check
-async def a_closed_log_keeps_no_journals(place: Place) -> None:
-    log = await opened(place)
-    run = await started(place, log, "17")
+async def closed_log_rejects_journal_calls(harness: Place) -> None:
+    log = await opened(harness)
+    run = await started(harness, log, "17")
     await log.close()
     for call in (
-        log.start_saga(start_of(place, "18")),
+        log.start_saga(start_of(harness, "18")),
         log.append(run, 0, b"first"),
         log.entries(run, 0, 1),
         log.find_saga("17"),

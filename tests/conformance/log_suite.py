@@ -1,7 +1,7 @@
-"""What every decision log promises, as checks that any implementation can be run against.
+"""Conformance checks that every decision log implementation must pass.
 
-`CHECKS` maps a name to an async function of a `Place`: somewhere a log is kept, which can be opened
-as often as a check likes, as several coordinators would. A check fails with an AssertionError.
+`CHECKS` maps a name to an async function of a `LogHarness`, which opens one log any number of
+times, as several coordinators would. A check fails with an AssertionError.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ OTHER_KEY = Claim("key", "order 18")
 
 
 class Place:
-    """Where one log is kept. `make` returns a new handle on it, not yet open."""
+    """Opens handles on one log and builds test data for it. `make` returns an unopened handle."""
 
     def __init__(self, make: Callable[[], Log]) -> None:
         self._make = make
@@ -63,7 +63,7 @@ class Place:
         self._opened.clear()
 
     def draw(self) -> TransactionId:
-        """An id later than all before, and later than the log's creation."""
+        """Return an id later than all previous ones and than the log's creation."""
         assert self.identity is not None
         self._drawn += 1
         floor = id_floor(self.identity.created_ms + self._drawn)
@@ -72,7 +72,7 @@ class Place:
     def commit(
         self, transaction: TransactionId, *participants: str, verdict: Verdict = Verdict.COMMIT
     ) -> Decision:
-        """A commit of one branch for each participant."""
+        """Return a commit decision with one branch for each participant."""
         named = tuple(self.branch(transaction, name) for name in participants)
         return Decision(verdict, named)
 
@@ -82,7 +82,7 @@ class Place:
         return Branch(xid, participant, b"token of " + participant.encode())
 
     def delegated(self, transaction: TransactionId, *participants: str) -> Decision:
-        """A delegation to a last resource, with the branches that follow its answer."""
+        """Return a decision delegated to a last resource, with one branch for each participant."""
         decision = self.commit(transaction, *participants, verdict=Verdict.DELEGATED)
         return Decision(decision.verdict, decision.branches, self.branch(transaction, "kafka"))
 
@@ -96,30 +96,32 @@ def check(function: Check) -> Check:
     return function
 
 
-def stands(answer: object) -> Recorded:
-    assert isinstance(answer, Recorded), answer
-    return answer
+def stands(result: object) -> Recorded:
+    assert isinstance(result, Recorded), result
+    return result
 
 
 async def finish_all(log: Log, decision: Decision) -> None:
-    await log.finish([CompletionMark(each.xid.transaction, each.id) for each in decision.branches])
+    await log.finish(
+        [CompletionMark(branch.xid.transaction, branch.id) for branch in decision.branches]
+    )
 
 
 @check
-async def a_commit_stands_as_it_was_proposed(place: Place) -> None:
-    log = await place.open()
-    transaction = place.draw()
-    decision = place.commit(transaction, "orders", "stock")
-    answer = stands(await log.propose(Proposal(transaction, decision, attachment=b"result")))
-    assert answer.created
-    assert answer.record == DecisionRecord(transaction, decision, b"result")
-    assert (await log.read(transaction)).record == answer.record
+async def commit_is_recorded_as_proposed(harness: Place) -> None:
+    log = await harness.open()
+    transaction = harness.draw()
+    decision = harness.commit(transaction, "orders", "stock")
+    result = stands(await log.propose(Proposal(transaction, decision, attachment=b"result")))
+    assert result.created
+    assert result.record == DecisionRecord(transaction, decision, b"result")
+    assert (await log.read(transaction)).record == result.record
 
 
 @check
-async def an_abort_is_finished_and_keeps_no_attachment(place: Place) -> None:
-    log = await place.open()
-    transaction = place.draw()
+async def abort_is_finished_and_keeps_no_attachment(harness: Place) -> None:
+    log = await harness.open()
+    transaction = harness.draw()
     proposal = Proposal(transaction, ABORT, (KEY,), b"result")
     record = stands(await log.propose(proposal)).record
     assert record == DecisionRecord(transaction, ABORT)
@@ -129,11 +131,11 @@ async def an_abort_is_finished_and_keeps_no_attachment(place: Place) -> None:
 
 
 @check
-async def a_repeated_proposal_finds_its_own_record(place: Place) -> None:
-    log = await place.open()
-    transaction = place.draw()
+async def repeated_proposal_finds_its_own_record(harness: Place) -> None:
+    log = await harness.open()
+    transaction = harness.draw()
     proposal = Proposal(
-        transaction, place.commit(transaction, "orders"), (KEY, OTHER_KEY), b"result"
+        transaction, harness.commit(transaction, "orders"), (KEY, OTHER_KEY), b"result"
     )
     first = stands(await log.propose(proposal))
     again = stands(await log.propose(proposal))
@@ -142,58 +144,58 @@ async def a_repeated_proposal_finds_its_own_record(place: Place) -> None:
 
 
 @check
-async def racing_proposals_agree(place: Place) -> None:
-    logs = [await place.open() for _ in range(3)]
+async def racing_proposals_agree(harness: Place) -> None:
+    logs = [await harness.open() for _ in range(3)]
     for _ in range(20):
-        transaction = place.draw()
+        transaction = harness.draw()
         proposals = [
-            Proposal(transaction, ABORT if n % 2 else place.commit(transaction, f"p{n}"))
+            Proposal(transaction, ABORT if n % 2 else harness.commit(transaction, f"p{n}"))
             for n in range(6)
         ]
-        answers = await asyncio.gather(
+        results = await asyncio.gather(
             *(logs[n % 3].propose(proposal) for n, proposal in enumerate(proposals))
         )
-        records = [stands(answer).record for answer in answers]
+        records = [stands(result).record for result in results]
         assert all(record == records[0] for record in records)
-        winners = [n for n, answer in enumerate(answers) if stands(answer).created]
+        winners = [n for n, result in enumerate(results) if stands(result).created]
         assert len(winners) == 1
         assert records[0].decision == proposals[winners[0]].decision
 
 
 @check
-async def the_first_proposal_wins_and_the_second_obeys(place: Place) -> None:
-    one, other = await place.open(), await place.open()
+async def first_proposal_wins(harness: Place) -> None:
+    one, other = await harness.open(), await harness.open()
     for first_aborts in (True, False):
-        transaction = place.draw()
-        commit = place.commit(transaction, "orders")
+        transaction = harness.draw()
+        commit = harness.commit(transaction, "orders")
         first, second = (ABORT, commit) if first_aborts else (commit, ABORT)
         await one.propose(Proposal(transaction, first))
-        answer = stands(await other.propose(Proposal(transaction, second)))
-        assert answer.record.decision == first
-        assert not answer.created
-        assert (await one.read(transaction)).record == answer.record
+        result = stands(await other.propose(Proposal(transaction, second)))
+        assert result.record.decision == first
+        assert not result.created
+        assert (await one.read(transaction)).record == result.record
 
 
 @check
-async def duplicates_proposed_together_are_taken_in_order(place: Place) -> None:
-    log = await place.open()
-    transaction = place.draw()
-    commit = place.commit(transaction, "orders")
+async def duplicates_proposed_together_are_taken_in_order(harness: Place) -> None:
+    log = await harness.open()
+    transaction = harness.draw()
+    commit = harness.commit(transaction, "orders")
     decisions = [commit, ABORT, commit, ABORT]
-    answers = await asyncio.gather(
+    results = await asyncio.gather(
         *(log.propose(Proposal(transaction, decision)) for decision in decisions)
     )
-    assert [stands(answer).created for answer in answers] == [True, False, False, False]
-    assert {stands(answer).record.decision.verdict for answer in answers} == {Verdict.COMMIT}
+    assert [stands(result).created for result in results] == [True, False, False, False]
+    assert {stands(result).record.decision.verdict for result in results} == {Verdict.COMMIT}
 
 
 @check
-async def below_the_horizon_nothing_is_recorded(place: Place) -> None:
-    log = await place.open()
-    early, late = place.draw(), place.draw()
+async def horizon_rejects_older_proposals(harness: Place) -> None:
+    log = await harness.open()
+    early, late = harness.draw(), harness.draw()
     horizon = await log.raise_horizon(late)
     assert horizon == late
-    assert await log.propose(Proposal(early, place.commit(early, "orders"))) == BelowHorizon(late)
+    assert await log.propose(Proposal(early, harness.commit(early, "orders"))) == BelowHorizon(late)
     assert await log.propose(Proposal(early, ABORT)) == BelowHorizon(late)
     reading = await log.read(early)
     assert (reading.record, reading.horizon) == (None, late)
@@ -201,47 +203,47 @@ async def below_the_horizon_nothing_is_recorded(place: Place) -> None:
 
 
 @check
-async def an_id_older_than_the_log_is_refused(place: Place) -> None:
-    log = await place.open()
-    assert place.identity is not None
-    old = id_floor(place.identity.created_ms - 1)
-    answer = await log.propose(Proposal(old, ABORT))
-    assert answer == BelowHorizon(id_floor(place.identity.created_ms))
+async def id_older_than_log_is_rejected(harness: Place) -> None:
+    log = await harness.open()
+    assert harness.identity is not None
+    old = id_floor(harness.identity.created_ms - 1)
+    result = await log.propose(Proposal(old, ABORT))
+    assert result == BelowHorizon(id_floor(harness.identity.created_ms))
 
 
 @check
-async def a_standing_record_is_returned_below_the_horizon(place: Place) -> None:
-    log = await place.open()
-    transaction = place.draw()
-    proposal = Proposal(transaction, place.commit(transaction, "orders"), (KEY,))
+async def existing_record_is_returned_below_horizon(harness: Place) -> None:
+    log = await harness.open()
+    transaction = harness.draw()
+    proposal = Proposal(transaction, harness.commit(transaction, "orders"), (KEY,))
     first = stands(await log.propose(proposal))
-    await log.raise_horizon(place.draw())
+    await log.raise_horizon(harness.draw())
     for decision in (proposal.decision, ABORT):
         again = stands(await log.propose(Proposal(transaction, decision, (KEY,))))
         assert again == Recorded(first.record, created=False)
 
 
 @check
-async def the_horizon_is_compared_in_the_write(place: Place) -> None:
-    """Once somebody saw nothing under an id below the horizon, nothing is recorded there."""
-    one, other = await place.open(), await place.open()
-    for handed_over in (True, False) * 10:
-        transaction, later = place.draw(), place.draw()
+async def horizon_check_is_atomic_with_write(harness: Place) -> None:
+    """Once a read finds no record for an id below the horizon, none is ever written."""
+    one, other = await harness.open(), await harness.open()
+    for submitted in (True, False) * 10:
+        transaction, later = harness.draw(), harness.draw()
         proposing = asyncio.ensure_future(one.propose(Proposal(transaction, ABORT)))
-        if handed_over:
+        if submitted:
             await asyncio.sleep(0)
         await other.raise_horizon(later)
-        seen = (await other.read(transaction)).record
-        answer = await proposing
-        stands_now = (await other.read(transaction)).record
-        assert isinstance(answer, BelowHorizon) == (stands_now is None)
-        assert stands_now == seen
+        observed = (await other.read(transaction)).record
+        result = await proposing
+        stored = (await other.read(transaction)).record
+        assert isinstance(result, BelowHorizon) == (stored is None)
+        assert stored == observed
 
 
 @check
-async def the_horizon_only_rises(place: Place) -> None:
-    one, other = await place.open(), await place.open()
-    early, late = place.draw(), place.draw()
+async def horizon_only_rises(harness: Place) -> None:
+    one, other = await harness.open(), await harness.open()
+    early, late = harness.draw(), harness.draw()
     assert await one.raise_horizon(late) == late
     assert await other.raise_horizon(early) == late
     assert (await one.read(early)).horizon == late
@@ -249,10 +251,10 @@ async def the_horizon_only_rises(place: Place) -> None:
 
 
 @check
-async def the_first_answer_of_a_last_resource_stands(place: Place) -> None:
-    one, other = await place.open(), await place.open()
-    transaction = place.draw()
-    decision = place.delegated(transaction, "orders")
+async def last_resource_verdict_is_final(harness: Place) -> None:
+    one, other = await harness.open(), await harness.open()
+    transaction = harness.draw()
+    decision = harness.delegated(transaction, "orders")
     record = stands(await one.propose(Proposal(transaction, decision, (KEY,), b"result"))).record
     assert record == DecisionRecord(transaction, decision, b"result")
     await finish_all(one, decision)
@@ -268,32 +270,32 @@ async def the_first_answer_of_a_last_resource_stands(place: Place) -> None:
 
 
 @check
-async def only_a_delegated_decision_takes_an_answer(place: Place) -> None:
-    log = await place.open()
-    absent, aborted, committed, delegated = (place.draw() for _ in range(4))
+async def last_resource_verdict_needs_delegated_decision(harness: Place) -> None:
+    log = await harness.open()
+    absent, aborted, committed, delegated = (harness.draw() for _ in range(4))
     await log.propose(Proposal(aborted, ABORT))
-    await log.propose(Proposal(committed, place.commit(committed, "orders")))
-    await log.propose(Proposal(delegated, place.delegated(delegated)))
+    await log.propose(Proposal(committed, harness.commit(committed, "orders")))
+    await log.propose(Proposal(delegated, harness.delegated(delegated)))
     assert await log.record_answer(absent, Verdict.COMMIT) is None
-    for transaction, answer in (
+    for transaction, verdict in (
         (aborted, Verdict.COMMIT),
         (committed, Verdict.COMMIT),
         (delegated, Verdict.DELEGATED),
     ):
         with pytest.raises(ProtocolError):
-            await log.record_answer(transaction, answer)
+            await log.record_answer(transaction, verdict)
     record = (await log.read(delegated)).record
     assert record is not None and record.answer is None
 
 
 @check
-async def reads_see_every_answer_given_before(place: Place) -> None:
-    one, other = await place.open(), await place.open()
+async def reads_are_linearizable(harness: Place) -> None:
+    one, other = await harness.open(), await harness.open()
     for _ in range(20):
-        transaction = place.draw()
+        transaction = harness.draw()
         assert (await other.read(transaction)).record is None
         claim = Claim("key", transaction)
-        decision = place.commit(transaction, "orders")
+        decision = harness.commit(transaction, "orders")
         await one.propose(Proposal(transaction, decision, (claim,)))
         reading, state = await asyncio.gather(other.read(transaction), other.read_key(claim))
         assert reading.record == DecisionRecord(transaction, decision)

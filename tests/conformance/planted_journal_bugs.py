@@ -1,6 +1,6 @@
-"""Logs whose journals have one mistake each, which the suite has to find.
+"""Journals with one planted bug each, which the conformance suite must detect.
 
-Each is a `JournalState`, a whole `LogState` or a `MemoryLog`, with the check that has to find it.
+Each is a `JournalState`, a `LogState` or a `MemoryLog`, mapped to the check that must detect it.
 """
 
 from __future__ import annotations
@@ -31,29 +31,29 @@ class TellsItsOwnStart(JournalState):
     def start(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
     ) -> SagaRun:
-        found = super().start(start, first, ended_ms=ended_ms)
-        return msgspec.structs.replace(found, start=start)
+        stored_run = super().start(start, first, ended_ms=ended_ms)
+        return msgspec.structs.replace(stored_run, start=start)
 
 
 class WritesFirstEntriesAlways(JournalState):
-    """Also that of a start which found another one."""
+    """Writes the first entry even if the saga already exists."""
 
     def start(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
     ) -> SagaRun:
-        found = super().start(start, ended_ms=ended_ms)
+        stored_run = super().start(start, ended_ms=ended_ms)
         if first is not None:
-            self._runs[found.start.run].entries.append(first)
-        return msgspec.structs.replace(found, entries=1)
+            self._runs[stored_run.start.run].entries.append(first)
+        return msgspec.structs.replace(stored_run, entries=1)
 
 
 class LastEntryWins(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
-        found = self._runs.get(run)
-        if found is not None and number < len(found.entries):
-            found.entries[number] = entry
+        stored_run = self._runs.get(run)
+        if stored_run is not None and number < len(stored_run.entries):
+            stored_run.entries[number] = entry
         return super().append(run, number, entry, ended_ms=ended_ms)
 
 
@@ -61,27 +61,27 @@ class TellsItsOwnEntry(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
-        stands = super().append(run, number, entry, ended_ms=ended_ms)
-        return None if stands is None else entry
+        recorded = super().append(run, number, entry, ended_ms=ended_ms)
+        return None if recorded is None else entry
 
 
 class ALateEndCounts(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
-        stands = super().append(run, number, entry, ended_ms=ended_ms)
-        found = self._runs.get(run)
-        if found is not None and ended_ms is not None:
-            found.ended_ms = ended_ms
-        return stands
+        recorded = super().append(run, number, entry, ended_ms=ended_ms)
+        stored_run = self._runs.get(run)
+        if stored_run is not None and ended_ms is not None:
+            stored_run.ended_ms = ended_ms
+        return recorded
 
 
 class AppendsWhereverItIsTold(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
-        found = self._runs.get(run)
-        number = number if found is None else min(number, len(found.entries))
+        stored_run = self._runs.get(run)
+        number = number if stored_run is None else min(number, len(stored_run.entries))
         return super().append(run, number, entry, ended_ms=ended_ms)
 
 
@@ -89,14 +89,14 @@ class GoesOnAfterTheEnd(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
-        found = self._runs.get(run)
-        if found is not None and number == len(found.entries):
-            found.ended_ms = None
+        stored_run = self._runs.get(run)
+        if stored_run is not None and number == len(stored_run.entries):
+            stored_run.ended_ms = None
         return super().append(run, number, entry, ended_ms=ended_ms)
 
 
 class JournalsOfIds(JournalState):
-    """A journal belongs to its saga's id, so that a sleeper writes into the next run's."""
+    """Keys journals by saga id, so that a paused worker writes into the next run's journal."""
 
     _known: dict[RunId, str] | None = None
 
@@ -114,14 +114,14 @@ class JournalsOfIds(JournalState):
 
 
 class ForgetsTheStartOnly(JournalState):
-    """What stands in a journal can still be read when its run is gone."""
+    """Leaves the entries readable after their run is purged."""
 
     _left: dict[RunId, list[bytes]] | None = None
 
     def forget(
         self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
     ) -> list[RunId]:
-        self._left = {run: each.entries for run, each in self._runs.items()}
+        self._left = {run: stored.entries for run, stored in self._runs.items()}
         return super().forget(limit, ended_before_ms=ended_before_ms, keep=keep)
 
     def entries(self, run: RunId, first: int, limit: int) -> Sequence[bytes]:
@@ -133,30 +133,30 @@ class ForgetsWhatGoesOn(JournalState):
     def forget(
         self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
     ) -> list[RunId]:
-        gone = sorted(self._runs)[:limit]
-        for run in gone:
+        purged = sorted(self._runs)[:limit]
+        for run in purged:
             self._drop(run)
-        return gone
+        return purged
 
 
 class ForgetsTheFirstStarted(JournalState):
     def forget(
         self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
     ) -> list[RunId]:
-        gone = [
+        purged = [
             run
-            for run, each in sorted(self._runs.items())
-            if each.ended_ms is not None and each.ended_ms < ended_before_ms
+            for run, stored in sorted(self._runs.items())
+            if stored.ended_ms is not None and stored.ended_ms < ended_before_ms
         ][:limit]
-        for run in gone:
+        for run in purged:
             self._drop(run)
-        return gone
+        return purged
 
 
 class CommitsTakeKeptIds(JournalState):
     def holder(self, start: SagaStart) -> RunId | None:
-        standing = self._get_by_saga_id(start.saga) or self._runs.get(start.run)
-        return None if standing is None else standing.start.run
+        existing = self._get_by_saga_id(start.saga) or self._runs.get(start.run)
+        return None if existing is None else existing.start.run
 
 
 class ShowsTheEnded(JournalState):
@@ -166,7 +166,9 @@ class ShowsTheEnded(JournalState):
 
 class OverlooksWhatAwaits(JournalState):
     def oldest(self) -> RunId | None:
-        return min((run for run, each in self._runs.items() if each.awaits is None), default=None)
+        return min(
+            (run for run, stored in self._runs.items() if stored.awaits is None), default=None
+        )
 
 
 class BeginsBeforeTheAnswer(JournalState):
@@ -204,29 +206,29 @@ class StartsWithAborts(LogState):
 
 class StartsWhatIsRefused(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
-        answer = super().propose(proposal)
+        result = super().propose(proposal)
         if proposal.decision.verdict is Verdict.COMMIT:
             self.sagas.begin(proposal.sagas, None)
-        return answer
+        return result
 
 
 class OwnSagasRefuseIt(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
-        standing = self._records.pop(proposal.transaction, None)
-        answer = super().propose(proposal)
-        if standing is not None:
-            self._records[proposal.transaction] = standing
-        return answer
+        existing = self._records.pop(proposal.transaction, None)
+        result = super().propose(proposal)
+        if existing is not None:
+            self._records[proposal.transaction] = existing
+        return result
 
 
 class ClaimsOfStepsGoWithKeys(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        gone = super().forget(limit, claims_before_ms=claims_before_ms)
+        purged = super().forget(limit, claims_before_ms=claims_before_ms)
         kept = {
             claim: held for claim, held in self._claims.items() if claim.space != STEP_CLAIM_SPACE
         }
         self._claims = kept
-        return gone
+        return purged
 
 
 class ClaimsOfStepsStay(LogState):
@@ -248,29 +250,29 @@ class ClaimsOfAllStepsGo(LogState):
 
 
 class EntryComparedOutsideTheWrite(MemoryLog):
-    """It looks what stands, lets others run, and writes."""
+    """Reads the entry, yields to other tasks, then writes."""
 
     async def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
-        stands = self.state.sagas.entries(run, number, 1)
+        recorded = self.state.sagas.entries(run, number, 1)
         await asyncio.sleep(0)
-        if stands or run not in self.state.sagas._runs:
-            return stands[0] if stands else None
+        if recorded or run not in self.state.sagas._runs:
+            return recorded[0] if recorded else None
         self.state.sagas._runs[run].entries[number:] = [entry]
         return entry
 
 
 class RunComparedOutsideTheWrite(MemoryLog):
-    """It looks for the run, lets others run, and writes all the same."""
+    """Looks up the run, yields to other tasks, then writes even if it was purged."""
 
     async def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
-        found = self.state.sagas._runs.get(run)
+        stored_run = self.state.sagas._runs.get(run)
         await asyncio.sleep(0)
-        if found is not None:
-            self.state.sagas._runs.setdefault(run, found)
+        if stored_run is not None:
+            self.state.sagas._runs.setdefault(run, stored_run)
         return self.state.sagas.append(run, number, entry, ended_ms=ended_ms)
 
 
@@ -278,11 +280,11 @@ class StartComparedOutsideTheWrite(MemoryLog):
     async def start_saga(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
     ) -> SagaRun:
-        stands = self.state.sagas.find(start.saga)
+        recorded = self.state.sagas.find(start.saga)
         await asyncio.sleep(0)
-        if stands is None:
+        if recorded is None:
             self.state.sagas._add(start)
-        return stands or SagaRun(start)
+        return recorded or SagaRun(start)
 
 
 class HorizonForJournals(MemoryLog):
@@ -295,38 +297,38 @@ class HorizonForJournals(MemoryLog):
 
 
 SAGA_REGISTERS: dict[type[JournalState], str] = {
-    LastStartWins: "a_saga_starts_once_under_its_id",
+    LastStartWins: "saga_starts_once_per_id",
     TellsItsOwnStart: "racing_starts_agree",
-    WritesFirstEntriesAlways: "a_first_entry_stands_with_its_start_or_not_at_all",
-    LastEntryWins: "an_entry_is_written_once",
+    WritesFirstEntriesAlways: "first_entry_is_atomic_with_start",
+    LastEntryWins: "entry_is_written_once",
     TellsItsOwnEntry: "racing_appends_agree",
-    ALateEndCounts: "an_entry_is_written_once",
-    AppendsWhereverItIsTold: "a_journal_has_no_gaps_and_ends_once",
-    GoesOnAfterTheEnd: "a_journal_has_no_gaps_and_ends_once",
-    JournalsOfIds: "a_forgotten_run_takes_no_entry",
-    ForgetsTheStartOnly: "a_forgotten_run_takes_no_entry",
-    ForgetsWhatGoesOn: "sagas_are_forgotten_whole_and_alone",
-    ForgetsTheFirstStarted: "sagas_are_forgotten_whole_and_alone",
-    CommitsTakeKeptIds: "a_kept_id_starts_nothing",
-    ShowsTheEnded: "a_scan_of_sagas_goes_by_pages",
-    OverlooksWhatAwaits: "the_oldest_run_counts_until_it_is_forgotten",
-    BeginsBeforeTheAnswer: "a_delegated_commit_starts_sagas_once_it_is_answered",
-    NeverBegins: "a_delegated_commit_starts_sagas_once_it_is_answered",
-    KeepsTheIdsOfAborts: "a_delegated_commit_starts_sagas_once_it_is_answered",
-    TakesNoNoticeOfIds: "one_of_the_commits_racing_for_a_saga_id_wins",
-    TakesNoNoticeOfRuns: "a_taken_saga_id_refuses_a_commit",
+    ALateEndCounts: "entry_is_written_once",
+    AppendsWhereverItIsTold: "journal_has_no_gaps_and_ends_once",
+    GoesOnAfterTheEnd: "journal_has_no_gaps_and_ends_once",
+    JournalsOfIds: "purged_run_accepts_no_entry",
+    ForgetsTheStartOnly: "purged_run_accepts_no_entry",
+    ForgetsWhatGoesOn: "saga_purge_is_complete_and_selective",
+    ForgetsTheFirstStarted: "saga_purge_is_complete_and_selective",
+    CommitsTakeKeptIds: "tombstone_prevents_restart",
+    ShowsTheEnded: "saga_scan_is_paginated",
+    OverlooksWhatAwaits: "oldest_run_counts_until_purged",
+    BeginsBeforeTheAnswer: "delegated_commit_starts_sagas_once_resolved",
+    NeverBegins: "delegated_commit_starts_sagas_once_resolved",
+    KeepsTheIdsOfAborts: "delegated_commit_starts_sagas_once_resolved",
+    TakesNoNoticeOfIds: "saga_id_race_has_one_winner",
+    TakesNoNoticeOfRuns: "taken_saga_id_rejects_commit",
 }
 REGISTERS: dict[type[LogState], str] = {
-    StartsWithAborts: "what_does_not_commit_starts_nothing",
-    StartsWhatIsRefused: "a_taken_saga_id_refuses_a_commit",
-    OwnSagasRefuseIt: "a_commit_starts_its_sagas",
+    StartsWithAborts: "uncommitted_proposal_starts_no_saga",
+    StartsWhatIsRefused: "taken_saga_id_rejects_commit",
+    OwnSagasRefuseIt: "commit_starts_its_sagas",
     ClaimsOfStepsGoWithKeys: "claims_of_steps_outlive_those_of_keys",
-    ClaimsOfStepsStay: "sagas_are_forgotten_whole_and_alone",
-    ClaimsOfAllStepsGo: "sagas_are_forgotten_whole_and_alone",
+    ClaimsOfStepsStay: "saga_purge_is_complete_and_selective",
+    ClaimsOfAllStepsGo: "saga_purge_is_complete_and_selective",
 }
 LOGS: dict[type[MemoryLog], str] = {
     EntryComparedOutsideTheWrite: "racing_appends_agree",
-    RunComparedOutsideTheWrite: "the_run_is_compared_in_the_write",
+    RunComparedOutsideTheWrite: "run_check_is_atomic_with_append",
     StartComparedOutsideTheWrite: "racing_starts_agree",
     HorizonForJournals: "appends_are_not_subject_to_the_horizon",
 }

@@ -1,6 +1,6 @@
-"""Decision logs with one mistake each, which the suite has to find.
+"""Decision logs with one planted bug each, which the conformance suite must detect.
 
-`REGISTERS` and `LOGS` say by which check each has to be found; others may find it too.
+`STATE_BUGS` and `LOG_BUGS` map each to the check that must detect it; others may do so too.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ class LastWriterWins(LogState):
 
 class NoHorizon(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
-        answer = super().propose(proposal)
-        if not isinstance(answer, BelowHorizon):
-            return answer
+        result = super().propose(proposal)
+        if not isinstance(result, BelowHorizon):
+            return result
         horizon, self.horizon = self.horizon, TransactionId("")
         try:
             return super().propose(proposal)
@@ -60,18 +60,22 @@ class HorizonLowered(LogState):
 
 class ForgetsUnfinished(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        gone = sorted(each for each in self._records if each < self.horizon)[:limit]
-        for transaction in gone:
+        purged = sorted(transaction for transaction in self._records if transaction < self.horizon)[
+            :limit
+        ]
+        for transaction in purged:
             del self._records[transaction]
-        return len(gone)
+        return len(purged)
 
 
 class ForgetsAboveHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        gone = [each for each, record in self._records.items() if record.finished][:limit]
-        for transaction in gone:
+        purged = [transaction for transaction, record in self._records.items() if record.finished][
+            :limit
+        ]
+        for transaction in purged:
             del self._records[transaction]
-        return len(gone)
+        return len(purged)
 
 
 class ClaimsIgnored(LogState):
@@ -89,11 +93,11 @@ class ClaimsOfAborts(LogState):
 class ClaimsBeforeStandingRecord(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
         free = dict(self._claims)
-        answer = super().propose(proposal)
+        result = super().propose(proposal)
         held = [claim for claim in proposal.claims if claim in free]
-        if isinstance(answer, Recorded) and not answer.created and held:
+        if isinstance(result, Recorded) and not result.created and held:
             return ClaimHeld(held[0], free[held[0]].holder)
-        return answer
+        return result
 
 
 class ClaimsDieWithTheRecord(LogState):
@@ -121,22 +125,24 @@ class LocksIgnored(LogState):
 
 class AnyTicketWillDo(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
-        answer = super().propose(proposal)
-        if isinstance(answer, LockNotHeld) and answer.claim in self._attempts:
+        result = super().propose(proposal)
+        if isinstance(result, LockNotHeld) and result.claim in self._attempts:
             return super().propose(msgspec.structs.replace(proposal, locks=()))
-        return answer
+        return result
 
 
 class LocksOfAborts(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
-        gone = [lock for lock in proposal.locks if lock.claim not in self._attempts]
-        return LockNotHeld(gone[0].claim) if gone else super().propose(proposal)
+        lost = [lock for lock in proposal.locks if lock.claim not in self._attempts]
+        return LockNotHeld(lost[0].claim) if lost else super().propose(proposal)
 
 
 class LastingNamesGo(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         before = min(self.horizon, id_floor(claims_before_ms))
-        kept = {c: each for c, each in self._attempts.items() if each.transaction >= before}
+        kept = {
+            c: attempt for c, attempt in self._attempts.items() if attempt.transaction >= before
+        }
         self._attempts = kept
         return super().forget(limit, claims_before_ms=claims_before_ms)
 
@@ -162,11 +168,11 @@ class ResultsDieWithTheRecord(LogState):
 
 class ResultsOfTheFirstClaimOnly(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
-        answer = super().propose(proposal)
+        result = super().propose(proposal)
         for claim in proposal.claims[1:]:
             if claim in self._claims:
                 self._claims[claim] = self._claims[claim]._replace(attachment=b"")
-        return answer
+        return result
 
 
 class UnresolvedHasCommitted(LogState):
@@ -234,46 +240,46 @@ class NamesForAWholeSecond(LogState):
 class ClaimsGoBeforeTheirRecords(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         before = min(self.horizon, id_floor(claims_before_ms))
-        gone = super().forget(limit, claims_before_ms=claims_before_ms)
+        purged = super().forget(limit, claims_before_ms=claims_before_ms)
         self._claims = {c: held for c, held in self._claims.items() if held.holder >= before}
-        return gone
+        return purged
 
 
 class NamesStayForEver(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         names = dict(self._attempts)
-        gone = super().forget(limit, claims_before_ms=claims_before_ms)
+        purged = super().forget(limit, claims_before_ms=claims_before_ms)
         self._attempts = names
-        return gone
+        return purged
 
 
 class NamesGoAtTheHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        gone = super().forget(limit, claims_before_ms=claims_before_ms)
+        purged = super().forget(limit, claims_before_ms=claims_before_ms)
         self._attempts = {
             claim: attempt
             for claim, attempt in self._attempts.items()
             if attempt.transaction >= self.horizon
         }
-        return gone
+        return purged
 
 
 class NamesGoAboveTheHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        gone = super().forget(limit, claims_before_ms=claims_before_ms)
+        purged = super().forget(limit, claims_before_ms=claims_before_ms)
         self._attempts = {
             claim: attempt
             for claim, attempt in self._attempts.items()
             if attempt.transaction >= id_floor(claims_before_ms)
         }
-        return gone
+        return purged
 
 
 class KeysGoWithoutLimit(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        gone = super().forget(limit, claims_before_ms=claims_before_ms)
+        purged = super().forget(limit, claims_before_ms=claims_before_ms)
         super().forget(1_000, claims_before_ms=claims_before_ms)
-        return gone
+        return purged
 
 
 class MarksOfStrangers(LogState):
@@ -287,8 +293,8 @@ class MarksOfStrangers(LogState):
 
 class AlwaysOurs(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
-        answer = super().propose(proposal)
-        return Recorded(answer.record, created=True) if isinstance(answer, Recorded) else answer
+        result = super().propose(proposal)
+        return Recorded(result.record, created=True) if isinstance(result, Recorded) else result
 
 
 class WordOverwritten(LogState):
@@ -337,7 +343,7 @@ class WordsAreForgotten(LogState):
 
 
 class HorizonComparedOutsideTheWrite(MemoryLog):
-    """It compares, lets others run, and writes."""
+    """Compares the horizon, yields to other tasks, then writes."""
 
     async def propose(self, proposal: Proposal) -> ProposalResult:
         before = self.state.horizon
@@ -353,7 +359,7 @@ class HorizonComparedOutsideTheWrite(MemoryLog):
 
 
 class LocksComparedOutsideTheWrite(MemoryLog):
-    """It compares the locks, lets others run, and writes."""
+    """Compares the locks, yields to other tasks, then writes."""
 
     async def propose(self, proposal: Proposal) -> ProposalResult:
         for lock in proposal.locks:
@@ -365,7 +371,7 @@ class LocksComparedOutsideTheWrite(MemoryLog):
 
 
 class ReadsLate(MemoryLog):
-    """It answers from a copy that is brought up to date at the next read."""
+    """Reads from a copy that is refreshed only by the previous read."""
 
     _copy: dict[Claim, HeldClaim] | None = None
 
@@ -376,7 +382,7 @@ class ReadsLate(MemoryLog):
 
 
 class NameComparedOutsideTheWrite(MemoryLog):
-    """It reads the name, lets others run, and writes."""
+    """Reads the current attempt, yields to other tasks, then writes."""
 
     async def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
@@ -391,50 +397,50 @@ class NameComparedOutsideTheWrite(MemoryLog):
 
 
 REGISTERS: dict[type[LogState], str] = {
-    LastWriterWins: "the_first_proposal_wins_and_the_second_obeys",
-    NoHorizon: "below_the_horizon_nothing_is_recorded",
-    HorizonBeforeStandingRecord: "a_standing_record_is_returned_below_the_horizon",
-    HorizonLowered: "the_horizon_only_rises",
-    ForgetsUnfinished: "only_what_is_finished_and_below_the_horizon_is_forgotten",
-    ForgetsAboveHorizon: "only_what_is_finished_and_below_the_horizon_is_forgotten",
-    ClaimsIgnored: "one_of_two_racing_for_a_claim_wins",
-    ClaimsOfAborts: "an_abort_is_finished_and_keeps_no_attachment",
-    ClaimsBeforeStandingRecord: "a_repeated_proposal_finds_its_own_record",
+    LastWriterWins: "first_proposal_wins",
+    NoHorizon: "horizon_rejects_older_proposals",
+    HorizonBeforeStandingRecord: "existing_record_is_returned_below_horizon",
+    HorizonLowered: "horizon_only_rises",
+    ForgetsUnfinished: "purge_deletes_only_finished_records_below_horizon",
+    ForgetsAboveHorizon: "purge_deletes_only_finished_records_below_horizon",
+    ClaimsIgnored: "claim_race_has_one_winner",
+    ClaimsOfAborts: "abort_is_finished_and_keeps_no_attachment",
+    ClaimsBeforeStandingRecord: "repeated_proposal_finds_its_own_record",
     ClaimsDieWithTheRecord: "claims_outlive_their_records_and_the_horizon",
-    MarksAreWholeCommits: "marks_finish_a_commit_branch_by_branch",
-    LocksIgnored: "a_commit_is_recorded_only_while_its_locks_are_held",
-    AnyTicketWillDo: "a_commit_is_recorded_only_while_its_locks_are_held",
-    LocksOfAborts: "an_abort_needs_no_lock",
-    LastingNamesGo: "a_lasting_name_is_not_forgotten",
-    ListsEveryName: "the_names_of_a_space_are_listed_in_order",
-    AttachmentLost: "a_commit_stands_as_it_was_proposed",
+    MarksAreWholeCommits: "completion_marks_finish_commit_per_branch",
+    LocksIgnored: "commit_requires_its_locks",
+    AnyTicketWillDo: "commit_requires_its_locks",
+    LocksOfAborts: "abort_needs_no_lock",
+    LastingNamesGo: "permanent_lock_is_not_purged",
+    ListsEveryName: "attempts_of_a_space_are_listed_in_order",
+    AttachmentLost: "commit_is_recorded_as_proposed",
     ResultsDieWithTheRecord: "claims_outlive_their_records_and_the_horizon",
-    ResultsOfTheFirstClaimOnly: "nobody_names_an_attempt_under_a_held_key",
-    UnresolvedHasCommitted: "a_result_counts_once_the_last_resource_has_answered",
-    NamesBlindly: "an_attempt_is_named_by_compare_and_set",
-    NamesOnce: "an_attempt_is_named_by_compare_and_set",
-    NamesUnderHeldKeys: "nobody_names_an_attempt_under_a_held_key",
-    NamesWithoutTheSpace: "each_key_has_a_name_of_its_own",
-    TellsItsOwnName: "one_of_the_callers_racing_for_a_key_names_its_attempt",
-    NamesForAWholeSecond: "an_attempt_is_named_by_compare_and_set",
-    ClaimsGoBeforeTheirRecords: "a_claim_stays_as_long_as_its_holders_record",
-    NamesStayForEver: "names_of_attempts_have_the_retention_of_claims",
-    NamesGoAtTheHorizon: "names_of_attempts_have_the_retention_of_claims",
-    NamesGoAboveTheHorizon: "names_of_attempts_have_the_retention_of_claims",
-    KeysGoWithoutLimit: "forgetting_keys_is_limited_and_oldest_first",
-    MarksOfStrangers: "a_mark_of_what_is_not_named_is_passed_over",
+    ResultsOfTheFirstClaimOnly: "attempt_cannot_be_set_on_claimed_key",
+    UnresolvedHasCommitted: "result_counts_once_last_resource_commits",
+    NamesBlindly: "attempt_is_set_by_compare_and_set",
+    NamesOnce: "attempt_is_set_by_compare_and_set",
+    NamesUnderHeldKeys: "attempt_cannot_be_set_on_claimed_key",
+    NamesWithoutTheSpace: "attempts_are_separate_per_key",
+    TellsItsOwnName: "attempt_race_has_one_winner",
+    NamesForAWholeSecond: "attempt_is_set_by_compare_and_set",
+    ClaimsGoBeforeTheirRecords: "claim_is_kept_as_long_as_its_record",
+    NamesStayForEver: "attempts_have_the_retention_of_claims",
+    NamesGoAtTheHorizon: "attempts_have_the_retention_of_claims",
+    NamesGoAboveTheHorizon: "attempts_have_the_retention_of_claims",
+    KeysGoWithoutLimit: "key_purge_is_limited_and_oldest_first",
+    MarksOfStrangers: "completion_mark_of_unknown_branch_is_ignored",
     AlwaysOurs: "racing_proposals_agree",
-    WordOverwritten: "a_word_is_written_once",
-    TellsItsOwnWord: "one_of_the_racing_words_stands",
-    OneWordForAll: "a_word_is_written_once",
-    WordsInTheOrderOfTheirWriting: "a_word_is_written_once",
-    WordsAcknowledgeIncidents: "words_and_incidents_leave_each_other_alone",
-    WordsGoWithTheirIncident: "words_and_incidents_leave_each_other_alone",
-    WordsAreForgotten: "words_and_incidents_leave_each_other_alone",
+    WordOverwritten: "operator_decision_is_written_once",
+    TellsItsOwnWord: "operator_decision_race_has_one_winner",
+    OneWordForAll: "operator_decision_is_written_once",
+    WordsInTheOrderOfTheirWriting: "operator_decision_is_written_once",
+    WordsAcknowledgeIncidents: "operator_decisions_and_incidents_are_independent",
+    WordsGoWithTheirIncident: "operator_decisions_and_incidents_are_independent",
+    WordsAreForgotten: "operator_decisions_and_incidents_are_independent",
 }
 LOGS: dict[type[MemoryLog], str] = {
-    HorizonComparedOutsideTheWrite: "the_horizon_is_compared_in_the_write",
-    NameComparedOutsideTheWrite: "one_of_the_callers_racing_for_a_key_names_its_attempt",
-    LocksComparedOutsideTheWrite: "locks_are_compared_in_the_write",
-    ReadsLate: "reads_see_every_answer_given_before",
+    HorizonComparedOutsideTheWrite: "horizon_check_is_atomic_with_write",
+    NameComparedOutsideTheWrite: "attempt_race_has_one_winner",
+    LocksComparedOutsideTheWrite: "lock_check_is_atomic_with_write",
+    ReadsLate: "reads_are_linearizable",
 }

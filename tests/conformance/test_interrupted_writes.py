@@ -30,7 +30,7 @@ COMMIT = Decision(Verdict.COMMIT)
 
 
 class Link:
-    """Proxies before the servers of a log, which pass `budget` requests and then cut everything."""
+    """Proxies for a log's servers that pass `budget` requests and then cut all connections."""
 
     def __init__(self) -> None:
         self.budget: float = float("inf")
@@ -71,33 +71,40 @@ class Link:
         await asyncio.gather(*links)
 
 
-async def end_long_saga(place, log, saga: str):
+async def end_long_saga(harness, log, saga: str):
     """Store an ended saga with more keys than one request takes, and a step's claim."""
-    run = await started(place, log, saga)
+    run = await started(harness, log, saga)
     size = log._store.limits.operations + 5 if log._store.limits.emulates_ranges else 5
     keys = (journals.entry_key(pack_id(run), number, log.layout) for number in range(size))
     await write_in_bulk(log, (Put(key, b"entry") for key in keys))
     await log.append(run, size, b"done", ended_ms=1)
-    await log.propose(Proposal(place.draw(), COMMIT, (step_claim(run, "1", "work"),)))
+    await log.propose(Proposal(harness.draw(), COMMIT, (step_claim(run, "1", "work"),)))
     return run, size + 1
 
 
-async def check_whole_or_purged(place, log, saga: str, run, size: int) -> None:
-    found, entries = await log.find_saga(saga), await log.entries(run, 0, size)
-    if found is None:
+async def check_whole_or_purged(harness, log, saga: str, run, size: int) -> None:
+    stored, entries = await log.find_saga(saga), await log.entries(run, 0, size)
+    if stored is None:
         assert not entries
         assert (await log.forgotten_saga(saga)).start.body.endswith(b"done")
     else:
-        assert found.entries == len(entries) == size
+        assert stored.entries == len(entries) == size
         assert (await log.read_key(step_claim(run, "1", "work"))).holder is not None
-    assert (await log.start_saga(start_of(place, saga))).start.run == run
+    assert (await log.start_saga(start_of(harness, saga))).start.run == run
 
 
 async def check_nothing_left(log) -> None:
     layout = log.layout
-    tables = layout.sagas, layout.runs, layout.entries, layout.ended, layout.ending, layout.claims
+    tables = (
+        layout.sagas,
+        layout.runs,
+        layout.entries,
+        layout.ended,
+        layout.runs_by_end_time,
+        layout.claims,
+    )
     for table in tables:
-        assert not (await log._keys.get(Get(*table))).pairs, table.start
+        assert not (await log._client.get(Get(*table))).pairs, table.start
 
 
 async def purge_until_cut(log, link: Link, budget: int) -> bool:
@@ -121,23 +128,23 @@ async def purge_until_cut(log, link: Link, budget: int) -> bool:
 async def test_saga_purge_is_safe_after_every_request(store, request, monkeypatch):
     monkeypatch.setattr(ZooKeeperStore, "limits", replace(ZooKeeperStore.limits, operations=40))
     url, link = shared_log(store, request), Link()
-    place = Place(lambda: open_log(url)[0])
-    other = await opened(place)
+    harness = Place(lambda: open_log(url)[0])
+    other = await opened(harness)
     async with link.before(url) as proxied:
         # Paxos sends each request to three databases.
         for budget in itertools.count(0, 3 if store == "paxos" else 1):
-            run, size = await end_long_saga(place, other, f"order {budget}")
+            run, size = await end_long_saga(harness, other, f"order {budget}")
             purging, _ = open_log(proxied)
             await purging.open()
             was_cut = await purge_until_cut(purging, link, budget)
-            await check_whole_or_purged(place, other, f"order {budget}", run, size)
+            await check_whole_or_purged(harness, other, f"order {budget}", run, size)
             await other.forget_sagas(10, ended_before_ms=2, keep=keep)
-            await check_whole_or_purged(place, other, f"order {budget}", run, size)
+            await check_whole_or_purged(harness, other, f"order {budget}", run, size)
             await check_nothing_left(other)
             if not was_cut:
                 break
     assert budget > 1
-    await place.close()
+    await harness.close()
 
 
 @pytest.mark.parametrize("is_applied", [False, True], ids=["request lost", "response lost"])
@@ -145,12 +152,12 @@ async def test_purge_retry_completes_after_every_lost_write(is_applied, monkeypa
     change = MemoryStore._compare_and_write
     for number in itertools.count():
         shelf, writes = Shelf(), itertools.count()
-        place = Place(lambda shelf=shelf: OptimisticLog(shelf))
-        log = await opened(place)
-        runs = {f"{n}": await end_long_saga(place, log, f"{n}") for n in range(2)}
+        harness = Place(lambda shelf=shelf: OptimisticLog(shelf))
+        log = await opened(harness)
+        runs = {f"{n}": await end_long_saga(harness, log, f"{n}") for n in range(2)}
         for key in range(40):
-            await log.propose(Proposal(place.draw(), COMMIT, (Claim("key", f"{key}"),)))
-        await log.raise_horizon(place.draw())
+            await log.propose(Proposal(harness.draw(), COMMIT, (Claim("key", f"{key}"),)))
+        await log.raise_horizon(harness.draw())
 
         async def lose_one(self, *arguments, number=number, writes=writes):
             if next(writes) != number:
@@ -164,9 +171,9 @@ async def test_purge_retry_completes_after_every_lost_write(is_applied, monkeypa
             await log.forget_sagas(10, ended_before_ms=2, keep=keep)
             await log.forget(100, claims_before_ms=2**47)
         for saga, (run, size) in runs.items():
-            await check_whole_or_purged(place, log, saga, run, size)
+            await check_whole_or_purged(harness, log, saga, run, size)
         await check_nothing_left(log)
-        await place.close()
+        await harness.close()
         if next(writes) <= number:
             break
     assert number > 5
@@ -182,11 +189,11 @@ async def test_named_keys_are_never_split():
 
 async def test_compared_keys_count_against_the_consul_limit(request):
     url = shared_log("consul", request)
-    place = Place(lambda: open_log(url)[0])
-    log = await opened(place)
+    harness = Place(lambda: open_log(url)[0])
+    log = await opened(harness)
     proposals = [
-        Proposal(place.draw(), COMMIT, sagas=(start_of(place, f"{n}"),)) for n in range(40)
+        Proposal(harness.draw(), COMMIT, sagas=(start_of(harness, f"{n}"),)) for n in range(40)
     ]
-    answers = await asyncio.gather(*map(log.propose, proposals))
-    assert all(isinstance(answer, Recorded) and answer.created for answer in answers)
-    await place.close()
+    results = await asyncio.gather(*map(log.propose, proposals))
+    assert all(isinstance(result, Recorded) and result.created for result in results)
+    await harness.close()

@@ -1,4 +1,4 @@
-"""Every log that keeps journals against the one suite, and planted bugs against the suite."""
+"""Run the journal conformance suite against every log, and against the planted bugs."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.conformance.test_log import IMPLEMENTATIONS
 
 
 # `make ballots SUITES=1` runs it in several databases too, while they are killed.
-@pytest.fixture(params=[each for each in IMPLEMENTATIONS if each != "paxos"])
+@pytest.fixture(params=[kind for kind in IMPLEMENTATIONS if kind != "paxos"])
 async def place(request: pytest.FixtureRequest) -> AsyncIterator[Place]:
     place = IMPLEMENTATIONS[request.param](request)
     yield place
@@ -32,23 +32,23 @@ async def test_promise(place: Place, name: str) -> None:
 
 @pytest.mark.parametrize("bug", list(SAGA_REGISTERS))
 async def test_the_suite_finds_journals_that_are(bug: type[JournalState]) -> None:
-    register = new_log_state()
-    register.sagas = bug()
-    await _must_find(Place(lambda: MemoryLog(register)), SAGA_REGISTERS[bug])
+    state = new_log_state()
+    state.sagas = bug()
+    await _must_find(Place(lambda: MemoryLog(state)), SAGA_REGISTERS[bug])
 
 
 @pytest.mark.parametrize("bug", list(REGISTERS))
 async def test_the_suite_finds_a_register_that_is(bug: type[LogState]) -> None:
-    register = bug(new_log_state().identity)
-    await _must_find(Place(lambda: MemoryLog(register)), REGISTERS[bug])
+    state = bug(new_log_state().identity)
+    await _must_find(Place(lambda: MemoryLog(state)), REGISTERS[bug])
 
 
 @pytest.mark.parametrize("bug", list(LOGS))
 async def test_the_suite_finds_a_log_that_is(bug: type[MemoryLog]) -> None:
-    register = new_log_state()
-    await _must_find(Place(lambda: bug(register)), LOGS[bug])
+    state = new_log_state()
+    await _must_find(Place(lambda: bug(state)), LOGS[bug])
 
 
-async def _must_find(place: Place, name: str) -> None:
+async def _must_find(harness: Place, name: str) -> None:
     with pytest.raises((AssertionError, pytest.fail.Exception, SagaUndecided)):
-        await JOURNAL_CHECKS[name](place)
+        await JOURNAL_CHECKS[name](harness)

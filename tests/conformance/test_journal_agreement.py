@@ -1,4 +1,4 @@
-"""Journals outside of the process answer as the register does, whatever is asked in what order."""
+"""Differential test: persistent journals match the in-memory reference for random calls."""
 
 from __future__ import annotations
 
@@ -26,16 +26,20 @@ CALLS = 400
 ENTRIES = [b"", b"\x00", b"an entry"]
 
 
-class Asker:
-    """Draws calls about a few sagas and transactions, so that they meet."""
+class CallGenerator:
+    """Generates calls on a few sagas and transactions, so that they conflict."""
 
-    def __init__(self, place: Place, draw: Random) -> None:
-        self.draw = draw
-        self.starts = [start_of(place, f"\U0001f600 {number // 2}") for number in range(24)]
-        self.ids = [place.draw() for _ in range(40)]
+    def __init__(self, harness: Place, rng: Random) -> None:
+        self.draw = rng
+        self.starts = [start_of(harness, f"\U0001f600 {number // 2}") for number in range(24)]
+        self.ids = [harness.draw() for _ in range(40)]
         self.decisions = {
-            each: (ABORT, place.commit(each, "orders"), place.delegated(each, "orders"))
-            for each in self.ids
+            transaction: (
+                ABORT,
+                harness.commit(transaction, "orders"),
+                harness.delegated(transaction, "orders"),
+            )
+            for transaction in self.ids
         }
         self.claims = [
             step_claim(start.run, "book", operation)
@@ -45,25 +49,25 @@ class Asker:
         self.passed = 0
 
     def call(self) -> Callable[[WholeLog], Any]:
-        """One call, the same for every log; transactions and runs become later ones slowly."""
-        draw = self.draw
+        """Return a call to make on every log; the ids in use advance slowly."""
+        rng = self.draw
         self.passed += 1
         first = self.passed * (len(self.ids) - 4) // CALLS
         starts = self.starts[first // 2 : first // 2 + 6]
-        start = draw.choice(starts)
-        transaction = draw.choice(self.ids[first : first + 4])
+        start = rng.choice(starts)
+        transaction = rng.choice(self.ids[first : first + 4])
         proposal = Proposal(
             transaction,
-            draw.choices(self.decisions[transaction], (1, 1, 4))[0],
-            tuple(draw.choices(self.claims, k=draw.randrange(3))),
-            draw.choice((b"", b"result")),
-            tuple(draw.choices(starts, k=draw.randrange(3))),
+            rng.choices(self.decisions[transaction], (1, 1, 4))[0],
+            tuple(rng.choices(self.claims, k=rng.randrange(3))),
+            rng.choice((b"", b"result")),
+            tuple(rng.choices(starts, k=rng.randrange(3))),
         )
-        answer = draw.choice((Verdict.COMMIT, Verdict.ABORT))
-        number, entry = draw.randrange(3), draw.choice(ENTRIES)
-        ended_ms = draw.choice((None, None, None, draw.randrange(100)))
-        kept = draw.choice((None, keep))
-        limit, unended = draw.randrange(1, 4), draw.random() < 0.5
+        answer = rng.choice((Verdict.COMMIT, Verdict.ABORT))
+        number, entry = rng.randrange(3), rng.choice(ENTRIES)
+        ended_ms = rng.choice((None, None, None, rng.randrange(100)))
+        kept = rng.choice((None, keep))
+        limit, unended = rng.randrange(1, 4), rng.random() < 0.5
         before_ms = id_time_ms(transaction)
         calls: list[Callable[[WholeLog], Any]] = [
             lambda log: log.start_saga(start, entry, ended_ms=ended_ms),
@@ -83,45 +87,47 @@ class Asker:
             lambda log: log.raise_horizon(transaction),
             lambda log: log.forget(limit, claims_before_ms=before_ms),
         ]
-        return draw.choice(calls)
+        return rng.choice(calls)
 
 
-async def answered(call: Callable[[WholeLog], Any], log: WholeLog) -> object:
+async def call_outcome(call: Callable[[WholeLog], Any], log: WholeLog) -> object:
     try:
         return await call(log)
     except (ProtocolError, SagaUndecided) as error:
         return type(error)
 
 
-async def all_of(log: WholeLog, asker: Asker) -> list[object]:
-    """Everything that stands in journals and under claims."""
+async def read_all(log: WholeLog, generator: CallGenerator) -> list[object]:
+    """Read all journals and claims."""
     return await asyncio.gather(
         log.sagas(None, 100, unended_only=False),
-        *(log.entries(start.run, 0, 100) for start in asker.starts),
-        *(log.read_key(claim) for claim in asker.claims),
-        *(log.forgotten_saga(start.saga) for start in asker.starts),
+        *(log.entries(start.run, 0, 100) for start in generator.starts),
+        *(log.read_key(claim) for claim in generator.claims),
+        *(log.forgotten_saga(start.saga) for start in generator.starts),
     )
 
 
-@pytest.mark.parametrize(("kind", "looks_at_all_after", "seed"), HISTORIES)
+@pytest.mark.parametrize(("kind", "compare_interval", "seed"), HISTORIES)
 async def test_they_answer_as_the_register_does(
-    kind: str, looks_at_all_after: int, seed: int, request: pytest.FixtureRequest
+    kind: str, compare_interval: int, seed: int, request: pytest.FixtureRequest
 ) -> None:
-    place = IMPLEMENTATIONS[kind](request)
-    log = await opened(place)
-    assert place.identity is not None
-    reference = cast(WholeLog, MemoryLog(LogState(place.identity)))
+    harness = IMPLEMENTATIONS[kind](request)
+    log = await opened(harness)
+    assert harness.identity is not None
+    reference = cast(WholeLog, MemoryLog(LogState(harness.identity)))
     await reference.open()
-    asker = Asker(place, Random(seed))
-    answers: set[object] = set()
+    generator = CallGenerator(harness, Random(seed))
+    result_types: set[object] = set()
     for number in range(CALLS):
-        call = asker.call()
-        expected = await answered(call, reference)
-        assert await answered(call, log) == expected, number
-        answers.add(expected if isinstance(expected, type) else type(expected))
-        if number % looks_at_all_after == 0:
-            assert_equal(await all_of(log, asker), await all_of(reference, asker), number)
-    names = {getattr(each, "__name__", "") for each in answers}
-    met = {"SagaRun", "SagaPage", "bytes", "NoneType", "ClaimHeld", "SagaUndecided"}
-    assert names >= met | {"ProtocolError"}
-    await place.close()
+        call = generator.call()
+        expected = await call_outcome(call, reference)
+        assert await call_outcome(call, log) == expected, number
+        result_types.add(expected if isinstance(expected, type) else type(expected))
+        if number % compare_interval == 0:
+            assert_equal(
+                await read_all(log, generator), await read_all(reference, generator), number
+            )
+    names = {getattr(kind, "__name__", "") for kind in result_types}
+    required = {"SagaRun", "SagaPage", "bytes", "NoneType", "ClaimHeld", "SagaUndecided"}
+    assert names >= required | {"ProtocolError"}
+    await harness.close()

@@ -1,4 +1,4 @@
-"""Every decision log against the one suite, and planted bugs against the suite."""
+"""Run the log conformance suite against every decision log, and against the planted bugs."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ from tests.support.zookeeper import EmbeddedZooKeeper
 
 
 def memory_place(request: pytest.FixtureRequest) -> Place:
-    register = new_log_state()
-    return Place(lambda: MemoryLog(register))
+    state = new_log_state()
+    return Place(lambda: MemoryLog(state))
 
 
 def sqlite_place(request: pytest.FixtureRequest) -> Place:
@@ -47,31 +47,31 @@ def sqlite_place(request: pytest.FixtureRequest) -> Place:
 
 def etcd_place(request: pytest.FixtureRequest) -> Place:
     servers: EmbeddedEtcd = request.getfixturevalue("etcd")
-    where = EtcdURL.parse(servers.url(new_prefix()))
-    return Place(lambda: EtcdLog(where))
+    url = EtcdURL.parse(servers.url(new_prefix()))
+    return Place(lambda: EtcdLog(url))
 
 
 def postgresql_place(request: pytest.FixtureRequest) -> Place:
     server: EmbeddedServer = request.getfixturevalue("postgres_server")
-    where = PostgresURL.parse(new_log(server))
-    return Place(lambda: PostgreSQLLog(where))
+    url = PostgresURL.parse(new_log(server))
+    return Place(lambda: PostgreSQLLog(url))
 
 
 def consul_place(request: pytest.FixtureRequest) -> Place:
     server: EmbeddedConsul = request.getfixturevalue("consul")
-    where = ConsulURL.parse(server.url(new_prefix()))
-    return Place(lambda: ConsulLog(where))
+    url = ConsulURL.parse(server.url(new_prefix()))
+    return Place(lambda: ConsulLog(url))
 
 
 def zookeeper_place(request: pytest.FixtureRequest) -> Place:
     server: EmbeddedZooKeeper = request.getfixturevalue("zookeeper")
-    where = ZooKeeperURL.parse(server.url(new_prefix()))
-    return Place(lambda: ZooKeeperLog(where))
+    url = ZooKeeperURL.parse(server.url(new_prefix()))
+    return Place(lambda: ZooKeeperLog(url))
 
 
 def paxos_place(request: pytest.FixtureRequest) -> Place:
-    where = PaxosURL.parse(new_paxos_log(request.getfixturevalue("paxos")))
-    return Place(lambda: PaxosLog(where))
+    url = PaxosURL.parse(new_paxos_log(request.getfixturevalue("paxos")))
+    return Place(lambda: PaxosLog(url))
 
 
 def optimistic_place(request: pytest.FixtureRequest) -> Place:
@@ -105,16 +105,16 @@ async def test_promise(place: Place, name: str) -> None:
 
 @pytest.mark.parametrize("bug", list(REGISTERS))
 async def test_the_suite_finds_a_register_that_is(bug: type[LogState]) -> None:
-    register = bug(new_log_state().identity)
-    await _must_find(Place(lambda: MemoryLog(register)), REGISTERS[bug])
+    state = bug(new_log_state().identity)
+    await _must_find(Place(lambda: MemoryLog(state)), REGISTERS[bug])
 
 
 @pytest.mark.parametrize("bug", list(LOGS))
 async def test_the_suite_finds_a_log_that_is(bug: type[MemoryLog]) -> None:
-    register = new_log_state()
-    await _must_find(Place(lambda: bug(register)), LOGS[bug])
+    state = new_log_state()
+    await _must_find(Place(lambda: bug(state)), LOGS[bug])
 
 
-async def _must_find(place: Place, name: str) -> None:
+async def _must_find(harness: Place, name: str) -> None:
     with pytest.raises((AssertionError, pytest.fail.Exception)):
-        await CHECKS[name](place)
+        await CHECKS[name](harness)

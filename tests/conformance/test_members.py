@@ -1,4 +1,4 @@
-"""Who is alive: every implementation, and what only files can show, the death of a process."""
+"""Membership conformance for every implementation, and process death with file membership."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ SECOND = Heartbeat(
 )
 
 
-def beaten(beat: Heartbeat) -> tuple[int, int, tuple[InFlightTransaction, ...]]:
-    return beat.clock_ms, beat.count, tuple(beat.in_flight)
+def beaten(heartbeat: Heartbeat) -> tuple[int, int, tuple[InFlightTransaction, ...]]:
+    return heartbeat.clock_ms, heartbeat.count, tuple(heartbeat.in_flight)
 
 
 def names_in(directory: Path) -> set[str]:
@@ -57,9 +57,9 @@ def directory(tmp_path: Path) -> Path:
 async def make(
     request: pytest.FixtureRequest, directory: Path
 ) -> AsyncIterator[Callable[[], Membership]]:
-    """Makes members of one cluster, who leave at the end."""
+    """Return a factory for members of one cluster, which all leave at teardown."""
     table: dict[MemberId, Heartbeat] = {}
-    made: list[Membership] = []
+    created: list[Membership] = []
     if request.param in STORES:
         url = shared_log(request.param, request)
     kinds: dict[str, Callable[[], Membership]] = {
@@ -68,12 +68,12 @@ async def make(
     }
 
     def make_one() -> Membership:
-        made.append(kinds.get(request.param, lambda: open_log(url)[1])())
-        return made[-1]
+        created.append(kinds.get(request.param, lambda: open_log(url)[1])())
+        return created[-1]
 
     yield make_one
-    for each in made:
-        await each.leave()
+    for member in created:
+        await member.leave()
 
 
 async def test_members_see_each_other_and_the_last_beat(make: Callable[[], Membership]) -> None:
@@ -84,12 +84,14 @@ async def test_members_see_each_other_and_the_last_beat(make: Callable[[], Membe
     await one.send_heartbeat(SECOND)
     for members in (one, other):
         alive = await members.alive()
-        assert {name: beaten(beat) for name, beat in alive.items()} == {
+        assert {name: beaten(heartbeat) for name, heartbeat in alive.items()} == {
             ONE: beaten(SECOND),
             OTHER: beaten(FIRST),
         }
     await one.send_heartbeat(FIRST)
-    assert beaten((await other.alive())[ONE]) == beaten(FIRST), "a shorter beat leaves no rest"
+    assert beaten((await other.alive())[ONE]) == beaten(FIRST), (
+        "a shorter heartbeat leaves no trailing data"
+    )
 
 
 async def test_who_leaves_is_absent_and_may_join_again(make: Callable[[], Membership]) -> None:
@@ -119,7 +121,7 @@ async def test_news_are_told_without_asking_everybody(make: Callable[[], Members
     order = DrainOrder(1, True, "ann", "a new release")
     await one.join(ONE, FIRST)
 
-    async def until_news(alive: set[MemberId]) -> None:
+    async def until_change(alive: set[MemberId]) -> None:
         while not one.has_changes():
             await asyncio.sleep(0.01)
         while set(await one.alive()) != alive:
@@ -128,17 +130,17 @@ async def test_news_are_told_without_asking_everybody(make: Callable[[], Members
             await one.alive()
 
     async with asyncio.timeout(20):
-        await until_news({ONE})
+        await until_change({ONE})
         await other.join(OTHER, FIRST)
-        await until_news({ONE, OTHER})
+        await until_change({ONE, OTHER})
         await other.send_heartbeat(Heartbeat(2, 2, orders={ONE: order}))
         while not one.has_changes():
             await asyncio.sleep(0.01)
         assert (await one.alive())[OTHER].orders == {ONE: order}
         await other.send_heartbeat(SECOND)
-        await until_news({ONE, OTHER})
+        await until_change({ONE, OTHER})
         await other.leave()
-        await until_news({ONE})
+        await until_change({ONE})
 
 
 JOIN_AND_WAIT = """
@@ -162,7 +164,7 @@ members = FileMembership(sys.argv[1])
 asyncio.run(members.join(sys.argv[2], Heartbeat(1, 1)))
 if os.fork() == 0:
     try:
-        asyncio.run(members.beat(Heartbeat(2, 2)))
+        asyncio.run(members.send_heartbeat(Heartbeat(2, 2)))
     except ConfigurationError as error:
         print(error, flush=True)
     asyncio.run(members.leave())
@@ -202,17 +204,17 @@ async def test_a_killed_process_is_absent_at_once_and_its_file_goes(directory: P
 async def test_each_member_of_a_machine_watches_one_other(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So many idle processes cost as little as few, and each death is seen at once."""
+    """Many idle processes then cost as little as a few, and each death is seen immediately."""
     names = [MemberId(f"{number:016x}") for number in range(0, 40, 2)]
     members = [FileMembership(directory) for _ in names]
-    for each, name in zip(members, names, strict=True):
-        await each.join(name, FIRST)
+    for member, name in zip(members, names, strict=True):
+        await member.join(name, FIRST)
     killed = MemberId(f"{7:016x}")
     with start(JOIN_AND_WAIT, directory, killed) as process:
         assert line_of(process) == "joined\n"
-        for each in members:
-            while each.has_changes():
-                assert len(await each.alive()) == 21
+        for member in members:
+            while member.has_changes():
+                assert len(await member.alive()) == 21
                 await asyncio.sleep(0.01)
         probed: list[str] = []
         probe = FileMembership._probe
@@ -222,12 +224,14 @@ async def test_each_member_of_a_machine_watches_one_other(
             return probe(self, path)
 
         monkeypatch.setattr(FileMembership, "_probe", note)
-        assert [each.has_changes() for each in members].count(True) == 0
+        assert [member.has_changes() for member in members].count(True) == 0
         assert len(probed) == len(members) and len(set(probed)) == len(members)
         process.kill()
         process.wait()
-        assert [each.has_changes() for each in members].count(True) >= 1
-        assert all(each.has_changes() for each in members), "who found it dead removed its file"
+        assert [member.has_changes() for member in members].count(True) >= 1
+        assert all(member.has_changes() for member in members), (
+            "the member that detected the death removed the file"
+        )
 
 
 async def test_a_forked_copy_says_so_and_does_not_keep_its_parent_alive(directory: Path) -> None:
@@ -237,7 +241,7 @@ async def test_a_forked_copy_says_so_and_does_not_keep_its_parent_alive(director
         assert set(await watcher.alive()) == {ONE}, "the child's copy did not leave for its parent"
         process.kill()
         process.wait()
-        # The child lives on: it holds its end of our pipe until it is told to end.
+        # The child is still running: it exits when we close its stdin.
         assert await watcher.alive() == {}
         assert process.stdin is not None
         process.stdin.close()
@@ -249,7 +253,7 @@ async def test_those_who_look_do_not_take_each_other_for_the_dead_member(directo
     (directory / OTHER).write_bytes(b"the rest of a dead one")
     watchers = [FileMembership(directory) for _ in range(8)]
     for _ in range(20):
-        views = await asyncio.gather(*(asyncio.to_thread(each._scan) for each in watchers))
+        views = await asyncio.gather(*(asyncio.to_thread(member._scan) for member in watchers))
         assert [set(view) for view in views] == [{ONE}] * 8
     assert names_in(directory) == {ONE}
 
@@ -259,15 +263,15 @@ async def test_many_members_join_while_others_look(directory: Path) -> None:
     members = [FileMembership(directory) for _ in names]
     watcher = FileMembership(directory)
 
-    async def look() -> None:
+    async def poll() -> None:
         while set(await watcher.alive()) != set(names):
             await asyncio.sleep(0)
 
-    looking = asyncio.ensure_future(look())
-    for each, name in zip(members, names, strict=True):
-        await each.join(name, FIRST)
+    polling = asyncio.ensure_future(poll())
+    for member, name in zip(members, names, strict=True):
+        await member.join(name, FIRST)
         await asyncio.sleep(0)
-    await asyncio.wait_for(looking, 20)
+    await asyncio.wait_for(polling, 20)
     assert names_in(directory) == set(names)
 
 
@@ -288,8 +292,8 @@ async def test_a_beat_in_the_middle_of_its_write_is_never_shown(directory: Path)
     for cut in range(len(content)):
         (directory / ONE).write_bytes(content[:cut] + b"\0" * (len(content) - cut))
         assert beaten((await watcher.alive())[ONE]) == beaten(SECOND), "the last one seen is kept"
-        stranger = await FileMembership(directory).alive()
-        assert set(stranger) == {ONE}, "its lock shows that it lives"
+        new_view = await FileMembership(directory).alive()
+        assert set(new_view) == {ONE}, "its lock shows that it lives"
     await member.send_heartbeat(FIRST)
     assert beaten((await watcher.alive())[ONE]) == beaten(FIRST)
 
@@ -304,7 +308,7 @@ async def test_a_beat_may_be_long(directory: Path) -> None:
 
 
 async def test_a_full_disk_is_named(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def write(descriptor: int, data: bytes, place: int) -> int:
+    def write(descriptor: int, data: bytes, offset: int) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     member = FileMembership(directory)

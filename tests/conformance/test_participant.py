@@ -1,4 +1,4 @@
-"""Every participant keeps the promises of the port."""
+"""Run the participant conformance checks against every adapter."""
 
 from __future__ import annotations
 

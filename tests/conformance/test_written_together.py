@@ -1,4 +1,4 @@
-"""What the SQLite log writes for many at once has the answers that it would have had in turn."""
+"""Bulk writes of the SQLite log return the same results as sequential writes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import ABORT, SagaStart, TransactionId, Verdict
 from tests.conformance.journal_suite import WholeLog, opened, start_of
 from tests.conformance.log_suite import Place
-from tests.conformance.test_journal_agreement import answered
+from tests.conformance.test_journal_agreement import call_outcome
 from tests.conformance.test_log import IMPLEMENTATIONS
 from tests.support.comparing import assert_equal
 
@@ -36,17 +36,16 @@ Call = Callable[[WholeLog], Awaitable[object]]
 
 
 class Traffic:
-    """Draws writes as coordinators make them, and now and then one that something is in the way of:
-    it repeats another, comes too late, or is out of turn."""
+    """Generates realistic writes, some of them duplicated, late or out of sequence."""
 
-    def __init__(self, place: Place, draw: Random) -> None:
-        self.place, self.draw = place, draw
+    def __init__(self, harness: Place, rng: Random) -> None:
+        self.place, self.draw = harness, rng
         self.starts: list[SagaStart] = []
         self.next: dict[SagaStart, int] = {}
         self.proposals: list[Proposal] = []
         self.delegated: list[TransactionId] = []
         self.answered: list[TransactionId] = []
-        self.late = [place.draw() for _ in range(1000)]
+        self.late = [harness.draw() for _ in range(1000)]
 
     def call(self) -> Call:
         again = self.draw.random() < 0.05
@@ -86,7 +85,7 @@ class Traffic:
         return lambda log: log.propose(new)
 
     def answer(self, again: bool) -> Call:
-        """Of a last resource, to which its delegation is proposed in an earlier call."""
+        """Delegate to a last resource, or record its verdict for an earlier delegation."""
         if again:
             transaction = self.draw.choice([*self.answered, self.proposals[0].transaction])
         elif self.draw.random() < 0.5 or not self.delegated:
@@ -102,91 +101,96 @@ class Traffic:
         verdict = Verdict.ABORT if aborts else Verdict.COMMIT
         return lambda log: log.record_answer(transaction, verdict)
 
-    async def all_of(self, log: WholeLog) -> list[object]:
-        """Everything that stands."""
+    async def read_all(self, log: WholeLog) -> list[object]:
+        """Read the log's entire contents."""
         return await asyncio.gather(
             log.sagas(None, 10_000, unended_only=False),
             log.scan(None, 10_000),
             *(log.entries(start.run, 0, 100) for start in self.starts),
-            *(log.read_key(claim) for each in self.proposals for claim in each.claims),
-            *(log.read(each.transaction) for each in self.proposals),
+            *(log.read_key(claim) for proposal in self.proposals for claim in proposal.claims),
+            *(log.read(proposal.transaction) for proposal in self.proposals),
         )
 
 
-async def compare(place: Place, draw: Random) -> None:
-    """Ask the log many things at once, and the register one after the other."""
-    log = await opened(place)
-    assert place.identity is not None
-    reference = cast(WholeLog, MemoryLog(LogState(place.identity)))
+async def compare(harness: Place, rng: Random) -> None:
+    """Compare concurrent calls on the log with sequential calls on the reference."""
+    log = await opened(harness)
+    assert harness.identity is not None
+    reference = cast(WholeLog, MemoryLog(LogState(harness.identity)))
     await reference.open()
-    traffic = Traffic(place, draw)
+    traffic = Traffic(harness, rng)
     for number in range(ROUNDS):
-        calls = [traffic.call() for _ in range(draw.choice((1, 3, 3, 8, 50)))]
-        expected = [await answered(call, reference) for call in calls]
-        found = await asyncio.gather(*(answered(call, log) for call in calls))
-        assert_equal(found, expected, number)
+        calls = [traffic.call() for _ in range(rng.choice((1, 3, 3, 8, 50)))]
+        expected = [await call_outcome(call, reference) for call in calls]
+        results = await asyncio.gather(*(call_outcome(call, log) for call in calls))
+        assert_equal(results, expected, number)
         if number % 20 == 0:
-            horizon = place.draw()
+            horizon = harness.draw()
             assert await log.raise_horizon(horizon) == await reference.raise_horizon(horizon)
-    assert_equal(await traffic.all_of(log), await traffic.all_of(reference), "final contents")
+    assert_equal(await traffic.read_all(log), await traffic.read_all(reference), "final contents")
 
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_it_answers_as_if_in_turn(
     seed: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    together_or_not = {True: 0, False: 0}
+    bulk_outcomes = {True: 0, False: 0}
     write = BulkWriter.write
 
     def counted(self: BulkWriter, rows: BulkPlan) -> bool:
         done = write(self, rows)
         if len(rows.results) > 1:
-            together_or_not[done] += 1
+            bulk_outcomes[done] += 1
         return done
 
     monkeypatch.setattr(BulkWriter, "write", counted)
-    place = IMPLEMENTATIONS["sqlite"](request)
-    await compare(place, Random(seed))
-    await place.close()
-    assert min(together_or_not.values()) > 10
+    harness = IMPLEMENTATIONS["sqlite"](request)
+    await compare(harness, Random(seed))
+    await harness.close()
+    assert min(bulk_outcomes.values()) > 10
 
 
-def written(connection: apsw.Connection, works: Sequence[object]) -> bool:
-    rows = plan_bulk_write(works)
+def written(connection: apsw.Connection, operations: Sequence[object]) -> bool:
+    rows = plan_bulk_write(operations)
     assert rows is not None
     return BulkWriter(connection).write(rows)
 
 
 async def test_a_late_decision_leaves_none_of_the_others_behind(tmp_path: Path) -> None:
-    """They are written by themselves afterwards, and have to be told that they were first."""
-    place = Place(lambda: SQLiteLog(tmp_path / "log.db"))
-    log = await place.open()
-    ids = [place.draw() for _ in range(3)]
+    """The other decisions are then written singly, and must still be reported as created."""
+    harness = Place(lambda: SQLiteLog(tmp_path / "log.db"))
+    log = await harness.open()
+    ids = [harness.draw() for _ in range(3)]
     await log.raise_horizon(ids[1])
     connection = apsw.Connection(str(tmp_path / "log.db"))
-    assert place.identity is not None
-    decisions = [encode_proposal(Proposal(each, ABORT), place.identity.id) for each in ids]
+    assert harness.identity is not None
+    decisions = [
+        encode_proposal(Proposal(transaction, ABORT), harness.identity.id) for transaction in ids
+    ]
     assert not written(connection, decisions)
     assert connection.execute("SELECT count(*) FROM record").get == 0
     assert written(connection, decisions[1:])
     connection.close()
-    await place.close()
+    await harness.close()
 
 
 async def test_an_answer_that_stands_is_not_written_again(tmp_path: Path) -> None:
-    place = Place(lambda: SQLiteLog(tmp_path / "log.db"))
-    log = await place.open()
-    aborted, awaited = (place.draw() for _ in range(2))
-    for each in (aborted, awaited):
-        await log.propose(Proposal(each, place.delegated(each, "orders")))
+    harness = Place(lambda: SQLiteLog(tmp_path / "log.db"))
+    log = await harness.open()
+    aborted, awaited = (harness.draw() for _ in range(2))
+    for transaction in (aborted, awaited):
+        await log.propose(Proposal(transaction, harness.delegated(transaction, "orders")))
     await log.record_answer(aborted, Verdict.ABORT)
-    commits = [RecordAnswerOperation(pack_id(each), Verdict.COMMIT) for each in (aborted, awaited)]
+    commits = [
+        RecordAnswerOperation(pack_id(transaction), Verdict.COMMIT)
+        for transaction in (aborted, awaited)
+    ]
     connection = apsw.Connection(str(tmp_path / "log.db"))
     assert not written(connection, commits)
     connection.close()
     assert await log.record_answer(aborted, Verdict.COMMIT) is Verdict.ABORT
     assert await log.record_answer(awaited, Verdict.COMMIT) is Verdict.COMMIT
-    await place.close()
+    await harness.close()
 
 
 ONLY_THE_NEXT = (
@@ -213,7 +217,7 @@ async def test_that_finds_a_missing_rule(
     texts = [text.replace(rule, without) for text in STATEMENTS[table]]
     assert texts != STATEMENTS[table]
     monkeypatch.setitem(STATEMENTS, table, texts)
-    place = IMPLEMENTATIONS["sqlite"](request)
+    harness = IMPLEMENTATIONS["sqlite"](request)
     with pytest.raises(AssertionError):
-        await compare(place, Random(0))
-    await place.close()
+        await compare(harness, Random(0))
+    await harness.close()

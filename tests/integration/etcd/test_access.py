@@ -1,4 +1,4 @@
-"""Who may use an etcd, and how: TLS, client certificates, users, tokens, rights on a prefix."""
+"""Access control in etcd: TLS, client certificates, users, tokens and prefix permissions."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.support.etcd import administer, connected, refusal_to_open
 
 
 class Files(NamedTuple):
-    """In PEM format: two authorities, and what the first has issued to a server and a client."""
+    """PEM files: two CAs, and the server and client certificates that the first one issued."""
 
     ca: Path
     stranger: Path
@@ -39,8 +39,8 @@ class Files(NamedTuple):
 
 @pytest.fixture(scope="module")
 def files(tmp_path_factory: pytest.TempPathFactory) -> Files:
-    folder = tmp_path_factory.mktemp("certificates")
-    files = Files(*(folder / name for name in Files._fields))
+    directory = tmp_path_factory.mktemp("certificates")
+    files = Files(*(directory / name for name in Files._fields))
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(files.ca))
     trustme.CA().cert_pem.write_to_path(str(files.stranger))
@@ -54,7 +54,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Files:
 
 @pytest.fixture(scope="module", params=[CURRENT, OLD])
 def secured(files: Files, request: pytest.FixtureRequest) -> Iterator[EmbeddedEtcd]:
-    """A server that wants TLS and client certificates."""
+    """Run a server that requires TLS and client certificates."""
     settings = {
         **QUICK,
         "cert-file": str(files.server),
@@ -67,33 +67,33 @@ def secured(files: Files, request: pytest.FixtureRequest) -> Iterator[EmbeddedEt
 
 
 class TestTLS:
-    async def test_with_the_right_certificates(self, secured: EmbeddedEtcd, files: Files) -> None:
+    async def test_valid_certificates_work(self, secured: EmbeddedEtcd, files: Files) -> None:
         url = f"{secured.url('shop')}?ca={files.ca}&cert={files.client}"
         async with connected(url) as client:
             done = await client.perform(KVTransaction(then=(Put(b"shop/a", b"1"), Get(b"shop/a"))))
             assert done.results[1].pairs[0].value == b"1"
 
-    def test_what_is_wrong_is_told_with_the_fix(self, secured: EmbeddedEtcd, files: Files) -> None:
+    def test_tls_errors_name_the_fix(self, secured: EmbeddedEtcd, files: Files) -> None:
         url = secured.url("shop")
-        asked = f"?ca={files.ca}&cert={files.client}"
+        query = f"?ca={files.ca}&cert={files.client}"
         by_name = url.replace("127.0.0.1", "localhost")
-        for wrong, said in {
-            url: "let ca in the URL name",
-            f"{url}?ca={files.stranger}&cert={files.client}": "let ca in the URL name",
-            f"{by_name}{asked}": "with a name that its certificate has",
-            f"{url}?ca={files.ca}": "let cert and key in the URL name a client certificate",
+        for wrong, expected in {
+            url: "set ca in the URL to",
+            f"{url}?ca={files.stranger}&cert={files.client}": "set ca in the URL to",
+            f"{by_name}{query}": "that the server's certificate is valid for",
+            f"{url}?ca={files.ca}": "set cert and key in the URL to a client certificate",
             f"{url}?ca=/nowhere": "ca in the URL of etcd names /nowhere, which cannot be used",
             f"{url}?cert={files.ca}": f"names {files.ca}, which cannot be used",
         }.items():
-            answer = refusal_to_open(wrong)
-            assert answer.startswith("ConfigurationError: ") and said in answer
+            error = refusal_to_open(wrong)
+            assert error.startswith("ConfigurationError: ") and expected in error
         plain = url.replace("etcds://", "etcd://")
         assert "as one with TLS (etcds://) does" in refusal_to_open(plain)
 
 
 def test_tls_with_a_server_that_has_none(etcd: EmbeddedEtcd) -> None:
-    said = refusal_to_open(etcd.url("shop").replace("etcd://", "etcds://"))
-    assert "TLS" in said
+    error = refusal_to_open(etcd.url("shop").replace("etcd://", "etcds://"))
+    assert "TLS" in error
 
 
 @pytest.fixture(scope="module", params=[CURRENT, OLD])
@@ -102,12 +102,14 @@ def guarded(request: pytest.FixtureRequest) -> Iterator[EmbeddedEtcd]:
     with EmbeddedEtcd(1, {**QUICK, "auth-token-ttl": "1"}, version=request.param) as etcd:
         node = etcd[0]
         below = {"key": _encoded("shop/"), "range_end": _encoded("shop0")}
-        for user, rights in (("root", None), ("app", "READWRITE"), ("reader", "READ")):
+        for user, permission in (("root", None), ("app", "READWRITE"), ("reader", "READ")):
             administer(node, "auth/user/add", name=user, password="p@ss/word")
             administer(node, "auth/role/add", name=user)
             administer(node, "auth/user/grant", user=user, role=user)
-            if rights:
-                administer(node, "auth/role/grant", name=user, perm={"permType": rights, **below})
+            if permission:
+                administer(
+                    node, "auth/role/grant", name=user, perm={"permType": permission, **below}
+                )
         administer(node, "auth/enable")
         yield etcd
 
@@ -116,12 +118,12 @@ def _encoded(key: str) -> str:
     return base64.b64encode(key.encode()).decode()
 
 
-def as_user(etcd: EmbeddedEtcd, who: str, prefix: str = "shop") -> str:
-    return etcd.url(prefix).replace("etcd://", f"etcd://{who}@")
+def as_user(etcd: EmbeddedEtcd, login: str, prefix: str = "shop") -> str:
+    return etcd.url(prefix).replace("etcd://", f"etcd://{login}@")
 
 
 class TestUsers:
-    async def test_a_token_that_expired_is_renewed(self, guarded: EmbeddedEtcd) -> None:
+    async def test_expired_token_is_renewed(self, guarded: EmbeddedEtcd) -> None:
         async with connected(as_user(guarded, "app:p%40ss%2Fword")) as client:
             (member,) = client._members
             first = member._token
@@ -135,48 +137,48 @@ class TestUsers:
             await asyncio.to_thread(guarded.start)  # which knows none of the tokens
             assert (await client.get(Get(b"shop/a"), seconds=10)).count == 1
 
-    async def test_a_login_that_takes_longer_than_a_request_is_not_begun_again(
+    async def test_slow_login_is_not_restarted(
         self, guarded: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(endpoint, "_CONNECT_SECONDS", 60.0)
         authenticate = endpoint.EtcdEndpoint._authenticate
-        begun, may_end = asyncio.Semaphore(0), asyncio.Event()
+        started, may_end = asyncio.Semaphore(0), asyncio.Event()
 
-        async def slowly(self: endpoint.EtcdEndpoint, *given: Any) -> str:
-            begun.release()
+        async def slowly(self: endpoint.EtcdEndpoint, *arguments: Any) -> str:
+            started.release()
             await may_end.wait()
-            return await authenticate(self, *given)
+            return await authenticate(self, *arguments)
 
         async with connected(as_user(guarded, "app:p%40ss%2Fword")) as client:
             (only,) = client._members
             only.close()
             monkeypatch.setattr(endpoint.EtcdEndpoint, "_authenticate", slowly)
-            while begun.locked():
+            while started.locked():
                 with pytest.raises(LogUnavailable, match="no connection in time"):
                     await client.get(Get(b"shop/a"), seconds=0.2)
             may_end.set()
             assert (await client.get(Get(b"shop/a"), seconds=60)).count <= 1
-            await begun.acquire()
-            assert begun.locked(), "it was begun again"
+            await started.acquire()
+            assert started.locked(), "it was begun again"
 
-    async def test_other_keys_are_refused(self, guarded: EmbeddedEtcd) -> None:
+    async def test_keys_outside_prefix_are_denied(self, guarded: EmbeddedEtcd) -> None:
         async with connected(as_user(guarded, "app:p%40ss%2Fword")) as client:
             with pytest.raises(ConfigurationError, match="permission denied"):
                 await client.perform(KVTransaction(then=(Put(b"other/a", b"1"),)))
 
-    def test_what_is_wrong_is_told_with_the_fix(self, guarded: EmbeddedEtcd) -> None:
-        for wrong, said in {
+    def test_auth_errors_name_the_fix(self, guarded: EmbeddedEtcd) -> None:
+        for wrong, expected in {
             guarded.url("shop"): "write user:password@ before the endpoints",
-            as_user(guarded, "app:secret"): "mend user:password@ in its URL",
-            as_user(guarded, "nobody:secret"): "mend user:password@ in its URL",
+            as_user(guarded, "app:secret"): "correct user:password@ in its URL",
+            as_user(guarded, "nobody:secret"): "correct user:password@ in its URL",
             as_user(guarded, "app:p%40ss%2Fword", "shopping"): "--prefix=true readwrite shopping/",
             as_user(guarded, "reader:p%40ss%2Fword"): "--prefix=true readwrite shop/",
         }.items():
-            answer = refusal_to_open(wrong)
-            assert answer.startswith("ConfigurationError: ") and said in answer
-            assert "secret" not in answer
+            error = refusal_to_open(wrong)
+            assert error.startswith("ConfigurationError: ") and expected in error
+            assert "secret" not in error
 
-    async def test_a_user_where_nobody_is_asked(self, etcd: EmbeddedEtcd) -> None:
+    async def test_credentials_work_with_auth_disabled(self, etcd: EmbeddedEtcd) -> None:
         async with connected(as_user(etcd, "app:any")) as client:
             assert (await client.get(Get(b"shop/a"))).count == 0
 
@@ -185,7 +187,7 @@ APP = "app:p%40ss%2Fword"
 
 
 def hide_status(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Some versions tell their status to root alone, as these do with the hash of all keys."""
+    """Simulate versions that report their status only to root, by calling a root-only method."""
     monkeypatch.setattr(endpoint, "_STATUS", b"/etcdserverpb.Maintenance/Hash")
 
 
@@ -195,31 +197,29 @@ def no_status(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def look(url: str) -> dict[str, Finding]:
-    found = (await EtcdLog(EtcdURL.parse(url)).check(Settings())).findings
-    return {each.subject: each for each in found}
+    findings = (await EtcdLog(EtcdURL.parse(url)).check(Settings())).findings
+    return {finding.subject: finding for finding in findings}
 
 
 class TestWithoutRoot:
     """A user who may do nothing but read and write the log's keys."""
 
-    async def test_what_a_member_hides_is_learned_from_its_pages(
+    async def test_hidden_status_is_read_from_http_pages(
         self, guarded: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         async with connected(as_user(guarded, APP.replace("app", "root"))) as client:
-            (told,) = await client.status()
+            (reported,) = await client.status()
         hide_status(monkeypatch)
         async with connected(as_user(guarded, APP)) as client:
-            (shown,) = await client.status()
-        assert shown.only_root and not told.only_root
+            (scraped,) = await client.status()
+        assert scraped.only_root and not reported.only_root
         for name in ("version", "cluster", "member", "term"):
-            assert getattr(shown, name) == getattr(told, name), name
-        assert shown.size and told.surplus is not None and shown.surplus is not None
-        assert abs(shown.surplus - told.surplus) < SURPLUS_SLACK
+            assert getattr(scraped, name) == getattr(reported, name), name
+        assert scraped.size and reported.surplus is not None and scraped.surplus is not None
+        assert abs(scraped.surplus - reported.surplus) < SURPLUS_SLACK
 
     @pytest.mark.usefixtures("no_status")
-    async def test_a_service_runs_on_when_it_has_to_connect_again(
-        self, guarded: EmbeddedEtcd
-    ) -> None:
+    async def test_coordinator_reconnects_without_status(self, guarded: EmbeddedEtcd) -> None:
         url, a, b = as_user(guarded, APP, "shop/service"), Memory("a"), Memory("b")
         async with Coordinator(
             url, cluster="shop", participants=[a, b], settings=QUICKLY
@@ -228,15 +228,15 @@ class TestWithoutRoot:
                 async with coordinator.transaction():
                     await a.put("x", number)
                     await b.put("x", number)
-                for each in coordinator._log._keys._members:
-                    each.close()
+                for member in coordinator._log._client._members:
+                    member.close()
         assert a.committed == b.committed == {"x": 1}
-        found = await look(url)
-        assert "to root alone" in found["status"].message
-        assert all(each.level is not Level.MUST_CHANGE for each in found.values())
+        findings = await look(url)
+        assert "only to root" in findings["status"].message
+        assert all(finding.level is not Level.MUST_CHANGE for finding in findings.values())
 
     @pytest.mark.usefixtures("no_status")
-    async def test_what_cannot_be_learned_either_is_said(
+    async def test_missing_status_and_metrics_are_reported(
         self,
         guarded: EmbeddedEtcd,
         monkeypatch: pytest.MonkeyPatch,
@@ -247,26 +247,26 @@ class TestWithoutRoot:
 
         monkeypatch.setattr(endpoint, "read_metrics", none)
         url = as_user(guarded, APP, "shop/hidden")
-        for _ in range(2):  # made, and recognised
+        for _ in range(2):  # create, then reopen
             log = EtcdLog(EtcdURL.parse(url))
             await log.open()
             await log.close()
         assert caplog.text.count("may not notice that etcd was restored") == 2
-        found = await look(url)
-        assert found["status"].level is found["space"].level is Level.NOTE
-        assert "upgrade it" in found["status"].fix
+        findings = await look(url)
+        assert findings["status"].level is findings["space"].level is Level.NOTE
+        assert "upgrade it" in findings["status"].fix
         monkeypatch.undo()  # etcd is upgraded, and the log is the same
         await log.open()
         await log.close()
         assert "restored from a snapshot" not in (await look(url))["log"].message
 
-    async def test_former_values_that_nobody_drops(
+    async def test_denied_compaction_is_reported(
         self,
         guarded: EmbeddedEtcd,
         monkeypatch: pytest.MonkeyPatch,
         caplog: pytest.LogCaptureFixture,
     ) -> None:
-        """Since 2026 only root may let etcd drop them."""
+        """Since 2026, only root may compact."""
         monkeypatch.setattr(compaction, "HISTORY_SECONDS", 0)
         monkeypatch.setattr(compaction, "AUTO_COMPACTION_TIMEOUT", 0)
         caplog.set_level(logging.WARNING, "syncpoint.log")
@@ -276,6 +276,6 @@ class TestWithoutRoot:
         for _ in range(4):
             await log.forget(1, claims_before_ms=0)
         await log.close()
-        may = guarded.version == OLD
-        assert ("--auto-compaction-retention" in caplog.text) is not may
-        assert ("former values" in await look(url)) is not may
+        may_compact = guarded.version == OLD
+        assert ("--auto-compaction-retention" in caplog.text) is not may_compact
+        assert ("former values" in await look(url)) is not may_compact

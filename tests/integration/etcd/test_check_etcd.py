@@ -1,4 +1,4 @@
-"""What `syncpoint check` finds in a log in etcd, and that looking writes nothing."""
+"""Findings of `syncpoint check` for a log in etcd; checking writes nothing."""
 
 from __future__ import annotations
 
@@ -27,15 +27,17 @@ MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
 
 
 async def look(url: str) -> dict[str, Finding]:
-    found = (await EtcdLog(EtcdURL.parse(url)).check(Settings())).findings
-    assert len({each.subject for each in found}) == len(found)
-    assert all(each.fix or each.level is OK for each in found)
-    return {each.subject: each for each in found}
+    findings = (await EtcdLog(EtcdURL.parse(url)).check(Settings())).findings
+    assert len({finding.subject for finding in findings}) == len(findings)
+    assert all(finding.fix or finding.level is OK for finding in findings)
+    return {finding.subject: finding for finding in findings}
 
 
-def levels(found: dict[str, Finding]) -> dict[str, Level]:
-    """Of what is not in order."""
-    return {each.subject: each.level for each in found.values() if each.level is not OK}
+def levels(findings: dict[str, Finding]) -> dict[str, Level]:
+    """Return the levels of the findings that are not OK."""
+    return {
+        finding.subject: finding.level for finding in findings.values() if finding.level is not OK
+    }
 
 
 async def write(url: str, name: str, value: bytes) -> None:
@@ -46,35 +48,35 @@ async def write(url: str, name: str, value: bytes) -> None:
 
 async def test_a_cluster_in_order(etcd_three: EmbeddedEtcd) -> None:
     url = etcd_three.url(new_prefix())
-    found = await look(url)
-    assert levels(found) == {}
-    assert "all 3 members answer" in found["place"].message
-    assert "the first process that opens it makes the log" in found["log"].message
-    assert "syncs to its disk" in found["durability"].message
+    findings = await look(url)
+    assert levels(findings) == {}
+    assert "all 3 members answer" in findings["place"].message
+    assert "the first process that opens it creates the log" in findings["log"].message
+    assert "syncs to its disk" in findings["durability"].message
     async with connected(url) as client:
         assert (await client.get(Get(*Keyspace(client.url.prefix).everything))).count == 0
-    place = Place(lambda: EtcdLog(EtcdURL.parse(url)))
-    log = await place.open()
+    harness = Place(lambda: EtcdLog(EtcdURL.parse(url)))
+    log = await harness.open()
     checked = await log.check(Settings())  # type: ignore[attr-defined]
-    assert place.identity is not None and checked.log == place.identity.id
-    await place.close()
+    assert harness.identity is not None and checked.log == harness.identity.id
+    await harness.close()
 
 
 async def test_what_is_unfinished_is_counted(etcd: EmbeddedEtcd) -> None:
     url = etcd.url(new_prefix())
-    place = Place(lambda: EtcdLog(EtcdURL.parse(url)))
-    log = await place.open()
+    harness = Place(lambda: EtcdLog(EtcdURL.parse(url)))
+    log = await harness.open()
     for _ in range(3):
-        transaction = place.draw()
-        await log.propose(Proposal(transaction, place.commit(transaction, "orders")))
+        transaction = harness.draw()
+        await log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
     await log.report(Incident("sp:foreign", "stock", None, "below the horizon", 1_000))
-    found = await look(url)
-    assert found["unfinished"].message.startswith("3 decisions")
-    assert levels(found) == {"place": NOTE, "incidents": NOTE}
-    assert "is a single member" in found["place"].message
+    findings = await look(url)
+    assert findings["unfinished"].message.startswith("3 decisions")
+    assert levels(findings) == {"place": NOTE, "incidents": NOTE}
+    assert "is a single member" in findings["place"].message
     await log.raise_horizon(id_floor(int(time.time() * 1000) + 3_600_000))
     assert "behind the log's horizon" in (await look(url))["clock"].message
-    await place.close()
+    await harness.close()
 
 
 @pytest.mark.parametrize(
@@ -90,35 +92,35 @@ async def test_what_is_no_log_of_ours(
 ) -> None:
     url = etcd.url(new_prefix())
     await write(url, name, value)
-    wrong = [each for each in (await look(url)).values() if each.level is MUST]
+    wrong = [finding for finding in (await look(url)).values() if finding.level is MUST]
     assert len(wrong) == 1 and message in wrong[0].message
 
 
 async def test_nobody_there(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "REQUEST_SECONDS", 0.1)
-    found = await look("etcd://127.0.0.1:1/shop")
-    assert levels(found) == {"place": MUST}
+    findings = await look("etcd://127.0.0.1:1/shop")
+    assert levels(findings) == {"place": MUST}
 
 
 async def test_one_that_is_away(etcd_three: EmbeddedEtcd) -> None:
     etcd_three[1].kill()
-    found = await look(etcd_three.url(new_prefix()))
-    assert levels(found) == {"place": NOTE}
-    assert etcd_three[1].address in found["place"].message
+    findings = await look(etcd_three.url(new_prefix()))
+    assert levels(findings) == {"place": NOTE}
+    assert etcd_three[1].address in findings["place"].message
 
 
 async def test_a_member_that_does_not_sync_and_has_no_room() -> None:
     settings = {**QUICK, "unsafe-no-fsync": "true", "quota-backend-bytes": str(1 << 20)}
     with EmbeddedEtcd(1, settings) as etcd:
-        found = await look(etcd.url())
-        assert levels(found) == {"place": NOTE, "durability": MUST}
-        assert "--unsafe-no-fsync" in found["durability"].fix
-        assert found["space"].message.endswith("of a quota of 1 MB")
+        findings = await look(etcd.url())
+        assert levels(findings) == {"place": NOTE, "durability": MUST}
+        assert "--unsafe-no-fsync" in findings["durability"].fix
+        assert findings["space"].message.endswith("of a quota of 1 MB")
         with pytest.raises(LogFull):
             for number in range(100):
                 await write(etcd.url(), f"{number}", bytes(100_000))
-        found = await look(etcd.url())
-        assert found["space"].level is MUST and "alarm disarm" in found["space"].fix
+        findings = await look(etcd.url())
+        assert findings["space"].level is MUST and "alarm disarm" in findings["space"].fix
 
 
 @pytest.mark.parametrize(
@@ -138,9 +140,9 @@ async def test_a_member_that_does_not_sync_and_has_no_room() -> None:
     ],
 )
 def test_versions_that_lose_data(members: tuple[str, ...], voters: int, fix: str) -> None:
-    found = check_version([EtcdMemberStatus("a:2379", each) for each in members], voters)
-    assert found.level is (MUST if fix else OK)
-    assert found.fix == (f"upgrade etcd to {fix} or later, one member at a time" if fix else "")
+    finding = check_version([EtcdMemberStatus("a:2379", member) for member in members], voters)
+    assert finding.level is (MUST if fix else OK)
+    assert finding.fix == (f"upgrade etcd to {fix} or later, one member at a time" if fix else "")
 
 
 async def test_an_old_member_that_is_alone_is_warned_of_at_opening(
@@ -149,13 +151,13 @@ async def test_an_old_member_that_is_alone_is_warned_of_at_opening(
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The oldest server there is has been mended: it stands for one that has not."""
+    """The oldest available server has the fix, so the table of affected versions is patched."""
 
     async def open_one(servers: EmbeddedEtcd) -> Finding:
         url = f"etcd://{servers[0].address}/{new_prefix()}"
-        place = Place(lambda: EtcdLog(EtcdURL.parse(url)))
-        await place.open()
-        await place.close()
+        harness = Place(lambda: EtcdLog(EtcdURL.parse(url)))
+        await harness.open()
+        await harness.close()
         return (await look(url))["version"]
 
     old = running(etcd_servers["old"])
@@ -169,4 +171,4 @@ async def test_an_old_member_that_is_alone_is_warned_of_at_opening(
 
 
 def told(caplog: pytest.LogCaptureFixture) -> list[str]:
-    return [getattr(each, "what", "") for each in caplog.records]
+    return [getattr(record, "what", "") for record in caplog.records]

@@ -1,4 +1,4 @@
-"""The client of etcd on real servers, the current version and the oldest: every operation."""
+"""Every operation of the etcd client, on the current and the oldest supported server."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ async def test_a_step_creates_a_key_once(client: EtcdStore) -> None:
     first = await client.perform(create(at, b"commit"))
     assert first == KVTransactionResult(True, (PutResult(),), first.revision)
     second = await client.perform(create(at, b"abort"))
-    stands = KeyValue(at, b"commit", first.revision, first.revision, 1)
-    assert second == KVTransactionResult(False, (GetResult((stands,), 1, False),), first.revision)
+    stored = KeyValue(at, b"commit", first.revision, first.revision, 1)
+    assert second == KVTransactionResult(False, (GetResult((stored,), 1, False),), first.revision)
 
 
 async def test_each_step_inside_another_decides_for_itself(client: EtcdStore) -> None:
@@ -62,34 +62,34 @@ async def test_each_step_inside_another_decides_for_itself(client: EtcdStore) ->
     for name in names[::2]:
         await client.perform(create(name, b"before"))
     done = await client.perform(KVTransaction(then=tuple(create(name, b"now") for name in names)))
-    assert [answer.succeeded for answer in done.results] == [n % 2 == 1 for n in range(127)]
+    assert [result.succeeded for result in done.results] == [n % 2 == 1 for n in range(127)]
     values = [pair.value for pair in (await client.get(everything(client))).pairs]
     assert values == [b"now" if n % 2 else b"before" for n in range(127)]
 
 
 async def test_one_operation_too_many_is_refused(client: EtcdStore) -> None:
     names = [key(client, f"{number}") for number in range(129)]
-    with pytest.raises(ConfigurationError, match="a step has at most 128"):
+    with pytest.raises(ConfigurationError, match="a transaction may have at most 128"):
         await client.perform(KVTransaction(then=tuple(Put(name, b"") for name in names)))
-    # An operation inside a step counts with those beside that step.
+    # Nested operations count together with those of the outer transaction.
     inner = tuple(KVTransaction(then=(Put(name, b""),)) for name in names[:128])
-    with pytest.raises(ConfigurationError, match="a step has at most 128"):
+    with pytest.raises(ConfigurationError, match="a transaction may have at most 128"):
         await client.perform(KVTransaction(then=inner))
     assert not (await client.get(everything(client))).count
 
 
 async def test_a_key_is_written_once_in_a_step(client: EtcdStore) -> None:
     at = key(client)
-    with pytest.raises(ConfigurationError, match="a step writes a key at most once"):
+    with pytest.raises(ConfigurationError, match="a transaction may write a key only once"):
         await client.perform(KVTransaction(then=(create(at, b"commit"), create(at, b"abort"))))
 
 
 async def test_keys_are_read_in_order_and_deleted(client: EtcdStore) -> None:
     names = [key(client, f"a{number}") for number in range(3)]
     await client.perform(KVTransaction(then=tuple(Put(name, b"value") for name in names)))
-    found = await client.get(everything(client, limit=2))
-    assert [pair.key for pair in found.pairs] == names[:2]
-    assert (found.count, found.more) == (3, True)
+    result = await client.get(everything(client, limit=2))
+    assert [pair.key for pair in result.pairs] == names[:2]
+    assert (result.count, result.more) == (3, True)
     assert not (await client.get(everything(client, keys_only=True))).pairs[0].value
     assert await client.get(everything(client, count_only=True)) == GetResult((), 3, False)
     done = await client.perform(
@@ -136,8 +136,8 @@ async def test_everything_of_a_key_can_be_compared(client: EtcdStore) -> None:
 async def test_an_answer_of_many_megabytes_is_read_whole(client: EtcdStore) -> None:
     for number in range(6):
         await client.perform(create(key(client, f"{number}"), bytes([number]) * 1_400_000))
-    found = await client.get(everything(client))
-    assert [pair.value for pair in found.pairs] == [bytes([n]) * 1_400_000 for n in range(6)]
+    result = await client.get(everything(client))
+    assert [pair.value for pair in result.pairs] == [bytes([n]) * 1_400_000 for n in range(6)]
 
 
 async def test_a_request_that_is_too_large_is_refused(client: EtcdStore) -> None:

@@ -1,4 +1,4 @@
-"""A connection to a server that ends, resets, refuses, keeps silent or has little room."""
+"""A gRPC connection to a server that closes, resets, rejects, hangs or has small windows."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ METHOD = b"/etcdserverpb.KV/Txn"
 
 
 class Server(asyncio.Protocol):
-    """Answers each whole request by `answer`: with its message, unless told otherwise."""
+    """Handles each complete request with `answer`, which echoes it by default."""
 
     def __init__(self, settings: dict[SettingCodes | int, int]) -> None:
         self.h2 = H2Connection(H2Configuration(client_side=False, header_encoding=None))
@@ -60,7 +60,7 @@ class Server(asyncio.Protocol):
         self.h2.send_headers(stream, [(b"grpc-status", b"0")], end_stream=True)
 
     def keep_silent(self, stream: int) -> None:
-        """It has the request, and says nothing."""
+        """Send no response."""
 
     def flush(self) -> None:
         self.transport.write(self.h2.data_to_send())
@@ -68,7 +68,7 @@ class Server(asyncio.Protocol):
 
 @asynccontextmanager
 async def connected(**settings: int) -> AsyncIterator[tuple[GrpcConnection, Server]]:
-    """`settings` are the server's."""
+    """Connect to a fake server with the given HTTP/2 settings."""
     server = Server({SettingCodes[name]: value for name, value in settings.items()})
     listener = await asyncio.get_running_loop().create_server(lambda: server, "127.0.0.1", 0)
     host, port = listener.sockets[0].getsockname()
@@ -89,7 +89,7 @@ def soon(seconds: float = 30.0) -> float:
 async def test_every_answer_is_the_one_to_its_request(window: int) -> None:
     messages = [bytes([number]) * size for number, size in enumerate((0, 5, 16_379, 70_000, 9))]
     async with connected(INITIAL_WINDOW_SIZE=window) as (connection, server):
-        calls = (connection.call(METHOD, each, soon(), "a token") for each in messages)
+        calls = (connection.call(METHOD, message, soon(), "a token") for message in messages)
         assert await asyncio.gather(*calls) == messages
         assert server.headers[b":path"] == METHOD
         assert server.headers[b"token"] == b"a token"
@@ -98,7 +98,9 @@ async def test_every_answer_is_the_one_to_its_request(window: int) -> None:
 async def test_one_that_is_ending_is_left() -> None:
     async with connected() as (connection, server):
         server.answer = lambda stream: server.h2.close_connection(additional_data=b"restarting")
-        with pytest.raises(LogUnavailable, match="it is ending: restarting"):
+        with pytest.raises(
+            LogUnavailable, match="the server is closing the connection: restarting"
+        ):
             await connection.call(METHOD, b"any", soon())
         assert not connection.is_open
 
@@ -109,7 +111,7 @@ async def test_a_reset_ends_one_call_alone() -> None:
         first = asyncio.create_task(connection.call(METHOD, b"first", soon()))
         await asyncio.sleep(0)
         server.answer = lambda stream: server.h2.reset_stream(stream, ErrorCodes.REFUSED_STREAM)
-        with pytest.raises(LogUnavailable, match="gave up"):
+        with pytest.raises(LogUnavailable, match="reset the stream"):
             await connection.call(METHOD, b"second", soon())
         server.answer = server.echo
         assert await connection.call(METHOD, b"third", soon()) == b"third"
@@ -121,7 +123,7 @@ async def test_more_calls_than_it_takes() -> None:
         server.answer = server.keep_silent
         first = asyncio.create_task(connection.call(METHOD, b"first", soon()))
         await asyncio.sleep(0)
-        with pytest.raises(LogUnavailable, match="takes no more"):
+        with pytest.raises(LogUnavailable, match="accepts no more requests"):
             await connection.call(METHOD, b"second", soon())
         first.cancel()
         await asyncio.gather(first, return_exceptions=True)
@@ -144,12 +146,12 @@ async def test_a_silent_one_is_left_and_a_slow_one_is_not() -> None:
 
 async def test_an_error_of_grpc() -> None:
     def refuse(stream: int) -> None:
-        said = [
+        headers = [
             (b":status", b"200"),
             (b"grpc-status", b"7"),
             (b"grpc-message", b"permission%20denied"),
         ]
-        server.h2.send_headers(stream, said, end_stream=True)
+        server.h2.send_headers(stream, headers, end_stream=True)
 
     async with connected() as (connection, server):
         server.answer = refuse

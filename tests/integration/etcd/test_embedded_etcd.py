@@ -1,4 +1,4 @@
-"""The etcd that tests and the demonstration run on: it starts, crashes, comes back and ends."""
+"""The embedded etcd of the tests and the demo: start, crash, restart and shutdown."""
 
 from __future__ import annotations
 
@@ -37,31 +37,29 @@ def test_another_node_leads_when_the_leader_is_gone(etcd_three: EmbeddedEtcd) ->
 
 
 class TestFailures:
-    def test_a_setting_that_etcd_refuses_is_told_in_its_words(self) -> None:
-        for settings, said in (
+    def test_invalid_setting_reports_etcd_error(self) -> None:
+        for settings, expected in (
             ({"quota-backend-bytes": "soon"}, 'invalid value "soon" for flag'),
             ({"cert-file": "/nowhere", "key-file": "/nowhere"}, "open /nowhere: no such file"),
         ):
             with (
-                pytest.raises(ConfigurationError, match=f"node 1 ended: .*{said}"),
+                pytest.raises(ConfigurationError, match=f"node 1 ended: .*{expected}"),
                 EmbeddedEtcd(1, settings),
             ):
                 raise AssertionError("it has started")
 
-    def test_a_node_without_a_cluster_cannot_start(self) -> None:
+    def test_single_node_cannot_start_before_cluster(self) -> None:
         with pytest.raises(ConfigurationError, match="start the whole cluster first"):
             EmbeddedEtcd()[0].start()
 
-    def test_a_port_that_somebody_has_taken_is_left_to_him(
-        self, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as somebody:
-            taken = [somebody.getsockname()[1]]
+    def test_start_retries_if_port_is_taken(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            taken = [listener.getsockname()[1]]
 
             def ports(count: int) -> list[int]:
-                found = process.free_ports(count)
-                return [*found[1:], taken.pop()] if taken else found
+                free = process.free_ports(count)
+                return [*free[1:], taken.pop()] if taken else free
 
             monkeypatch.setattr(etcd, "free_ports", ports)
             with EmbeddedEtcd(1, QUICK) as nodes:
-                assert not taken and nodes[0].port != somebody.getsockname()[1]
+                assert not taken and nodes[0].port != listener.getsockname()[1]

@@ -1,7 +1,7 @@
-"""The client of etcd when members crash, fall silent, lose answers or have no room.
+"""The etcd client when members crash, hang, lose responses or run out of space.
 
-After an answer the step stands; after `LogUnavailable` it may. One whose answer was lost is taken
-again.
+An acknowledged write is durable; after `LogUnavailable` it may have been applied. A write whose
+response was lost is retried.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ def write(client: EtcdStore, name: str, value: bytes = b"") -> KVTransaction:
 
 
 async def versions(client: EtcdStore) -> dict[str, int]:
-    """How often each key was written."""
+    """Return how often each key was written."""
     prefix = client.url.prefix
-    found = await client.get(Get(f"{prefix}/".encode(), f"{prefix}0".encode()), seconds=20)
-    return {pair.key.decode().removeprefix(f"{prefix}/"): pair.version for pair in found.pairs}
+    result = await client.get(Get(f"{prefix}/".encode(), f"{prefix}0".encode()), seconds=20)
+    return {pair.key.decode().removeprefix(f"{prefix}/"): pair.version for pair in result.pairs}
 
 
 class Claims:
-    """What a client has said of steps that write a key each, and whether that was true."""
+    """Records the reported outcome of single-key writes, and verifies it."""
 
     def __init__(self, client: EtcdStore) -> None:
         self.client = client
@@ -58,31 +58,31 @@ class Claims:
 
 
 async def under_load(client: EtcdStore, disturb: Callable[[], Awaitable[object]]) -> Claims:
-    """Disturb while many write, and return when each of them has written again afterwards."""
-    claims = Claims(client)
+    """Inject a fault under concurrent writes; return once every writer has succeeded again."""
+    tracker = Claims(client)
     is_disturbed = False
 
     async def writer(number: int) -> None:
         count = after = 0
         while after < 5:
             before = is_disturbed
-            wrote = await claims.write(f"{number}-{count}")
+            wrote = await tracker.write(f"{number}-{count}")
             count, after = count + 1, after + (wrote and before)
 
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         for number in range(WRITERS):
             group.create_task(writer(number))
-        while len(claims.done) < WRITERS:
+        while len(tracker.done) < WRITERS:
             await asyncio.sleep(0.001)
         await disturb()
         is_disturbed = True
-    return claims
+    return tracker
 
 
 async def test_a_killed_leader_costs_no_acknowledged_step(etcd_three: EmbeddedEtcd) -> None:
     async with connected(etcd_three.url(new_prefix())) as client:
-        claims = await under_load(client, lambda: asyncio.to_thread(etcd_three.leader().kill))
-        await claims.check()
+        tracker = await under_load(client, lambda: asyncio.to_thread(etcd_three.leader().kill))
+        await tracker.check()
 
 
 async def test_a_member_that_is_stopped_answers_what_it_has_begun(
@@ -96,9 +96,9 @@ async def test_a_member_that_is_stopped_answers_what_it_has_begun(
         follower.start()
 
     async with connected(f"etcd://{follower.address}/{new_prefix()}") as client:
-        claims = await under_load(client, lambda: asyncio.to_thread(restart))
-        await claims.check()
-        assert not claims.unknown
+        tracker = await under_load(client, lambda: asyncio.to_thread(restart))
+        await tracker.check()
+        assert not tracker.unknown
 
 
 async def test_a_client_outlives_its_servers(etcd_three: EmbeddedEtcd) -> None:
@@ -110,7 +110,7 @@ async def test_a_client_outlives_its_servers(etcd_three: EmbeddedEtcd) -> None:
         assert all(node.address in str(caught.value) for node in etcd_three.each)
         with pytest.raises(LogUnavailable, match="no member of etcd"):
             await client.get(Get(b"any"))
-        assert all(each.failure for each in await client.status())
+        assert all(status.failure for status in await client.status())
         await asyncio.to_thread(etcd_three.start)
         await client.perform(write(client, "after"), seconds=20)
         assert {"before": 1, "after": 1}.items() <= (await versions(client)).items()
@@ -148,18 +148,18 @@ async def test_a_single_attempt_is_no_more_than_that(etcd: EmbeddedEtcd) -> None
 
 
 async def test_a_black_hole_is_left_behind(etcd: EmbeddedEtcd) -> None:
-    """The member is there twice: once behind a network that swallows everything."""
+    """The member is listed twice, once behind a proxy that drops all traffic."""
     async with Proxy(etcd[0].port) as proxy:
         url = through(proxy).replace("etcd://", f"etcd://{etcd[0].address},")
         async with connected(url, request_seconds=1.0) as client:
             proxy.black_hole()
-            claims = Claims(client)
-            await claims.write("first")  # perhaps sent into it
-            assert await claims.write("second")
+            tracker = Claims(client)
+            await tracker.write("first")  # perhaps sent into it
+            assert await tracker.write("second")
             assert (await client.get(Get(b"any"))).count == 0
             direct, hidden = await client.status()
             assert not direct.failure and "in time" in hidden.failure
-            await claims.check()
+            await tracker.check()
 
 
 async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
@@ -184,12 +184,12 @@ async def test_a_full_etcd_says_so_and_still_reads() -> None:
     settings = {**QUICK, "quota-backend-bytes": str(1 << 20)}
     with EmbeddedEtcd(1, settings) as etcd:
         async with connected(etcd.url("any")) as client:
-            claims = Claims(client)
+            tracker = Claims(client)
             async with asyncio.timeout(30):
-                while not claims.unknown:
-                    await claims.write(f"{len(claims.done)}", bytes(100_000))
-            # The step with which the quota was reached was done, although etcd refused it.
-            await claims.check()
+                while not tracker.unknown:
+                    await tracker.write(f"{len(tracker.done)}", bytes(100_000))
+            # The write that reached the quota was applied, although etcd returned an error.
+            await tracker.check()
             written = await versions(client)
             with pytest.raises(LogFull, match="etcdctl alarm disarm"):
                 await client.perform(write(client, "one more"))
@@ -202,9 +202,9 @@ async def test_a_full_etcd_says_so_and_still_reads() -> None:
             alarm = {"memberID": str(status.member), "alarm": "NOSPACE"}
             done = await client.perform(KVTransaction(then=(Delete(b"any/", b"any0"),)))
             await client.compact(done.revision)
-            claims = Claims(client)
+            tracker = Claims(client)
             async with asyncio.timeout(30):
-                while not await claims.write(f"again-{len(claims.unknown)}"):
+                while not await tracker.write(f"again-{len(tracker.unknown)}"):
                     administer(etcd[0], "maintenance/defragment")
                     administer(etcd[0], "maintenance/alarm", action="DEACTIVATE", **alarm)
 
@@ -212,8 +212,8 @@ async def test_a_full_etcd_says_so_and_still_reads() -> None:
 def test_endpoints_of_two_clusters_are_refused(
     etcd: EmbeddedEtcd, etcd_three: EmbeddedEtcd
 ) -> None:
-    said = refusal_to_open(f"etcd://{etcd[0].address},{etcd_three[0].address}/any")
-    assert said.startswith("ConfigurationError: ") and "name members of one cluster" in said
+    error = refusal_to_open(f"etcd://{etcd[0].address},{etcd_three[0].address}/any")
+    assert error.startswith("ConfigurationError: ") and "name members of one cluster" in error
 
 
 def test_another_port_is_told(etcd: EmbeddedEtcd) -> None:
@@ -222,5 +222,5 @@ def test_another_port_is_told(etcd: EmbeddedEtcd) -> None:
 
 
 def through(proxy: Proxy) -> str:
-    """The server behind the proxy."""
+    """Return a log URL that goes through the proxy."""
     return f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}"

@@ -1,4 +1,4 @@
-"""The log in etcd: lost answers, two who forget, keys that are not ours, and a restored cluster."""
+"""The etcd log with lost responses, concurrent purges, foreign keys and a restored cluster."""
 
 from __future__ import annotations
 
@@ -75,18 +75,18 @@ def layout(url: str) -> Keyspace:
 
 
 async def put(url: str, key: bytes, value: bytes) -> None:
-    """As somebody who goes around the log."""
+    """Write a key directly, bypassing the log."""
     async with connected(url) as client:
         await client.perform(KVTransaction(then=(Put(key, value),)))
 
 
 @pytest.fixture
 def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever proposes is told after the first attempt that a log does not answer."""
+    """Make proposals fail after the first attempt that gets no response."""
     monkeypatch.setattr(proposals, "REQUEST_SECONDS", 0.1)
 
 
-# Lost answers.
+# Lost responses.
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -94,43 +94,45 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_it_answers_the_same_when_answers_and_requests_are_lost(
     about: Any, seed: int, etcd: EmbeddedEtcd
 ) -> None:
-    draw = Random(seed)
+    rng = Random(seed)
     async with Proxy(etcd[0].port) as proxy:
         prefix = new_prefix()
-        place = at(f"etcd://127.0.0.1:{proxy.port}/{prefix}")
-        log = await place.open()
-        assert place.identity is not None
-        reference = MemoryLog(LogState(place.identity))
+        harness = at(f"etcd://127.0.0.1:{proxy.port}/{prefix}")
+        log = await harness.open()
+        assert harness.identity is not None
+        reference = MemoryLog(LogState(harness.identity))
         await reference.open()
-        asker = about.Asker(place, draw)
+        generator = about.CallGenerator(harness, rng)
         for number in range(150):
-            call = asker.call()
-            expected = await about.answered(call, reference)
-            if draw.random() < 0.3:
-                fault = draw.choice((Fault.LOSE_ANSWER, Fault.LOSE_REQUEST))
+            call = generator.call()
+            expected = await about.call_outcome(call, reference)
+            if rng.random() < 0.3:
+                fault = rng.choice((Fault.LOSE_ANSWER, Fault.LOSE_REQUEST))
                 proxy.on(f"{prefix}/".encode(), fault)
-            found = await about.answered(call, log)
-            if isinstance(expected, Recorded) and isinstance(found, Recorded):
-                assert found.record == expected.record, number
-            elif not isinstance(expected, int):  # how many were forgotten is not known then
-                assert found == expected, number
+            actual = await about.call_outcome(call, log)
+            if isinstance(expected, Recorded) and isinstance(actual, Recorded):
+                assert actual.record == expected.record, number
+            elif not isinstance(expected, int):  # purge counts are unreliable after a retry
+                assert actual == expected, number
             if number % 20 == 0:
-                assert await about.all_of(log, asker) == await about.all_of(reference, asker)
+                assert await about.read_all(log, generator) == await about.read_all(
+                    reference, generator
+                )
         assert len(proxy.fired) > 30
-        await place.close()
+        await harness.close()
 
 
 async def test_a_proposal_knows_its_own_record_again(etcd: EmbeddedEtcd) -> None:
     async with Proxy(etcd[0].port) as proxy:
-        place = at(f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}")
-        log = await place.open()
-        transaction = place.draw()
+        harness = at(f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}")
+        log = await harness.open()
+        transaction = harness.draw()
         proxy.on(b"record/", Fault.LOSE_ANSWER)
-        proposal = Proposal(transaction, place.commit(transaction, "orders"), (KEY,))
+        proposal = Proposal(transaction, harness.commit(transaction, "orders"), (KEY,))
         assert stands(await log.propose(proposal)).created
         assert proxy.fired == [Fault.LOSE_ANSWER]
         assert not stands(await log.propose(proposal)).created
-        await place.close()
+        await harness.close()
 
 
 async def test_who_did_not_fit_into_a_step_waits_for_no_company(
@@ -153,37 +155,38 @@ async def test_who_did_not_fit_into_a_step_waits_for_no_company(
 @pytest.mark.usefixtures("hurried")
 async def test_a_silent_etcd_is_told_in_time_and_nothing_is_presumed(etcd: EmbeddedEtcd) -> None:
     async with Proxy(etcd[0].port) as proxy:
-        place = at(f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}")
-        log = await place.open()
-        ids = [place.draw() for _ in range(300)]
+        harness = at(f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}")
+        log = await harness.open()
+        ids = [harness.draw() for _ in range(300)]
         proxy.black_hole()
         async with asyncio.timeout(20):
             answers = await asyncio.gather(
-                *(log.propose(Proposal(each, ABORT)) for each in ids), return_exceptions=True
+                *(log.propose(Proposal(transaction, ABORT)) for transaction in ids),
+                return_exceptions=True,
             )
         assert {type(answer) for answer in answers} == {LogUnavailable}
         proxy.heal()
-        for each in ids[::100]:
-            assert stands(await log.propose(Proposal(each, ABORT))).record.decision == ABORT
-        await place.close()
+        for transaction in ids[::100]:
+            assert stands(await log.propose(Proposal(transaction, ABORT))).record.decision == ABORT
+        await harness.close()
 
 
 async def test_a_fallen_leader_changes_no_decision(etcd_three: EmbeddedEtcd) -> None:
-    place = at(etcd_three.url(new_prefix()))
-    logs = [await place.open() for _ in range(3)]
+    harness = at(etcd_three.url(new_prefix()))
+    logs = [await harness.open() for _ in range(3)]
     answers: dict[str, list[Recorded]] = {}
 
     async def propose(number: int) -> None:
         for _ in range(40):
-            transaction = place.draw()
-            decisions = ABORT, place.commit(transaction, f"p{number}"), ABORT
-            found = await asyncio.gather(
+            transaction = harness.draw()
+            decisions = ABORT, harness.commit(transaction, f"p{number}"), ABORT
+            responses = await asyncio.gather(
                 *(
                     log.propose(Proposal(transaction, decision))
                     for log, decision in zip(logs, decisions, strict=True)
                 )
             )
-            answers[transaction] = [stands(answer) for answer in found]
+            answers[transaction] = [stands(answer) for answer in responses]
 
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         for number in range(8):
@@ -191,27 +194,27 @@ async def test_a_fallen_leader_changes_no_decision(etcd_three: EmbeddedEtcd) -> 
         while len(answers) < 50:
             await asyncio.sleep(0.001)
         await asyncio.to_thread(etcd_three.leader().kill)
-    for transaction, given in answers.items():
-        standing = (await logs[0].read(given[0].record.transaction)).record
-        assert all(answer.record == standing for answer in given), transaction
-    await place.close()
+    for transaction, results in answers.items():
+        stored = (await logs[0].read(results[0].record.transaction)).record
+        assert all(answer.record == stored for answer in results), transaction
+    await harness.close()
     await asyncio.to_thread(etcd_three.start)
 
 
-# Two who forget.
+# Concurrent purges.
 
 
 async def test_two_may_forget_at_a_time(place: Place) -> None:
     logs = [await place.open() for _ in range(2)]
     ids = [place.draw() for _ in range(300)]
     kept = set(ids[::7])
-    decisions = {each: place.commit(each, "orders") for each in kept}
-    for each in ids:
-        await logs[0].propose(Proposal(each, decisions.get(each, ABORT)))
+    decisions = {transaction: place.commit(transaction, "orders") for transaction in kept}
+    for transaction in ids:
+        await logs[0].propose(Proposal(transaction, decisions.get(transaction, ABORT)))
     await logs[0].raise_horizon(place.draw())
     deleted = await asyncio.gather(*(log.forget(100, claims_before_ms=0) for log in logs * 4))
     assert sum(deleted) == len(ids) - len(kept)
-    left = [each.transaction for each in (await logs[1].scan(None, 1_000)).records]
+    left = [record.transaction for record in (await logs[1].scan(None, 1_000)).records]
     assert left == sorted(kept)
     assert isinstance(await logs[1].propose(Proposal(ids[1], ABORT)), BelowHorizon)
 
@@ -228,25 +231,25 @@ async def test_who_forgets_late_spares_a_key_that_was_taken_again(
     if careless:
         monkeypatch.setattr(claims, "is_present", is_always_true)
     slow, quick = await place.open(), await place.open()
-    former, later = place.draw(), place.draw()
-    decision = place.commit(former, "orders")
-    await quick.propose(Proposal(former, decision, (KEY,)))
+    old, later = place.draw(), place.draw()
+    decision = place.commit(old, "orders")
+    await quick.propose(Proposal(old, decision, (KEY,)))
     await finish_all(quick, decision)
     await quick.raise_horizon(later)
     await quick.forget(10, claims_before_ms=0)
-    has_looked, may_delete = asyncio.Event(), asyncio.Event()
+    has_read, may_delete = asyncio.Event(), asyncio.Event()
     write_all = LogStore.write_all
 
     async def held_up(self: LogStore, steps: Any, *, adds: bool = True) -> Any:
         if steps and self is slow._store:  # type: ignore[attr-defined]
-            has_looked.set()
+            has_read.set()
             await may_delete.wait()
         return await write_all(self, steps, adds=adds)
 
     monkeypatch.setattr(LogStore, "write_all", held_up)
-    expired_ms = id_time_ms(former) + 1
+    expired_ms = id_time_ms(old) + 1
     forgetting = asyncio.ensure_future(slow.forget(10, claims_before_ms=expired_ms))
-    await has_looked.wait()
+    await has_read.wait()
     await quick.forget(10, claims_before_ms=expired_ms)
     assert stands(
         await quick.propose(Proposal(later, place.commit(later, "orders"), (KEY,)))
@@ -259,7 +262,7 @@ async def test_who_forgets_late_spares_a_key_that_was_taken_again(
 async def test_former_values_go_when_they_are_old(
     place: Place, etcd: EmbeddedEtcd, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever watches other keys of this etcd has `HISTORY_SECONDS` to follow."""
+    """Watchers of other keys in the cluster get `HISTORY_SECONDS` to catch up."""
     logs = [await place.open() for _ in range(2)]
     key = b64encode(layout(url).horizon).decode()
 
@@ -280,7 +283,7 @@ async def test_former_values_go_when_they_are_old(
         await horizon_at(revision)
 
 
-# What is in the way.
+# Foreign and damaged keys.
 
 
 async def test_a_prefix_with_other_keys_is_refused_and_left_alone(url: str) -> None:
@@ -288,8 +291,8 @@ async def test_a_prefix_with_other_keys_is_refused_and_left_alone(url: str) -> N
     with pytest.raises(ConfigurationError, match=r"something else, such as t\w+/settings/colour"):
         await at(url).open()
     async with connected(url) as client:
-        found = await client.get(Get(*layout(url).everything))
-    assert [pair.value for pair in found.pairs] == [b"blue"]
+        result = await client.get(Get(*layout(url).everything))
+    assert [pair.value for pair in result.pairs] == [b"blue"]
 
 
 @pytest.mark.parametrize(
@@ -311,27 +314,31 @@ async def test_a_record_that_cannot_be_read_parks_its_own_transaction_only(
 ) -> None:
     log = await place.open()
     damaged, later, sound = (place.draw() for _ in range(3))
-    for each in (damaged, later, sound):
-        await log.propose(Proposal(each, ABORT))
+    for transaction in (damaged, later, sound):
+        await log.propose(Proposal(transaction, ABORT))
     records, by_id = layout(url).records, bytes.fromhex
     await put(url, records.key(by_id(damaged.replace("-", ""))), b"=\x01nonsense")
     await put(url, records.key(by_id(later.replace("-", ""))), b"=\x02of a later format")
-    for each in (damaged, later):
+    for transaction in (damaged, later):
         with pytest.raises(RecordUnreadable):
-            await log.propose(Proposal(each, ABORT))
+            await log.propose(Proposal(transaction, ABORT))
         with pytest.raises(RecordUnreadable):
-            await log.read(each)
+            await log.read(transaction)
     assert stands(await log.propose(Proposal(sound, ABORT))).record.decision == ABORT
     await log.raise_horizon(place.draw())
     assert await log.forget(10, claims_before_ms=0) == 1
-    shown = (await log.scan(None, 10)).records
-    assert [(type(each), each.transaction) for each in shown] == [(UndecodableRecord, damaged)]
+    unfinished = (await log.scan(None, 10)).records
+    assert [(type(record), record.transaction) for record in unfinished] == [
+        (UndecodableRecord, damaged)
+    ]
     everything = (await log.scan(None, 10, unfinished_only=False)).records
-    assert [each.transaction for each in everything] == [damaged, later], "neither is ever deleted"
+    assert [record.transaction for record in everything] == [damaged, later], (
+        "neither is ever deleted"
+    )
 
 
 async def test_a_branch_whose_id_begins_like_an_open_answer(place: Place) -> None:
-    """What is left of a delegated commit begins with a question mark, and so may any id."""
+    """The pending list of a delegated commit starts with "?", and so may a branch id."""
     log = await place.open()
     transaction = place.draw()
     delegated = place.delegated(transaction, "orders")
@@ -346,14 +353,14 @@ async def test_a_branch_whose_id_begins_like_an_open_answer(place: Place) -> Non
     assert record is not None and record.finished
 
 
-# A cluster that was made from a snapshot.
+# Restore from a snapshot.
 
 
 async def copy(source: str, target: str) -> None:
-    """What a snapshot brings into a new cluster."""
+    """Copy the log's keys, as restoring a snapshot into a new cluster would."""
     async with connected(source) as one, connected(target) as other:
-        found = await one.get(Get(*layout(source).everything))
-        for pair in found.pairs:
+        result = await one.get(Get(*layout(source).everything))
+        for pair in result.pairs:
             await other.perform(KVTransaction(then=(Put(pair.key, pair.value),)))
 
 
@@ -364,39 +371,39 @@ async def test_after_a_restore_the_horizon_is_raised_before_anything_is_decided(
     async with Proxy(etcd[0].port) as proxy:
         prefix = new_prefix()
         url = f"etcd://127.0.0.1:{proxy.port}/{prefix}"
-        place = at(url)
-        log = await place.open()
-        kept, lost = place.draw(), place.draw()
+        harness = at(url)
+        log = await harness.open()
+        kept, lost = harness.draw(), harness.draw()
         await log.propose(Proposal(kept, ABORT))
         await put(url, layout(url).records.key(b"AB"), b"a stranger's, which is not ahead of us")
         await copy(url, etcd_three.url(prefix))
         await log.propose(Proposal(lost, ABORT))
         proxy.lead_to(etcd_three[0].port)
         with pytest.raises(LogUnavailable, match="cluster"):
-            await log.propose(Proposal(lost, place.commit(lost, "orders")))
-        identity = place.identity
-        restored = await place.open()
-        assert identity is not None and place.identity is not None
-        assert place.identity.id == identity.id
-        assert place.identity.created_ms > identity.created_ms
+            await log.propose(Proposal(lost, harness.commit(lost, "orders")))
+        identity = harness.identity
+        restored = await harness.open()
+        assert identity is not None and harness.identity is not None
+        assert harness.identity.id == identity.id
+        assert harness.identity.created_ms > identity.created_ms
         assert stands(await restored.propose(Proposal(kept, ABORT))).record.transaction == kept
-        answer = await restored.propose(Proposal(lost, place.commit(lost, "orders")))
-        assert answer == BelowHorizon(id_floor(place.identity.created_ms))
-        again = await place.open()
+        answer = await restored.propose(Proposal(lost, harness.commit(lost, "orders")))
+        assert answer == BelowHorizon(id_floor(harness.identity.created_ms))
+        again = await harness.open()
         assert (await again.read(lost)).horizon == answer.horizon, "it is raised once"
-        await place.close()
+        await harness.close()
 
 
 async def test_who_had_a_log_open_that_was_made_anew_writes_nothing_into_it(
     place: Place, url: str
 ) -> None:
-    former = await place.open()
+    old = await place.open()
     transaction = place.draw()
     async with connected(url) as client:
         await client.perform(KVTransaction(then=(Delete(*layout(url).everything),)))
     new = at(url)
     log = await new.open()
     with pytest.raises(LogUnavailable, match="replaced or restored while it was open"):
-        await former.propose(Proposal(transaction, ABORT))
+        await old.propose(Proposal(transaction, ABORT))
     assert (await log.scan(None, 10, unfinished_only=False)).records == ()
     await new.close()

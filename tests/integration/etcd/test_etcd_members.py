@@ -35,7 +35,7 @@ async def main():
     await members.join(sys.argv[2], Heartbeat(1, 1))
     if os.fork() == 0:
         try:
-            await members.beat(Heartbeat(2, 2))
+            await members.send_heartbeat(Heartbeat(2, 2))
         except ConfigurationError as error:
             print(error, flush=True)
         await members.leave()
@@ -75,9 +75,9 @@ def process(url: str, watcher: Membership) -> Iterator[subprocess.Popen[str]]:
         process.kill()
 
 
-async def until_it_sees(members: Membership, wanted: set[MemberId]) -> None:
+async def until_it_sees(members: Membership, expected: set[MemberId]) -> None:
     async with asyncio.timeout(20):
-        while set(await members.alive()) != wanted:
+        while set(await members.alive()) != expected:
             await asyncio.sleep(0.01)
 
 
@@ -86,8 +86,8 @@ async def test_a_killed_process_is_missed_and_its_key_goes(
 ) -> None:
     await until_it_sees(watcher, {ONE, OTHER})
     process.kill()
-    outsider = open_log(url)[1]
-    assert OTHER not in await outsider.alive(), "who comes later waits for a sign of life"
+    newcomer = open_log(url)[1]
+    assert OTHER not in await newcomer.alive(), "a new observer waits for a heartbeat"
     await until_it_sees(watcher, {ONE})
     async with connected(url) as client, asyncio.timeout(20):
         start = f"{client.url.prefix}/member/".encode()
@@ -113,20 +113,20 @@ async def test_nobody_dies_of_an_etcd_that_is_away(
     stop: dict[str, Callable[[], None]] = {"paused": etcd[0].pause, "killed": etcd[0].kill}
     clock = asyncio.get_running_loop().time
     stop[etcd_is]()
-    began = clock()
+    started = clock()
     with pytest.raises(LogUnavailable):
         while True:
             await watcher.send_heartbeat(FIRST)
-    while clock() < began + 2 * MIN_FAILURE_TIMEOUT:  # longer than any member may be silent
+    while clock() < started + 2 * MIN_FAILURE_TIMEOUT:  # longer than any member may be silent
         await asyncio.sleep(0.1)
     etcd[0].resume()
     await asyncio.to_thread(etcd.start)
-    seen = []
+    views = []
     async with asyncio.timeout(20):
-        while len(seen) < 50:
+        while len(views) < 50:
             try:
-                seen.append(set(await watcher.alive()))
+                views.append(set(await watcher.alive()))
             except LogUnavailable:
                 continue
             await asyncio.sleep(0.02)
-    assert seen == [{ONE, OTHER}] * 50
+    assert views == [{ONE, OTHER}] * 50

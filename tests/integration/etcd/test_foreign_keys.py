@@ -1,7 +1,7 @@
-"""What others write below the prefix of a log in etcd stops nothing, is told once, and by `check`.
+"""Foreign keys below the prefix of an etcd log are skipped, logged once and listed by `check`.
 
-A person with etcdctl, another program, a damaged value: none of it may hold up transactions that it
-has nothing to do with, and nothing of it is deleted.
+Keys written with etcdctl or by another program, and damaged values, must not block unrelated
+transactions, and are never deleted.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ async def place(url: str) -> AsyncIterator[Place]:
 
 
 async def write(url: str, *names: str) -> None:
-    """As somebody who goes around the log."""
+    """Write keys directly, bypassing the log."""
     async with connected(url) as client:
         keys = (f"{client.url.prefix}/{name}".encode() for name in names)
         await client.perform(KVTransaction(then=tuple(Put(key, b"hello") for key in keys)))
@@ -57,9 +57,9 @@ async def write(url: str, *names: str) -> None:
 
 async def values(url: str) -> dict[str, bytes]:
     async with connected(url) as client:
-        found = await client.get(Get(*Keyspace(client.url.prefix).everything))
+        result = await client.get(Get(*Keyspace(client.url.prefix).everything))
     start = len(client.url.prefix) + 1
-    return {pair.key[start:].decode(errors="replace"): pair.value for pair in found.pairs}
+    return {pair.key[start:].decode(errors="replace"): pair.value for pair in result.pairs}
 
 
 async def test_the_log_passes_over_them_and_says_so_once(
@@ -67,17 +67,19 @@ async def test_the_log_passes_over_them_and_says_so_once(
 ) -> None:
     log = await place.open()
     ids = [place.draw() for _ in range(3)]
-    for each in ids:
-        await log.propose(Proposal(each, place.commit(each, "orders")))
+    for transaction in ids:
+        await log.propose(Proposal(transaction, place.commit(transaction, "orders")))
     await write(url, *FOREIGN)
     for _ in range(2):
         for unfinished_only in (True, False):
             page = await log.scan(None, PAGE_SIZE, unfinished_only=unfinished_only)
-            assert ([each.transaction for each in page.records], page.after) == (ids, None)
+            assert ([record.transaction for record in page.records], page.after) == (ids, None)
         assert (*await log.incidents(), *await log.resources(), *await log.words()) == ()
-    passed = [vars(each) for each in records.all if getattr(each, "what", "") == "passed-over"]
+    skipped = [
+        vars(record) for record in records.all if getattr(record, "what", "") == "passed-over"
+    ]
     prefix = EtcdURL.parse(url).prefix
-    assert sorted(each["key"] for each in passed) == sorted(
+    assert sorted(fields["key"] for fields in skipped) == sorted(
         f"{prefix}/{name}" for name in FOREIGN if name not in OF_SAGAS
     )
 
@@ -87,12 +89,12 @@ async def test_a_scan_goes_on_behind_them(place: Place, url: str) -> None:
     log = await place.open()
     await write(url, "record/\0A", "record/\0B", "record/AB", "record/CD")
     ids = [place.draw() for _ in range(2)]
-    for each in ids:
-        await log.propose(Proposal(each, ABORT))
+    for transaction in ids:
+        await log.propose(Proposal(transaction, ABORT))
     first = await log.scan(None, 1, unfinished_only=False)
     assert first.after == ids[0]
     second = await log.scan(first.after, 1, unfinished_only=False)
-    assert [each.transaction for each in (*first.records, *second.records)] == ids
+    assert [record.transaction for record in (*first.records, *second.records)] == ids
     assert await log.scan(ids[1], 1, unfinished_only=False) == RecordPage((), None)
     await log.raise_horizon(place.draw())
     assert await log.forget(1, claims_before_ms=0) + await log.forget(5, claims_before_ms=0) == 2
@@ -122,26 +124,27 @@ async def test_a_damaged_incident_is_reported_anew(place: Place, url: str) -> No
 def test_recovery_goes_on_and_check_names_them(
     url: str, stage: DatabaseStage, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Whoever wrote them, a transaction that a crash has left is ended all the same."""
     config = stage.write_config(tmp_path, url)
     before = stage.ledger.balance(ACCOUNT)
     kill_at(*service(config, "decide:after"))
     asyncio.run(write(url, *FOREIGN))
 
-    def told(command: str, *options: str) -> tuple[int, dict[str, Any]]:
+    def run_json(command: str, *options: str) -> tuple[int, dict[str, Any]]:
         capsys.readouterr()
         code = main([command, "--config", str(config), "--json", *options])
         return code, json.loads(capsys.readouterr().out)
 
-    code, listed = told("list")
+    code, listed = run_json("list")
     assert (code, len(listed["transactions"])) == (0, 1)
-    code, recovered = told("recover")
+    code, recovered = run_json("recover")
     assert (code, recovered["committed"]) == (0, 1)
     assert stage.prepared() == [] and stage.ledger.balance(ACCOUNT) == before + AMOUNT
-    assert told("drain")[0] == told("list", "--all")[0] == 0
-    code, checked = told("check")
-    (found,) = (each for each in checked["log"]["findings"] if each["level"] == "must-change")
+    assert run_json("drain")[0] == run_json("list", "--all")[0] == 0
+    code, checked = run_json("check")
+    (finding,) = (
+        finding for finding in checked["log"]["findings"] if finding["level"] == "must-change"
+    )
     prefix = EtcdURL.parse(url).prefix
-    assert code == 2 and all(f"{prefix}/{name}" in found["message"] for name in FOREIGN)
+    assert code == 2 and all(f"{prefix}/{name}" in finding["message"] for name in FOREIGN)
     kept = asyncio.run(values(url))
     assert all(kept[name] == b"hello" for name in FOREIGN)

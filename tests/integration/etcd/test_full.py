@@ -1,4 +1,4 @@
-"""A log whose etcd is full: nothing begins, nothing is lost, and forgetting goes on."""
+"""A log whose etcd is full: no transaction starts, nothing is lost, and purging continues."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def small() -> Iterator[EmbeddedEtcd]:
 
 
 async def make_room(small: EmbeddedEtcd, client: EtcdStore) -> None:
-    """What an operator does, once something was deleted."""
+    """Compact, defragment and disarm the alarm, as an operator does after deleting keys."""
     done = await client.perform(KVTransaction(then=(Delete(b"no such key"),)))
     await client.compact(done.revision)
     await asyncio.to_thread(administer, small[0], "maintenance/defragment")
@@ -47,19 +47,22 @@ async def make_room(small: EmbeddedEtcd, client: EtcdStore) -> None:
     await asyncio.to_thread(administer, small[0], "maintenance/alarm", action="DEACTIVATE", **alarm)
 
 
-async def fill(log: Log, place: Place) -> bool:
-    """Propose large commits, several at a time; whether one is refused before there are far more.
+async def fill(log: Log, harness: Place) -> bool:
+    """Propose large commits until far over the quota; return whether one raised `LogFull`.
 
-    Etcd notices a tenth of a second late how large it has become.
+    etcd notices its size a tenth of a second late.
     """
     taken = 0
     while taken < 8 * QUOTA:
-        ids = [place.draw() for _ in range(8)]
-        proposals = [Proposal(each, place.commit(each, "a"), attachment=LARGE) for each in ids]
-        answers = await asyncio.gather(*map(log.propose, proposals), return_exceptions=True)
-        if any(isinstance(answer, LogFull) for answer in answers):
+        ids = [harness.draw() for _ in range(8)]
+        proposals = [
+            Proposal(transaction, harness.commit(transaction, "a"), attachment=LARGE)
+            for transaction in ids
+        ]
+        results = await asyncio.gather(*map(log.propose, proposals), return_exceptions=True)
+        if any(isinstance(result, LogFull) for result in results):
             return True
-        assert all(stands(answer).created for answer in answers)
+        assert all(stands(result).created for result in results)
         taken += len(ids) * len(LARGE)
     return False
 
@@ -68,9 +71,9 @@ async def fill(log: Log, place: Place) -> bool:
 async def test_decisions_that_share_a_step_count_for_the_quota(
     uncounted: bool, small: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This version does not look into a step inside another: untold, it would never be full."""
-    place = Place(lambda: EtcdLog(EtcdURL.parse(small.url("shop"))))
-    log = await place.open()
+    """This etcd version ignores nested transactions for the quota, so the log must compensate."""
+    harness = Place(lambda: EtcdLog(EtcdURL.parse(small.url("shop"))))
+    log = await harness.open()
     write = LogStore._write
 
     async def silent(self: LogStore, *arguments: Any, **options: Any) -> Any:
@@ -78,55 +81,55 @@ async def test_decisions_that_share_a_step_count_for_the_quota(
 
     if uncounted:
         monkeypatch.setattr(LogStore, "_write", silent)
-    assert await fill(log, place) is not uncounted
+    assert await fill(log, harness) is not uncounted
     monkeypatch.undo()
-    await place.close()
+    await harness.close()
     async with connected(small.url("shop")) as client:
         await client.perform(KVTransaction(then=(Delete(b"shop/", b"shop0"),)))
         await make_room(small, client)
 
 
 async def test_a_full_log_forgets_what_is_below_its_horizon(small: EmbeddedEtcd) -> None:
-    place = Place(lambda: EtcdLog(EtcdURL.parse(small.url("shop"))))
-    log = await opened(place)
-    await ended(place, log, "order-42", 10)
-    transaction = place.draw()
-    decision = place.commit(transaction, "orders")
+    harness = Place(lambda: EtcdLog(EtcdURL.parse(small.url("shop"))))
+    log = await opened(harness)
+    await ended(harness, log, "order-42", 10)
+    transaction = harness.draw()
+    decision = harness.commit(transaction, "orders")
     await log.propose(Proposal(transaction, decision, attachment=LARGE))
     await finish_all(log, decision)
-    horizon = await log.raise_horizon(place.draw())
+    horizon = await log.raise_horizon(harness.draw())
     await log.register("orders", "system 7", 0)
-    assert await fill(log, place)
+    assert await fill(log, harness)
     with pytest.raises(LogFull, match="etcdctl alarm disarm"):
         await log.register("stock", "system 8", 0)
-    await log.swept("orders", place.draw(), 1)
-    assert await log.raise_horizon(place.draw()) == horizon
+    await log.swept("orders", harness.draw(), 1)
+    assert await log.raise_horizon(harness.draw()) == horizon
     assert await log.forget(10, claims_before_ms=0) == 1
     assert await log.forget_sagas(10, ended_before_ms=11, keep=keep) == 1
-    assert await log.forgotten_saga("order-42") is None, "its id would take room"
-    full = place.draw()
+    assert await log.forgotten_saga("order-42") is None, "its tombstone would need space"
+    full = harness.draw()
     with pytest.raises(LogFull):
-        await log.propose(Proposal(full, place.commit(full, "orders")))
+        await log.propose(Proposal(full, harness.commit(full, "orders")))
     async with connected(small.url("shop")) as client:
         await client.perform(KVTransaction(then=(Delete(b"shop/record/", b"shop/record0"),)))
         await make_room(small, client)
-    assert stands(await log.propose(Proposal(full, place.commit(full, "orders")))).created
-    await place.close()
+    assert stands(await log.propose(Proposal(full, harness.commit(full, "orders")))).created
+    await harness.close()
 
 
 async def test_the_first_ids_of_sagas_go_where_there_are_too_many(
     small: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 2)
-    place = Place(lambda: EtcdLog(EtcdURL.parse(small.url(new_prefix()))))
-    log = await opened(place)
+    harness = Place(lambda: EtcdLog(EtcdURL.parse(small.url(new_prefix()))))
+    log = await opened(harness)
     for number in range(5):
-        await ended(place, log, f"{number}", number)
+        await ended(harness, log, f"{number}", number)
     assert await log.forget_sagas(10, ended_before_ms=5, keep=keep) == 5
     assert [await log.forget_ids(2, ended_before_ms=1) for _ in range(3)] == [2, 1, 0]
     kept = [number for number in range(5) if await log.forgotten_saga(f"{number}")]
     assert kept == [3, 4]
-    await place.close()
+    await harness.close()
 
 
 async def test_what_is_in_flight_waits_and_nothing_else_begins(small: EmbeddedEtcd) -> None:
@@ -147,7 +150,7 @@ async def test_what_is_in_flight_waits_and_nothing_else_begins(small: EmbeddedEt
             for number in range(2_000):  # it notices late that it is full
                 await client.perform(KVTransaction(then=(Put(b"others/%d" % number, LARGE),)))
         async with asyncio.timeout(10):
-            while not transferring.done():  # until a beat is refused
+            while not transferring.done():  # until a heartbeat is rejected
                 try:
                     coordinator.engine().generate_id()
                 except LogFull:

@@ -1,4 +1,4 @@
-"""One client after another: on other event loops, in forked processes, without its package."""
+"""Lifecycle of the etcd client: other event loops, forked processes and a missing package."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ async def test_a_forked_child_is_told_to_open_its_own(etcd: EmbeddedEtcd) -> Non
 
 
 def _in_child(client: EtcdStore) -> None:
-    """Ends the process: 0 where all is as it should be."""
+    """Use the client in the forked child, and exit with status 0 on success."""
 
     async def use() -> None:
         with pytest.raises(ConfigurationError, match="open one in the child"):

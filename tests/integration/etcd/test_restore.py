@@ -31,7 +31,7 @@ def data(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def etcd(data: Path) -> Iterator[EmbeddedEtcd]:
-    """One of its own, since it loses what others would have written."""
+    """Run a dedicated server, since a restore would lose other tests' writes."""
     with EmbeddedEtcd(1, {**QUICK, "data-dir": str(data)}, version=OLD) as etcd:
         yield etcd
 
@@ -48,7 +48,7 @@ def etcdctl(*arguments: str) -> None:
 
 
 def restore(node: EtcdNode, snapshot: Path, data: Path) -> None:
-    """As an operator does who keeps all names: the cluster gets the id that it had."""
+    """Restore the snapshot under the same names, so that the cluster keeps its id."""
     node.stop()
     shutil.rmtree(data)
     peers = f"http://127.0.0.1:{node.peer_port}"
@@ -71,13 +71,13 @@ async def test_nothing_that_was_decided_after_the_snapshot_is_decided_again(
     data: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With `careless` only the cluster's id is looked at, and the test has to notice it."""
+    """With `careless` only the cluster id is compared, and the test must detect that."""
     monkeypatch.setattr(proposals, "REQUEST_SECONDS", 0.1)
     if careless:
         monkeypatch.setattr(status, "SURPLUS_SLACK", 1 << 60)
     log = await place.open()
     async with connected(etcd.url("others")) as client:
-        # Each makes a revision, of which it takes more than the two numbers may be apart.
+        # Each write adds a revision; detection needs more than SURPLUS_SLACK of them.
         writes = 1 if careless else status.SURPLUS_SLACK + 100
         step = KVTransaction(then=(Put(b"others/any", b""),))
         await asyncio.gather(*(client.perform(step, seconds=20) for _ in range(writes)))

@@ -1,4 +1,4 @@
-"""A log that does not answer, or lets a process in no more, while a coordinator is open."""
+"""An etcd log that stops responding or revokes access while a coordinator is open."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.etcd import administer, new_prefix
 
 
 async def until_nothing_begins(coordinator: Coordinator) -> str:
-    """What who wants to begin is told then."""
+    """Wait until transactions cannot begin, and return the error message."""
     async with asyncio.timeout(30):
         while True:
             try:

@@ -1,7 +1,7 @@
-"""The log in etcd as each released format left it: read by this program, and still written so.
+"""Every released format of the etcd log is still read, and still written identically.
 
-`testdata/log_format_1.json` has every key of such a log without its prefix, and its value, a
-character for each byte. A format that changes gets a sample of its own beside it.
+`testdata/log_format_1.json` holds each key of such a log, without the prefix, and its value, one
+character per byte. A new format gets its own sample file.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from tests.support.etcd import connected, new_prefix
 SAMPLE = Path(__file__).parent / "testdata" / "log_format_1.json"
 LOG = LogId("00000000000000bb")
 CREATED_MS = 1_760_000_000_000
-COMMITTED, DELEGATED, ABORTED, RESOLVED = (id_floor(CREATED_MS + each) for each in range(1, 5))
+COMMITTED, DELEGATED, ABORTED, RESOLVED = (id_floor(CREATED_MS + number) for number in range(1, 5))
 ONE, OTHER = BranchId("1" * 16), BranchId("2" * 16)
 SAGA = SagaStart("order-17", RunId(id_floor(CREATED_MS + 9)), "place_order", b"arguments")
 ENTRIES = (b"first step", b"second step")
@@ -85,23 +85,23 @@ async def client(place: EtcdURL) -> AsyncIterator[EtcdStore]:
         yield client
 
 
-async def label(client: EtcdStore, place: EtcdURL, written: bytes) -> bytes:
-    """What stands under the key `log`, as if this cluster had always had it."""
-    cluster = opening.first_reachable_member(await client.status(), place)
+async def label(client: EtcdStore, url: EtcdURL, written: bytes) -> bytes:
+    """Return the value of the key `log`, adapted to this cluster."""
+    cluster = opening.first_reachable_member(await client.status(), url)
     known = msgspec.json.decode(written, type=LogLabel)
     return msgspec.json.encode(
         msgspec.structs.replace(known, cluster=f"{cluster.cluster:016x}", surplus=cluster.surplus)
     )
 
 
-async def leave(client: EtcdStore, place: EtcdURL, keys: dict[str, str]) -> EtcdLog:
-    """Write the keys below the prefix as they are, and open the log that they make."""
-    prefix = Keyspace(place.prefix).everything
+async def leave(client: EtcdStore, url: EtcdURL, keys: dict[str, str]) -> EtcdLog:
+    """Write the keys below the prefix unchanged, and open the resulting log."""
+    prefix = Keyspace(url.prefix).everything
     values = {name.encode("latin-1"): value.encode("latin-1") for name, value in keys.items()}
-    values[b"log"] = await label(client, place, values[b"log"])
+    values[b"log"] = await label(client, url, values[b"log"])
     puts = tuple(Put(prefix.key(name), value) for name, value in values.items())
     await client.perform(KVTransaction((), puts))
-    log = EtcdLog(place)
+    log = EtcdLog(url)
     assert (await log.open()).id == LOG
     return log
 
@@ -137,7 +137,7 @@ async def test_a_log_of_the_first_format_is_read_and_used(
 async def test_what_is_written_today_is_read_by_the_first_release(
     client: EtcdStore, place: EtcdURL
 ) -> None:
-    """It is the same to the last byte, so that both may run side by side."""
+    """The bytes are identical, so that both releases can share a log."""
     sample = json.loads(SAMPLE.read_text())
     log = await leave(client, place, {name: sample[name] for name in ("log", "horizon")})
     try:
@@ -160,10 +160,10 @@ async def test_what_is_written_today_is_read_by_the_first_release(
     finally:
         await log.close()
     prefix = Keyspace(place.prefix).everything
-    found = {
+    stored = {
         prefix.name(pair.key).decode("latin-1"): pair.value.decode("latin-1")
         for pair in (await client.get(Get(*prefix))).pairs
     }
-    # The label has what this cluster said of itself.
-    assert found.keys() == sample.keys()
-    assert {**found, "log": ""} == {**sample, "log": ""}
+    # The label contains values specific to this cluster.
+    assert stored.keys() == sample.keys()
+    assert {**stored, "log": ""} == {**sample, "log": ""}

@@ -1,8 +1,8 @@
-"""Types the commands of Kafka's own tools that a fix tells, without a Java program for each.
+"""Run the Kafka admin commands that `syncpoint check` suggests, without starting a JVM.
 
-The arguments are read as `kafka-configs.sh`, `kafka-acls.sh` and `kafka-transactions.sh` read
-them, and sent as those tools send them: IncrementalAlterConfigs, CreateAcls and WriteTxnMarkers. An
-option that is not known here fails.
+Arguments are parsed as `kafka-configs.sh`, `kafka-acls.sh` and `kafka-transactions.sh` parse them,
+and sent as the same requests: IncrementalAlterConfigs, CreateAcls and WriteTxnMarkers. An unknown
+option fails.
 """
 
 from __future__ import annotations
@@ -32,19 +32,20 @@ SETTLE_SECONDS_MAX = 60.0
 
 
 async def until(
-    look: Callable[[], Awaitable[dict[str, Finding]]], is_so: Callable[[dict[str, Finding]], bool]
+    run_check: Callable[[], Awaitable[dict[str, Finding]]],
+    predicate: Callable[[dict[str, Finding]], bool],
 ) -> dict[str, Finding]:
-    """Findings once they are so: a broker learns a moment later what the controller has taken."""
+    """Poll until the findings satisfy `predicate`; brokers lag behind the controller."""
     async with asyncio.timeout(SETTLE_SECONDS_MAX):
-        while not is_so(found := await look()):
+        while not predicate(findings := await run_check()):
             await asyncio.sleep(0.05)
-    return found
+    return findings
 
 
 async def type_commands(servers: str, text: str) -> int:
-    """Run every command of those tools that stands in `text`; returns how many there were.
+    """Run every admin command in `text`, and return their number.
 
-    Fails for a command that names other servers, and for one that is refused.
+    Fails if a command names other servers or is rejected.
     """
     cluster = KafkaCluster("admin", KafkaConnectionConfig.from_options("admin", servers))
     await cluster.open()
@@ -55,34 +56,36 @@ async def type_commands(servers: str, text: str) -> int:
                 await _abort(cluster, servers, shlex.split(arguments))
                 continue
             request = _READ[tool](servers, shlex.split(arguments))
-            (answer, *_) = await cluster.request_all_brokers(lambda request=request: request)
-            for code, why, *_ in answer.responses if tool == "configs" else answer.results:
-                assert code == 0, f"{arguments}: {why}"
+            (response, *_) = await cluster.request_all_brokers(lambda request=request: request)
+            for code, message, *_ in response.responses if tool == "configs" else response.results:
+                assert code == 0, f"{arguments}: {message}"
         return len(commands)
     finally:
         await cluster.close()
 
 
 async def _abort(cluster: KafkaCluster, servers: str, arguments: list[str]) -> None:
-    """Of one partition, whose leader knows the producer by the offset at which it began."""
+    """Abort a transaction in one partition, identifying the producer by its start offset."""
     parser = _parser()
     parser.add_argument("verb", choices=["abort"])
     parser.add_argument("--topic", required=True)
     parser.add_argument("--partition", type=int, required=True)
     parser.add_argument("--start-offset", type=int, required=True)
-    given = parser.parse_args(arguments)
-    assert given.bootstrap_server == servers
-    place = {given.topic: [given.partition]}
-    leader = (await cluster.topic(given.topic)).leaders[given.partition]
-    answer = await cluster.request(leader, requests.describe_producers(place))
-    ((_, ((_, _, _, producers),)),) = answer.topics
+    options = parser.parse_args(arguments)
+    assert options.bootstrap_server == servers
+    partitions = {options.topic: [options.partition]}
+    leader = (await cluster.topic(options.topic)).leaders[options.partition]
+    response = await cluster.request(leader, requests.describe_producers(partitions))
+    ((_, ((_, _, _, producers),)),) = response.topics
     ((producer, epoch, coordinator_epoch),) = (
-        (each[0], each[1], each[4]) for each in producers if each[5] == given.start_offset
+        (state[0], state[1], state[4]) for state in producers if state[5] == options.start_offset
     )
-    topics = [(given.topic, [given.partition])]
+    topics = [(options.topic, [options.partition])]
     marker = (producer, epoch, False, topics, max(coordinator_epoch, 0))
-    answer = await cluster.request(leader, KafkaRequest("WriteTxnMarkers", WRITE_MARKERS, [marker]))
-    ((_, ((_, ((_, code),)),)),) = answer.markers
+    response = await cluster.request(
+        leader, KafkaRequest("WriteTxnMarkers", WRITE_MARKERS, [marker])
+    )
+    ((_, ((_, ((_, code),)),)),) = response.markers
     assert code == 0, code
 
 
@@ -93,11 +96,11 @@ def _read_configs(servers: str, arguments: list[str]) -> KafkaRequest:
     parser.add_argument("--entity-name")
     parser.add_argument("--entity-default", action="store_true")
     parser.add_argument("--add-config", required=True)
-    given = parser.parse_args(arguments)
-    assert given.bootstrap_server == servers
-    assert given.entity_default != bool(given.entity_name)
-    name, _, value = given.add_config.partition("=")
-    resource = (_KINDS[given.entity_type], given.entity_name or "", [(name, _SET, value)])
+    options = parser.parse_args(arguments)
+    assert options.bootstrap_server == servers
+    assert options.entity_default != bool(options.entity_name)
+    name, _, value = options.add_config.partition("=")
+    resource = (_KINDS[options.entity_type], options.entity_name or "", [(name, _SET, value)])
     return KafkaRequest("IncrementalAlterConfigs", ALTER_CONFIGS, [resource], False)
 
 
@@ -112,14 +115,14 @@ def _read_acls(servers: str, arguments: list[str]) -> KafkaRequest:
     resource.add_argument("--group")
     resource.add_argument("--cluster", action="store_true")
     resource.add_argument("--transactional-id")
-    given = parser.parse_args(arguments)
-    assert given.bootstrap_server == servers
-    kinds = ((2, given.topic), (3, given.group), (5, given.transactional_id))
-    kind, name = next((each for each in kinds if each[1]), (4, "kafka-cluster"))
-    pattern = _PATTERNS[given.resource_pattern_type]
+    options = parser.parse_args(arguments)
+    assert options.bootstrap_server == servers
+    kinds = ((2, options.topic), (3, options.group), (5, options.transactional_id))
+    kind, name = next((pair for pair in kinds if pair[1]), (4, "kafka-cluster"))
+    pattern = _PATTERNS[options.resource_pattern_type]
     creations = [
-        (kind, name, pattern, given.allow_principal, "*", _OPERATIONS[each], _ALLOW)
-        for each in given.operation
+        (kind, name, pattern, options.allow_principal, "*", _OPERATIONS[operation], _ALLOW)
+        for operation in options.operation
     ]
     return KafkaRequest("CreateAcls", CREATE_ACLS, creations)
 

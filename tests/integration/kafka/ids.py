@@ -1,6 +1,6 @@
-"""Transactional ids in every state that a coordinator knows, made by plain requests.
+"""Create transactional ids in every coordinator state, using raw requests.
 
-Each has the records of one branch, as a vote leaves it; what happened to it afterwards differs.
+Each id holds the records of one branch, as after its vote. They differ in what happened next.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ FOR_EVER_MS = 2_147_483_647
 A_STRANGERS_MS = 60_000
 PATIENT_SECONDS = 60.0
 LATE_SECONDS_MAX = 8.0
-"""How much later than it should something may end on a machine that is busy."""
+"""Seconds by which a timeout may be exceeded on a busy machine."""
 
 _T = TypeVar("_T")
 
@@ -51,16 +51,16 @@ def new_log() -> LogId:
 
 
 def new_xid(log: LogId) -> Xid:
-    drawn = id_floor(time.time_ns() // 1_000_000)
-    transaction = TransactionId(drawn[:24] + os.urandom(6).hex())
+    floor = id_floor(time.time_ns() // 1_000_000)
+    transaction = TransactionId(floor[:24] + os.urandom(6).hex())
     return Xid(log, generate_member_id(), transaction, BranchId(os.urandom(8).hex()))
 
 
 @asynccontextmanager
 async def connected(brokers: Brokers | str, **options: Any) -> AsyncIterator[KafkaCluster]:
     servers = brokers if isinstance(brokers, str) else brokers.bootstrap_servers
-    patient = {"request_timeout": PATIENT_SECONDS, **options}
-    cluster = KafkaCluster(NAME, KafkaConnectionConfig.from_options(NAME, servers, **patient))
+    config = {"request_timeout": PATIENT_SECONDS, **options}
+    cluster = KafkaCluster(NAME, KafkaConnectionConfig.from_options(NAME, servers, **config))
     try:
         await answered(cluster.open)
         await cluster.describe("sp:", PATIENT_SECONDS)  # the first id of all takes a while
@@ -69,16 +69,16 @@ async def connected(brokers: Brokers | str, **options: Any) -> AsyncIterator[Kaf
         await cluster.close()
 
 
-async def answered(ask: Callable[[], Awaitable[_T]]) -> _T:
-    """Ask again where no answer came in time, as that of a broker that is only busy."""
+async def answered(call: Callable[[], Awaitable[_T]]) -> _T:
+    """Retry `call` while the broker, which may just be busy, does not respond in time."""
     async with asyncio.timeout(PATIENT_SECONDS):
         while True:
             with suppress(KafkaUnavailable):
-                return await ask()
+                return await call()
 
 
 async def pause(brokers: Brokers | Broker) -> None:
-    """Returns when each stands still: the signal takes a moment to reach every thread."""
+    """Pause the brokers and wait until the signal has stopped all their threads."""
     brokers.pause()
     for broker in [brokers] if isinstance(brokers, Broker) else brokers.each:
         async with asyncio.timeout(PATIENT_SECONDS):
@@ -87,16 +87,16 @@ async def pause(brokers: Brokers | Broker) -> None:
 
 
 async def must_fail(servers: str, seconds: float = 10, **options: Any) -> TransactionError:
-    """What opening raises: within its time, with a fix, without secrets, and nothing is left."""
+    """Return the error from opening, checking its timing, fix, secrecy and cleanup."""
     location = KafkaConnectionConfig.from_options(NAME, servers, request_timeout=seconds, **options)
     cluster = KafkaCluster(NAME, location)
-    began = time.monotonic()
+    started = time.monotonic()
     try:
         with pytest.raises((KafkaUnavailable, ConfigurationError)) as caught:
             await cluster.open()
     finally:
         await cluster.close()
-    assert time.monotonic() - began < seconds + LATE_SECONDS_MAX
+    assert time.monotonic() - started < seconds + LATE_SECONDS_MAX
     assert not [task for task in asyncio.all_tasks() if "aiokafka" in repr(task)]
     text = str(caught.value)
     assert f"participant {NAME!r}" in text or text.startswith(f"{NAME}: "), text
@@ -106,7 +106,7 @@ async def must_fail(servers: str, seconds: float = 10, **options: Any) -> Transa
 
 
 class Place:
-    """One cluster, one topic, and what is done to ids there."""
+    """Creates and manipulates branches in one topic of a cluster."""
 
     def __init__(self, cluster: KafkaCluster, topic: str, log: LogId | None = None) -> None:
         self.cluster = cluster
@@ -117,7 +117,7 @@ class Place:
     async def begun(
         self, timeout_ms: int = FOR_EVER_MS, xid: Xid | None = None
     ) -> tuple[Xid, ProducerIdAndEpoch]:
-        """An id with a producer that has written nothing."""
+        """Initialize a producer that writes nothing."""
         xid = xid or new_xid(self.log)
         return xid, await self.cluster.init_producer_id(str(xid), timeout_ms)
 
@@ -128,7 +128,7 @@ class Place:
         partition: int = 0,
         xid: Xid | None = None,
     ) -> Branch:
-        """A branch that could vote: records are written in a transaction that is open."""
+        """Return a branch that is ready to vote: its records are in an open transaction."""
         xid, producer = await self.begun(timeout_ms, xid)
         assert await self.add(xid, producer, partition) == 0
         values = values or (xid.branch.encode(),)
@@ -138,12 +138,12 @@ class Place:
         return Branch(xid, NAME, token.encode())
 
     async def add(self, xid: Xid, producer: ProducerIdAndEpoch, partition: int = 0) -> int:
-        """The code of AddPartitionsToTxn."""
+        """Send AddPartitionsToTxn and return its error code."""
         request = requests.add_partitions(
             str(xid), producer.producer_id, producer.epoch, {self.topic: [partition]}
         )
-        answer = await self.cluster.request_coordinator(str(xid), request)
-        return requests.error_codes(answer)[0]
+        response = await self.cluster.request_coordinator(str(xid), request)
+        return requests.error_codes(response)[0]
 
     async def write(
         self,
@@ -153,7 +153,7 @@ class Place:
         sequence: int = 0,
         partition: int = 0,
     ) -> int:
-        """Produce one batch; the offset of its first record."""
+        """Produce one batch and return the offset of its first record."""
         builder = aiokafka_compat.DefaultRecordBatchBuilder(
             2, 0, 1, producer.producer_id, producer.epoch, sequence, 1 << 20
         )
@@ -165,41 +165,43 @@ class Place:
                 await self.cluster.get_partitions(self.topic)
                 leader = self.cluster.leader(self.topic, partition)
                 assert leader is not None
-                answer = await self.cluster.request(leader, requests.produce(str(xid), batch, 5000))
-                ((_, ((_, code, offset, *_),)),) = answer.topics
-                if code != KafkaErrorCode.NOT_LEADER_OR_FOLLOWER:  # as of a topic that is quite new
+                response = await self.cluster.request(
+                    leader, requests.produce(str(xid), batch, 5000)
+                )
+                ((_, ((_, code, offset, *_),)),) = response.topics
+                if code != KafkaErrorCode.NOT_LEADER_OR_FOLLOWER:  # as for a new topic
                     break
                 await self.cluster.refresh()
         assert code == 0, code
-        found: int = offset
-        return found
+        first_offset: int = offset
+        return first_offset
 
     async def end(self, branch: Branch, *, commit: bool, version: int = 0) -> int:
-        """The code of EndTxn with the pair that the branch saved."""
-        who = str(branch.xid), *pair_of(branch), commit
+        """Send EndTxn with the branch's saved producer id and epoch; return the error code."""
+        arguments = str(branch.xid), *pair_of(branch), commit
         if version == 0:
-            request = requests.end_transaction(*who[:3], commit=commit)
+            request = requests.end_transaction(*arguments[:3], commit=commit)
         else:
-            request = requests.end_transaction_v5(*who[:3], commit=commit)
+            request = requests.end_transaction_v5(*arguments[:3], commit=commit)
         code: int = (await self.cluster.request_coordinator(str(branch.xid), request)).error_code
         return code
 
     async def state(self, branch: Branch) -> str | None:
-        """In the coordinator's words; None when it does not know the id."""
-        found = await self.cluster.describe(str(branch.xid))
-        return None if found is None else found.state
+        """Return the coordinator's state for the id, or None if it is unknown."""
+        description = await self.cluster.describe(str(branch.xid))
+        return None if description is None else description.state
 
     async def settled(self, branch: Branch) -> TransactionDescription | None:
-        """What the coordinator says of it when markers are in the partitions."""
+        """Describe the transaction once its markers have been written."""
         async with asyncio.timeout(PATIENT_SECONDS):
             while True:
-                found = await self.cluster.describe(str(branch.xid))
-                if found is None or not found.state.startswith("Prepare"):
-                    return found
+                description = await self.cluster.describe(str(branch.xid))
+                if description is None or not description.state.startswith("Prepare"):
+                    return description
                 await asyncio.sleep(0.005)
 
     async def strange_producer(self, branch: Branch) -> ProducerIdAndEpoch:
-        """A stranger begins a producer with the branch's id."""
+        """Initialize another client's producer with the branch's id."""
         return await self.cluster.init_producer_id(str(branch.xid), A_STRANGERS_MS)
 
 
@@ -213,81 +215,81 @@ def producer_of(branch: Branch) -> ProducerIdAndEpoch:
     return ProducerIdAndEpoch(*pair_of(branch))
 
 
-async def open_(place: Place) -> Branch:
-    return await place.written()
+async def open_(factory: Place) -> Branch:
+    return await factory.written()
 
 
 def ended(*, commit: bool, version: int = 0) -> Callable[[Place], Awaitable[Branch]]:
-    async def make(place: Place) -> Branch:
-        branch = await place.written()
-        assert await place.end(branch, commit=commit, version=version) == 0
-        await place.settled(branch)
+    async def make(factory: Place) -> Branch:
+        branch = await factory.written()
+        assert await factory.end(branch, commit=commit, version=version) == 0
+        await factory.settled(branch)
         return branch
 
     return make
 
 
-async def timed_out(place: Place) -> Branch:
-    branch = await place.written(timeout_ms=300)
+async def timed_out(factory: Place) -> Branch:
+    branch = await factory.written(timeout_ms=300)
     async with asyncio.timeout(PATIENT_SECONDS):
         while True:
-            found = await place.settled(branch)
-            assert found is not None
-            if found.state != "Ongoing":
+            description = await factory.settled(branch)
+            assert description is not None
+            if description.state != "Ongoing":
                 return branch
             await asyncio.sleep(0.02)
 
 
-async def taken_by_a_stranger(place: Place) -> Branch:
-    branch = await place.written()
-    await place.strange_producer(branch)
+async def taken_by_a_stranger(factory: Place) -> Branch:
+    branch = await factory.written()
+    await factory.strange_producer(branch)
     return branch
 
 
-async def strangers_own(place: Place) -> Branch:
-    """A stranger has begun a transaction of his own with the id."""
-    branch = await place.written()
-    stranger = await place.strange_producer(branch)
-    assert await place.add(branch.xid, stranger) == 0
+async def strangers_own(factory: Place) -> Branch:
+    """Return a branch whose id another client has used to start a transaction."""
+    branch = await factory.written()
+    other_producer = await factory.strange_producer(branch)
+    assert await factory.add(branch.xid, other_producer) == 0
     return branch
 
 
-async def strangers_own_committed(place: Place) -> Branch:
-    branch = await place.written()
-    stranger = await place.strange_producer(branch)
-    assert await place.add(branch.xid, stranger) == 0
-    token = KafkaBranchToken(stranger.producer_id, stranger.epoch).encode()
-    assert await place.end(msgspec.structs.replace(branch, token=token), commit=True) == 0
-    await place.settled(branch)
+async def strangers_own_committed(factory: Place) -> Branch:
+    branch = await factory.written()
+    other_producer = await factory.strange_producer(branch)
+    assert await factory.add(branch.xid, other_producer) == 0
+    token = KafkaBranchToken(other_producer.producer_id, other_producer.epoch).encode()
+    assert await factory.end(msgspec.structs.replace(branch, token=token), commit=True) == 0
+    await factory.settled(branch)
     return branch
 
 
-async def fenced_while_open(place: Place) -> Branch:
-    branch = await place.written()
-    await place.cluster.init_producer_id(str(branch.xid), FENCE_TIMEOUT_MS)
+async def fenced_while_open(factory: Place) -> Branch:
+    branch = await factory.written()
+    await factory.cluster.init_producer_id(str(branch.xid), FENCE_TIMEOUT_MS)
     return branch
 
 
-async def fenced_after_abort(place: Place) -> Branch:
-    branch = await ended(commit=False)(place)
-    await place.cluster.init_producer_id(str(branch.xid), FENCE_TIMEOUT_MS)
+async def fenced_after_abort(factory: Place) -> Branch:
+    branch = await ended(commit=False)(factory)
+    await factory.cluster.init_producer_id(str(branch.xid), FENCE_TIMEOUT_MS)
     return branch
 
 
-async def never_seen(place: Place) -> Branch:
-    token = KafkaBranchToken(1, 0, (WrittenRange(place.topic, 0, 0, 1),))
-    return Branch(new_xid(place.log), NAME, token.encode())
+async def never_seen(factory: Place) -> Branch:
+    token = KafkaBranchToken(1, 0, (WrittenRange(factory.topic, 0, 0, 1),))
+    return Branch(new_xid(factory.log), NAME, token.encode())
 
 
-async def of_another_producer(place: Place) -> Branch:
-    """The id has committed, but under another producer id than the vote told."""
-    branch = await ended(commit=True)(place)
+async def of_another_producer(factory: Place) -> Branch:
+    """Return a branch whose id committed under a producer id other than the vote's."""
+    branch = await ended(commit=True)(factory)
     producer_id, epoch = pair_of(branch)
     return msgspec.structs.replace(
         branch, token=KafkaBranchToken(producer_id + 100_000, epoch).encode()
     )
 
 
-async def nothing_added(place: Place) -> Branch:
-    xid, producer = await place.begun()
+async def nothing_added(factory: Place) -> Branch:
+    xid, producer = await factory.begun()
     return Branch(xid, NAME, KafkaBranchToken(producer.producer_id, producer.epoch).encode())

@@ -1,4 +1,4 @@
-"""Finishers with one mistake each, and the cell of the outcome table that has to find it."""
+"""Planted bugs in branch completion, each with the outcome table cell that must detect it."""
 
 from __future__ import annotations
 
@@ -23,25 +23,25 @@ READ_STATE = "syncpoint.participants.kafka.twophase.completion.transaction_statu
 
 
 class Misreading(msgspec.Struct, frozen=True):
-    """What replaces the function of that name, and the cell that must fail then."""
+    """A faulty replacement for a function, and the table cell that must then fail."""
 
     function: str
     wrong: Callable[..., Any]
     row: tuple[str, str]
 
 
-def _end_as(meaning: EndTxnResult, code: int) -> Callable[[int], EndTxnResult]:
-    return lambda found: meaning if found == code else responses.classify_end_txn(found)
+def _end_as(result: EndTxnResult, code: int) -> Callable[[int], EndTxnResult]:
+    return lambda actual: result if actual == code else responses.classify_end_txn(actual)
 
 
 def _state_as(
-    fate: KafkaTransactionStatus, *states: str | None
+    status: KafkaTransactionStatus, *states: str | None
 ) -> Callable[..., KafkaTransactionStatus]:
     def read(
         described: TransactionDescription | None, saved: ProducerIdAndEpoch | None
     ) -> KafkaTransactionStatus:
-        found = None if described is None else described.state
-        return fate if found in states else responses.transaction_status(described, saved)
+        state = None if described is None else described.state
+        return status if state in states else responses.transaction_status(described, saved)
 
     return read
 
@@ -68,7 +68,7 @@ _commit, _roll_back = KafkaBranchCompleter.commit, KafkaBranchCompleter.rollback
 async def _begun_before_commit(
     self: KafkaBranchCompleter, branch: Branch, *, recent: bool
 ) -> BranchOutcome:
-    """As a recovery that starts a producer to commit with it."""
+    """Commit like a recovery that first initializes a new producer."""
     await self._cluster.init_producer_id(str(branch.xid), 60_000)
     return await _commit(self, branch, recent=recent)
 
@@ -84,7 +84,7 @@ async def _aborted_without_a_fence(self: KafkaBranchCompleter, branch: Branch) -
 
 
 async def _no_fence(self: KafkaBranchCompleter, *arguments: object) -> None:
-    """Nothing is sent."""
+    """Skip the fence."""
 
 
 MISREADINGS = {
@@ -94,7 +94,7 @@ MISREADINGS = {
     "47 is a success of the last resource": Misreading(
         READ_END, _end_as(EndTxnResult.DONE, 47), ("timed out", "ask to commit")
     ),
-    "47 is tried again for ever": Misreading(
+    "47 is retried indefinitely": Misreading(
         READ_END, _end_as(EndTxnResult.RETRY, 47), ("committed by EndTxn v5", "commit")
     ),
     "48 to a commit is a success": Misreading(
@@ -119,14 +119,14 @@ MISREADINGS = {
     "Empty is aborted": Misreading(
         READ_STATE,
         _state_as(KafkaTransactionStatus.ABORTED, "Empty"),
-        ("a stranger began a producer", "commit"),
+        ("another client initialized a producer", "commit"),
     ),
     "Empty is aborted, also for the last resource": Misreading(
         READ_STATE,
         _state_as(KafkaTransactionStatus.FENCED, "Empty"),
-        ("a stranger began a producer", "ask to commit"),
+        ("another client initialized a producer", "ask to commit"),
     ),
-    "our own fence is a stranger's producer": Misreading(
+    "our own fence is another client's producer": Misreading(
         READ_STATE,
         _state_as(KafkaTransactionStatus.UNKNOWN, "Empty"),
         ("fenced by us while it was open", "ask to commit"),
@@ -142,7 +142,7 @@ MISREADINGS = {
         ("committed", "roll back"),
     ),
     "the epoch is not compared": Misreading(
-        READ_STATE, _epoch_ignored, ("a stranger's own commit", "commit")
+        READ_STATE, _epoch_ignored, ("another client's commit", "commit")
     ),
     "the producer id is not compared": Misreading(
         READ_STATE, _producer_id_ignored, ("another producer's commit", "commit")
@@ -158,11 +158,11 @@ MISREADINGS = {
         ("open", "ask to abort"),
     ),
     "a rollback is EndTxn alone": Misreading(
-        "syncpoint.participants.kafka.twophase.completion.KafkaBranchCompleter.roll_back",
+        "syncpoint.participants.kafka.twophase.completion.KafkaBranchCompleter.rollback",
         _aborted_without_a_fence,
         ("open", "roll back"),
     ),
-    "what has timed out is not looked at": Misreading(
+    "a producer that may still write is not fenced": Misreading(
         "syncpoint.participants.kafka.twophase.completion.may_still_write",
         lambda described, saved: False,
         ("aborted", "roll back"),

@@ -1,4 +1,4 @@
-"""The outcome table: for every state of an id, what EndTxn v0 answers and what is made of it."""
+"""The outcome table: the EndTxn v0 codes and branch outcomes for each transaction state."""
 
 from __future__ import annotations
 
@@ -21,8 +21,11 @@ CANNOT_TELL = None
 
 
 class Row(msgspec.Struct, frozen=True):
-    """An id's state and how far its epoch is above the saved one; the codes of EndTxn v0 to commit
-    and abort; then what becomes of a commit, a rollback, and of a last resource that is asked."""
+    """Expectations for one state of a transactional id.
+
+    In order: the state and the epoch's increase over the saved one; the EndTxn v0 codes for commit
+    and abort; the outcomes of a commit and a rollback; the verdicts as a last resource.
+    """
 
     make: Callable[[Place], Awaitable[Branch]]
     state: tuple[str, int] | None
@@ -69,15 +72,15 @@ ROWS = {
         ids.fenced_after_abort,
         ("Empty", 1), (47, 47), HEURISTIC_ROLLBACK, FINISHED, ABORTED,
     ),
-    "a stranger began a producer": Row(
+    "another client initialized a producer": Row(
         ids.taken_by_a_stranger,
         ("Empty", 2), (47, 47), HAZARD, FINISHED, NOBODY_KNOWS,
     ),
-    "a stranger's own transaction": Row(
+    "another client's transaction": Row(
         ids.strangers_own,
         ("Ongoing", 2), (47, 47), HAZARD, FINISHED, NOBODY_KNOWS,
     ),
-    "a stranger's own commit": Row(
+    "another client's commit": Row(
         ids.strangers_own_committed,
         ("CompleteCommit", 2), (47, 47), HAZARD, FINISHED, NOBODY_KNOWS,
     ),
@@ -100,40 +103,40 @@ ACTIONS = (
 )  # fmt: skip
 
 
-async def check(place: Place, name: str, action: str) -> None:
-    """Bring a fresh id into the state, act, and compare; twice, since everything is repeatable."""
+async def check(factory: Place, name: str, action: str) -> None:
+    """Bring a new id into the state, perform the action and compare; repeat to test idempotence."""
     row = ROWS[name]
-    branch = await row.make(place)
-    await _check_state(place, branch, row)
+    branch = await row.make(factory)
+    await _check_state(factory, branch, row)
     match action:
         case "commit code" | "abort code":
             commit = action == "commit code"
-            assert await place.end(branch, commit=commit) == row.codes[not commit]
+            assert await factory.end(branch, commit=commit) == row.codes[not commit]
         case "commit":
             for recent in (True, False):
-                ending = await place.finisher.commit(branch, recent=recent)
-                assert ending.kind is row.commit, ending
-                _check_evidence(branch, ending.kind, ending.evidence)
+                outcome = await factory.finisher.commit(branch, recent=recent)
+                assert outcome.kind is row.commit, outcome
+                _check_evidence(branch, outcome.kind, outcome.evidence)
         case "roll back":
             for _ in range(2):
-                ending = await place.finisher.rollback(branch)
-                assert ending.kind is row.roll_back, ending
-                _check_evidence(branch, ending.kind, ending.evidence)
+                outcome = await factory.finisher.rollback(branch)
+                assert outcome.kind is row.roll_back, outcome
+                _check_evidence(branch, outcome.kind, outcome.evidence)
             if row.roll_back is FINISHED and row.state is not None:
-                await _check_fenced(place, branch)
+                await _check_fenced(factory, branch)
         case "ask to commit" | "ask to abort":
             commit = action == "ask to commit"
-            await _check_answers(place, branch, row.ask[not commit], commit)
+            await _check_answers(factory, branch, row.ask[not commit], commit)
 
 
-async def _check_state(place: Place, branch: Branch, row: Row) -> None:
-    found = await place.cluster.describe(str(branch.xid))
+async def _check_state(factory: Place, branch: Branch, row: Row) -> None:
+    description = await factory.cluster.describe(str(branch.xid))
     if row.state is None:
-        assert found is None
+        assert description is None
     else:
-        assert found is not None
-        raised = found.producer.epoch - producer_of(branch).epoch
-        assert (found.state, raised) == row.state
+        assert description is not None
+        raised = description.producer.epoch - producer_of(branch).epoch
+        assert (description.state, raised) == row.state
 
 
 def _check_evidence(branch: Branch, kind: BranchOutcomeKind, evidence: str) -> None:
@@ -145,24 +148,24 @@ def _check_evidence(branch: Branch, kind: BranchOutcomeKind, evidence: str) -> N
 
 
 async def _check_answers(
-    place: Place, branch: Branch, expected: Verdict | None, commit: bool
+    factory: Place, branch: Branch, expected: Verdict | None, commit: bool
 ) -> None:
-    """Once it has answered, every later answer is the same, whatever is asked for."""
+    """Check that the first verdict is final, whichever outcome is requested later."""
     if expected is CANNOT_TELL:
-        with pytest.raises(ConfigurationError, match="cannot be told any more") as caught:
-            await place.finisher.resolve_last_resource(branch, commit=commit)
+        with pytest.raises(ConfigurationError, match="can no longer be determined") as caught:
+            await factory.finisher.resolve_last_resource(branch, commit=commit)
         assert str(branch.xid) in str(caught.value)
         return
-    for each in (commit, not commit, commit):
-        assert await place.finisher.resolve_last_resource(branch, commit=each) is expected
+    for requested in (commit, not commit, commit):
+        assert await factory.finisher.resolve_last_resource(branch, commit=requested) is expected
     if expected is Verdict.ABORT:
-        await _check_fenced(place, branch)
+        await _check_fenced(factory, branch)
 
 
-async def _check_fenced(place: Place, branch: Branch) -> None:
-    """The producer that wrote the branch cannot begin anew: it may only have been paused."""
-    found = await place.settled(branch)
-    assert found is not None and found.state != "Ongoing"
+async def _check_fenced(factory: Place, branch: Branch) -> None:
+    """Check that the branch's producer, which may only be paused, cannot start again."""
+    description = await factory.settled(branch)
+    assert description is not None and description.state != "Ongoing"
     producer = producer_of(branch)
-    if producer.producer_id == found.producer.producer_id:
-        assert await place.add(branch.xid, producer) == 47
+    if producer.producer_id == description.producer.producer_id:
+        assert await factory.add(branch.xid, producer) == 47

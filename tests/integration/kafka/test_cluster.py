@@ -1,4 +1,4 @@
-"""The shared connections of a participant: what they survive, and how they say that they cannot."""
+"""A participant's shared broker connections: the failures they survive and those they report."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ async def cluster(broker: Brokers) -> AsyncIterator[KafkaCluster]:
 
 async def test_one_cluster_has_one_identity_and_tells_its_versions(cluster: KafkaCluster) -> None:
     assert cluster.identity.startswith("kafka:") and len(cluster.identity) > 20
-    least, most = (await cluster.api_versions())[LIST_TRANSACTIONS_KEY]
-    assert least == 0 and most >= 2
+    lowest, highest = (await cluster.api_versions())[LIST_TRANSACTIONS_KEY]
+    assert lowest == 0 and highest >= 2
 
 
 async def test_closing_leaves_nothing(broker: Brokers) -> None:
@@ -67,7 +67,9 @@ async def test_closing_leaves_nothing(broker: Brokers) -> None:
 async def test_many_requests_share_few_connections(cluster: KafkaCluster) -> None:
     before = _sockets()
     ids = [f"sp:{number}" for number in range(200)]
-    producers = await asyncio.gather(*(cluster.init_producer_id(each, 60_000) for each in ids))
+    producers = await asyncio.gather(
+        *(cluster.init_producer_id(transaction, 60_000) for transaction in ids)
+    )
     assert len({producer.producer_id for producer in producers}) == len(ids)
     assert _sockets() - before <= MAX_CONNECTIONS
 
@@ -79,7 +81,7 @@ async def test_requests_go_where_the_fewest_wait(cluster: KafkaCluster, broker: 
         connection = await cluster._connections._acquire(address)
         connection.in_flight += 1  # as with a request that is not answered for long
         used.append(connection)
-    assert {used.count(each) for each in used} == {3}
+    assert {used.count(connection) for connection in used} == {3}
     assert len(set(used)) == MAX_CONNECTIONS
 
 
@@ -91,8 +93,8 @@ async def test_a_cancelled_request_harms_nobody(cluster: KafkaCluster) -> None:
         victim.cancel()
     assert await asyncio.gather(*others) == [None] * 10
     assert all(
-        isinstance(each, asyncio.CancelledError)
-        for each in await asyncio.gather(*victims, return_exceptions=True)
+        isinstance(result, asyncio.CancelledError)
+        for result in await asyncio.gather(*victims, return_exceptions=True)
     )
     assert await cluster.describe("sp:x") is None
 
@@ -102,7 +104,7 @@ async def test_a_broker_that_hangs_does_not_hang_us(broker: Brokers) -> None:
         await cluster.init_producer_id("sp:waits", 60_000, PATIENT_SECONDS)
         await pause(broker)
         try:
-            began = time.monotonic()
+            started = time.monotonic()
             results = await asyncio.gather(
                 cluster.request(1, requests.metadata([], create=False)),
                 cluster.refresh(),
@@ -111,16 +113,16 @@ async def test_a_broker_that_hangs_does_not_hang_us(broker: Brokers) -> None:
                 *(cluster.describe(f"sp:waits:{number}") for number in range(30)),
                 return_exceptions=True,
             )
-            assert time.monotonic() - began < LATE_SECONDS_MAX  # not one after the other
+            assert time.monotonic() - started < LATE_SECONDS_MAX  # not one after the other
         finally:
             broker.resume()
-        assert {type(each) for each in results} == {KafkaUnavailable}
+        assert {type(finding) for finding in results} == {KafkaUnavailable}
         # A broker that was stopped is busy with itself for a while.
         assert await answered(lambda: cluster.describe("sp:waits")) is not None
 
 
 async def test_what_would_be_done_twice_is_not_asked_twice(broker: Brokers) -> None:
-    """A lost answer to InitProducerId: a late copy of it would abort what began meanwhile."""
+    """A late duplicate of InitProducerId would abort a transaction started meanwhile."""
     async with connected(broker, request_timeout=0.5) as cluster:
         first = await cluster.init_producer_id("sp:once", 60_000, PATIENT_SECONDS)
         await pause(broker)
@@ -131,8 +133,8 @@ async def test_what_would_be_done_twice_is_not_asked_twice(broker: Brokers) -> N
         finally:
             broker.resume()
     async with connected(broker) as cluster:
-        found = await cluster.describe("sp:once")
-        assert found is not None and found.producer.epoch - first.epoch in (0, 1)
+        description = await cluster.describe("sp:once")
+        assert description is not None and description.producer.epoch - first.epoch in (0, 1)
 
 
 async def test_a_request_that_the_broker_does_not_know(cluster: KafkaCluster) -> None:
@@ -147,11 +149,11 @@ async def test_a_topic_that_is_missing_and_then_made(
     cluster: KafkaCluster, broker: Brokers
 ) -> None:
     name = f"late-{time.monotonic_ns()}"
-    began = time.monotonic()
+    started = time.monotonic()
     with pytest.raises(RequestRefused, match=f"topic '{name}'.*Fix: create it first") as caught:
         await cluster.get_partitions(name)
     assert caught.value.name == "UNKNOWN_TOPIC_OR_PARTITION"
-    assert time.monotonic() - began < LATE_SECONDS_MAX
+    assert time.monotonic() - started < LATE_SECONDS_MAX
     await asyncio.to_thread(broker.create_topic, name, 3)
     assert list(await cluster.get_partitions(name)) == [0, 1, 2]
     assert cluster.leader(name, 2) == 1 and cluster.leader(name, 3) is None
@@ -159,7 +161,7 @@ async def test_a_topic_that_is_missing_and_then_made(
         await cluster.get_partitions("no/such/name")
 
 
-# Brokers that cannot be had.
+# Unreachable brokers.
 
 
 async def test_nobody_listens() -> None:
@@ -200,21 +202,21 @@ async def test_sasl_where_none_is_wanted(broker: Brokers) -> None:
 
 
 def _sockets() -> int:
-    """How many connections of this process are open."""
+    """Count the open sockets of this process."""
     return sum("socket:" in link for link in _descriptors())
 
 
 def _descriptors() -> Iterator[str]:
-    for each in Path("/proc/self/fd").iterdir():
+    for entry in Path("/proc/self/fd").iterdir():
         try:
-            yield str(each.readlink())
+            yield str(entry.readlink())
         except OSError:
             continue  # the one that the listing itself has opened
 
 
 @asynccontextmanager
 async def _impostor(says: bytes | None) -> AsyncIterator[str]:
-    """Says this to whatever it is asked, once, or hangs up when that is None."""
+    """Run a server that sends `reply` to any request, or disconnects if it is None."""
     transports: list[asyncio.Transport] = []
 
     class Answers(asyncio.Protocol):

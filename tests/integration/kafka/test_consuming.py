@@ -1,4 +1,4 @@
-"""Read a record, write a database, commit both or neither: each record has its effect once."""
+"""The consumer commits offsets and database writes together: each record takes effect once."""
 
 from __future__ import annotations
 
@@ -31,12 +31,12 @@ from syncpoint.postgres import PostgreSQL
 from tests.support.branches import until
 from tests.support.kafka import new_topic, read_committed
 
-# Members that leave without a word are noticed soon.
+# Detect members that leave silently without much delay.
 QUICK = {"session_timeout_ms": 6000, "heartbeat_interval_ms": 300, "metadata_max_age_ms": 1000}
 
 
 class Billing:
-    """A service that enters each order in its database; `entered` counts from outside."""
+    """A service that inserts each order into its database; `entered` reads them back."""
 
     def __init__(self, servers: str, database: str) -> None:
         self.group = f"billing-{secrets.token_hex(4)}"
@@ -66,7 +66,7 @@ class Billing:
 async def billing(broker: Brokers, database: str) -> AsyncIterator[Billing]:
     with psycopg.connect(database, autocommit=True) as conn:
         conn.execute("DROP TABLE IF EXISTS bill")
-        conn.execute("CREATE TABLE bill (note text)")  # nothing keeps a note from coming twice
+        conn.execute("CREATE TABLE bill (note text)")  # allows duplicates
     service = Billing(broker.bootstrap_servers, database)
     async with service.coordinator:
         yield service
@@ -91,9 +91,9 @@ async def publish(servers: str, topic: str, notes: list[str]) -> None:
 
 async def until_entered(billing: Billing, done: Callable[[list[str]], bool]) -> list[str]:
     async with asyncio.timeout(60):
-        while not done(found := await billing.entered()):
+        while not done(rows := await billing.entered()):
             await asyncio.sleep(0.05)
-    return found
+    return rows
 
 
 def notes(first: int, last: int) -> list[str]:
@@ -115,8 +115,8 @@ async def test_a_record_that_failed_is_the_first_of_the_next_run(
             await billing.consumer(topic).run(enter)
     assert await billing.entered() == notes(0, 5)
     async with running(billing.consumer(topic), billing.enter):
-        found = await until_entered(billing, lambda found: len(found) >= 8)
-    assert found == notes(0, 8)
+        rows = await until_entered(billing, lambda rows: len(rows) >= 8)
+    assert rows == notes(0, 8)
 
 
 async def test_an_abort_that_may_pass_is_run_again(
@@ -132,8 +132,8 @@ async def test_an_abort_that_may_pass_is_run_again(
             raise psycopg.errors.SerializationFailure("mine")
 
     async with running(billing.consumer(topic), enter):
-        found = await until_entered(billing, lambda found: len(found) >= 3)
-    assert failed == [b"000"] and found == notes(0, 3)
+        rows = await until_entered(billing, lambda rows: len(rows) >= 3)
+    assert failed == [b"000"] and rows == notes(0, 3)
 
 
 async def test_partitions_that_change_hands_are_neither_doubled_nor_left_out(
@@ -165,19 +165,19 @@ async def test_a_member_that_lost_its_partition_meanwhile_commits_nothing(
 ) -> None:
     """The assignment goes by the members' names: the second one takes the only partition."""
     await publish(broker.bootstrap_servers, topic, notes(0, 3))
-    began, goes_on = asyncio.Event(), asyncio.Event()
+    started, may_continue = asyncio.Event(), asyncio.Event()
 
     async def enter_late(record: ConsumerRecord) -> None:
         await billing.enter(record)
-        began.set()
-        await goes_on.wait()
+        started.set()
+        await may_continue.wait()
 
     first = billing.consumer(topic, client_id="zz")
     async with running(first, enter_late) as late:
-        await began.wait()
+        await started.wait()
         async with running(billing.consumer(topic, client_id="aa"), billing.enter):
             assert await until_entered(billing, lambda found: len(found) >= 3) == notes(0, 3)
-            goes_on.set()
+            may_continue.set()
             await until(lambda: not billing.coordinator.engine().drivers)
             assert not late.done()
     assert await billing.entered() == notes(0, 3)
@@ -221,37 +221,37 @@ async def test_the_offset_of_a_member_that_is_none_any_more_is_refused(
 ) -> None:
     await publish(broker.bootstrap_servers, topic, notes(0, 2))
     consumer = billing.consumer(topic)
-    seen: list[Any] = []
+    memberships: list[Any] = []
 
     async def enter(record: ConsumerRecord) -> None:
-        seen.append(consumer._membership)
+        memberships.append(consumer._membership)
         await billing.enter(record)
 
     async with running(consumer, enter):
         await until_entered(billing, lambda found: len(found) >= 2)
-    with pytest.raises(GroupMembershipLost, match="no member of its group"):
+    with pytest.raises(GroupMembershipLost, match="no longer a member of its group"):
         async with billing.coordinator.transaction(timeout=20):
             await billing.ledger.connection()
-            await billing.events.send_offsets({TopicPartition(topic, 0): 9}, seen[0])
+            await billing.events.send_offsets({TopicPartition(topic, 0): 9}, memberships[0])
 
 
 async def test_what_cannot_consume_is_refused(broker: Brokers, billing: Billing) -> None:
-    stranger = Kafka("other", broker.bootstrap_servers)
+    unregistered = Kafka("other", broker.bootstrap_servers)
     with pytest.raises(ConfigurationError, match="not a participant of this coordinator"):
-        Consumer(billing.coordinator, stranger, "orders", "billing")
-    with pytest.raises(ConfigurationError, match="group is the name"):
+        Consumer(billing.coordinator, unregistered, "orders", "billing")
+    with pytest.raises(ConfigurationError, match="group must be the name"):
         Consumer(billing.coordinator, billing.events, "orders", "")
     with pytest.raises(ConfigurationError, match="'earliest' or 'latest'"):
         Consumer(billing.coordinator, billing.events, "orders", "billing", start="first")
     for topics in [[], "", b"orders", [b"orders"], None]:  # type: Any
         with pytest.raises(ConfigurationError, match="topics is"):
             Consumer(billing.coordinator, billing.events, topics, "billing")
-    for option, told in {
-        "group_id": "sets itself",
-        "bootstrap_servers": "sets itself",
+    for option, expected in {
+        "group_id": "set by the Consumer itself",
+        "bootstrap_servers": "set by the Consumer itself",
         "max_pol_records": "did you mean 'max_poll_records'",
     }.items():
-        with pytest.raises(ConfigurationError, match=f"{option} is .*{told}"):
+        with pytest.raises(ConfigurationError, match=f"{option} is .*{expected}"):
             Consumer(billing.coordinator, billing.events, "orders", "billing", **{option: "x"})
     outbox = Kafka("rows", "127.0.0.1:1", mode="outbox", outbox=billing.ledger)
     shop = Coordinator("memory:", cluster="shop", participants=[billing.ledger, outbox])
@@ -264,11 +264,11 @@ async def test_a_run_that_cannot_work_is_refused(
 ) -> None:
     await publish(broker.bootstrap_servers, topic, ["000"])
     consumer = Consumer(billing.coordinator, billing.events, topic, "billing")
-    with pytest.raises(ConfigurationError, match="is no coroutine function: write `async def`"):
+    with pytest.raises(ConfigurationError, match="is not a coroutine function: write `async def`"):
         await consumer.run(lambda record: None)  # type: ignore[arg-type, return-value]
     async with running(consumer, billing.enter):
         await until_entered(billing, lambda found: found == ["000"])
-        with pytest.raises(ConfigurationError, match="runs already"):
+        with pytest.raises(ConfigurationError, match="is already running"):
             await consumer.run(billing.enter)
     closed = Coordinator("memory:", cluster="shop", participants=[billing.events])
     with pytest.raises(TransactionError, match="open"):
@@ -291,7 +291,7 @@ async def test_the_example_enters_orders_and_passes_on_what_is_none(
     example = Path(__file__).parents[3] / "examples" / "consume.py"
     process = await asyncio.create_subprocess_exec(
         sys.executable, example, cwd=tmp_path, env=environment, stderr=asyncio.subprocess.PIPE,
-        # Whoever runs the tests in the background has SIGINT ignored, also for their children.
+        # Tests that run in the background ignore SIGINT, and their children inherit that.
         preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),
     )  # fmt: skip
     try:
@@ -301,9 +301,11 @@ async def test_the_example_enters_orders_and_passes_on_what_is_none(
     finally:
         with suppress(ProcessLookupError):
             process.send_signal(signal.SIGINT)
-        _, told = await process.communicate()
-    assert process.returncode == 0 and b"Traceback" not in told, told.decode()
-    assert [each.value for each in await read_committed(servers, "orders.broken")] == [b"no order"]
+        _, stderr = await process.communicate()
+    assert process.returncode == 0 and b"Traceback" not in stderr, stderr.decode()
+    assert [record.value for record in await read_committed(servers, "orders.broken")] == [
+        b"no order"
+    ]
     with psycopg.connect(database) as conn:
         rows = conn.execute("SELECT request, amount FROM entry ORDER BY request").fetchall()
     assert rows == [("r1", 3), ("r2", 3)]

@@ -1,6 +1,6 @@
-"""The private names of aiokafka that we rest on, each against the installed version.
+"""The private aiokafka names that Syncpoint depends on, checked against the installed version.
 
-A release that changes one fails here, and not in a transaction. When it does: mend
+A release that changes one fails here rather than in a transaction. In that case, fix
 `participants/kafka/client/aiokafka_compat.py`, then move the pin in `pyproject.toml`.
 """
 
@@ -25,18 +25,18 @@ async def connection_to(broker: Brokers) -> object:
 
 def test_the_version_is_pinned_to_those_that_were_read() -> None:
     assert version("aiokafka").rpartition(".")[0] in ("0.14", "0.15")
-    pins = [each for each in requires("syncpoint") or [] if each.startswith("aiokafka")]
+    pins = [pin for pin in requires("syncpoint") or [] if pin.startswith("aiokafka")]
     assert pins and all(">=0.14" in pin and "<0.16" in pin for pin in pins), pins
 
 
 def test_a_connection_takes_the_options_that_it_is_given() -> None:
-    taken = inspect.signature(aiokafka_compat.SessionTrackingConnection).parameters
+    parameters = inspect.signature(aiokafka_compat.SessionTrackingConnection).parameters
     for option in (
         "client_id", "request_timeout_ms", "max_idle_ms", "security_protocol", "ssl_context",
         "sasl_mechanism", "sasl_plain_username", "sasl_plain_password",
         "sasl_kerberos_service_name", "sasl_kerberos_domain_name", "sasl_oauth_token_provider",
     ):  # fmt: skip
-        assert option in taken, option
+        assert option in parameters, option
 
 
 def test_errors_carry_the_brokers_code() -> None:
@@ -73,25 +73,25 @@ def test_keys_go_where_other_clients_put_them() -> None:
 async def test_a_connection_knows_what_the_broker_understands(broker: Brokers) -> None:
     connection = await connection_to(broker)
     try:
-        found = aiokafka_compat.versions(connection)
-        assert found[LIST_TRANSACTIONS_KEY][1] >= 2
-        assert all(least <= most for least, most in found.values())
+        versions = aiokafka_compat.versions(connection)
+        assert versions[LIST_TRANSACTIONS_KEY][1] >= 2
+        assert all(lowest <= highest for lowest, highest in versions.values())
     finally:
         await aiokafka_compat.hang_up(connection)
 
 
 async def test_a_connection_can_be_taken_over_and_is_closed_as_before(broker: Brokers) -> None:
     connection = await connection_to(broker)
-    arrives = Arrives()
-    transport, before = aiokafka_compat.take_over(connection, arrives)
-    assert transport.get_protocol() is arrives
+    protocol = Arrives()
+    transport, before = aiokafka_compat.take_over(connection, protocol)
+    assert transport.get_protocol() is protocol
     request = requests.metadata([], create=False)
     transport.write(frame_request(request.codec, 4711, request.content))
     async with asyncio.timeout(PATIENT_SECONDS):
-        assert (await arrives.first)[4:8] == (4711).to_bytes(4)
+        assert (await protocol.first)[4:8] == (4711).to_bytes(4)
     closed = aiokafka_compat.hang_up(connection)
     async with asyncio.timeout(PATIENT_SECONDS):
-        before.connection_lost(await arrives.lost)
+        before.connection_lost(await protocol.lost)
         await closed
     await asyncio.sleep(0)
     assert asyncio.all_tasks() == {asyncio.current_task()}

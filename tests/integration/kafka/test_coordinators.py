@@ -1,7 +1,7 @@
-"""A cluster of three: brokers that die while others need them, and what another one does then.
+"""Broker failures and coordinator failover in a cluster of three.
 
-The states in which an end is written but not yet carried out are the last rows of the outcome
-table: with one broker they last too short a time to be looked at.
+The PrepareCommit and PrepareAbort states complete the outcome table. With a single broker they are
+too brief to observe.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def three_brokers() -> Iterator[Brokers]:
 
 @pytest.fixture
 def three(three_brokers: Brokers) -> Brokers:
-    """All three of them, running again."""
+    """Return the cluster with all three brokers running again."""
     three_brokers.resume()
     return three_brokers.start()
 
@@ -68,28 +68,28 @@ async def place(three: Brokers) -> AsyncIterator[Place]:
         yield Place(cluster, topic)
 
 
-async def coordinator_of(place: Place, branch: Branch) -> int:
-    return await _coordinator_of(place, str(branch.xid))
+async def coordinator_of(factory: Place, branch: Branch) -> int:
+    return await _coordinator_of(factory, str(branch.xid))
 
 
-async def _coordinator_of(place: Place, name: str) -> int:
+async def _coordinator_of(factory: Place, name: str) -> int:
     request = requests.find_coordinator(name, is_group=False)
     async with asyncio.timeout(SURVIVES_SECONDS):
         while True:
-            (answer, *_) = await place.cluster.request_all_brokers(lambda: request)
-            if not answer.error_code:
-                return int(answer.coordinator_id)
-            assert answer.error_code in requests.COORDINATOR_ERRORS
+            (response, *_) = await factory.cluster.request_all_brokers(lambda: request)
+            if not response.error_code:
+                return int(response.coordinator_id)
+            assert response.error_code in requests.COORDINATOR_ERRORS
 
 
 async def test_the_coordinator_of_a_fresh_id_is_known_beforehand(place: Place) -> None:
-    """By its partition of the transaction state: four, of which each broker leads some."""
+    """It follows from the id's transaction state partition; each broker leads some of the four."""
 
-    async def ask_of_many() -> None:
+    async def describe_many() -> None:
         for _ in range(50):
             assert await place.cluster.describe(str(new_xid(place.log))) is None
 
-    await ask_of_many()  # a coordinator that was just made answers that it is none yet
+    await describe_many()  # a new coordinator first responds with NOT_COORDINATOR
     looked_up: list[str] = []
     find = place.cluster._find_coordinator
 
@@ -98,7 +98,7 @@ async def test_the_coordinator_of_a_fresh_id_is_known_beforehand(place: Place) -
         return await find(of_group, key, seconds)
 
     place.cluster._find_coordinator = find_and_note  # type: ignore[method-assign]
-    await ask_of_many()
+    await describe_many()
     assert looked_up == []
 
 
@@ -107,10 +107,10 @@ async def test_a_broker_that_is_not_the_coordinator_says_so(place: Place) -> Non
     coordinator = await coordinator_of(place, branch)
     other = coordinator % BROKERS + 1
     request = requests.end_transaction(str(branch.xid), *pair_of(branch), commit=True)
-    answer = await place.cluster.request(other, request)
-    assert answer.error_code == KafkaErrorCode.NOT_COORDINATOR
-    for place_of_id in place.cluster._coordinators:
-        place.cluster._coordinators[place_of_id] = other  # what is remembered may be old
+    response = await place.cluster.request(other, request)
+    assert response.error_code == KafkaErrorCode.NOT_COORDINATOR
+    for partition in place.cluster._coordinators:
+        place.cluster._coordinators[partition] = other  # simulate a stale cache
     assert await place.finisher.commit(branch, recent=True) == FINISHED
     assert coordinator in place.cluster._coordinators.values()
 
@@ -118,8 +118,8 @@ async def test_a_broker_that_is_not_the_coordinator_says_so(place: Place) -> Non
 async def test_the_list_is_that_of_all_brokers(place: Place) -> None:
     branches = [await place.written() for _ in range(12)]
     assert len({await coordinator_of(place, branch) for branch in branches}) > 1
-    found = await place.finisher.recover(place.log)
-    assert {branch.xid for branch in found} == {branch.xid for branch in branches}
+    recovered = await place.finisher.recover(place.log)
+    assert {branch.xid for branch in recovered} == {branch.xid for branch in branches}
     for branch in branches:
         assert await place.finisher.rollback(branch) == FINISHED
 
@@ -127,66 +127,68 @@ async def test_the_list_is_that_of_all_brokers(place: Place) -> None:
 async def test_nothing_is_ended_while_a_partition_has_no_leader(
     three: Brokers, place: Place
 ) -> None:
-    """A broker with the only replica is down: the end waits for it, and readers get everything.
+    """Completion waits for the broker with the only replica, so that readers get everything.
 
-    Kafka 4 would forget the marker and call it committed; readers would wait for ever
-    (KAFKA-20734). When that part fails Kafka is mended, and `KafkaBranchCompleter` need not look
-    for leaders.
+    Kafka 4 would drop the marker and report a commit, blocking readers indefinitely (KAFKA-20734).
+    When that part of the test fails, Kafka has been fixed, and `KafkaBranchCompleter` no longer
+    needs to check for leaders.
     """
     kept, dropped = await _written_where_another_leads(place, 2, b"kept", b"dropped")
     leader = place.cluster.leader(place.topic, 0)
     assert leader is not None
-    by_hand = Place(place.cluster, place.topic)
-    (lost,) = await _written_where_another_leads(by_hand, 1, b"never read", leader=leader)
+    manual = Place(place.cluster, place.topic)
+    (lost,) = await _written_where_another_leads(manual, 1, b"never read", leader=leader)
     moved, group = await _offset_kept_at(place, leader)
     await asyncio.to_thread(three[leader - 1].kill)
     await _until_leaderless(place)
     async with connected(three, request_timeout=SURVIVES_SECONDS) as cluster:
-        stranger = KafkaBranchCompleter(NAME, cluster)
-        for ending in (
-            stranger.commit(kept, recent=False),
-            stranger.commit(kept, recent=True),
-            stranger.resolve_last_resource(kept, commit=True),
-            stranger.resolve_last_resource(kept, commit=False),
-            stranger.rollback(dropped),
+        other_completer = KafkaBranchCompleter(NAME, cluster)
+        for call in (
+            other_completer.commit(kept, recent=False),
+            other_completer.commit(kept, recent=True),
+            other_completer.resolve_last_resource(kept, commit=True),
+            other_completer.resolve_last_resource(kept, commit=False),
+            other_completer.rollback(dropped),
         ):
             with pytest.raises(KafkaUnavailable, match=f"{place.topic}/0 has no leader"):
-                await ending
+                await call
         for recent in (False, True):
-            with pytest.raises(KafkaUnavailable, match=f"in charge of {group} |consumer_offsets/"):
-                await stranger.commit(moved, recent=recent)
+            with pytest.raises(
+                KafkaUnavailable, match=f"{group} currently has no coordinator|consumer_offsets/"
+            ):
+                await other_completer.commit(moved, recent=recent)
         for branch in (kept, dropped, moved):
             assert await place.state(branch) == "Ongoing"
-        assert await by_hand.end(lost, commit=True) == 0
-        found = await by_hand.settled(lost)
-        assert found is not None and found.state == "CompleteCommit"
+        assert await manual.end(lost, commit=True) == 0
+        description = await manual.settled(lost)
+        assert description is not None and description.state == "CompleteCommit"
         await asyncio.to_thread(three.start)
         await _until_led(place, leader)
-        assert await stranger.commit(kept, recent=False) == FINISHED
-        assert await stranger.rollback(dropped) == FINISHED
-        assert await stranger.commit(moved, recent=False) == FINISHED
+        assert await other_completer.commit(kept, recent=False) == FINISHED
+        assert await other_completer.rollback(dropped) == FINISHED
+        assert await other_completer.commit(moved, recent=False) == FINISHED
         where = AIOPartition(place.topic, 0)
         assert await answered(lambda: fetch_stable_offsets(cluster, group, [where])) == {where: 7}
     records = await read_committed(three.bootstrap_servers, place.topic)
     assert [record.value for record in records] == [b"kept"]
-    await _readers_wait_until_check_is_obeyed(three[0].address, by_hand.topic, lost)
+    await _readers_wait_until_check_is_obeyed(three[0].address, manual.topic, lost)
 
 
 async def _readers_wait_until_check_is_obeyed(servers: str, topic: str, branch: Branch) -> None:
-    """`syncpoint check` knows a lost marker from a transaction that is open, and frees readers."""
+    """Assert that `syncpoint check` detects a lost marker and that its fix unblocks readers."""
     assert await stalled(servers, topic) > 0
-    (found,) = await _lost_markers(servers)
-    assert found.level is Level.MUST_CHANGE
-    assert f"{topic} 0 at offset 0 ({branch.xid}, CompleteCommit)" in found.message
-    assert await type_commands(servers, found.fix) == 1
+    (finding,) = await _lost_markers(servers)
+    assert finding.level is Level.MUST_CHANGE
+    assert f"{topic} 0 at offset 0 ({branch.xid}, CompleteCommit)" in finding.message
+    assert await type_commands(servers, finding.fix) == 1
     assert await read_committed(servers, topic) == []
     assert await _lost_markers(servers) == []
 
 
 async def _lost_markers(servers: str) -> list[Finding]:
     location = KafkaConnectionConfig.from_options(NAME, servers, request_timeout=SURVIVES_SECONDS)
-    found = await check_cluster(NAME, location, KafkaMode.PREPARED, None, Settings())
-    return [each for each in found if each.subject == "lost markers"]
+    findings = await check_cluster(NAME, location, KafkaMode.PREPARED, None, Settings())
+    return [finding for finding in findings if finding.subject == "lost markers"]
 
 
 async def test_a_leader_that_is_killed_is_replaced_by_another(
@@ -223,7 +225,7 @@ async def test_another_coordinator_takes_over_and_all_is_committed(
     mode: KafkaMode,
     point: str,
 ) -> None:
-    """It is killed between the votes and the end, and stays dead; all that it had is ended."""
+    """The coordinator is killed for good after the votes; all its transactions still complete."""
     urls = (database, second_database)
     topic = await asyncio.to_thread(new_topic, three)
     store = Store(three.bootstrap_servers, topic, urls, mode=str(mode))
@@ -233,9 +235,9 @@ async def test_another_coordinator_takes_over_and_all_is_committed(
         async with store.coordinator.transaction(timeout=SURVIVES_SECONDS) as transaction:
             await store.sell("one")
             (xid,) = (
-                each.xid
-                for each in transaction._driver.core.branches
-                if each.participant == "events"
+                branch.xid
+                for branch in transaction._driver.core.branches
+                if branch.participant == "events"
             )
             node = await _coordinator_of(place, str(xid))
             coordinator = three[node - 1]
@@ -245,7 +247,7 @@ async def test_another_coordinator_takes_over_and_all_is_committed(
             ]
 
             def kill(reached: str) -> None:
-                if reached == point and not killed:  # it is asked again
+                if reached == point and not killed:  # the point is reached again on retry
                     coordinator.kill()
                     killed.append(coordinator)
 
@@ -261,9 +263,9 @@ async def test_another_coordinator_takes_over_and_all_is_committed(
     assert [record.value for record in records] == [b"kept", b"asked"]
 
 
-async def _xid_at(place: Place, node: int) -> Xid:
-    """One that this broker coordinates."""
-    while await _coordinator_of(place, str(xid := new_xid(place.log))) != node:
+async def _xid_at(factory: Place, node: int) -> Xid:
+    """Return a new xid that broker `node` coordinates."""
+    while await _coordinator_of(factory, str(xid := new_xid(factory.log))) != node:
         pass
     return xid
 
@@ -277,9 +279,9 @@ async def stuck() -> AsyncIterator[tuple[Brokers, Place, int]]:
 
 
 class Patient:
-    """Calls a method again when no answer comes in time, as that of a broker that is busy.
+    """Retries method calls while the broker, which may just be busy, does not respond in time.
 
-    An answer that tells to wait for the markers is one, and is raised.
+    CONCURRENT_TRANSACTIONS counts as a response, and is raised.
     """
 
     def __init__(self, asked: Place | KafkaBranchCompleter) -> None:
@@ -301,114 +303,117 @@ class Patient:
 async def test_ends_that_are_written_but_not_carried_out(
     stuck: tuple[Brokers, Place, int],
 ) -> None:
-    brokers, place, leader = stuck
-    committed, aborted, fenced = await _written_where_another_leads(place, 3, leader=leader)
+    brokers, factory, leader = stuck
+    committed, aborted, fenced = await _written_where_another_leads(factory, 3, leader=leader)
     async with connected(brokers, request_timeout=1) as cluster:
-        asked = Place(cluster, place.topic, place.log)
-        finisher, ids = Patient(asked.finisher), Patient(asked)
+        impatient = Place(cluster, factory.topic, factory.log)
+        finisher, ids = Patient(impatient.finisher), Patient(impatient)
         await pause(brokers[leader - 1])
         assert await finisher.commit(committed, recent=True) == FINISHED
         assert await ids.end(aborted, commit=False) in (0, 51)  # 51 if the first answer was lost
         with pytest.raises(KafkaUnavailable):
-            await asked.finisher.rollback(fenced)
+            await impatient.finisher.rollback(fenced)
         while await ids.state(fenced) == "Ongoing":  # the request was lost, not its answer
             with suppress(KafkaUnavailable):
-                await asked.finisher.rollback(fenced)
-        each = (committed, aborted, fenced)
-        assert [await ids.state(branch) for branch in each] == [
+                await impatient.finisher.rollback(fenced)
+        branches = (committed, aborted, fenced)
+        assert [await ids.state(branch) for branch in branches] == [
             "PrepareCommit", "PrepareAbort", "PrepareAbort"
         ]  # fmt: skip
-        assert [await ids.end(branch, commit=True) for branch in each] == [51, 51, 47]
-        assert [await ids.end(branch, commit=False) for branch in each] == [51, 51, 47]
+        assert [await ids.end(branch, commit=True) for branch in branches] == [51, 51, 47]
+        assert [await ids.end(branch, commit=False) for branch in branches] == [51, 51, 47]
 
         assert await finisher.commit(committed, recent=True) == FINISHED
-        assert (await finisher.roll_back(committed)).kind is BranchOutcomeKind.HEURISTIC_COMMIT
+        assert (await finisher.rollback(committed)).kind is BranchOutcomeKind.HEURISTIC_COMMIT
         for commit in (True, False):
-            assert await finisher.ask(committed, commit=commit) is Verdict.COMMIT
+            assert await finisher.resolve_last_resource(committed, commit=commit) is Verdict.COMMIT
         for branch in (aborted, fenced):
-            ending = await finisher.commit(branch, recent=True)
-            assert ending.kind is BranchOutcomeKind.HEURISTIC_ROLLBACK
-        # The abort stands, but until the markers are written its producer cannot be fenced.
-        for ending_it in (finisher.roll_back(aborted), finisher.ask(aborted, commit=False)):
+            outcome = await finisher.commit(branch, recent=True)
+            assert outcome.kind is BranchOutcomeKind.HEURISTIC_ROLLBACK
+        # The abort is recorded, but the producer cannot be fenced until the markers are written.
+        for call in (
+            finisher.rollback(aborted),
+            finisher.resolve_last_resource(aborted, commit=False),
+        ):
             with pytest.raises(KafkaUnavailable, match="CONCURRENT_TRANSACTIONS"):
-                await ending_it
-        assert await finisher.roll_back(fenced) == FINISHED
-        assert await finisher.ask(fenced, commit=True) is Verdict.ABORT
+                await call
+        assert await finisher.rollback(fenced) == FINISHED
+        assert await finisher.resolve_last_resource(fenced, commit=True) is Verdict.ABORT
 
     brokers.resume()
-    finisher = Patient(place.finisher)  # partitions may have no leader for a moment
-    assert await finisher.roll_back(aborted) == FINISHED
-    assert await finisher.ask(aborted, commit=True) is Verdict.ABORT
+    finisher = Patient(factory.finisher)  # partitions may have no leader for a moment
+    assert await finisher.rollback(aborted) == FINISHED
+    assert await finisher.resolve_last_resource(aborted, commit=True) is Verdict.ABORT
     for branch in (aborted, fenced):
-        await place.settled(branch)
-        assert await place.add(branch.xid, producer_of(branch)) == 47
+        await factory.settled(branch)
+        assert await factory.add(branch.xid, producer_of(branch)) == 47
 
 
 async def _written_where_another_leads(
-    place: Place, count: int, *values: bytes, leader: int | None = None
+    factory: Place, count: int, *values: bytes, leader: int | None = None
 ) -> list[Branch]:
-    """Branches in a topic with one replica, on a broker that is not the coordinator of any.
+    """Write branches to a single-replica topic on a broker that coordinates none of them.
 
-    That broker is `leader`, or any. What is written besides is rolled back.
+    That broker is `leader`, if given.
     """
-    probe = new_xid(place.log)
-    node = leader or await _coordinator_of(place, str(probe)) % BROKERS + 1
-    place.topic = await _topic_on(place, node)
-    found: list[Branch] = []
-    while len(found) < count:
-        xid = new_xid(place.log)
-        if await _coordinator_of(place, str(xid)) != node:
-            value = values[len(found)] if values else b"any"
-            found.append(await place.written(value, xid=xid))
-    return found
+    probe = new_xid(factory.log)
+    node = leader or await _coordinator_of(factory, str(probe)) % BROKERS + 1
+    factory.topic = await _topic_on(factory, node)
+    branches: list[Branch] = []
+    while len(branches) < count:
+        xid = new_xid(factory.log)
+        if await _coordinator_of(factory, str(xid)) != node:
+            value = values[len(branches)] if values else b"any"
+            branches.append(await factory.written(value, xid=xid))
+    return branches
 
 
-async def _offset_kept_at(place: Place, node: int) -> tuple[Branch, str]:
-    """A branch that moves a consumer group's offset to 7; that broker keeps the group's offsets."""
+async def _offset_kept_at(factory: Place, node: int) -> tuple[Branch, str]:
+    """Return a branch that sets offset 7 for a group coordinated by `node`, and the group."""
     coordinator, number = 0, 0
     while coordinator != node:
         number += 1
-        group = f"{place.topic}-{number}"
+        group = f"{factory.topic}-{number}"
         request = requests.find_coordinator(group, is_group=True)
-        (answer, *_) = await place.cluster.request_all_brokers(lambda: request)  # noqa: B023
-        coordinator = answer.coordinator_id
-    xid = new_xid(place.log)
-    while await _coordinator_of(place, str(xid)) == node:
-        xid = new_xid(place.log)
-    _, producer = await place.begun(xid=xid)
-    who = str(xid), producer.producer_id, producer.epoch
-    adding = requests.add_offsets(*who, group)
-    assert (await place.cluster.request_coordinator(str(xid), adding)).error_code == 0
-    moving = requests.commit_offsets(*who, {place.topic: [(0, 7, "")]}, group=group)
-    answer = await place.cluster.request_group_coordinator(group, moving)
-    assert requests.error_codes(answer) == [0]
+        (response, *_) = await factory.cluster.request_all_brokers(lambda: request)  # noqa: B023
+        coordinator = response.coordinator_id
+    xid = new_xid(factory.log)
+    while await _coordinator_of(factory, str(xid)) == node:
+        xid = new_xid(factory.log)
+    _, producer = await factory.begun(xid=xid)
+    arguments = str(xid), producer.producer_id, producer.epoch
+    adding = requests.add_offsets(*arguments, group)
+    assert (await factory.cluster.request_coordinator(str(xid), adding)).error_code == 0
+    moving = requests.commit_offsets(*arguments, {factory.topic: [(0, 7, "")]}, group=group)
+    response = await factory.cluster.request_group_coordinator(group, moving)
+    assert requests.error_codes(response) == [0]
     token = KafkaBranchToken(producer.producer_id, producer.epoch, groups=(group,))
     return Branch(xid, NAME, token.encode()), group
 
 
-async def _until_leaderless(place: Place) -> None:
+async def _until_leaderless(factory: Place) -> None:
     async with asyncio.timeout(SURVIVES_SECONDS):
-        while (await place.cluster.topic(place.topic)).leaders:
+        while (await factory.cluster.topic(factory.topic)).leaders:
             await asyncio.sleep(0.05)
 
 
-async def _until_led(place: Place, node: int) -> None:
+async def _until_led(factory: Place, node: int) -> None:
     async with asyncio.timeout(SURVIVES_SECONDS):
-        while place.cluster.leader(place.topic, 0) != node:
-            await place.cluster.refresh()
+        while factory.cluster.leader(factory.topic, 0) != node:
+            await factory.cluster.refresh()
             await asyncio.sleep(0.05)
 
 
-async def _topic_on(place: Place, node: int) -> str:
-    """A topic with one replica, on this broker."""
-    name = f"{place.topic}-{node}-{time.monotonic_ns()}"
-    wanted = [(name, -1, -1, [(0, [node])], [])]
-    request = KafkaRequest("CreateTopics", CREATE_TOPICS, wanted, 10_000, False)
-    answers = await place.cluster.request_all_brokers(lambda: request)
-    assert any(not code for answer in answers for _, code, *_ in answer.topics)
+async def _topic_on(factory: Place, node: int) -> str:
+    """Create a topic with one replica, on broker `node`."""
+    name = f"{factory.topic}-{node}-{time.monotonic_ns()}"
+    topics = [(name, -1, -1, [(0, [node])], [])]
+    request = KafkaRequest("CreateTopics", CREATE_TOPICS, topics, 10_000, False)
+    responses = await factory.cluster.request_all_brokers(lambda: request)
+    assert any(not code for response in responses for _, code, *_ in response.topics)
     async with asyncio.timeout(SURVIVES_SECONDS):
         while True:
-            await place.cluster.get_partitions(name)
-            if place.cluster.leader(name, 0) == node:
+            await factory.cluster.get_partitions(name)
+            if factory.cluster.leader(name, 0) == node:
                 return name
-            await place.cluster.refresh()
+            await factory.cluster.refresh()

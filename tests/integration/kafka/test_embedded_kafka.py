@@ -1,4 +1,4 @@
-"""The brokers that tests and the demonstration run on: they start, crash, come back and end."""
+"""The embedded brokers of the tests and the demo: start, crash, restart and shutdown."""
 
 from __future__ import annotations
 
@@ -38,17 +38,15 @@ async def send(brokers: Brokers, topic: str, *values: bytes) -> None:
 
 
 async def values(brokers: Brokers, topic: str) -> list[bytes]:
-    return [each.value for each in await read_committed(brokers.bootstrap_servers, topic)]
+    return [record.value for record in await read_committed(brokers.bootstrap_servers, topic)]
 
 
 class TestOneBroker:
-    async def test_it_serves(self, broker: Brokers, topic: str) -> None:
+    async def test_broker_serves_records(self, broker: Brokers, topic: str) -> None:
         await send(broker, topic, b"one", b"two")
         assert await values(broker, topic) == [b"one", b"two"]
 
-    async def test_a_paused_broker_answers_only_when_it_goes_on(
-        self, broker: Brokers, topic: str
-    ) -> None:
+    async def test_paused_broker_responds_after_resume(self, broker: Brokers, topic: str) -> None:
         broker.pause()
         sending = asyncio.create_task(send(broker, topic, b"one"))
         done, _ = await asyncio.wait([sending], timeout=0.3)
@@ -57,14 +55,14 @@ class TestOneBroker:
         await sending
         assert await values(broker, topic) == [b"one"]
 
-    def test_a_topic_has_its_settings(self, broker: Brokers) -> None:
+    def test_create_topic_passes_settings(self, broker: Brokers) -> None:
         with pytest.raises(ConfigurationError, match=r"cannot be created: .*retention\.ms"):
             new_topic(broker, retention_ms="long")
         name = new_topic(broker, 3, retention_ms=-1)
         with pytest.raises(ConfigurationError, match=f"'{name}' cannot be created: .*exists"):
             broker.create_topic(name)
 
-    async def test_readers_tell_open_committed_and_aborted_records_apart(
+    async def test_read_helpers_distinguish_open_committed_and_aborted_records(
         self, broker: Brokers
     ) -> None:
         servers, name = broker.bootstrap_servers, new_topic(broker, 2)
@@ -76,23 +74,24 @@ class TestOneBroker:
             await producer.begin_transaction()
             await producer.send_and_wait(name, b"dropped", partition=1)
             assert await stalled(servers, name)
-            assert [each.value for each in await read_visible(servers, name)] == [b"kept"]
+            assert [record.value for record in await read_visible(servers, name)] == [b"kept"]
             await producer.abort_transaction()
         finally:
             await producer.stop()
-        assert [each.value for each in await read_committed(servers, name)] == [b"kept"]
-        assert [each.value for each in await read_written(servers, name)] == [b"kept", b"dropped"]
+        assert [record.value for record in await read_committed(servers, name)] == [b"kept"]
+        assert [record.value for record in await read_written(servers, name)] == [
+            b"kept",
+            b"dropped",
+        ]
 
 
 class TestFailures:
-    def test_a_setting_that_kafka_refuses_is_told_in_its_words(
-        self, new_brokers: NewBrokers
-    ) -> None:
-        with pytest.raises(ConfigurationError, match="Invalid value soon for") as told:
+    def test_invalid_setting_reports_kafka_error(self, new_brokers: NewBrokers) -> None:
+        with pytest.raises(ConfigurationError, match="Invalid value soon for") as caught:
             new_brokers(settings={"transaction.max.timeout.ms": "soon"})
-        assert "\n" not in str(told.value)
+        assert "\n" not in str(caught.value)
 
-    def test_a_broker_that_ends_while_it_starts_says_why(self, new_brokers: NewBrokers) -> None:
+    def test_startup_failure_reports_reason(self, new_brokers: NewBrokers) -> None:
         missing = {
             "listener.security.protocol.map": "BROKER:SSL,CONTROLLER:PLAINTEXT",
             "ssl.keystore.location": "/nowhere",
@@ -100,7 +99,7 @@ class TestFailures:
         with pytest.raises(ConfigurationError, match=r"broker 1 ended: .*key store password"):
             new_brokers(settings=missing)
 
-    def test_a_broker_without_a_cluster_cannot_start(self) -> None:
+    def test_single_broker_cannot_start_before_cluster(self) -> None:
         with pytest.raises(ConfigurationError, match="start the whole cluster first"):
             Brokers()[0].start()
 
@@ -118,14 +117,14 @@ def test_brokers_end_with_the_process_that_started_them() -> None:
     )  # fmt: skip
     try:
         assert owner.stdout is not None
-        number, folder = owner.stdout.readline().split()
+        number, directory = owner.stdout.readline().split()
         os.kill(int(number), 0)
     finally:
         owner.send_signal(signal.SIGKILL)
         owner.communicate()
-    give_up = time.monotonic() + 60
-    while Path(folder).exists() or _is_alive(int(number)):
-        assert time.monotonic() < give_up, "the broker outlived the process that started it"
+    deadline = time.monotonic() + 60
+    while Path(directory).exists() or _is_alive(int(number)):
+        assert time.monotonic() < deadline, "the broker outlived the process that started it"
         time.sleep(0.05)
 
 

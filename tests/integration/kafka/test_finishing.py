@@ -1,4 +1,4 @@
-"""Branches that are ended by somebody, somewhere, whatever happened before: what readers see."""
+"""Commit and rollback of Kafka branches from any process, and what consumers then see."""
 
 from __future__ import annotations
 
@@ -38,9 +38,11 @@ async def place(broker: Brokers, topic: str) -> AsyncIterator[Place]:
         yield Place(cluster, topic)
 
 
-async def seen(broker: Brokers, place: Place) -> list[bytes]:
-    """What a reader of committed records sees, once nothing is open any more."""
-    return [record.value for record in await read_committed(broker.bootstrap_servers, place.topic)]
+async def seen(broker: Brokers, factory: Place) -> list[bytes]:
+    """Return the committed values, once no transaction is open."""
+    return [
+        record.value for record in await read_committed(broker.bootstrap_servers, factory.topic)
+    ]
 
 
 async def test_readers_see_what_is_committed_and_nothing_else(
@@ -54,25 +56,25 @@ async def test_readers_see_what_is_committed_and_nothing_else(
 
 
 async def test_another_process_ends_a_branch(broker: Brokers, place: Place) -> None:
-    """All that it has is the branch: its name and its token."""
+    """The other process has only the branch's name and token."""
     kept, dropped = await place.written(b"kept"), await place.written(b"dropped")
     async with connected(broker) as cluster:
-        stranger = KafkaBranchCompleter("another", cluster)
+        other_completer = KafkaBranchCompleter("another", cluster)
         for _ in range(2):
-            assert await stranger.commit(kept, recent=False) == FINISHED
-            assert await stranger.rollback(dropped) == FINISHED
+            assert await other_completer.commit(kept, recent=False) == FINISHED
+            assert await other_completer.rollback(dropped) == FINISHED
     assert await seen(broker, place) == [b"kept"]
 
 
 async def test_many_at_once_end_the_same_branch(broker: Brokers, place: Place) -> None:
     kept, dropped = await place.written(b"kept"), await place.written(b"dropped")
     async with connected(broker) as cluster:
-        each = (place.finisher, KafkaBranchCompleter(NAME, cluster)) * 4
-        endings = await asyncio.gather(
-            *(finisher.commit(kept, recent=False) for finisher in each),
-            *(finisher.rollback(dropped) for finisher in each),
+        completers = (place.finisher, KafkaBranchCompleter(NAME, cluster)) * 4
+        outcomes = await asyncio.gather(
+            *(finisher.commit(kept, recent=False) for finisher in completers),
+            *(finisher.rollback(dropped) for finisher in completers),
         )
-    assert set(endings) == {FINISHED}
+    assert set(outcomes) == {FINISHED}
     assert await seen(broker, place) == [b"kept"]
 
 
@@ -87,7 +89,7 @@ async def test_a_paused_producer_that_wakes_up_after_the_abort(
 
 
 async def test_a_broker_that_is_killed_has_forgotten_nothing(broker: Brokers, place: Place) -> None:
-    """What was open can be found and ended, by whoever asked meanwhile too; an answer stands."""
+    """Open branches can be found and completed, also by pending calls; outcomes are final."""
     kept, dropped = await place.written(b"kept"), await place.written(b"dropped")
     done, undone = await place.written(b"done"), await place.written(b"undone")
     left = await place.written(b"left")
@@ -110,20 +112,20 @@ async def test_a_broker_that_is_killed_has_forgotten_nothing(broker: Brokers, pl
     assert await dropping == FINISHED
     assert await place.finisher.commit(done, recent=False) == FINISHED
     assert (await place.finisher.rollback(done)).kind is BranchOutcomeKind.HEURISTIC_COMMIT
-    # While the coordinator reads its state it says so, and never tells a part of it.
-    found = await answered(lambda: place.finisher.recover(place.log))
-    assert [each.xid for each in found] == [left.xid]
+    # A coordinator that is loading its state reports that, and never returns a partial list.
+    recovered = await answered(lambda: place.finisher.recover(place.log))
+    assert [finding.xid for finding in recovered] == [left.xid]
     assert await place.finisher.rollback(left) == FINISHED
     assert await seen(broker, place) == [b"kept", b"done"]
 
 
 async def test_a_lost_answer_is_no_answer(broker: Brokers, place: Place) -> None:
-    """The broker stops before it answers and goes on later: it commits all the same."""
+    """The broker is paused before it responds, and commits when it resumes."""
     branch = await place.written(b"kept")
     async with connected(broker, request_timeout=1) as cluster:
         finisher = KafkaBranchCompleter(NAME, cluster)
         await answered(lambda: cluster.get_partitions(place.topic))
-        await answered(lambda: cluster.describe(str(branch.xid)))  # whom to ask is known
+        await answered(lambda: cluster.describe(str(branch.xid)))  # caches the coordinator
         await pause(broker)
         try:
             with pytest.raises(KafkaUnavailable, match="EndTxn"):
@@ -138,21 +140,21 @@ async def test_a_lost_answer_is_no_answer(broker: Brokers, place: Place) -> None
 
 
 async def test_commit_against_abort_of_the_last_resource(broker: Brokers, place: Place) -> None:
-    """Two processes ask for opposite ends at once: the broker puts them in order, both agree."""
+    """Two processes request opposite outcomes concurrently; the broker orders them."""
     branches = [await place.written(str(number).encode()) for number in range(ROUNDS)]
     verdicts: list[Verdict] = []
     async with connected(broker) as cluster:
         other = KafkaBranchCompleter(NAME, cluster)
         for number, branch in enumerate(branches):
-            asked = [
+            calls = [
                 place.finisher.resolve_last_resource(branch, commit=number % 2 == 0),
                 other.resolve_last_resource(branch, commit=number % 2 == 1),
             ]
-            first, second = await asyncio.gather(*asked)
+            first, second = await asyncio.gather(*calls)
             assert first is second
             verdicts.append(first)
     expected = [
-        str(number).encode() for number, each in enumerate(verdicts) if each is Verdict.COMMIT
+        str(number).encode() for number, verdict in enumerate(verdicts) if verdict is Verdict.COMMIT
     ]
     assert await seen(broker, place) == expected
 
@@ -167,24 +169,26 @@ async def test_an_abort_that_was_asked_for_stops_the_last_resource(
     assert await seen(broker, place) == []
 
 
-# Data that is gone.
+# Lost data.
 
 
-async def commit_late(place: Place, branch: Branch) -> BranchOutcome:
-    ending = await place.finisher.commit(branch, recent=False)
-    again = await place.finisher.commit(branch, recent=False)
-    assert again == FINISHED, "it is told once: what ended before may have expired since, rightly"
-    return ending
+async def commit_late(factory: Place, branch: Branch) -> BranchOutcome:
+    outcome = await factory.finisher.commit(branch, recent=False)
+    again = await factory.finisher.commit(branch, recent=False)
+    assert again == FINISHED, (
+        "the loss is reported once: committed records may legitimately expire later"
+    )
+    return outcome
 
 
 async def test_records_that_were_deleted_while_it_was_open(broker: Brokers, place: Place) -> None:
-    """As retention does: it does not wait for open transactions, and the commit says nothing."""
+    """Retention does not wait for open transactions, and the commit does not report the loss."""
     branch = await place.written(b"eaten", b"eaten too", b"left over")
     await _delete_records(place, before=2)
-    ending = await commit_late(place, branch)
-    assert ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD
-    assert "offsets 0 to 2 were written, the log starts at 2" in ending.evidence
-    assert str(branch.xid) in ending.evidence
+    outcome = await commit_late(place, branch)
+    assert outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
+    assert "offsets 0 to 2 were written, the log starts at 2" in outcome.evidence
+    assert str(branch.xid) in outcome.evidence
     assert await seen(broker, place) == [b"left over"]
 
 
@@ -207,9 +211,9 @@ async def test_records_that_expire_after_the_commit_are_no_loss(
 async def test_a_topic_that_was_deleted_while_it_was_open(broker: Brokers, place: Place) -> None:
     branch = await place.written(b"gone")
     await _delete_topic(place)
-    ending = await commit_late(place, branch)
-    assert ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD
-    assert f"{place.topic}/0: the topic or the partition is deleted" in ending.evidence
+    outcome = await commit_late(place, branch)
+    assert outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
+    assert f"{place.topic}/0: the topic or the partition is deleted" in outcome.evidence
 
 
 async def test_a_topic_that_was_deleted_and_made_again(broker: Brokers, place: Place) -> None:
@@ -220,9 +224,9 @@ async def test_a_topic_that_was_deleted_and_made_again(broker: Brokers, place: P
             with suppress(ConfigurationError):  # it exists, as long as it is being deleted
                 await asyncio.to_thread(broker.create_topic, place.topic)
                 break
-    ending = await commit_late(place, branch)
-    assert ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD
-    assert "offsets 0 to 1 were written, the log ends at" in ending.evidence
+    outcome = await commit_late(place, branch)
+    assert outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
+    assert "offsets 0 to 1 were written, the log ends at" in outcome.evidence
 
 
 async def test_where_nothing_is_known_of_the_offsets_the_topic_is_looked_for(
@@ -231,14 +235,13 @@ async def test_where_nothing_is_known_of_the_offsets_the_topic_is_looked_for(
     branch = await place.written(b"kept")
     token = KafkaBranchToken.decode(branch.token)
     assert token is not None
-    written = tuple(msgspec.structs.replace(each, offset=-1) for each in token.written)
+    written = tuple(msgspec.structs.replace(span, offset=-1) for span in token.written)
     vague = msgspec.structs.replace(token, written=written)
     branch = msgspec.structs.replace(branch, token=vague.encode())
     assert await place.finisher.commit(branch, recent=False) == FINISHED
 
 
 async def test_nothing_is_left_open(broker: Brokers, place: Place) -> None:
-    """Whatever is done to it, a branch that has ended holds up no reader."""
     place.topic = new_topic(broker, 2)
     for partition in (0, 1):
         await place.finisher.commit(await place.written(partition=partition), recent=False)
@@ -255,18 +258,18 @@ async def test_nothing_is_left_open(broker: Brokers, place: Place) -> None:
     assert await place.finisher.recover(place.log) == []
 
 
-async def _delete_records(place: Place, *, before: int) -> None:
-    wanted = [(place.topic, [(0, before)])]
-    await place.cluster.get_partitions(place.topic)
-    leader = place.cluster.leader(place.topic, 0)
+async def _delete_records(factory: Place, *, before: int) -> None:
+    topics = [(factory.topic, [(0, before)])]
+    await factory.cluster.get_partitions(factory.topic)
+    leader = factory.cluster.leader(factory.topic, 0)
     assert leader is not None
-    request = KafkaRequest("DeleteRecords", DELETE_RECORDS, wanted, 10_000)
-    answer = await place.cluster.request(leader, request)
-    ((_, ((_, start, code),)),) = answer.topics
+    request = KafkaRequest("DeleteRecords", DELETE_RECORDS, topics, 10_000)
+    response = await factory.cluster.request(leader, request)
+    ((_, ((_, start, code),)),) = response.topics
     assert (start, code) == (before, 0)
 
 
-async def _delete_topic(place: Place) -> None:
-    request = KafkaRequest("DeleteTopics", DELETE_TOPICS, [place.topic], 10_000)
-    (answer,) = await place.cluster.request_all_brokers(lambda: request)
-    assert answer.responses == [(place.topic, 0)]
+async def _delete_topic(factory: Place) -> None:
+    request = KafkaRequest("DeleteTopics", DELETE_TOPICS, [factory.topic], 10_000)
+    (response,) = await factory.cluster.request_all_brokers(lambda: request)
+    assert response.responses == [(factory.topic, 0)]

@@ -1,4 +1,4 @@
-"""Transactional ids that are used again, on a live broker."""
+"""Reuse of transactional ids, on a live broker."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ STATES = ("Empty", "Ongoing", "CompleteCommit", "CompleteAbort")
 
 
 async def sell(servers: str, topic: str, log: str, notes: range) -> set[str]:
-    """One process that commits some and rolls back others, two at a time; the ids that exist."""
+    """Commit some sales and roll back others, two at a time; return the log's transactional ids."""
     store = Store(servers, topic, log=log)
 
     async def one(note: int) -> None:
@@ -50,12 +50,12 @@ async def sell(servers: str, topic: str, log: str, notes: range) -> set[str]:
         for note in notes[::2]:
             await asyncio.gather(one(note), one(note + 1))
         prefix = Xid.prefix(store.coordinator.engine().identity.id)
-    assert await store.sold() == [{str(each) for each in range(notes.stop) if each % 3}]
+    assert await store.sold() == [{str(number) for number in range(notes.stop) if number % 3}]
     return {name for name in await ids_in(servers) if name.startswith(prefix)}
 
 
 def notes_in(log: Path) -> dict[str, str]:
-    """For which branch each id was used last."""
+    """Return the branch that last used each id."""
     with closing(sqlite3.connect(log)) as database:
         return dict(database.execute("SELECT name, past FROM past WHERE name LIKE 'events/%'"))
 
@@ -66,7 +66,7 @@ async def test_processes_use_the_ids_of_those_before_them(
     log = f"sqlite:///{tmp_path}/log.db"
     servers = broker.bootstrap_servers
     first = await sell(servers, topic, log, range(0, 12))
-    assert len(first) <= 6, "two at a time, two that rest, and the probe"
+    assert len(first) <= 6, "two in use, two idle, and the probe"
     before = notes_in(tmp_path / "log.db")
     await sell(servers, topic, log, range(12, 24))
     after = notes_in(tmp_path / "log.db")
@@ -76,7 +76,7 @@ async def test_processes_use_the_ids_of_those_before_them(
 async def test_an_id_is_used_again_though_another_process_has_ended_its_branch(
     broker: Brokers, topic: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As where a load balancer leads the order to commit to another process of a service."""
+    """A load balancer may route the commit request to another process of the service."""
     log = f"sqlite:///{tmp_path}/log.db"
     here, there = (Store(broker.bootstrap_servers, topic, log=log) for _ in range(2))
     async with here.coordinator, there.coordinator:
@@ -96,40 +96,40 @@ async def test_an_id_is_used_again_though_another_process_has_ended_its_branch(
 async def test_while_an_earlier_release_shares_the_log_ids_are_new(
     broker: Brokers, topic: str, tmp_path: Path
 ) -> None:
-    """Its processes end what others leave, and look for branches under their names."""
+    """Processes of that release also recover branches, and look them up by branch name."""
     log, servers = f"sqlite:///{tmp_path}/log.db", broker.bootstrap_servers
     earlier = FileMembership(tmp_path / "log.db.members")
     await earlier.join(generate_member_id(), Heartbeat(1, 1))
-    found = await sell(servers, topic, log, range(0, 6))
-    branches = [name for name in found if Xid.parse(name)]
+    existing = await sell(servers, topic, log, range(0, 6))
+    branches = [name for name in existing if Xid.parse(name)]
     assert len(branches) >= 4, "of those that are rolled back some have sent nothing"
-    assert len(found) == len(branches) + 1, "the probe"
+    assert len(existing) == len(branches) + 1, "the probe"
     await earlier.leave()
-    assert len(await sell(servers, topic, log, range(6, 24)) - found) <= 5
+    assert len(await sell(servers, topic, log, range(6, 24)) - existing) <= 5
 
 
 async def bring(cluster: KafkaCluster, name: str, topic: str, state: str) -> ProducerIdAndEpoch:
-    """An id in that state, after two transactions; its producer."""
+    """Bring an id into `state` after two transactions, and return its producer."""
     producer = await cluster.init_producer_id(name, kafka_ids.FOR_EVER_MS)
     for commit in (True, False, state == "CompleteCommit"):
         if state == "Empty":
             break
-        who = name, producer.producer_id, producer.epoch
-        adding = requests.add_partitions(*who, {topic: [0]})
+        arguments = name, producer.producer_id, producer.epoch
+        adding = requests.add_partitions(*arguments, {topic: [0]})
         while requests.error_codes(await cluster.request_coordinator(name, adding)) != [0]:
             await asyncio.sleep(0.005)  # the markers of the last one are on their way
         if state == "Ongoing" and producer.epoch == 2:
             break
-        answer = await cluster.request_coordinator(
-            name, requests.end_transaction_v5(*who, commit=commit)
+        response = await cluster.request_coordinator(
+            name, requests.end_transaction_v5(*arguments, commit=commit)
         )
-        assert answer.error_code == 0
-        producer = ProducerIdAndEpoch(answer.producer_id, answer.producer_epoch)
+        assert response.error_code == 0
+        producer = ProducerIdAndEpoch(response.producer_id, response.producer_epoch)
     while True:
-        found = await cluster.describe(name)
-        assert found is not None
-        if not found.state.startswith("Prepare"):
-            assert (found.state, found.producer) == (state, producer)
+        description = await cluster.describe(name)
+        assert description is not None
+        if not description.state.startswith("Prepare"):
+            assert (description.state, description.producer) == (state, producer)
             return producer
         await asyncio.sleep(0.005)
 
@@ -138,7 +138,7 @@ async def bring(cluster: KafkaCluster, name: str, topic: str, state: str) -> Pro
 async def test_the_coordinator_of_the_simulation_answers_as_a_real_one(
     broker: Brokers, topic: str, state: str
 ) -> None:
-    """What a late end does: nothing, whatever has become of the id since."""
+    """A late EndTxn has no effect, whatever state the id is in by then."""
     log = new_log()
     async with connected(broker) as cluster:
         for behind in range(3):
@@ -148,28 +148,28 @@ async def test_the_coordinator_of_the_simulation_answers_as_a_real_one(
                 epoch = producer.epoch - behind
                 if epoch < 0:
                     continue
-                asked = requests.end_transaction_v5(
+                request = requests.end_transaction_v5(
                     name, producer.producer_id, epoch, commit=commit
                 )
-                answer = await cluster.request_coordinator(name, asked)
+                response = await cluster.request_coordinator(name, request)
 
                 model = kafka_ids.Broker(Random(0), MAX_EPOCH)
                 model.ids[name] = kafka_ids.State(producer, state=state)
                 code, following = model.end(name, producer.producer_id, epoch, commit)
-                assert answer.error_code == code, (behind, commit)
+                assert response.error_code == code, (behind, commit)
                 if not code:
-                    assert (answer.producer_id, answer.producer_epoch) == (
+                    assert (response.producer_id, response.producer_epoch) == (
                         following.producer_id,
                         following.epoch,
                     )
 
 
 async def set_transaction_version(cluster: KafkaCluster, level: int, kind: int) -> None:
-    """As `kafka-features.sh` does; returns when brokers know it."""
+    """Update the feature as `kafka-features.sh` does, and wait until the brokers know it."""
     updates = [(TRANSACTION_VERSION, level, kind)]
     request = requests.KafkaRequest("UpdateFeatures", UPDATE_FEATURES, 10_000, updates, False)
-    (answer,) = await cluster.request_all_brokers(lambda: request)
-    assert not answer.error_code, answer
+    (response,) = await cluster.request_all_brokers(lambda: request)
+    assert not response.error_code, response
     async with asyncio.timeout(PATIENT_SECONDS):
         while (await cluster.features()).get(TRANSACTION_VERSION, 0) != level:
             await asyncio.sleep(0.02)
@@ -178,7 +178,7 @@ async def set_transaction_version(cluster: KafkaCluster, level: int, kind: int) 
 async def test_below_transaction_version_2_every_branch_has_a_new_id(
     new_brokers: NewBrokers, tmp_path: Path
 ) -> None:
-    """EndTxn v5 would make such a broker refuse the id for good; `check` names the remedy."""
+    """EndTxn v5 would make such a broker reject the id permanently; `check` names the fix."""
     brokers = await asyncio.to_thread(lambda: new_brokers().start())
     servers, log = brokers.bootstrap_servers, f"sqlite:///{tmp_path}/log.db"
     topic = await asyncio.to_thread(new_topic, brokers)
@@ -187,17 +187,18 @@ async def test_below_transaction_version_2_every_branch_has_a_new_id(
         before = await sell(servers, topic, log, range(0, 6))
         assert sum(Xid.parse(name) is not None for name in before) >= 4
         assert not any(is_pooled_id(name, log_of(before)) for name in before)
-        found = {
-            each.subject: each for each in await Kafka("events", servers).check(None, Settings())
+        findings = {
+            finding.subject: finding
+            for finding in await Kafka("events", servers).check(None, Settings())
         }
-        assert found["transactional ids"].level is Level.NOTE
-        assert "upgrade --feature transaction.version=2" in found["transactional ids"].fix
+        assert findings["transactional ids"].level is Level.NOTE
+        assert "upgrade --feature transaction.version=2" in findings["transactional ids"].fix
         await set_transaction_version(cluster, 2, UPGRADE)
         after = await sell(servers, topic, log, range(6, 18)) - before
         assert 1 <= len(after) <= 5 and all(is_pooled_id(name, log_of(after)) for name in after)
 
 
 def log_of(names: set[str]) -> LogId:
-    """That of all these ids."""
+    """Return the log id that all the transactional ids share."""
     (log,) = {name.split(":")[1] for name in names}
     return LogId(log)

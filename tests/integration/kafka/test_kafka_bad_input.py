@@ -1,4 +1,4 @@
-"""What is wrong is said in one line with the fix, and nothing is published by halves."""
+"""Invalid input is reported in one line with the fix, and is never published partially."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ async def store(broker: Brokers) -> AsyncIterator[Store]:
         ({"mode": "fast"}, "unknown mode 'fast': there are prepared, last_resource, outbox"),
         ({"mode": "outbox"}, "outbox="),
         ({"outbox": "ledger"}, "outbox has no effect in mode prepared"),
-        ({"max_batch_size": 0}, "max_batch_size is a number of bytes"),
+        ({"max_batch_size": 0}, "max_batch_size must be a number of bytes"),
         ({"max_batch_size": 2_000_000}, "max_batch_size 2000000 is more than max_request_size"),
-        ({"max_request_size": "1M"}, "max_request_size is a number of bytes"),
-        ({"linger_ms": -1}, "linger_ms is a number of milliseconds"),
-        ({"compression_type": "zip"}, "compression_type is 'zip': it is None or one of gzip"),
-        ({"request_timeout": 0}, "request_timeout is seconds"),
+        ({"max_request_size": "1M"}, "max_request_size must be a number of bytes"),
+        ({"linger_ms": -1}, "linger_ms must be a number of milliseconds"),
+        ({"compression_type": "zip"}, "compression_type is 'zip': expected None or one of gzip"),
+        ({"request_timeout": 0}, "request_timeout must be a number of seconds"),
         ({"acks": 1}, "unknown option 'acks'"),
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
@@ -56,8 +56,8 @@ def sending(*arguments: Any, **named: Any) -> Send:
     return lambda store: store.events.send(*arguments, **named)
 
 
-def offsets(given: Any, group: Any = "group") -> Send:
-    return lambda store: store.events.send_offsets(given, group)
+def offsets(by_partition: Any, group: Any = "group") -> Send:
+    return lambda store: store.events.send_offsets(by_partition, group)
 
 
 async def a_batch_again(store: Store) -> None:
@@ -68,31 +68,31 @@ async def a_batch_again(store: Store) -> None:
 
 
 WRONG: list[tuple[Send, str]] = [
-    (sending(b"topic", b"x"), "topic is a str, not a bytes"),
+    (sending(b"topic", b"x"), "topic must be a str, not a bytes"),
     (sending("no such/topic", b"x"), "topic is 'no such/topic': a name has"),
-    (sending("t", "text"), "value is bytes or None, not a str: encode it first"),
-    (sending("t", b"x", "text"), "key is bytes or None, not a str"),
+    (sending("t", "text"), "value must be bytes or None, not a str: encode it first"),
+    (sending("t", b"x", "text"), "key must be bytes or None, not a str"),
     (sending("t"), "both are None"),
-    (sending("t", b"x", partition="1"), "partition is an int, not a str"),
-    (sending("t", b"x", partition=True), "partition is an int, not a bool"),
+    (sending("t", b"x", partition="1"), "partition must be an int, not a str"),
+    (sending("t", b"x", partition=True), "partition must be an int, not a bool"),
     (sending("t", b"x", partition=-1), "partition is -1"),
-    (sending("t", b"x", timestamp_ms=1.5), "timestamp_ms is an int of milliseconds"),
-    (sending("t", b"x", timestamp_ms=-1), "timestamp_ms is an int of milliseconds"),
-    (sending("t", b"x", headers={"a": b"b"}), "headers is a list of (str, bytes) pairs"),
-    (sending("t", b"x", headers=["ab"]), "headers holds (str, bytes) pairs"),
-    (sending("t", b"x", headers=[(b"a", b"b")]), "the key of a header is a str"),
-    (sending("t", b"x", headers=[("a", "b")]), "the value of header 'a' is bytes or None"),
+    (sending("t", b"x", timestamp_ms=1.5), "timestamp_ms must be an int of milliseconds"),
+    (sending("t", b"x", timestamp_ms=-1), "timestamp_ms must be an int of milliseconds"),
+    (sending("t", b"x", headers={"a": b"b"}), "headers must be a list of (str, bytes) pairs"),
+    (sending("t", b"x", headers=["ab"]), "headers must contain (str, bytes) pairs"),
+    (sending("t", b"x", headers=[(b"a", b"b")]), "the key of a header must be a str"),
+    (sending("t", b"x", headers=[("a", "b")]), "the value of header 'a' must be bytes or None"),
     (sending("t", b"x" * 1_048_577), "max_request_size allows 1048576"),
     (lambda store: store.events.send(store.topic, b"x", partition=7), "has no partition 7"),
     (sending("missing", b"x"), "topic 'missing': UNKNOWN_TOPIC_OR_PARTITION"),
     (lambda store: store.events.send_batch(b"batch", "t", partition=0), "create_batch()"),
     (a_batch_again, "the batch was sent before"),
-    (offsets([("t", 0)]), "offsets is a dict by TopicPartition"),
-    (offsets({"t": 1}), "the keys of offsets are TopicPartition(topic, partition)"),
-    (offsets({TopicPartition("t", 0): "1"}), "the offset of t[0] is an int from 0"),
-    (offsets({TopicPartition("t", 0): -1}), "the offset of t[0] is an int from 0"),
-    (offsets({TopicPartition("t", 0): 1}, 7), "group is the id of a consumer group or an"),
-    (offsets({TopicPartition("t", 0): 1}, ""), "group is the id of a consumer group or an"),
+    (offsets([("t", 0)]), "offsets must be a dict keyed by TopicPartition"),
+    (offsets({"t": 1}), "the keys of offsets must be TopicPartition(topic, partition)"),
+    (offsets({TopicPartition("t", 0): "1"}), "the offset of t[0] must be a non-negative int"),
+    (offsets({TopicPartition("t", 0): -1}), "the offset of t[0] must be a non-negative int"),
+    (offsets({TopicPartition("t", 0): 1}, 7), "group must be the id of a consumer group or an"),
+    (offsets({TopicPartition("t", 0): 1}, ""), "group must be the id of a consumer group or an"),
 ]
 
 
@@ -111,7 +111,7 @@ async def test_a_send_that_is_refused_and_swallowed_commits_nothing(
 
 
 async def large_among_good(store: Store) -> None:
-    """One of three records is too large for its topic; nobody looks at the futures."""
+    """Send three records, one too large for the topic, and ignore their futures."""
     with suppress(TransactionAborted):
         async with store.coordinator.transaction(timeout=20):
             for size in (10, 100_000, 10):
@@ -171,16 +171,16 @@ async def test_outside_a_transaction_nothing_is_sent(store: Store) -> None:
 
 
 async def test_after_the_commit_began_nothing_is_taken(store: Store) -> None:
-    go_on = asyncio.Event()
+    may_continue = asyncio.Event()
 
     async def stray() -> None:
-        await go_on.wait()
+        await may_continue.wait()
         await store.events.send(store.topic, b"stray")
 
     async with store.coordinator.transaction(timeout=20):
         await store.events.send(store.topic, b"good")
         task = asyncio.create_task(stray())
-    go_on.set()
+    may_continue.set()
     with pytest.raises(TransactionError):
         await task
     assert values(await read_committed(store.servers, store.topic)) == {"good"}
@@ -190,19 +190,19 @@ async def test_a_send_that_still_runs_at_the_commit_votes_no(store: Store) -> No
     with pytest.raises(TransactionAborted, match="a send was still running"):
         async with store.coordinator.transaction(timeout=20):
             await store.events.send(store.topic, b"good")
-            looking = asyncio.create_task(store.events.send("missing", b"x"))
+            pending = asyncio.create_task(store.events.send("missing", b"x"))
             await asyncio.sleep(0)
     with pytest.raises(TransactionError):
-        await looking
+        await pending
     assert await read_committed(store.servers, store.topic) == []
 
 
 async def test_a_participant_that_is_not_open_says_so(broker: Brokers, topic: str) -> None:
-    stranger = Kafka("stranger", broker.bootstrap_servers)
+    unopened = Kafka("stranger", broker.bootstrap_servers)
     coordinator = Coordinator("memory:", cluster="store", participants=[])
     async with coordinator, coordinator.transaction():
         with pytest.raises(ConfigurationError, match="'stranger' is not open"):
-            await stranger.send(topic, b"x")
+            await unopened.send(topic, b"x")
 
 
 async def test_a_participant_of_another_coordinator_is_refused(store: Store) -> None:
@@ -213,7 +213,7 @@ async def test_a_participant_of_another_coordinator_is_refused(store: Store) -> 
 
 
 async def test_it_is_opened_once_at_a_time(store: Store) -> None:
-    with pytest.raises(ConfigurationError, match="is open already"):
+    with pytest.raises(ConfigurationError, match="is already open"):
         await store.events.open(binding())
 
 

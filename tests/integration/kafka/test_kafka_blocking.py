@@ -1,4 +1,4 @@
-"""The synchronous face on a real broker: threads send, the loop's thread does the rest."""
+"""The synchronous Kafka API on a real broker: threads send, the loop thread does the rest."""
 
 from __future__ import annotations
 
@@ -88,11 +88,11 @@ def test_batches_and_offsets_have_their_verbs_too(store: Store) -> None:
 
 def test_a_record_that_is_refused_and_swallowed_votes_no(store: Store) -> None:
     with (
-        pytest.raises(TransactionAborted, match="key is bytes"),
+        pytest.raises(TransactionAborted, match="key must be bytes"),
         store.coordinator.blocking.transaction(timeout=20),
     ):
         sell(store, "one")
-        with pytest.raises(TransactionError, match="key is bytes"):
+        with pytest.raises(TransactionError, match="key must be bytes"):
             store.events.blocking.send(store.topic, b"x", "key")  # type: ignore[arg-type]
     assert sold(store) == [set(), set()]
 
@@ -109,13 +109,13 @@ def test_a_record_that_fails_later_fails_its_future(broker: Brokers, store: Stor
 
 
 def test_both_faces_have_the_same_verbs() -> None:
-    verbs = {name for name in dir(BlockingKafka) if not name.startswith("_")}
-    assert verbs == {"send", "send_batch", "send_offsets", "create_batch"}
-    assert verbs < {name for name in dir(Kafka) if not name.startswith("_")}
+    methods = {name for name in dir(BlockingKafka) if not name.startswith("_")}
+    assert methods == {"send", "send_batch", "send_offsets", "create_batch"}
+    assert methods < {name for name in dir(Kafka) if not name.startswith("_")}
 
 
 def test_the_wrong_face_is_refused_at_once(store: Store) -> None:
-    async def ask() -> None:
+    async def send_from_coroutine() -> None:
         with pytest.raises(TransactionError, match="begun by a synchronous function"):
             await store.events.send(store.topic, b"x")
         with pytest.raises(TransactionError, match="would stop the event loop"):
@@ -123,14 +123,14 @@ def test_the_wrong_face_is_refused_at_once(store: Store) -> None:
 
     async def asynchronous() -> None:
         async with store.coordinator.transaction():
-            await asyncio.to_thread(ask_in_a_thread)
+            await asyncio.to_thread(send_from_thread)
 
-    def ask_in_a_thread() -> None:
+    def send_from_thread() -> None:
         with pytest.raises(TransactionError, match="begun by an asynchronous function"):
             store.events.blocking.send(store.topic, b"x")
 
     with store.coordinator.blocking.transaction(timeout=20):
-        asyncio.run(ask())
+        asyncio.run(send_from_coroutine())
     store.coordinator.blocking.run(asynchronous())
     with pytest.raises(TransactionError, match="outside a transaction"):
         store.events.blocking.create_batch()

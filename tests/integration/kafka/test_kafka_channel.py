@@ -1,4 +1,4 @@
-"""What one connection to a broker promises, against a broker."""
+"""The guarantees of a single broker connection, against a real broker."""
 
 from __future__ import annotations
 
@@ -34,8 +34,10 @@ DESCRIBE = requests.describe_transactions(["sp:x"])
 
 
 async def test_each_request_has_its_own_answer(channel: BrokerConnection) -> None:
-    answers = await asyncio.gather(*(ask(channel, each) for each in [METADATA, DESCRIBE] * 5))
-    assert [hasattr(answer, "transaction_states") for answer in answers] == [False, True] * 5
+    responses = await asyncio.gather(
+        *(ask(channel, request) for request in [METADATA, DESCRIBE] * 5)
+    )
+    assert [hasattr(response, "transaction_states") for response in responses] == [False, True] * 5
 
 
 async def test_a_cancelled_request_leaves_the_connection_usable(channel: BrokerConnection) -> None:
@@ -49,10 +51,10 @@ async def test_hanging_up_fails_what_is_under_way(
 ) -> None:
     await pause(broker)
     try:
-        asked = ask(channel, METADATA)
+        pending = ask(channel, METADATA)
         closed = channel.abort()
         with pytest.raises(BrokerConnectionLost):
-            await asked
+            await pending
         async with asyncio.timeout(PATIENT_SECONDS):
             await closed
     finally:
@@ -73,11 +75,11 @@ async def test_an_answer_that_is_late(channel: BrokerConnection, broker: Brokers
 
 
 async def test_what_cannot_be_read_ends_the_connection(channel: BrokerConnection) -> None:
-    told: list[object] = []
-    asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
-    asked = ask(channel, METADATA)
-    channel._correlation_id += 1  # as if an answer had another number than its request
+    errors: list[object] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
+    pending = ask(channel, METADATA)
+    channel._correlation_id += 1  # simulate a correlation id mismatch
     channel._pending[channel._correlation_id] = channel._pending.pop(channel._correlation_id - 1)
     with pytest.raises(BrokerConnectionLost):
-        await asked
-    assert told and not channel.is_connected
+        await pending
+    assert errors and not channel.is_connected

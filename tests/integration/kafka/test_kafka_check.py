@@ -1,4 +1,4 @@
-"""What `syncpoint check` finds on real Kafka brokers, and that its fixes mend it."""
+"""Findings of `syncpoint check` on real Kafka brokers, and the effect of the suggested fixes."""
 
 from __future__ import annotations
 
@@ -41,12 +41,12 @@ CARELESS = {
     "unclean.leader.election.enable": "true",
     "log.retention.ms": "3600000",
 }
-"""Stock settings where those are wrong, and what somebody sets who has little room."""
+"""Unsuitable defaults, and settings that an administrator short of disk space might choose."""
 
 
 @pytest.fixture(scope="module")
 def own_broker() -> Iterator[Brokers]:
-    """One whose topics and transactions are those of this file alone: `check` looks at all."""
+    """Run a broker for this file alone, since `check` inspects all topics and transactions."""
     with Brokers() as brokers:
         yield brokers
 
@@ -70,23 +70,23 @@ async def look(
     settings: Settings | None = None,
     **options: Any,
 ) -> dict[str, Finding]:
-    """The findings by their subjects; whatever is not well says what to do."""
+    """Return the findings by subject, asserting that every problem comes with a fix."""
     location = KafkaConnectionConfig.from_options(
         "events", servers, **{"request_timeout": PATIENT_SECONDS, **options}
     )
-    found = await check_cluster("events", location, mode, log, settings or Settings())
-    assert len({each.subject for each in found}) == len(found)
-    for each in found:
-        assert each.fix or each.level is OK
-    return {each.subject: each for each in found}
+    findings = await check_cluster("events", location, mode, log, settings or Settings())
+    assert len({finding.subject for finding in findings}) == len(findings)
+    for finding in findings:
+        assert finding.fix or finding.level is OK
+    return {finding.subject: finding for finding in findings}
 
 
-def wrong(found: dict[str, Finding]) -> set[str]:
-    return {each.subject for each in found.values() if each.level is MUST}
+def wrong(findings: dict[str, Finding]) -> set[str]:
+    return {finding.subject for finding in findings.values() if finding.level is MUST}
 
 
-def fixes_of(found: dict[str, Finding], *subjects: str) -> str:
-    return "\n".join(found[each].fix for each in subjects or found)
+def fixes_of(findings: dict[str, Finding], *subjects: str) -> str:
+    return "\n".join(findings[subject].fix for subject in subjects or findings)
 
 
 def gid(log: LogId, branch: int) -> str:
@@ -106,52 +106,54 @@ def config(broker: Brokers, tmp_path: Path) -> Path:
 
 @pytest.fixture
 def silent_port() -> Iterator[int]:
-    """Where connections are taken and nothing is ever said."""
+    """Return a port that accepts connections and never responds."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         yield server.getsockname()[1]
 
 
 async def test_one_broker_is_enough_to_run_and_too_few_to_lose(broker: Brokers, topic: str) -> None:
-    found = await look(broker.bootstrap_servers)
-    assert wrong(found) == set()
-    assert found["version"].message == "every broker is Kafka 4.1 or newer"
-    for each in ("transaction log", "replicas"):
-        assert found[each].level is NOTE and "the loss of one disk" in found[each].message
-    assert found["transaction.max.timeout.ms"].level is OK
-    assert "rights" not in found and "settings" not in found
+    findings = await look(broker.bootstrap_servers)
+    assert wrong(findings) == set()
+    assert findings["version"].message == "every broker is Kafka 4.1 or newer"
+    for subject in ("transaction log", "replicas"):
+        assert (
+            findings[subject].level is NOTE and "the loss of one disk" in findings[subject].message
+        )
+    assert findings["transaction.max.timeout.ms"].level is OK
+    assert "rights" not in findings and "settings" not in findings
 
 
 async def test_every_wrong_setting_is_named_and_its_fix_mends_it(
     careless: Brokers, new_brokers: NewBrokers
 ) -> None:
-    found = await look(careless.bootstrap_servers)
-    assert wrong(found) == {
+    findings = await look(careless.bootstrap_servers)
+    assert wrong(findings) == {
         "transaction.max.timeout.ms",
         "transactional.id.expiration.ms",
         "unclean.leader.election.enable",
     }
-    assert found["offsets.retention.minutes"].level is NOTE
-    assert "15 min (900000 ms) on broker 1" in found["transaction.max.timeout.ms"].message
+    assert findings["offsets.retention.minutes"].level is NOTE
+    assert "15 min (900000 ms) on broker 1" in findings["transaction.max.timeout.ms"].message
     without = await look(careless.bootstrap_servers, mode=KafkaMode.LAST_RESOURCE)
     assert without["transaction.max.timeout.ms"].level is OK
     await asyncio.to_thread(careless.create_topic, "orders")
-    found = await look(careless.bootstrap_servers)
-    assert "orders 60 min (3600000 ms)" in found["retention"].message
-    fixes = fixes_of(found, "unclean.leader.election.enable", "retention")
+    findings = await look(careless.bootstrap_servers)
+    assert "orders 60 min (3600000 ms)" in findings["retention"].message
+    fixes = fixes_of(findings, "unclean.leader.election.enable", "retention")
     assert await type_commands(careless.bootstrap_servers, fixes) == 2
     await until(
         lambda: look(careless.bootstrap_servers),
-        lambda mended: (
-            mended["unclean.leader.election.enable"].level is OK and mended["retention"].level is OK
+        lambda fixed: (
+            fixed["unclean.leader.election.enable"].level is OK and fixed["retention"].level is OK
         ),
     )
 
-    lines = dict(re.findall(r"([a-z.]+)=(\S+) in server\.properties of every", fixes_of(found)))
+    lines = dict(re.findall(r"([a-z.]+)=(\S+) in server\.properties of every", fixes_of(findings)))
     kept = {name: value for name, value in CARELESS.items() if name not in lines}
-    mending = await asyncio.to_thread(new_brokers, settings=kept | lines)
-    found = await look(mending.bootstrap_servers)
-    assert wrong(found) == {"unclean.leader.election.enable"}, "which was set by a command"
-    assert found["offsets.retention.minutes"].level is OK
+    restarted = await asyncio.to_thread(new_brokers, settings=kept | lines)
+    findings = await look(restarted.bootstrap_servers)
+    assert wrong(findings) == {"unclean.leader.election.enable"}, "which was set by a command"
+    assert findings["offsets.retention.minutes"].level is OK
 
 
 async def test_stock_settings_are_enough_for_one_last_resource(
@@ -190,20 +192,20 @@ async def test_topics_that_lose_records(broker: Brokers) -> None:
     short = new_topic(broker, retention_ms=1)
     small = new_topic(broker, retention_bytes=1_000_000)
     unclean = new_topic(broker, unclean_leader_election_enable="true")
-    found = await look(broker.bootstrap_servers)
-    assert f"{short} 1 ms" in found["retention"].message
-    assert small in found["retention by size"].message
-    assert wrong(found) == {"unclean.leader.election.enable"}
-    assert unclean in found["unclean.leader.election.enable"].message
+    findings = await look(broker.bootstrap_servers)
+    assert f"{short} 1 ms" in findings["retention"].message
+    assert small in findings["retention by size"].message
+    assert wrong(findings) == {"unclean.leader.election.enable"}
+    assert unclean in findings["unclean.leader.election.enable"].message
     # Not the fixes that want three brokers: with one nothing could be written any more.
-    fixes = fixes_of(found, "unclean.leader.election.enable", "retention", "retention by size")
+    fixes = fixes_of(findings, "unclean.leader.election.enable", "retention", "retention by size")
     assert await type_commands(broker.bootstrap_servers, fixes) == 3
     await until(
         lambda: look(broker.bootstrap_servers),
-        lambda found: (
-            not wrong(found)
-            and "retention by size" not in found
-            and short not in found["retention"].message
+        lambda findings: (
+            not wrong(findings)
+            and "retention by size" not in findings
+            and short not in findings["retention"].message
         ),
     )
 
@@ -211,23 +213,23 @@ async def test_topics_that_lose_records(broker: Brokers) -> None:
 async def test_what_is_open_and_whose(broker: Brokers, topic: str) -> None:
     ids = [gid(LOG, 1), gid(OTHER_LOG, 1), f"stream-{topic}"]
     producers = [
-        AIOKafkaProducer(bootstrap_servers=broker.bootstrap_servers, transactional_id=each)
-        for each in ids
+        AIOKafkaProducer(bootstrap_servers=broker.bootstrap_servers, transactional_id=transaction)
+        for transaction in ids
     ]
     for producer in producers:
         await producer.start()
         await producer.begin_transaction()
         await producer.send_and_wait(topic, b"open")
     try:
-        found = await look(broker.bootstrap_servers)
-        told = found["open transactions"].message
+        findings = await look(broker.bootstrap_servers)
+        message = findings["open transactions"].message
         for count in ("1 ours", "1 of other decision logs", "1 of others"):
-            assert count in told
-        assert "lost markers" not in found, "they are open on both sides"
+            assert count in message
+        assert "lost markers" not in findings, "they are open on both sides"
         impatient = Settings(timeout=1e-3, timeout_max=1e-3)
-        found = await look(broker.bootstrap_servers, settings=impatient)
-        assert found["old transactions"].message.startswith("1 of ours")
-        assert found["foreign transactions"].message.startswith("2 that are not ours")
+        findings = await look(broker.bootstrap_servers, settings=impatient)
+        assert findings["old transactions"].message.startswith("1 of ours")
+        assert findings["foreign transactions"].message.startswith("2 that are not ours")
     finally:
         for producer in producers:
             await producer.abort_transaction()
@@ -236,15 +238,15 @@ async def test_what_is_open_and_whose(broker: Brokers, topic: str) -> None:
 
 
 async def test_a_broker_that_is_down_or_elsewhere(unused_port: int, silent_port: int) -> None:
-    found = await look(f"127.0.0.1:{unused_port}")
-    assert found.keys() == {"connection"}
-    assert f"cannot reach broker 127.0.0.1:{unused_port}" in found["connection"].message
-    assert "start the brokers, or correct bootstrap_servers" in found["connection"].fix
-    found = await look(f"127.0.0.1:{silent_port}", request_timeout=2)
-    assert found.keys() == {"connection"} and found["connection"].level is MUST
-    assert f"127.0.0.1:{silent_port}" in found["connection"].message
-    found = await look("no-such-host.invalid")
-    assert found["connection"].level is MUST and "no-such-host" in found["connection"].message
+    findings = await look(f"127.0.0.1:{unused_port}")
+    assert findings.keys() == {"connection"}
+    assert f"cannot reach broker 127.0.0.1:{unused_port}" in findings["connection"].message
+    assert "start the brokers, or correct bootstrap_servers" in findings["connection"].fix
+    findings = await look(f"127.0.0.1:{silent_port}", request_timeout=2)
+    assert findings.keys() == {"connection"} and findings["connection"].level is MUST
+    assert f"127.0.0.1:{silent_port}" in findings["connection"].message
+    findings = await look("no-such-host.invalid")
+    assert findings["connection"].level is MUST and "no-such-host" in findings["connection"].message
 
 
 @pytest.fixture
@@ -255,8 +257,8 @@ def unused_port() -> int:
 
 
 async def test_one_of_several_addresses_is_enough(broker: Brokers, unused_port: int) -> None:
-    found = await look(f"127.0.0.1:{unused_port},{broker.bootstrap_servers}")
-    assert found["connection"].level is OK and "brokers" not in found
+    findings = await look(f"127.0.0.1:{unused_port},{broker.bootstrap_servers}")
+    assert findings["connection"].level is OK and "brokers" not in findings
 
 
 async def test_users_and_encryption_where_there_are_none(broker: Brokers) -> None:
@@ -268,10 +270,10 @@ async def test_users_and_encryption_where_there_are_none(broker: Brokers) -> Non
             "sasl_plain_password": "hidden",
         },
     ):
-        found = await look(broker.bootstrap_servers, **security)
-        assert found.keys() == {"connection"} and found["connection"].level is MUST
-        assert re.search("security_protocol|sasl_", found["connection"].fix)
-        assert "hidden" not in found["connection"].message + found["connection"].fix
+        findings = await look(broker.bootstrap_servers, **security)
+        assert findings.keys() == {"connection"} and findings["connection"].level is MUST
+        assert re.search("security_protocol|sasl_", findings["connection"].fix)
+        assert "hidden" not in findings["connection"].message + findings["connection"].fix
 
 
 async def test_a_broker_that_hangs_is_not_waited_for_for_ever(
@@ -280,10 +282,10 @@ async def test_a_broker_that_hangs_is_not_waited_for_for_ever(
     monkeypatch.setattr(check, "CHECK_TIMEOUT", 0.5)
     broker.pause()
     try:
-        found = await look(broker.bootstrap_servers)
+        findings = await look(broker.bootstrap_servers)
     finally:
         broker.resume()
-    assert found["connection"].message.endswith("does not answer within 0.5 s")
+    assert findings["connection"].message.endswith("does not answer within 0.5 s")
 
 
 def test_the_command_tells_it_and_exits_by_it(
@@ -292,7 +294,7 @@ def test_the_command_tells_it_and_exits_by_it(
     assert main(["check", "--config", str(config), "--json"]) == 0
     (checked,) = json.loads(capsys.readouterr().out)["participants"]
     assert checked["name"] == "events"
-    levels = {each["subject"]: each["level"] for each in checked["findings"]}
+    levels = {finding["subject"]: finding["level"] for finding in checked["findings"]}
     assert levels["version"] == "ok" and levels["transaction log"] == "note"
     assert main(["check", "--config", str(config)]) == 0
     assert re.search("✓ +transaction.max.timeout.ms", capsys.readouterr().out)
@@ -302,17 +304,17 @@ def test_the_command_tells_it_and_exits_by_it(
     assert re.search("✗ +unclean.leader.election.enable", page) and unclean in page
     assert main(["check", "--config", str(config), "--json"]) == 2
     (checked,) = json.loads(capsys.readouterr().out)["participants"]
-    fixes = [each["fix"] for each in checked["findings"] if each["level"] == "must-change"]
+    fixes = [finding["fix"] for finding in checked["findings"] if finding["level"] == "must-change"]
     assert asyncio.run(type_commands(broker.bootstrap_servers, "\n".join(fixes))) == 1
     asyncio.run(until(lambda: look(broker.bootstrap_servers), lambda found: not wrong(found)))
     assert main(["check", "--config", str(config)]) == 0
 
 
 def test_role_sql_names_the_user_and_no_password() -> None:
-    given = {"security_protocol": "SASL_PLAINTEXT", "sasl_plain_password": "hidden"}
-    commands = Kafka("events", "kafka1:9092", sasl_plain_username="shop", **given).role_sql()
+    options = {"security_protocol": "SASL_PLAINTEXT", "sasl_plain_password": "hidden"}
+    commands = Kafka("events", "kafka1:9092", sasl_plain_username="shop", **options).role_sql()
     assert "hidden" not in commands
-    lines = [each for each in commands.splitlines() if each and not each.startswith("#")]
+    lines = [line for line in commands.splitlines() if line and not line.startswith("#")]
     for line in lines:
         assert line.startswith("kafka-acls.sh --bootstrap-server kafka1:9092 --add ")
         assert " --allow-principal User:shop " in line

@@ -1,4 +1,4 @@
-"""Connections that others silence or drop: no transaction waits for them."""
+"""Throttled or dropped broker connections do not block transactions."""
 
 from __future__ import annotations
 
@@ -31,15 +31,15 @@ SIZE = 500_000
 
 @asynccontextmanager
 async def quota(brokers: Brokers, bytes_a_second: float) -> AsyncIterator[None]:
-    """What this client may write; it takes effect a moment later."""
+    """Limit this client's produce rate; the quota takes effect shortly afterwards."""
     entity = [("client-id", "syncpoint")]
 
     async def set_quota(remove: bool) -> None:
         entry = entity, [("producer_byte_rate", bytes_a_second, remove)]
         request = KafkaRequest("AlterClientQuotas", ALTER_CLIENT_QUOTAS, [entry], False)
         async with connected(brokers) as administrator:
-            (answer,) = await administrator.request_all_brokers(lambda: request)
-        assert [each.error_code for each in answer.entries] == [0], answer
+            (response,) = await administrator.request_all_brokers(lambda: request)
+        assert [result.error_code for result in response.entries] == [0], response
 
     await set_quota(remove=False)
     try:
@@ -49,14 +49,14 @@ async def quota(brokers: Brokers, bytes_a_second: float) -> AsyncIterator[None]:
 
 
 def silenced(cluster: KafkaCluster) -> list[BrokerConnection]:
-    each = chain.from_iterable(cluster._connections._open.values())
-    return [connection for connection in each if connection.is_throttled]
+    connections = chain.from_iterable(cluster._connections._open.values())
+    return [connection for connection in connections if connection.is_throttled]
 
 
 async def test_a_transaction_ends_while_its_records_are_over_the_quota(
     broker: Brokers, topic: str
 ) -> None:
-    """The broker then reads nothing for minutes from the connection that brought them."""
+    """The broker reads nothing for minutes from the connection that exceeded the quota."""
     events = Kafka(NAME, broker.bootstrap_servers, request_timeout=5 * PATIENT_SECONDS)
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     count = 0
@@ -69,7 +69,7 @@ async def test_a_transaction_ends_while_its_records_are_over_the_quota(
                 count += 1
         (connection,) = silenced(cluster)
         assert connection.throttle_seconds > PATIENT_SECONDS
-        # More records are not smuggled past the quota, and their sender hears of it.
+        # Further records do not bypass the quota, and the sender gets an error.
         with pytest.raises(TransactionAborted, match="producer_byte_rate"):
             async with coordinator.transaction(timeout=0.5):
                 await events.send(topic, b"one more")
@@ -80,7 +80,7 @@ async def test_a_transaction_ends_while_its_records_are_over_the_quota(
 async def test_a_deadline_before_the_end_of_the_silence_names_the_quota(
     broker: Brokers, topic: str
 ) -> None:
-    """It is shorter than a broker may take to answer, so that the records are on their way."""
+    """The throttle time is below the request timeout, so the records are in flight."""
     events = Kafka(NAME, broker.bootstrap_servers, request_timeout=600)
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     async with quota(broker, 5000.0), coordinator:
@@ -97,7 +97,7 @@ async def test_a_deadline_before_the_end_of_the_silence_names_the_quota(
 async def test_a_broker_that_hangs_up_as_soon_as_it_has_let_somebody_in(
     broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As one that is shut down."""
+    """A broker that is shutting down does this."""
     connect = aiokafka_compat.SessionTrackingConnection.connect
 
     async def cut(connection: aiokafka_compat.SessionTrackingConnection) -> None:
@@ -108,7 +108,7 @@ async def test_a_broker_that_hangs_up_as_soon_as_it_has_let_somebody_in(
     connections = BrokerConnectionPool(
         NAME, KafkaConnectionConfig.from_options(NAME, broker.bootstrap_servers)
     )
-    with pytest.raises(KafkaUnavailable, match="it hung up"):
+    with pytest.raises(KafkaUnavailable, match="closed the connection after the handshake"):
         await connections.request(("127.0.0.1", broker[0].port), METADATA, PATIENT_SECONDS)
     await connections.close()
 

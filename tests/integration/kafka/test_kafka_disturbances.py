@@ -1,6 +1,6 @@
-"""What goes wrong on the way of records: answers lost, brokers killed, topics gone, processes dead.
+"""Faults while sending: lost responses, killed brokers, deleted topics and dead processes.
 
-Whatever happens, readers and databases have all of a transaction or none of it, and nothing twice.
+In every case, consumers and databases get all of a transaction or none of it, and nothing twice.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ async def store(broker: Brokers, topic: str) -> AsyncIterator[Store]:
 
 
 class Losing:
-    """Loses the answer to the first request of that name, or the request itself."""
+    """Drops the first request with the given name, or its response."""
 
     def __init__(self, store: Store, name: str, *, answer: bool) -> None:
         opened = store.events._manager
@@ -70,15 +70,15 @@ class Losing:
 async def test_what_is_lost_is_sent_again_and_counts_once(
     store: Store, name: str, answer: bool
 ) -> None:
-    losing = Losing(store, name, answer=answer)
+    dropper = Losing(store, name, answer=answer)
     async with store.coordinator.transaction(timeout=20):
         sent = await store.events.send(store.topic, b"one")
         await sent
         later = await store.events.send(store.topic, b"two")
         where = TopicPartition(store.topic, 0)
         await store.events.send_offsets({where: 1}, f"group {store.topic}")
-    assert losing.count >= 2
-    assert [each.value for each in await read_committed(store.servers, store.topic)] == [
+    assert dropper.count >= 2
+    assert [record.value for record in await read_committed(store.servers, store.topic)] == [
         b"one",
         b"two",
     ]
@@ -89,7 +89,7 @@ async def test_what_is_lost_is_sent_again_and_counts_once(
 async def test_a_commit_whose_connection_fails_is_sent_over_another(
     broker: Brokers, topic: str, is_silent: bool
 ) -> None:
-    """The first one goes without a task, over whatever connection is there."""
+    """The first attempt takes the fast path, over an existing connection."""
     store = Store(broker.bootstrap_servers, topic, request_timeout=2)
     used: list[BrokerConnection] = []
     async with store.coordinator:
@@ -109,32 +109,32 @@ async def test_a_commit_whose_connection_fails_is_sent_over_another(
         opened.cluster.connection_to = failing  # type: ignore[method-assign]
         async with store.coordinator.transaction(timeout=20):
             await (await store.events.send(store.topic, b"one"))
-        assert [each.is_connected for each in used] == [False]
+        assert [connection.is_connected for connection in used] == [False]
     assert values(await read_committed(store.servers, store.topic)) == {"one"}
 
 
 async def test_a_producer_id_whose_answer_was_lost_is_never_asked_for_again(store: Store) -> None:
     """The first request might come late, and would abort what the second one began."""
-    losing = Losing(store, "InitProducerId", answer=True)
+    dropper = Losing(store, "InitProducerId", answer=True)
     with pytest.raises(TransactionAborted, match="InitProducerId was lost") as raised:
         async with store.coordinator.transaction(timeout=20):
             await store.events.send(store.topic, b"one")
-    assert raised.value.retryable and losing.count == 1
+    assert raised.value.retryable and dropper.count == 1
     assert await read_committed(store.servers, store.topic) == []
 
 
 async def test_a_producer_id_that_was_not_asked_for_yet_may_be(store: Store) -> None:
-    losing = Losing(store, "InitProducerId", answer=False)
+    dropper = Losing(store, "InitProducerId", answer=False)
     async with store.coordinator.transaction(timeout=20):
         await store.events.send(store.topic, b"one")
-    assert losing.count == 2
+    assert dropper.count == 2
     assert values(await read_committed(store.servers, store.topic)) == {"one"}
 
 
 async def test_a_broker_that_is_killed_while_it_is_sent_to(
     store: Store, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who has the time waits until it is back; who has not is told of it near the deadline."""
+    """A transaction with enough time waits for the restart; others fail near their deadline."""
     async with store.coordinator.transaction(timeout=PATIENT):
         await (await store.events.send(store.topic, b"before"))
         await asyncio.to_thread(broker.kill)
@@ -179,7 +179,7 @@ async def test_a_topic_that_vanishes_votes_no(store: Store, broker: Brokers) -> 
 
 async def test_a_topic_that_was_made_anew_votes_no(store: Store) -> None:
     """What was written to the old one is lost: the rest must not be committed without it."""
-    with pytest.raises(TransactionAborted, match="made anew") as raised:
+    with pytest.raises(TransactionAborted, match="was recreated") as raised:
         async with store.coordinator.transaction(timeout=20):
             await (await store.events.send(store.topic, b"one"))
             await _delete(store.servers, store.topic)
@@ -235,7 +235,7 @@ async def test_another_process_ends_what_a_killed_one_has_left(
     point: str,
     notes: set[str],
 ) -> None:
-    """By its sweep. `tests/crash` kills at every boundary, and recovers by the command."""
+    """`tests/crash` kills at every boundary, and recovers with the command instead."""
     log = f"sqlite:///{tmp_path / 'log.db'}"
     arguments = (log, broker.bootstrap_servers, topic, database, mode, point)
     assert await asyncio.to_thread(_run, *arguments) == -signal.SIGKILL

@@ -1,4 +1,4 @@
-"""Partitions become part of the transaction before the vote, while the function still works."""
+"""Partitions are added to the transaction while its body runs, before the vote."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ SECONDS_MAX = 20.0
 
 
 class Watched(Store):
-    """Records wait for the vote alone; `sent` has what a branch sends."""
+    """A store whose records linger until the vote; `sent` lists the branch's requests."""
 
     def __init__(self, servers: str, topic: str) -> None:
         super().__init__(servers, topic, linger_ms=60_000)
@@ -95,6 +95,6 @@ async def test_what_joined_and_never_voted_is_not_left_open(
                 await store.events.send(store.topic, "text")  # type: ignore[arg-type]
     await settled(store.servers)
     prefix = Xid.prefix(store.coordinator.engine().identity.id)
-    assert not [each for each in await ids_in(store.servers, "Ongoing") if each.startswith(prefix)]
+    assert not [name for name in await ids_in(store.servers, "Ongoing") if name.startswith(prefix)]
     assert WRITE not in store.sent
     assert values(await read_committed(store.servers, store.topic)) == {"warm0", "warm1", "warm2"}

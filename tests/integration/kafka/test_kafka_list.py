@@ -34,7 +34,7 @@ def config(broker: Brokers, tmp_path: Path) -> Path:
 
 
 async def leave(config: Path, servers: str, topic: str, *, delegated: bool) -> Xid:
-    """What a dead service left: an open branch, and perhaps the delegated decision."""
+    """Leave an open branch, and optionally the delegated decision, as a dead service would."""
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
     try:
@@ -65,9 +65,9 @@ async def leave(config: Path, servers: str, topic: str, *, delegated: bool) -> X
 def listed(config: Path, capsys: pytest.CaptureFixture[str]) -> tuple[str, str, str]:
     capsys.readouterr()
     assert main(["list", "--config", str(config), "--json"]) == 0
-    (told,) = json.loads(capsys.readouterr().out)["transactions"]
-    (branch,) = told["branches"]
-    return told["state"], told["phase"], branch["state"]
+    (transaction,) = json.loads(capsys.readouterr().out)["transactions"]
+    (branch,) = transaction["branches"]
+    return transaction["state"], transaction["phase"], branch["state"]
 
 
 def test_a_branch_of_which_nobody_knows_a_vote_is_open(

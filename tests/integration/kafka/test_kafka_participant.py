@@ -69,10 +69,10 @@ async def test_a_database_that_votes_no_takes_the_records_along(store: Store) ->
 
 
 async def test_a_topic_that_votes_no_takes_the_databases_along(store: Store) -> None:
-    with pytest.raises(TransactionAborted, match="value is bytes"):
+    with pytest.raises(TransactionAborted, match="value must be bytes"):
         async with store.coordinator.transaction(timeout=20):
             await store.sell("one")
-            with pytest.raises(TransactionError, match="value is bytes"):
+            with pytest.raises(TransactionError, match="value must be bytes"):
                 await store.events.send(store.topic, "text")  # type: ignore[arg-type]
     assert await store.sold() == [set()] * 3
     assert store.nothing_is_prepared()
@@ -100,8 +100,8 @@ async def test_records_that_no_broker_takes_are_named(store: Store, broker: Brok
                 await (await store.events.send(store.topic, b"two", partition=0))
             finally:
                 broker.resume()
-    said = f"{store.events.name} had not written 1 records to {store.topic}[0]"
-    assert said in str(raised.value)
+    expected = f"{store.events.name} had not written 1 records to {store.topic}[0]"
+    assert expected in str(raised.value)
 
 
 async def test_a_cancelled_caller_leaves_nothing(store: Store) -> None:
@@ -163,7 +163,7 @@ async def test_nothing_is_kept_of_what_has_ended(store: Store) -> None:
 
 
 async def assert_a_late_commit_touches_no_other_branch(servers: str, topic: str) -> None:
-    """The answer to a commit was lost, and it is asked for again while the next branch is open."""
+    """Retry a commit, as after a lost response, while the next branch is open."""
     bound = binding()
     events = Kafka("events", servers)
     await events.open(bound)
@@ -179,7 +179,7 @@ async def assert_a_late_commit_touches_no_other_branch(servers: str, topic: str)
         assert await events.rollback(second.branch) == FINISHED
     finally:
         await events.close()
-    assert [each.value for each in await read_committed(servers, topic)] == [b"first"]
+    assert [record.value for record in await read_committed(servers, topic)] == [b"first"]
 
 
 async def test_every_branch_has_an_id_of_its_own(broker: Brokers, topic: str) -> None:
@@ -190,19 +190,19 @@ async def test_ids_that_are_used_again_would_be_found(
     broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Xid, "__str__", lambda xid: f"sp:{xid.log}:{xid.member}")
-    with pytest.raises(AssertionError, match="somebody else began a producer with its id"):
+    with pytest.raises(AssertionError, match="another client initialized a producer with its id"):
         await assert_a_late_commit_touches_no_other_branch(broker.bootstrap_servers, topic)
 
 
 async def test_the_sweep_leaves_running_transactions_alone(store: Store) -> None:
-    """What is open at the brokers looks like what is prepared there, and is listed by recovery."""
+    """Brokers cannot distinguish open from prepared, so recovery lists running branches too."""
     async with store.coordinator.transaction(timeout=20) as transaction:
         await (await store.events.send(store.topic, b"one"))
         for _ in range(3):
             round_ = await store.coordinator.recover()
             assert round_ is not None
         (branch,) = transaction._driver.core.branches
-        assert [each.xid for each in await store.events.recover()] == [branch.xid]
+        assert [branch.xid for branch in await store.events.recover()] == [branch.xid]
     assert len(await read_committed(store.servers, store.topic)) == 1
 
 
@@ -225,7 +225,7 @@ async def test_a_close_ends_what_is_open_and_keeps_what_is_prepared(
     assert await stalled(servers, topic) == 1
     await events.open(binding(bound.log))
     branch = Branch(prepared.branch.xid, "events", vote.token)
-    assert [each.xid for each in await events.recover()] == [branch.xid]
+    assert [branch.xid for branch in await events.recover()] == [branch.xid]
     assert (await events.commit(branch)).kind is BranchOutcomeKind.FINISHED
     assert (await events.rollback(branch)).kind is BranchOutcomeKind.HEURISTIC_COMMIT
     await events.close()
@@ -279,13 +279,13 @@ async def test_offsets_of_a_consumer_that_lost_its_partitions_are_refused(store:
     async with first:
         async with store.coordinator.transaction(timeout=20):
             await store.events.send_offsets({where: 1}, first)
-        # A process that stands still until others have its partitions still takes itself for this.
+        # A process that stalls until others have its partitions still has this membership.
         zombie = GroupMembership.from_argument(first)
-        async with member():  # it has begun once the group has shared out the partitions anew
+        async with member():  # returns after the rebalance
             with pytest.raises(TransactionAborted, match="ILLEGAL_GENERATION"):
                 async with store.coordinator.transaction(timeout=20):
                     await store.sell("two")
-                    with pytest.raises(TransactionAborted, match="no member of its group"):
+                    with pytest.raises(TransactionAborted, match="no longer a member of its group"):
                         await store.events.send_offsets({where: 2}, zombie)
     await settled(store.servers)
     assert await committed_offset(store.servers, group, where) == 1
@@ -305,11 +305,11 @@ async def test_it_may_be_opened_again_on_another_loop(broker: Brokers, topic: st
 
 
 async def test_a_participant_that_the_coordinator_lacks_is_refused(store: Store) -> None:
-    stranger = Kafka("stranger", store.servers)
-    await stranger.open(binding(store.coordinator.engine().identity.id))
+    unregistered = Kafka("stranger", store.servers)
+    await unregistered.open(binding(store.coordinator.engine().identity.id))
     try:
         async with store.coordinator.transaction(timeout=20):
             with pytest.raises(ConfigurationError, match="not a participant of this coordinator"):
-                await stranger.send(store.topic, b"x")
+                await unregistered.send(store.topic, b"x")
     finally:
-        await stranger.close()
+        await unregistered.close()

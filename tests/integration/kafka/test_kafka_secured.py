@@ -1,4 +1,4 @@
-"""Brokers with TLS, SASL and rights: who is let in, who is not, and what each is told."""
+"""Brokers with TLS, SASL and ACLs: which clients are accepted, and the errors that others get."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def test_plain_text_where_tls_is_spoken(secured: Secured) -> None:
 
 async def test_a_certificate_that_nobody_vouches_for(secured: Secured) -> None:
     error = await must_fail(secured.tls, security_protocol="SSL")
-    assert type(error) is ConfigurationError and "name the authority" in str(error)
+    assert type(error) is ConfigurationError and "set ssl_cafile to the CA" in str(error)
 
 
 async def test_tls(secured: Secured) -> None:
@@ -103,7 +103,7 @@ async def test_sasl(secured: Secured) -> None:
 
 
 async def test_a_connection_is_replaced_before_its_session_ends(secured: Secured) -> None:
-    """With the first request after that the broker closes it."""
+    """The broker would close it at the first request after the expiry."""
     location = KafkaConnectionConfig.from_options(NAME, secured.sasl, **SASL)
     (address,), metadata = location.servers, requests.metadata([], create=False)
     connections = BrokerConnectionPool(NAME, location)
@@ -123,17 +123,19 @@ async def test_a_topic_that_the_broker_makes_when_it_is_used(secured: Secured) -
 
 
 async def test_a_broker_that_sends_its_clients_elsewhere(secured: Secured) -> None:
-    """With the address that other machines are to use, and this one cannot: told by `check`."""
+    """The broker advertises an address that only other machines can reach."""
     location = KafkaConnectionConfig.from_options(
         NAME, secured.astray, request_timeout=PATIENT_SECONDS
     )
-    looked = await check_cluster(NAME, location, KafkaMode.PREPARED, None, Settings())
-    found = {each.subject: each for each in looked}
-    assert found["connection"].level is Level.OK
-    assert [each.subject for each in looked if each.level is Level.MUST_CHANGE] == ["brokers"]
-    assert not found.keys() & {"version", "open transactions"}, "nobody could be asked"
-    assert f"1 at {secured.nowhere}: " in found["brokers"].message
-    assert "advertised.listeners" in found["brokers"].fix
+    results = await check_cluster(NAME, location, KafkaMode.PREPARED, None, Settings())
+    findings = {finding.subject: finding for finding in results}
+    assert findings["connection"].level is Level.OK
+    assert [finding.subject for finding in results if finding.level is Level.MUST_CHANGE] == [
+        "brokers"
+    ]
+    assert not findings.keys() & {"version", "open transactions"}, "no broker could be queried"
+    assert f"1 at {secured.nowhere}: " in findings["brokers"].message
+    assert "advertised.listeners" in findings["brokers"].fix
 
 
 async def test_another_cluster_under_the_same_address_is_refused(
@@ -147,9 +149,9 @@ async def test_another_cluster_under_the_same_address_is_refused(
 
 
 async def test_without_rights_nothing_is_passed_over_in_silence(secured: Secured) -> None:
-    """Brokers leave out of a list what we may not see: an empty answer would be a lie.
+    """Brokers omit unauthorized items from listings, so an empty response would be misleading.
 
-    Then the rights are given one by one, as an administrator would follow the errors.
+    The ACLs are then granted one by one, as by an administrator who follows the errors.
     """
     topic = await asyncio.to_thread(secured.brokers.create_topic, "transfers")
     async with connected(secured.plain) as administrator:
@@ -172,8 +174,8 @@ async def test_without_rights_nothing_is_passed_over_in_silence(secured: Secured
             with pytest.raises(RequestRefused, match=r"'__transaction_state'.*DESCRIBE"):
                 await finisher.recover(theirs.log)
             await allow(administrator, TOPIC, "__transaction_state", DESCRIBE)
-            found = await _until_allowed(lambda: finisher.recover(theirs.log))
-            assert {each.xid for each in found} == {branch.xid, other.xid}
+            recovered = await _until_allowed(lambda: finisher.recover(theirs.log))
+            assert {item.xid for item in recovered} == {branch.xid, other.xid}
             for refused in (
                 finisher.commit(branch, recent=False),
                 finisher.rollback(other),
@@ -183,9 +185,9 @@ async def test_without_rights_nothing_is_passed_over_in_silence(secured: Secured
                     await refused
                 assert caught.value.code == 53
             await allow(administrator, TRANSACTIONAL_ID, "sp:", WRITE)
-            # Without any right to the topic: whoever recovers needs none.
-            ending = await _until_allowed(lambda: finisher.commit(branch, recent=False))
-            assert ending == FINISHED
+            # Recovery needs no ACL on the topic.
+            outcome = await _until_allowed(lambda: finisher.commit(branch, recent=False))
+            assert outcome == FINISHED
             assert await finisher.rollback(other) == FINISHED
         finally:
             await cluster.close()
@@ -194,7 +196,7 @@ async def test_without_rights_nothing_is_passed_over_in_silence(secured: Secured
 
 
 async def _until_allowed(call: Callable[[], Awaitable[_T]]) -> _T:
-    """The answer, once a right that was given has reached the broker."""
+    """Return the result of `call` once a new ACL has reached the broker."""
     async with asyncio.timeout(PATIENT_SECONDS):
         while True:
             try:
@@ -204,40 +206,43 @@ async def _until_allowed(call: Callable[[], Awaitable[_T]]) -> _T:
 
 
 async def test_the_rights_that_are_proposed_are_enough(secured: Secured, tmp_path: Path) -> None:
-    """Those of `syncpoint check --role-sql`, to work and to recover."""
+    """The ACLs from `syncpoint check --role-sql` allow transactions and recovery."""
     await asyncio.to_thread(secured.brokers.create_topic, "orders")
-    log, everybody = f"sqlite:///{tmp_path}/syncpoint.db", Kafka("events", secured.plain)
-    async with Coordinator(log, cluster="shop", participants=[everybody]) as coordinator:
+    log, superuser = f"sqlite:///{tmp_path}/syncpoint.db", Kafka("events", secured.plain)
+    async with Coordinator(log, cluster="shop", participants=[superuser]) as coordinator:
         identity = coordinator.engine().identity.id
-        assert "rights" not in await check(everybody, identity)
+        assert "rights" not in await check(superuser, identity)
         async with coordinator.transaction():  # brokers make their own topics on first use
-            await everybody.send_offsets({TopicPartition("orders", 0): 0}, GROUP)
+            await superuser.send_offsets({TopicPartition("orders", 0): 0}, GROUP)
 
     kafka = Kafka("events", secured.sasl, **{**SASL, "sasl_plain_username": "shop"})
-    found = await check(kafka, identity)
-    for each in f"transactional ids that begin with sp:{identity}:", "topic __transaction_state":
-        assert f"DESCRIBE on {each}" in found["rights"].message
-    assert found["rights"].level is Level.MUST_CHANGE
-    assert found["settings"].level is Level.NOTE and "1 broker" in found["settings"].message
+    findings = await check(kafka, identity)
+    for resource in (
+        f"transactional ids that begin with sp:{identity}:",
+        "topic __transaction_state",
+    ):
+        assert f"DESCRIBE on {resource}" in findings["rights"].message
+    assert findings["rights"].level is Level.MUST_CHANGE
+    assert findings["settings"].level is Level.NOTE and "1 broker" in findings["settings"].message
 
     proposed = kafka.role_sql().replace("--topic TOPIC", "--topic orders").replace("GROUP", GROUP)
     as_administrator = proposed.replace(secured.sasl, secured.plain)
     assert await type_commands(secured.plain, as_administrator) == 10
     await until(
         lambda: check(kafka, identity),
-        lambda found: not found.keys() & {"rights", "settings"},
+        lambda findings: not findings.keys() & {"rights", "settings"},
     )
     await work_as_a_service(log, kafka)
     records = await read_visible(secured.plain, "orders")
-    assert [each.value for each in records] == [b"one"]
+    assert [record.value for record in records] == [b"one"]
 
 
 async def check(kafka: Kafka, log: LogId) -> dict[str, Finding]:
-    return {each.subject: each for each in await kafka.check(log, Settings())}
+    return {finding.subject: finding for finding in await kafka.check(log, Settings())}
 
 
 async def work_as_a_service(log: str, kafka: Kafka) -> None:
-    """Commit, roll back, and let another process end what was left, with those rights alone."""
+    """Commit, roll back and inspect branches with only the suggested ACLs."""
     async with Coordinator(log, cluster="shop", participants=[kafka]) as coordinator:
         async with coordinator.transaction():
             await kafka.send("orders", b"one")
@@ -250,8 +255,8 @@ async def work_as_a_service(log: str, kafka: Kafka) -> None:
                 raise LookupError
         except LookupError:
             pass
-        told = dict(held.details)
-        assert told["readers of orders 0"].startswith("they stop at offset ")
-        assert not any("not known" in each for each in told.values()), told
+        details = dict(held.details)
+        assert details["readers of orders 0"].startswith("they stop at offset ")
+        assert not any("not known" in text for text in details.values()), details
         (ended,) = await kafka.holdings([Branch(branch.xid, "events")])
         assert ended.state in ("Empty", "CompleteAbort", "PrepareAbort")

@@ -1,7 +1,7 @@
-"""`syncpoint show ID` for branches in Kafka: what the brokers say, and who waits behind them.
+"""`syncpoint show ID` for Kafka branches: the brokers' state and the blocked consumers.
 
-What a dead service left is made by hand: a producer of the tests begins a transaction under the
-branch's id and is stopped, which leaves it open, and the decision is put into the log.
+A dead service is simulated: a producer starts a transaction under the branch's id and stops,
+leaving it open, and the test writes the decision to the log.
 """
 
 from __future__ import annotations
@@ -110,20 +110,20 @@ async def commit_offset(servers: str, group: str, topic: str, offset: int) -> No
 
 
 def shown(config: Path, xid: Xid, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
-    """What `show --json` tells; nothing but one line on stdout."""
+    """Return the output of `show --json`, asserting that it is a single line."""
     capsys.readouterr()
     assert main(["show", xid.transaction, "--config", str(config), "--json"]) == 0
     output, _ = capsys.readouterr()
     assert output.count("\n") == 1
-    told: dict[str, Any] = json.loads(output)
-    return told
+    report: dict[str, Any] = json.loads(output)
+    return report
 
 
-def branch_of(told: dict[str, Any]) -> dict[str, Any]:
-    (branch,) = told["branches"]
+def branch_of(report: dict[str, Any]) -> dict[str, Any]:
+    (branch,) = report["branches"]
     assert branch["participant"] == "events"
-    found: dict[str, Any] = branch
-    return found
+    typed: dict[str, Any] = branch
+    return typed
 
 
 def test_a_commit_that_was_never_sent(
@@ -142,10 +142,10 @@ def test_a_commit_that_was_never_sent(
     monkeypatch.setattr(
         blocked_consumers, "MAX_GROUPS", 10_000
     )  # those of earlier tests are there too
-    told = shown(config, xid, capsys)
-    assert (told["decision"], told["waiters"]) == ("commit", [])
-    assert told["waiters_unknown"] == told["details_unknown"] == {}
-    branch = branch_of(told)
+    report = shown(config, xid, capsys)
+    assert (report["decision"], report["waiters"]) == ("commit", [])
+    assert report["waiters_unknown"] == report["details_unknown"] == {}
+    branch = branch_of(report)
     assert (branch["recorded"], branch["holds"]) == ("to be ended", "Ongoing")
     details = branch["details"]
     assert details["that means"] == "it is prepared, and waits for its end"
@@ -163,34 +163,34 @@ def test_a_commit_that_was_never_sent(
     for heading, value in details.items():
         if heading != "open since":
             assert f"  {heading:{max(map(len, details))}}  {value}\n" in page
-    assert "No session waits" not in page and "which sessions wait" not in page
+    assert "No session is blocked" not in page and "its blocked sessions" not in page
     monkeypatch.setattr(blocked_consumers, "MAX_GROUPS", 2)
     details = branch_of(shown(config, xid, capsys))["details"]
     assert details[f"readers of {topic} 0"] == "they stop at offset 2, 2 before the end"
-    assert details["consumer groups"].startswith("not looked for: there are ")
+    assert details["consumer groups"].startswith("not queried: there are ")
 
     assert main(["recover", "--config", str(config)]) == 0
     records = asyncio.run(read_committed(servers, topic))
-    assert [each.value for each in records] == [b"before", b"before", b"in doubt", b"behind"]
-    told = shown(config, xid, capsys)
-    branch = branch_of(told)
-    assert (told["state"], branch["recorded"]) == ("finished", "ended")
+    assert [record.value for record in records] == [b"before", b"before", b"in doubt", b"behind"]
+    report = shown(config, xid, capsys)
+    branch = branch_of(report)
+    assert (report["state"], branch["recorded"]) == ("finished", "ended")
     assert (branch["holds"], branch["details"]["that means"]) == (
         "CompleteCommit",
         "it has committed",
     )
-    assert not any(each.startswith("readers of") for each in branch["details"])
+    assert not any(heading.startswith("readers of") for heading in branch["details"])
 
 
 def test_what_nobody_decided_is_not_called_prepared(
     config: Path, broker: Brokers, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """A dead service may have died before its vote: Kafka cannot tell, so nobody says it."""
+    """The service may have died before its vote, and Kafka cannot distinguish the two."""
     servers = broker.bootstrap_servers
     second = new_topic(broker, 2, retention_ms=-1)
     xid = asyncio.run(leave(config, servers, (topic, 0), (second, 0), (second, 1)))
-    told = shown(config, xid, capsys)
-    branch = branch_of(told)
+    report = shown(config, xid, capsys)
+    branch = branch_of(report)
     assert (branch["recorded"], branch["holds"]) == ("nothing", "Ongoing")
     details = branch["details"]
     assert details["that means"] == "it is open: prepared, or its service still works on it"
@@ -198,7 +198,7 @@ def test_what_nobody_decided_is_not_called_prepared(
     both = sorted([f"{topic} 0", f"{second} 0, 1"])
     assert details["partitions"] == "; ".join(both)
     assert details["retention"].startswith(f"7 d (604800000 ms) for {topic},")
-    assert "is rolled back, unless a commit is recorded first" in told["next"]
+    assert "is rolled back, unless a commit is recorded first" in report["next"]
     assert main(["recover", "--config", str(config)]) == 0
     assert asyncio.run(read_committed(servers, topic)) == []
 
@@ -237,9 +237,9 @@ def test_one_that_kafka_has_aborted_by_its_timeout(
     assert ", epoch 1; recorded is producer id " in branch["details"]["producer"]
     assert "Kafka's timeout or another program has ended it" in branch["details"]["producer"]
     assert main(["recover", "--config", str(config)]) == 4
-    told = shown(config, xid, capsys)
-    assert told["state"] == "needs-person" and told["acts"] == "person"
-    assert branch_of(told)["holds"] == "CompleteAbort"
+    report = shown(config, xid, capsys)
+    assert report["state"] == "needs-person" and report["acts"] == "person"
+    assert branch_of(report)["holds"] == "CompleteAbort"
 
 
 def test_one_whose_id_a_stranger_took(
@@ -249,9 +249,9 @@ def test_one_whose_id_a_stranger_took(
     xid = asyncio.run(leave(config, servers, (topic, 0), commit=True))
 
     async def begin() -> None:
-        stranger = AIOKafkaProducer(bootstrap_servers=servers, transactional_id=str(xid))
-        await stranger.start()
-        await stranger.stop()
+        other_client = AIOKafkaProducer(bootstrap_servers=servers, transactional_id=str(xid))
+        await other_client.start()
+        await other_client.stop()
 
     asyncio.run(begin())
     branch = branch_of(shown(config, xid, capsys))
@@ -277,26 +277,26 @@ def test_a_branch_that_its_service_still_works_on(
         transaction = runner.run(block.__aenter__())
         runner.run(_send(kafka, topic))
         (branch,) = runner.run(kafka.recover())
-        told = shown(config, branch.xid, capsys)
-        assert (told["state"], told["owner_alive"]) == ("in-flight", True)
-        assert branch_of(told)["holds"] == "Ongoing"
-        assert branch_of(told)["details"]["that means"].startswith("it is open: ")
+        report = shown(config, branch.xid, capsys)
+        assert (report["state"], report["owner_alive"]) == ("in-flight", True)
+        assert branch_of(report)["holds"] == "Ongoing"
+        assert branch_of(report)["details"]["that means"].startswith("it is open: ")
         del transaction
         runner.run(block.__aexit__(None, None, None))
         runner.run(coordinator.close())
     records = asyncio.run(read_committed(broker.bootstrap_servers, topic))
-    assert [each.value for each in records] == [b"one"]
+    assert [record.value for record in records] == [b"one"]
 
 
 def test_brokers_that_are_down_say_nothing(
     config: Path, broker: Brokers, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     xid = asyncio.run(leave(config, broker.bootstrap_servers, (topic, 0), commit=True))
-    away = config.with_name("away.toml")
-    away.write_text(config.read_text().replace(broker.bootstrap_servers, "127.0.0.1:1"))
-    told = shown(away, xid, capsys)
-    branch = branch_of(told)
+    unreachable = config.with_name("away.toml")
+    unreachable.write_text(config.read_text().replace(broker.bootstrap_servers, "127.0.0.1:1"))
+    report = shown(unreachable, xid, capsys)
+    branch = branch_of(report)
     assert (branch["holds"], branch["details"]) == ("unknown: unreachable", {})
-    assert list(told["unreachable"]) == ["events"]
-    assert told["next"].endswith(", once events can be reached")
+    assert list(report["unreachable"]) == ["events"]
+    assert report["next"].endswith(", once events can be reached")
     assert main(["recover", "--config", str(config)]) == 0

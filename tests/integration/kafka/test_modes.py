@@ -1,4 +1,4 @@
-"""Modes `prepared` and `last_resource`: what brokers must grant, and who decides."""
+"""Modes `prepared` and `last_resource`: broker requirements, and where the decision is made."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.kafka_sending import SECONDS_MAX, Store, cluster_of, id_in_us
 async def store(
     broker: Brokers, topic: str, database: str, second_database: str
 ) -> AsyncIterator[Store]:
-    """One whose topic is the last resource."""
+    """Return a store whose topic is the last resource."""
     urls = (database, second_database)
     store = Store(broker.bootstrap_servers, topic, urls, mode="last_resource")
     async with store.coordinator:
@@ -65,7 +65,7 @@ async def test_a_last_resource_is_aborted_with_the_rest(store: Store) -> None:
 async def test_a_transaction_that_the_broker_has_aborted_is_aborted_everywhere(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its timeout passes before the decision: the databases are prepared, and follow."""
+    """The broker's timeout expires before the decision; the prepared databases roll back."""
     with monkeypatch.context() as patched:
         patched.setattr(
             "syncpoint.participants.kafka.resource_manager.DECISION_GRACE_SECONDS", 1 - SECONDS_MAX
@@ -74,9 +74,9 @@ async def test_a_transaction_that_the_broker_has_aborted_is_aborted_everywhere(
             async with store.coordinator.transaction(timeout=SECONDS_MAX) as transaction:
                 await store.sell("one")
                 (branch,) = (
-                    each
-                    for each in transaction._driver.core.branches
-                    if each.participant == "events"
+                    branch
+                    for branch in transaction._driver.core.branches
+                    if branch.participant == "events"
                 )
                 async with cluster_of(store.servers) as cluster:
                     while not await _has_ended(cluster, await id_in_use(store.events, branch)):
@@ -91,14 +91,14 @@ async def _has_ended(cluster: KafkaCluster, transactional_id: str) -> bool:
 
 
 async def test_its_timeout_is_that_of_the_transaction_and_a_while(store: Store) -> None:
-    began = time.monotonic()
+    started = time.monotonic()
     async with store.coordinator.transaction(timeout=20) as transaction:
         await (await store.events.send(store.topic, b"x"))
         (branch,) = transaction._driver.core.branches
         async with cluster_of(store.servers) as cluster:
             described = await cluster.describe(await id_in_use(store.events, branch))
     assert described is not None
-    late_ms = int(1000 * (time.monotonic() - began)) + 1
+    late_ms = int(1000 * (time.monotonic() - started)) + 1
     assert 50_000 - late_ms <= described.timeout_ms <= 64_000
 
 
@@ -128,7 +128,7 @@ async def test_an_older_broker_is_refused_with_the_ways_out(
     mode: str,
     part: str,
 ) -> None:
-    """What an older broker would advertise: there is none of them here."""
+    """No old broker is available, so the advertised API versions are faked."""
 
     async def advertised(cluster: KafkaCluster) -> Mapping[int, Any]:
         return versions
@@ -149,9 +149,9 @@ async def test_who_asks_a_last_resource_first_decides(
 ) -> None:
     bound = binding()
     events = Kafka("events", broker.bootstrap_servers, mode="last_resource")
-    stranger = Kafka("events", broker.bootstrap_servers, mode="last_resource")
+    other = Kafka("events", broker.bootstrap_servers, mode="last_resource")
     await events.open(bound)
-    await stranger.open(binding(bound.log))
+    await other.open(binding(bound.log))
     async with trial(bound) as transaction:
         await events.send(topic, b"x")
     vote = await events.prepare(transaction.branch.xid)
@@ -159,11 +159,11 @@ async def test_who_asks_a_last_resource_first_decides(
     branch = Branch(transaction.branch.xid, "events", vote.token)
     expected = Verdict.COMMIT if commit else Verdict.ABORT
     assert await events.ask(branch, commit=commit) is expected
-    for each in (events, stranger):
+    for participant in (events, other):
         for again in (True, False):
-            assert await each.ask(branch, commit=again) is expected
+            assert await participant.ask(branch, commit=again) is expected
     await events.close()
-    await stranger.close()
+    await other.close()
     assert len(await read_committed(broker.bootstrap_servers, topic)) == commit
 
 
@@ -188,7 +188,7 @@ async def test_an_abort_that_is_asked_for_while_it_still_sends_stands(
 async def test_records_that_a_stranger_aborted_are_never_called_committed(
     broker: Brokers, topic: str, database: str
 ) -> None:
-    """Somebody starts a producer with the branch's id between the vote and the commit."""
+    """Another client initializes a producer with the branch's id between vote and commit."""
     store = Store(broker.bootstrap_servers, topic, (database,))
     async with store.coordinator:
         commit = store.events.commit
@@ -201,7 +201,9 @@ async def test_records_that_a_stranger_aborted_are_never_called_committed(
 
         store.events.commit = late  # type: ignore[method-assign]
         store.events.commit_at_once = lambda _: None  # type: ignore[method-assign]
-        with pytest.raises(HeuristicOutcome, match="somebody else began a producer with its id"):
+        with pytest.raises(
+            HeuristicOutcome, match="another client initialized a producer with its id"
+        ):
             async with store.coordinator.transaction(timeout=20):
                 await store.sell("one")
     assert await store.sold() == [{"one"}, set()]

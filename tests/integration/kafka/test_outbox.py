@@ -1,6 +1,6 @@
-"""Mode `outbox` up to the table: what a transaction sends is a row of its database, or nothing.
+"""Mode `outbox` without the relay: sent records become rows of the transaction's database.
 
-No broker is there: who only sends needs none.
+No broker runs, since sending needs none.
 """
 
 from __future__ import annotations
@@ -72,8 +72,8 @@ async def test_a_batch_is_rows_in_its_order(shop: Shop) -> None:
     count = MAX_ROWS_PER_INSERT + 1
     async with shop.coordinator.transaction():
         batch = shop.events.create_batch()
-        for each in range(count):
-            assert batch.append(value=b"%d" % each) is not None
+        for number in range(count):
+            assert batch.append(value=b"%d" % number) is not None
         assert (await shop.events.send_batch(batch, "t", partition=1)).done()
         empty = await shop.events.send_batch(shop.events.create_batch(), "t", partition=1)
         assert empty.done()
@@ -88,11 +88,11 @@ async def test_the_synchronous_face_writes_the_same_rows(shop: Shop) -> None:
             batch = blocking.create_batch()
             batch.append(value=b"3")
             assert blocking.send_batch(batch, "t", partition=0).result() is None
-        said = "send_offsets is not possible in mode outbox"
+        expected = "send_offsets is not possible in mode outbox"
         with (
-            pytest.raises(TransactionAborted, match=said),
+            pytest.raises(TransactionAborted, match=expected),
             shop.coordinator.blocking.transaction(),
-            pytest.raises(TransactionError, match=said),
+            pytest.raises(TransactionError, match=expected),
         ):
             blocking.send_offsets({}, "group")
 
@@ -112,13 +112,13 @@ async def test_a_savepoint_takes_its_rows_with_it(shop: Shop) -> None:
 
 
 WRONG: dict[str, Callable[[Any], Any]] = {
-    "topic is a str, not None": lambda events: events.send(None, b"1"),
+    "topic must be a str, not None": lambda events: events.send(None, b"1"),
     "topic is 'a b'": lambda events: events.send("a b", b"1"),
-    "value is bytes or None, not a str": lambda events: events.send("t", "1"),
-    "key is bytes or None, not an? int": lambda events: events.send("t", b"1", 5),
+    "value must be bytes or None, not a str": lambda events: events.send("t", "1"),
+    "key must be bytes or None, not an? int": lambda events: events.send("t", b"1", 5),
     "max_request_size allows": lambda events: events.send("t", bytes(2_000_000)),
     "partition is -1": lambda events: events.send("t", b"1", partition=-1),
-    "partition is an int, not None": lambda events: events.send_batch(
+    "partition must be an int, not None": lambda events: events.send_batch(
         events.create_batch(), "t", partition=None
     ),
     "batch is not from create_batch": lambda events: events.send_batch(
@@ -172,8 +172,8 @@ async def test_rows_of_the_users_own_kind_are_no_trouble(database: str) -> None:
         await events.send("t", b"1")
     assert events.outbox is not None
     ((topic, count, _, age),) = [
-        (each.topic, each.rows, each.first_id, each.oldest_seconds)
-        for each in await events.outbox.backlog()
+        (backlog.topic, backlog.rows, backlog.first_id, backlog.oldest_seconds)
+        for backlog in await events.outbox.backlog()
     ]
     assert (topic, count) == ("t", 1) and 0 <= age < 30
 
@@ -197,18 +197,21 @@ def made(*participants: Any) -> None:
 
 def test_what_cannot_be_an_outbox_is_refused() -> None:
     ledger = PostgreSQL("ledger", "postgresql://nobody@127.0.0.1:1/none")
-    for outbox, others, said in (
-        ("ledger", [], "'ledger' is no participant of this coordinator, which has no others"),
-        ("ledgr", [ledger], "'ledgr' is no participant of this coordinator, which has ledger"),
-        (ledger, [], "'ledger' is no participant"),
-        (ledger, [PostgreSQL("ledger", "dbname=other")], "'ledger' is no participant"),
+    for outbox, others, expected in (
+        ("ledger", [], "'ledger' is not a participant of this coordinator, which has no others"),
+        ("ledgr", [ledger], "'ledgr' is not a participant of this coordinator, which has ledger"),
+        (ledger, [], "'ledger' is not a participant"),
+        (ledger, [PostgreSQL("ledger", "dbname=other")], "'ledger' is not a participant"),
         ("stock", [Memory("stock")], "'stock' is a Memory, which cannot hold rows"),
     ):
         events = Kafka("events", NOBODY, mode="outbox", outbox=outbox)
-        with pytest.raises(ConfigurationError, match=said):
+        with pytest.raises(ConfigurationError, match=expected):
             made(events, *others)
-    for outbox, said in ((None, "name a PostgreSQL participant"), (5, "outbox is 5: give a Post")):
-        with pytest.raises(ConfigurationError, match=said):
+    for outbox, expected in (
+        (None, "name a PostgreSQL participant"),
+        (5, "outbox is 5: give a Post"),
+    ):
+        with pytest.raises(ConfigurationError, match=expected):
             Kafka("events", NOBODY, mode="outbox", outbox=outbox)
     with pytest.raises(ConfigurationError, match="has no effect in mode prepared"):
         Kafka("events", NOBODY, outbox=ledger)
@@ -236,11 +239,11 @@ async def test_check_tells_of_the_table_and_of_rows_that_wait_for_long(database:
     audit = Kafka("audit", "b:1", mode="outbox", outbox=ledger).outbox
     assert events is not None and audit is not None
 
-    async def found(outbox: Outbox) -> tuple[Level, str, str]:
+    async def check_outbox(outbox: Outbox) -> tuple[Level, str, str]:
         (finding,) = await outbox.check()
         return finding.level, finding.message, finding.fix
 
-    level, message, fix = await found(events)
+    level, message, fix = await check_outbox(events)
     assert level is Level.MUST_CHANGE and "there is no table" in message
     assert "`syncpoint outbox create events`" in fix and "Fix" not in message
     make_table(database)
@@ -248,9 +251,9 @@ async def test_check_tells_of_the_table_and_of_rows_that_wait_for_long(database:
     query(
         database, f"{insert} ('events', 't', now() - interval '2 minutes'), ('audit', 't', now())"
     )
-    late, well = await asyncio.gather(found(events), found(audit))
+    late, healthy = await asyncio.gather(check_outbox(events), check_outbox(audit))
     assert late[0] is Level.NOTE and re.search(r"has 1 waiting, the oldest for 1\d\d s$", late[1])
-    assert well[0] is Level.OK
+    assert healthy[0] is Level.OK
     wrong = PostgreSQL("ledger", "postgresql://nobody@127.0.0.1:1/none")
-    away = Kafka("events", "a:1", mode="outbox", outbox=wrong).outbox
-    assert away is not None and (await found(away))[0] is Level.MUST_CHANGE
+    unreachable = Kafka("events", "a:1", mode="outbox", outbox=wrong).outbox
+    assert unreachable is not None and (await check_outbox(unreachable))[0] is Level.MUST_CHANGE

@@ -1,4 +1,4 @@
-"""`syncpoint outbox` on real servers: what it prints, what it changes, how it ends."""
+"""`syncpoint outbox` on real servers: output, effects and exit codes."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_status_counts_what_waits_by_topic(
 ) -> None:
     config = write_config(tmp_path, make_table(database))
     assert outbox(config, "status", "events") == 0
-    assert capsys.readouterr().out == "Nothing waits in the outbox of events.\n"
+    assert capsys.readouterr().out == "No rows are pending in the outbox of events.\n"
     query(
         database,
         f"INSERT INTO {TABLE} (participant, topic, created_at) VALUES ('events', 'b', now()), "
@@ -89,12 +89,12 @@ def test_status_counts_what_waits_by_topic(
         "('others', 'c', now())",
     )
     assert outbox(config, "status", "events", "--json") == 0
-    told = json.loads(capsys.readouterr().out)
-    assert (told["rows"], 3600 <= told["oldest_seconds"] < 3700) == (3, True)
-    assert [(each["topic"], each["rows"]) for each in told["topics"]] == [("a", 1), ("b", 2)]
+    status = json.loads(capsys.readouterr().out)
+    assert (status["rows"], 3600 <= status["oldest_seconds"] < 3700) == (3, True)
+    assert [(row["topic"], row["rows"]) for row in status["topics"]] == [("a", 1), ("b", 2)]
     assert outbox(config, "status", "events") == 0
-    said = capsys.readouterr().out
-    assert re.search(r"a +1 +2 +36\d\d\.\d", said) and "3 rows; the oldest has waited" in said
+    output = capsys.readouterr().out
+    assert re.search(r"a +1 +2 +36\d\d\.\d", output) and "3 rows; the oldest has waited" in output
 
 
 @pytest.mark.parametrize(
@@ -130,7 +130,7 @@ def test_relay_once_publishes_and_names_what_was_left(
     assert outbox(config, "relay", "events", "--once") == 3
     output, errors = capsys.readouterr()
     assert output == "Published 2 rows.\n"
-    assert "row 2 and the later ones of its topic were left" in errors
+    assert "row 2 and the later rows of its topic were not published" in errors
     assert "UNKNOWN_TOPIC_OR_PARTITION" in errors
     query(database, f"DELETE FROM {TABLE}")
     assert outbox(config, "relay", "events", "--once") == 0

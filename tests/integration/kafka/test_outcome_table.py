@@ -1,4 +1,4 @@
-"""Every row of the outcome table on a live broker, and readers of it that are wrong are found."""
+"""Every row of the outcome table on a live broker, and the planted bugs that it must detect."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from tests.integration.kafka.rows import ACTIONS, ROWS, check
 from tests.support.kafka import new_topic
 
 QUICK_SECONDS = 2.0
-"""Little, for finishers that would try for ever."""
+"""Request timeout for planted bugs that would retry indefinitely."""
 
 
 @pytest.fixture(scope="module")
 def shared_topic(kafka_brokers: Brokers) -> str:
-    """What lies in it is not looked at here: the coordinator's words are."""
+    """Return one topic for all tests; they inspect the coordinator's state, not the records."""
     return new_topic(kafka_brokers)
 
 
@@ -69,20 +69,21 @@ async def test_an_abort_alone_does_not_stop_a_paused_producer(place: Place) -> N
 @pytest.mark.parametrize("name", ["open", "committed", "aborted", "timed out"])
 async def test_without_a_token_the_described_producer_is_taken(place: Place, name: str) -> None:
     """A branch that was found by recovery; the id is used once, so its state is the branch's."""
-    for verb in ("commit", "roll_back"):
+    for method in ("commit", "roll_back"):
         branch = msgspec.structs.replace(await ROWS[name].make(place), token=b"")
         finisher: KafkaBranchCompleter = place.finisher
-        if verb == "commit":
-            ending = await finisher.commit(branch, recent=False)
+        if method == "commit":
+            outcome = await finisher.commit(branch, recent=False)
         else:
-            ending = await finisher.rollback(branch)
-        assert ending.kind is getattr(ROWS[name], verb), ending
+            outcome = await finisher.rollback(branch)
+        assert outcome.kind is getattr(ROWS[name], method), outcome
 
 
 async def test_without_a_token_an_unknown_id_is_a_hazard_to_commit(place: Place) -> None:
     branch = msgspec.structs.replace(await ROWS["never seen, or forgotten"].make(place), token=b"")
-    ending = await place.finisher.commit(branch, recent=False)
+    outcome = await place.finisher.commit(branch, recent=False)
     assert (
-        ending.kind is BranchOutcomeKind.HEURISTIC_HAZARD and "no producer saved" in ending.evidence
+        outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
+        and "no producer saved" in outcome.evidence
     )
     assert (await place.finisher.rollback(branch)).kind is BranchOutcomeKind.FINISHED

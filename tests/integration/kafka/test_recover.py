@@ -1,4 +1,4 @@
-"""What is open under a log's name: all of it, from any process, or an error; never another's."""
+"""Recovery lists all open branches of its own log and no others, or raises an error."""
 
 from __future__ import annotations
 
@@ -28,19 +28,19 @@ async def place(broker: Brokers, topic: str) -> AsyncIterator[Place]:
 
 
 async def test_what_is_open_and_no_more(broker: Brokers, place: Place) -> None:
-    wanted = [await place.written() for _ in range(3)]
+    expected = [await place.written() for _ in range(3)]
     await ended(commit=True)(place)
     await ended(commit=False)(place)
     await nothing_added(place)
     another_log = Place(place.cluster, place.topic)
     await another_log.written()
-    for name in (f"sp:{place.log}", f"sp:{place.log}:orders", f"x:{wanted[0].xid}", "orders"):
+    for name in (f"sp:{place.log}", f"sp:{place.log}:orders", f"x:{expected[0].xid}", "orders"):
         await _open(place, name)
     async with connected(broker) as cluster:
-        found = await KafkaBranchCompleter("here", cluster).recover(place.log)
-    assert {branch.xid for branch in found} == {branch.xid for branch in wanted}
-    assert {(branch.participant, branch.token) for branch in found} == {("here", b"")}
-    assert len(found) == len(wanted)
+        recovered = await KafkaBranchCompleter("here", cluster).recover(place.log)
+    assert {branch.xid for branch in recovered} == {branch.xid for branch in expected}
+    assert {(branch.participant, branch.token) for branch in recovered} == {("here", b"")}
+    assert len(recovered) == len(expected)
     assert len(await another_log.finisher.recover(another_log.log)) == 1
     assert await place.finisher.recover(new_log()) == []
 
@@ -48,9 +48,9 @@ async def test_what_is_open_and_no_more(broker: Brokers, place: Place) -> None:
 async def test_what_is_found_can_be_ended_without_a_token(broker: Brokers, place: Place) -> None:
     """An orphan that never voted, and one whose record has the token, both after a crash."""
     orphan, voted = await place.written(b"orphan"), await place.written(b"voted")
-    found = await place.finisher.recover(place.log)
-    assert {branch.xid for branch in found} == {orphan.xid, voted.xid}
-    for branch in found:
+    recovered = await place.finisher.recover(place.log)
+    assert {branch.xid for branch in recovered} == {orphan.xid, voted.xid}
+    for branch in recovered:
         if branch.xid == orphan.xid:
             assert await place.finisher.rollback(branch) == FINISHED
         else:
@@ -63,12 +63,14 @@ async def test_what_is_found_can_be_ended_without_a_token(broker: Brokers, place
 async def test_a_partition_without_a_leader_is_an_error(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nobody would list what that partition keeps, and nothing in the answers would show it."""
+    """No broker would list that partition's transactions, and no response would reveal it."""
     real = place.cluster.topic
 
     async def doctored(name: str) -> TopicMetadata:
-        found = await real(name)
-        return found._replace(leaders={n: each for n, each in found.leaders.items() if n != 2})
+        metadata = await real(name)
+        return metadata._replace(
+            leaders={n: node for n, node in metadata.leaders.items() if n != 2}
+        )
 
     monkeypatch.setattr(place.cluster, "topic", doctored)
     with pytest.raises(KafkaUnavailable, match=r"partitions \[2\] of __transaction_state"):
@@ -84,18 +86,18 @@ async def test_coordinators_that_move_meanwhile_are_an_error(
     async def moving(name: str) -> TopicMetadata:
         nonlocal calls
         calls += 1
-        found = await real(name)
-        return found._replace(leaders={n: each + calls for n, each in found.leaders.items()})
+        metadata = await real(name)
+        return metadata._replace(leaders={n: node + calls for n, node in metadata.leaders.items()})
 
     monkeypatch.setattr(place.cluster, "topic", moving)
     with pytest.raises(KafkaUnavailable, match="coordinators moved"):
         await place.finisher.recover(place.log)
 
 
-async def _open(place: Place, name: str) -> None:
-    """A transaction under a name that is not quite one of ours."""
-    producer = await place.cluster.init_producer_id(name, 60_000)
+async def _open(factory: Place, name: str) -> None:
+    """Open a transaction under an id that only resembles a Syncpoint id."""
+    producer = await factory.cluster.init_producer_id(name, 60_000)
     request = requests.add_partitions(
-        name, producer.producer_id, producer.epoch, {place.topic: [0]}
+        name, producer.producer_id, producer.epoch, {factory.topic: [0]}
     )
-    await place.cluster.request_coordinator(name, request)
+    await factory.cluster.request_coordinator(name, request)

@@ -1,4 +1,4 @@
-"""The relay on a real broker: order, several beside each other, outages, rows that cannot go."""
+"""The relay on a real broker: ordering, concurrent relays, outages and unpublishable rows."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def test_a_round_is_bounded_by_bytes_too(
             await shop.events.send(topic, bytes(size), b"")
     sizes: list[int] = []
     await Relay(shop.coordinator, shop.events, progress=sizes.append).once()
-    assert sizes == [1, 3, 1]  # the one that is larger than all goes alone
+    assert sizes == [1, 3, 1]  # the oversized row is sent alone
 
 
 async def test_relays_beside_each_other_double_nothing_and_lose_nothing(
@@ -107,14 +107,14 @@ async def test_relays_beside_each_other_double_nothing_and_lose_nothing(
 
 async def test_one_at_a_time_publishes_and_the_next_takes_over(shop: Shop, topic: str) -> None:
     await shop.send(topic, [("key", 1)])
-    of_events = {"participant": "events"}
+    parameters = {"participant": "events"}
     with psycopg.connect(shop.database) as other:
-        assert other.execute(LOCK, of_events).fetchall() == [(True,)]
+        assert other.execute(LOCK, parameters).fetchall() == [(True,)]
         assert await shop.relay().once() == 0
         other.execute("PREPARE TRANSACTION 'a relay that was killed'")
-    with psycopg.connect(shop.database, autocommit=True) as person:
+    with psycopg.connect(shop.database, autocommit=True) as operator:
         assert await shop.relay().once() == 0
-        person.execute("ROLLBACK PREPARED 'a relay that was killed'")
+        operator.execute("ROLLBACK PREPARED 'a relay that was killed'")
     with psycopg.connect(shop.database) as other:
         assert other.execute(LOCK, {"participant": "another"}).fetchall() == [(True,)]
         assert await shop.relay().once() == 1
@@ -133,10 +133,10 @@ async def test_brokers_that_are_away_are_waited_for(
         await until_published(shop.database)
         await settled(shop.servers)
         await asyncio.to_thread(broker.stop)
-        await shop.send(topic, sent[2:4])  # nobody who sends has to wait
+        await shop.send(topic, sent[2:4])  # senders are not blocked
         with pytest.raises(TransactionError, match="events"):
             async with asyncio.timeout(SECONDS_MAX):
-                while True:  # until it is not the other one that is at work
+                while True:  # until this relay gets the lock
                     assert await shop.relay().once() == 0
         await asyncio.to_thread(broker.start)
         await shop.send(topic, sent[4:])
@@ -157,13 +157,13 @@ async def test_a_row_that_cannot_go_holds_its_topic_and_no_other(
         await shop.events.send(topic, b"1", b"key")
         await shop.events.send(narrow, b"1", b"key")
         await shop.events.send(topic, b"2", b"key")
-    mine = shop.relay()
+    worker = shop.relay()
     async with asyncio.timeout(SECONDS_MAX):
-        assert await mine.once() == 4
+        assert await worker.once() == 4
     first = query(shop.database, f"SELECT min(id) FROM {TABLE}")[0][0]
-    ((held, why),) = mine.held.items()
-    assert held == first and "max.message.bytes" in why
-    warned = [each.getMessage() for each in caplog.records if each.name == "syncpoint.relay"]
+    ((held, reason),) = worker.held.items()
+    assert held == first and "max.message.bytes" in reason
+    warned = [record.getMessage() for record in caplog.records if record.name == "syncpoint.relay"]
     assert len(warned) == 1 and f"row {first} of {TABLE} cannot be published" in warned[0]
     await check_exactly_once(shop.servers, topic, [("key", number) for number in range(3)])
     await check_exactly_once(shop.servers, narrow, [("key", 0)])
@@ -179,18 +179,18 @@ async def test_a_held_row_is_tried_again_until_the_cause_is_mended(
     monkeypatch.setattr(relay, "MAX_ROW_BACKOFF", 0.05)
     missing = f"{topic}-too"
     await shop.send(missing, [("key", 1), ("key", 2)])
-    mine = shop.relay()
-    async with working(mine), asyncio.timeout(SECONDS_MAX):
-        while not mine.held:
+    worker = shop.relay()
+    async with working(worker), asyncio.timeout(SECONDS_MAX):
+        while not worker.held:
             await asyncio.sleep(0.01)
-        assert "UNKNOWN_TOPIC_OR_PARTITION" in "".join(mine.held.values())
+        assert "UNKNOWN_TOPIC_OR_PARTITION" in "".join(worker.held.values())
         await shop.send(missing, [("key", 3)])
         await shop.send(topic, [("key", 9)])
         while len(rows(shop.database)) > 3:
             await asyncio.sleep(0.01)
         await asyncio.to_thread(broker.create_topic, missing)
         await until_published(shop.database)
-        while mine.held:
+        while worker.held:
             await asyncio.sleep(0.01)
     await check_exactly_once(shop.servers, missing, [("key", 1), ("key", 2), ("key", 3)])
 
@@ -198,9 +198,9 @@ async def test_a_held_row_is_tried_again_until_the_cause_is_mended(
 async def test_a_partition_that_is_not_there_names_its_row(shop: Shop, topic: str) -> None:
     async with shop.coordinator.transaction():
         await shop.events.send(topic, b"1", partition=7)
-    mine = shop.relay()
-    assert await mine.once() == 0
-    assert ["no partition 7" in why for why in mine.held.values()] == [True]
+    worker = shop.relay()
+    assert await worker.once() == 0
+    assert ["no partition 7" in reason for reason in worker.held.values()] == [True]
 
 
 async def test_rows_of_another_participant_are_left_alone(shop: Shop, topic: str) -> None:
@@ -211,22 +211,22 @@ async def test_rows_of_another_participant_are_left_alone(shop: Shop, topic: str
 
 
 async def test_a_transaction_that_commits_late_is_not_passed_over(shop: Shop, topic: str) -> None:
-    began, goes_on = asyncio.Event(), asyncio.Event()
+    started, may_continue = asyncio.Event(), asyncio.Event()
 
     async def slow() -> None:
         async with shop.coordinator.transaction():
             await shop.events.send(topic, b"1", b"slow")
-            began.set()
-            await goes_on.wait()
+            started.set()
+            await may_continue.wait()
 
     task = asyncio.create_task(slow())
-    await began.wait()
+    await started.wait()
     await shop.send(topic, [("quick", 2)])
-    mine = shop.relay()
-    assert await mine.once() == 1
-    goes_on.set()
+    worker = shop.relay()
+    assert await worker.once() == 1
+    may_continue.set()
     await task
-    assert await mine.once() == 1
+    assert await worker.once() == 1
     await check_exactly_once(shop.servers, topic, [("slow", 1), ("quick", 2)])
 
 

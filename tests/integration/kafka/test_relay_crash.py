@@ -1,6 +1,6 @@
-"""A relay is killed at every effect boundary of its transaction; another one goes on.
+"""A relay is killed at every effect boundary of its transaction, and another one takes over.
 
-Whatever the point, a reader of committed records gets every row exactly once and in order.
+At every point, consumers get each row exactly once and in order.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ SERVICE_POINTS = [("decide:before", False), ("decide:after", True), ("commit:aft
 
 
 class Street:
-    """A shop, another relay, and one that is to be killed; all share a log."""
+    """A shop, a relay to kill and its successor, all sharing one log."""
 
     def __init__(
         self, database: str, broker: Brokers, topic: str, relays: Relays, log: str

@@ -1,4 +1,4 @@
-"""What one branch sends: it is at the brokers before the vote, in order, all of it or none."""
+"""A branch's records reach the brokers before the vote, in order and atomically."""
 
 from __future__ import annotations
 
@@ -53,15 +53,15 @@ async def test_a_record_can_be_awaited_in_the_body(store: Store) -> None:
 
 async def test_a_short_transaction_sends_each_request_once(store: Store) -> None:
     async with store.coordinator.transaction(timeout=20):
-        for partition in range(3):  # a new one may not know for a moment that it leads
+        for partition in range(3):  # a new partition's leader may not be ready yet
             await store.events.send(store.topic, b"warm", partition=partition)
     requests = Requests()
     requests.watch(store.events)
     async with store.coordinator.transaction(timeout=20):
         for number in range(30):
             await store.events.send(store.topic, b"x", key=str(number).encode())
-    of_others = ("ListTransactions", "DescribeTransactions", "Metadata", "FindCoordinator")
-    sent = [name for name in requests.names if name not in of_others]
+    unrelated = ("ListTransactions", "DescribeTransactions", "Metadata", "FindCoordinator")
+    sent = [name for name in requests.names if name not in unrelated]
     assert sent == ["InitProducerId", "AddPartitionsToTxn", "Produce", "EndTxn"]
 
 
@@ -71,8 +71,10 @@ async def test_a_key_goes_where_other_clients_put_it(store: Store) -> None:
         ours = [await store.events.send(store.topic, b"ours", key=key) for key in keys]
     async with AIOKafkaProducer(bootstrap_servers=store.servers) as producer:
         theirs = [await producer.send_and_wait(store.topic, b"theirs", key=key) for key in keys]
-    assert [each.result().partition for each in ours] == [each.partition for each in theirs]
-    assert len({each.partition for each in theirs}) == 3
+    assert [sent_record.result().partition for sent_record in ours] == [
+        sent_record.partition for sent_record in theirs
+    ]
+    assert len({sent_record.partition for sent_record in theirs}) == 3
 
 
 @pytest.mark.parametrize("compression", [None, "gzip"])
@@ -91,13 +93,13 @@ async def test_many_batches_of_records_keep_their_order(
     by_key: defaultdict[bytes, list[bytes]] = defaultdict(list)
     for record in records:
         by_key[record.key].append(record.value)
-    assert all(found == sorted(found) for found in by_key.values())
+    assert all(received == sorted(received) for received in by_key.values())
 
 
 async def test_records_without_a_key_share_a_batch(store: Store) -> None:
     async with store.coordinator.transaction(timeout=20):
         sent = [await store.events.send(store.topic, b"x") for _ in range(50)]
-    assert len({each.result().partition for each in sent}) == 1
+    assert len({sent_record.result().partition for sent_record in sent}) == 1
 
 
 async def test_tasks_of_a_transaction_send_side_by_side(store: Store) -> None:
@@ -107,8 +109,8 @@ async def test_tasks_of_a_transaction_send_side_by_side(store: Store) -> None:
     async with store.coordinator.transaction(timeout=20) as transaction:
         await asyncio.gather(*(one(number) for number in range(100)))
         assert len(transaction._driver.core.branches) == 1
-    found = values(await read_committed(store.servers, store.topic))
-    assert found == {str(number) for number in range(100)}
+    received = values(await read_committed(store.servers, store.topic))
+    assert received == {str(number) for number in range(100)}
 
 
 async def test_a_batch_is_sent_as_it_was_filled(store: Store) -> None:
@@ -122,7 +124,9 @@ async def test_a_batch_is_sent_as_it_was_filled(store: Store) -> None:
         assert empty.result() is None
     records = await read_committed(store.servers, store.topic)
     assert len(records) == batch.record_count() > 100
-    assert {(each.partition, each.key, each.timestamp) for each in records} == {(1, b"k", 5)}
+    assert {(record.partition, record.key, record.timestamp) for record in records} == {
+        (1, b"k", 5)
+    }
     assert sent.result().offset == 0
 
 
@@ -134,8 +138,8 @@ async def test_batches_and_records_keep_the_order_of_their_calls(store: Store) -
             batch.append(value=b"%d b" % number)
             batch.append(value=b"%d c" % number)
             last = await store.events.send_batch(batch, store.topic, partition=0)
-    found = [record.value for record in await read_committed(store.servers, store.topic)]
-    assert found == sorted(found) and len(found) == 12
+    received = [record.value for record in await read_committed(store.servers, store.topic)]
+    assert received == sorted(received) and len(received) == 12
     assert last.result().offset == 10
 
 
@@ -153,7 +157,7 @@ async def test_nothing_is_seen_of_what_was_aborted(store: Store) -> None:
 
 
 async def test_a_producer_that_others_use_is_told_apart(broker: Brokers) -> None:
-    """Two branches in two partitions at once: an end of the one does not end the other."""
+    """Two branches write to two partitions concurrently, and complete independently."""
     store = Store(broker.bootstrap_servers, new_topic(broker, 2))
     async with store.coordinator:
         async with store.coordinator.transaction(timeout=20):
@@ -168,8 +172,8 @@ async def test_a_producer_that_others_use_is_told_apart(broker: Brokers) -> None
 async def test_a_linger_of_a_second_does_not_hold_the_vote_up(broker: Brokers) -> None:
     store = Store(broker.bootstrap_servers, new_topic(broker), linger_ms=60_000)
     async with store.coordinator:
-        began = time.monotonic()
+        started = time.monotonic()
         async with store.coordinator.transaction(timeout=30):
             await store.events.send(store.topic, b"one")
-        assert time.monotonic() - began < 20
+        assert time.monotonic() - started < 20
     assert values(await read_committed(store.servers, store.topic)) == {"one"}

@@ -1,4 +1,4 @@
-"""Files of logs, made and looked into, and processes that are killed at every step of a work."""
+"""Helpers that create and inspect SQLite log files, and kill a process at each of its steps."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ AUDITED = frozenset({"os.link", "os.rename", "os.remove", "os.mkdir", "os.chmod"
 
 
 def edit(path: Path, *statements: str) -> None:
-    """Change a log's file behind its back; no log has it open."""
+    """Run SQL directly on a log file that is not open."""
     connection = apsw.Connection(str(path))
     for statement in statements:
         connection.execute(statement)
     connection.close()
 
 
-def ask(path: Path, question: str) -> Any:
-    """The answer of SQLite itself, without a log."""
+def ask(path: Path, statement: str) -> Any:
+    """Query the file directly, bypassing the log."""
     connection = apsw.Connection(str(path))
     try:
-        return connection.execute(question).get
+        return connection.execute(statement).get
     finally:
         connection.close()
 
@@ -46,60 +46,64 @@ def with_log(path: Path, use: Callable[[Place, Any], Awaitable[_Result]]) -> _Re
     """Open the log, use it, and close it."""
 
     async def run() -> _Result:
-        place = Place(lambda: SQLiteLog(path))
+        harness = Place(lambda: SQLiteLog(path))
         try:
-            return await use(place, await place.open())
+            return await use(harness, await harness.open())
         finally:
-            await place.close()
+            await harness.close()
 
     return asyncio.run(run())
 
 
 def identity_of(path: Path) -> LogIdentity:
-    async def tell(place: Place, log: SQLiteLog) -> LogIdentity:
+    async def read(harness: Place, log: SQLiteLog) -> LogIdentity:
         return await log.open()
 
-    return with_log(path, tell)
+    return with_log(path, read)
 
 
 def make(path: Path, commits: int = 3, aborts: int = 1) -> list[TransactionId]:
-    """A log with unfinished commits, the last of which has a claim, and aborts after them."""
+    """Create a log with unfinished commits, the last with a claim, followed by aborts."""
 
-    async def fill(place: Place, log: SQLiteLog) -> list[TransactionId]:
-        ids = [place.draw() for _ in range(commits + aborts)]
-        decisions = [place.commit(each, "orders", "stock") for each in ids[:commits]]
+    async def fill(harness: Place, log: SQLiteLog) -> list[TransactionId]:
+        ids = [harness.draw() for _ in range(commits + aborts)]
+        decisions = [
+            harness.commit(transaction, "orders", "stock") for transaction in ids[:commits]
+        ]
         decisions += [ABORT] * aborts
         proposals = [
-            Proposal(each, decision, (KEY,) if number == commits - 1 else (), b"result")
-            for number, (each, decision) in enumerate(zip(ids, decisions, strict=True))
+            Proposal(transaction, decision, (KEY,) if number == commits - 1 else (), b"result")
+            for number, (transaction, decision) in enumerate(zip(ids, decisions, strict=True))
         ]
-        await asyncio.gather(*(log.propose(each) for each in proposals))
+        await asyncio.gather(*(log.propose(proposal) for proposal in proposals))
         return ids
 
     return with_log(path, fill)
 
 
 def records_of(path: Path) -> tuple[DecisionRecord | UndecodableRecord, ...]:
-    async def scan(place: Place, log: SQLiteLog) -> tuple[DecisionRecord | UndecodableRecord, ...]:
+    async def scan(
+        harness: Place, log: SQLiteLog
+    ) -> tuple[DecisionRecord | UndecodableRecord, ...]:
         return (await log.scan(None, 10_000, unfinished_only=False)).records
 
     return with_log(path, scan)
 
 
 def horizon_of(path: Path) -> TransactionId:
-    async def read(place: Place, log: SQLiteLog) -> TransactionId:
+    async def read(harness: Place, log: SQLiteLog) -> TransactionId:
         return (await log.read(id_floor(0))).horizon
 
     return with_log(path, read)
 
 
 async def above_all(log: SQLiteLog) -> TransactionId:
-    """An id later than all that `make` draws."""
+    """Return an id later than all those that `create_log` generates."""
     return id_floor((await log.open()).created_ms + 60_000)
 
 
 def start_child(work: Callable[[], object]) -> int:
-    """Run in a forked process, which is told by its number. Nothing of SQLite is open here."""
+    """Run `work` in a forked process and return its pid. No SQLite connection may be open."""
     child = os.fork()
     if child == 0:
         try:
@@ -112,15 +116,15 @@ def start_child(work: Callable[[], object]) -> int:
 
 
 def end_of(child: int) -> int:
-    """Wait for it: 0 when it came to its end, 1 when it raised, -9 when it was killed."""
+    """Return the child's exit code: 0 on success, 1 if it raised, -9 if it was killed."""
     _, status = os.waitpid(child, 0)
     return os.waitstatus_to_exitcode(status)
 
 
 def in_child(work: Callable[[], object], kill_before: int) -> int:
-    """Run in a child that is killed before one of its steps, and wait for it.
+    """Run `work` in a child that is killed before step `kill_before`; return its exit code.
 
-    A step is what may change something: names of files, and SQL that does not only read.
+    A step is a file system change or an SQL statement that may write.
     """
 
     def killed() -> None:
@@ -131,13 +135,13 @@ def in_child(work: Callable[[], object], kill_before: int) -> int:
 
 
 def _kill_before(step: int) -> None:
-    left = step
+    remaining = step
 
     def count() -> bool:
-        nonlocal left
-        if left == 0:
+        nonlocal remaining
+        if remaining == 0:
             os.kill(os.getpid(), signal.SIGKILL)
-        left -= 1
+        remaining -= 1
         return True
 
     def traced(cursor: object, statement: str, bindings: object) -> bool:

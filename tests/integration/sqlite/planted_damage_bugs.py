@@ -1,6 +1,6 @@
-"""Mistakes in how an SQLite log treats records that it cannot read, each found by a named check.
+"""Planted bugs in the handling of unreadable SQLite records, each detected by a named check.
 
-Each is a function that plants it, given pytest's `monkeypatch`.
+Each function installs its bug with pytest's `monkeypatch`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def proposes_anew(patch: pytest.MonkeyPatch) -> None:
 
 
 def refuses_below_the_horizon(patch: pytest.MonkeyPatch) -> None:
-    """It is presumed absent only where the horizon decides."""
+    """An unreadable record is presumed absent only below the horizon."""
     read = SQLiteStore.read
 
     def planted(self: SQLiteStore, key: bytes) -> RecordRow | None:
@@ -117,10 +117,10 @@ def holds_up_forgetting(patch: pytest.MonkeyPatch) -> None:
             "WHERE id < ? AND unfinished = 0 ORDER BY id LIMIT ?",
             (self._horizon, limit),
         )
-        gone = [row for row in (RecordRow(*each) for each in rows) if _is_readable(row)]
-        for row in gone:
+        purged = [row for row in (RecordRow(*values) for values in rows) if _is_readable(row)]
+        for row in purged:
             self._connection.execute("DELETE FROM record WHERE id = ?", (row.id,))
-        return len(gone)
+        return len(purged)
 
     patch.setattr(SQLiteStore, "_forget_records", planted)
 
@@ -129,7 +129,7 @@ def checksum_is_not_compared(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(codec, "_has_bad_checksum", lambda data, transaction: False)
 
 
-def marks_of_strangers_count(patch: pytest.MonkeyPatch) -> None:
+def accepts_foreign_marks(patch: pytest.MonkeyPatch) -> None:
     """A changed list of open branches makes a branch count as ended."""
     decoded = log.decode_row
 
@@ -145,14 +145,14 @@ def marks_of_strangers_count(patch: pytest.MonkeyPatch) -> None:
 
 
 BUGS: dict[Bug, str] = {
-    proposes_anew: "it_is_never_decided_again",
-    refuses_below_the_horizon: "it_is_never_decided_again",
-    reads_absence: "reading_it_is_an_error_and_not_absence",
-    reads_an_abort: "reading_it_is_an_error_and_not_absence",
-    stops_the_scan: "scans_show_it_and_all_others",
-    is_passed_over_by_scans: "scans_show_it_and_all_others",
-    is_forgotten: "it_is_never_deleted_and_holds_up_no_other",
-    holds_up_forgetting: "it_is_never_deleted_and_holds_up_no_other",
-    checksum_is_not_compared: "reading_it_is_an_error_and_not_absence",
-    marks_of_strangers_count: "reading_it_is_an_error_and_not_absence",
+    proposes_anew: "unreadable_record_is_never_decided_again",
+    refuses_below_the_horizon: "unreadable_record_is_never_decided_again",
+    reads_absence: "unreadable_record_is_an_error_and_not_absent",
+    reads_an_abort: "unreadable_record_is_an_error_and_not_absent",
+    stops_the_scan: "scans_include_unreadable_record",
+    is_passed_over_by_scans: "scans_include_unreadable_record",
+    is_forgotten: "purge_skips_unreadable_record",
+    holds_up_forgetting: "purge_skips_unreadable_record",
+    checksum_is_not_compared: "unreadable_record_is_an_error_and_not_absent",
+    accepts_foreign_marks: "unreadable_record_is_an_error_and_not_absent",
 }

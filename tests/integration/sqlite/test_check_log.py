@@ -1,4 +1,4 @@
-"""What `syncpoint check` finds in an SQLite log, and that looking leaves it as it was."""
+"""Findings of `syncpoint check` for an SQLite log; checking leaves the log unchanged."""
 
 from __future__ import annotations
 
@@ -39,18 +39,18 @@ def path(tmp_path: Path) -> Path:
 
 
 def look(path: Path, settings: Settings | None = None) -> dict[str, Finding]:
-    found = check_log(path, settings or Settings()).findings
-    assert len({each.subject for each in found}) == len(found)
-    assert all(each.fix or each.level is OK for each in found)
-    return {each.subject: each for each in found}
+    findings = check_log(path, settings or Settings()).findings
+    assert len({finding.subject for finding in findings}) == len(findings)
+    assert all(finding.fix or finding.level is OK for finding in findings)
+    return {finding.subject: finding for finding in findings}
 
 
-def wrong(found: dict[str, Finding]) -> set[str]:
-    return {each.subject for each in found.values() if each.level is MUST}
+def wrong(findings: dict[str, Finding]) -> set[str]:
+    return {finding.subject for finding in findings.values() if finding.level is MUST}
 
 
 def edit(path: Path, *statements: str) -> None:
-    """Change a file behind the log's back; nobody has it open."""
+    """Run SQL directly on a log file that is not open."""
     connection = apsw.Connection(str(path))
     for statement in statements:
         connection.execute(statement)
@@ -58,9 +58,9 @@ def edit(path: Path, *statements: str) -> None:
 
 
 def contents(directory: Path) -> dict[str, bytes]:
-    """Every file but `-shm`, in which SQLite notes who reads."""
-    files = (each for each in directory.iterdir() if each.is_file())
-    return {each.name: each.read_bytes() for each in files if not each.name.endswith("-shm")}
+    """Return the contents of every file except `-shm`, where SQLite tracks readers."""
+    files = (entry for entry in directory.iterdir() if entry.is_file())
+    return {entry.name: entry.read_bytes() for entry in files if not entry.name.endswith("-shm")}
 
 
 async def create(path: Path) -> LogId:
@@ -70,16 +70,16 @@ async def create(path: Path) -> LogId:
     return identity.id
 
 
-async def commit(log: SQLiteLog, identity: LogId, born_ms: int) -> None:
-    """An unfinished commit."""
-    transaction = id_floor(born_ms)
+async def commit(log: SQLiteLog, identity: LogId, created_ms: int) -> None:
+    """Record an unfinished commit."""
+    transaction = id_floor(created_ms)
     branch = Branch(Xid(identity, MemberId("0" * 16), transaction, BranchId("0" * 16)), "accounts")
     await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, (branch,))))
 
 
 async def test_a_log_that_is_not_there_yet_is_not_created(path: Path) -> None:
-    found = look(path)
-    assert wrong(found) == set() and "not there yet" in found["file"].message
+    findings = look(path)
+    assert wrong(findings) == set() and "not there yet" in findings["file"].message
     assert list(path.parent.iterdir()) == []
 
 
@@ -88,7 +88,7 @@ async def test_a_closed_log_is_read_and_left_as_it_was(path: Path) -> None:
     before = contents(path.parent)
     checked = check_log(path, Settings())
     assert checked.log == identity
-    assert {each.level for each in checked.findings} == {OK}
+    assert {finding.level for finding in checked.findings} == {OK}
     assert contents(path.parent) == before
     assert await create(path) == identity
 
@@ -114,11 +114,14 @@ async def test_what_is_left_unfinished_for_long(path: Path) -> None:
     await commit(log, identity, two_hours_ago)
     await log.report(Incident("gid", "accounts", None, "prepared", two_hours_ago))
     await log.close()
-    found = look(path)
-    assert wrong(found) == set()
-    assert found["unfinished"].level is found["incidents"].level is NOTE
-    assert "1 decisions" in found["unfinished"].message and "2:00:" in found["unfinished"].message
-    assert "syncpoint recover" in found["unfinished"].fix
+    findings = look(path)
+    assert wrong(findings) == set()
+    assert findings["unfinished"].level is findings["incidents"].level is NOTE
+    assert (
+        "1 decisions" in findings["unfinished"].message
+        and "2:00:" in findings["unfinished"].message
+    )
+    assert "syncpoint recover" in findings["unfinished"].fix
     assert look(path, Settings(timeout_max=8000))["unfinished"].level is OK
 
 
@@ -128,8 +131,8 @@ async def test_a_clock_behind_the_horizon(path: Path) -> None:
     await log.open()
     await log.raise_horizon(id_floor(time.time_ns() // 1_000_000 + 3_600_000))
     await log.close()
-    found = look(path)
-    assert wrong(found) == {"clock"} and "behind the log's horizon" in found["clock"].message
+    findings = look(path)
+    assert wrong(findings) == {"clock"} and "behind the log's horizon" in findings["clock"].message
 
 
 def test_a_missing_directory_and_a_directory(path: Path) -> None:
@@ -154,9 +157,9 @@ async def test_files_that_are_not_as_they_must_be(
         await create(path)
     edit(path, *statements)
     before = contents(path.parent)
-    found = look(path)
-    told = found["durability"] if "journal" in said else found["file"]
-    assert said in told.message and told.level is (NOTE if "journal" in said else MUST)
+    findings = look(path)
+    finding = findings["durability"] if "journal" in said else findings["file"]
+    assert said in finding.message and finding.level is (NOTE if "journal" in said else MUST)
     assert contents(path.parent) == before
 
 
@@ -169,7 +172,7 @@ def test_what_is_no_database(path: Path) -> None:
 
 @contextmanager
 def as_nobody() -> Iterator[None]:
-    """Root may do everything: look with another user's rights."""
+    """Switch to an unprivileged user, since root passes all permission checks."""
     user = os.geteuid()
     if user == 0:
         os.seteuid(pwd.getpwnam("nobody").pw_uid)
@@ -188,10 +191,10 @@ async def test_rights_that_are_missing(tmp_path: Path) -> None:
         os.chmod(path, 0o444)
         os.chmod(public, 0o555)
         with as_nobody():
-            found = look(path)
-        assert "rights" in wrong(found)
-        told = found["rights"].message
-        assert f"{path}, " in told and told.endswith(str(public)) and ".lock" in told
+            findings = look(path)
+        assert "rights" in wrong(findings)
+        message = findings["rights"].message
+        assert f"{path}, " in message and message.endswith(str(public)) and ".lock" in message
         assert look(path)["rights"].level is (OK if os.geteuid() == 0 else MUST)
     finally:
         os.chmod(public, 0o755)

@@ -1,4 +1,4 @@
-"""What callers ask of the log in a file at the same time shares its writes, and none is lost."""
+"""Concurrent calls on an SQLite log share its writes, and none is lost."""
 
 from __future__ import annotations
 
@@ -20,27 +20,31 @@ def place(tmp_path: Path) -> Place:
 
 
 def ask(log: SQLiteLog, ids: Sequence[TransactionId]) -> list[asyncio.Future[ProposalResult]]:
-    return [log.propose(Proposal(each, ABORT)) for each in ids]
+    return [log.propose(Proposal(transaction, ABORT)) for transaction in ids]
 
 
-async def opened(place: Place) -> tuple[SQLiteLog, list[TransactionId]]:
-    log = await place.open()
+async def opened(harness: Place) -> tuple[SQLiteLog, list[TransactionId]]:
+    log = await harness.open()
     assert isinstance(log, SQLiteLog)
-    return log, [place.draw() for _ in range(100)]
+    return log, [harness.draw() for _ in range(100)]
 
 
-async def all_stand(place: Place, ids: Sequence[TransactionId]) -> None:
-    """In the file, as who opens it later reads it."""
-    log = await place.open()
-    assert [(await log.read(each)).record is not None for each in ids] == [True] * len(ids)
-    await place.close()
+async def all_stand(harness: Place, ids: Sequence[TransactionId]) -> None:
+    """Assert that a newly opened handle finds all the records."""
+    log = await harness.open()
+    assert [(await log.read(transaction)).record is not None for transaction in ids] == [
+        True
+    ] * len(ids)
+    await harness.close()
 
 
 async def test_what_is_asked_during_a_write_shares_the_next_one(place: Place) -> None:
     log, ids = await opened(place)
     before = log.statistics.write_transactions
-    assert all(stands(each).created for each in await asyncio.gather(*ask(log, ids)))
-    assert log.statistics.write_transactions - before == 2, "the first one waits for nobody"
+    assert all(stands(result).created for result in await asyncio.gather(*ask(log, ids)))
+    assert log.statistics.write_transactions - before == 2, (
+        "the first proposal is written without delay"
+    )
     await place.close()
 
 
@@ -49,15 +53,15 @@ async def test_closing_waits_for_what_waits_for_others(place: Place) -> None:
     await asyncio.gather(*ask(log, ids[:50]))
     waiting = ask(log, ids[50:])
     await log.close()
-    assert all(each.done() and stands(each.result()).created for each in waiting)
+    assert all(future.done() and stands(future.result()).created for future in waiting)
     await all_stand(place, ids)
 
 
 async def test_what_was_asked_is_written_though_its_caller_went(place: Place) -> None:
     log, ids = await opened(place)
     await asyncio.gather(*ask(log, ids[:50]))
-    for each in ask(log, ids[50:]):
-        each.cancel()
+    for future in ask(log, ids[50:]):
+        future.cancel()
     await place.close()
     await all_stand(place, ids)
 
@@ -66,7 +70,7 @@ def test_one_log_on_several_event_loops_in_turn(place: Place) -> None:
     log, ids = asyncio.run(opened(place))
 
     async def propose(part: Sequence[TransactionId]) -> None:
-        assert all(stands(each).created for each in await asyncio.gather(*ask(log, part)))
+        assert all(stands(result).created for result in await asyncio.gather(*ask(log, part)))
 
     asyncio.run(propose(ids[:50]))
     asyncio.run(propose(ids[50:]))

@@ -1,4 +1,4 @@
-"""`syncpoint log backup`: beside services, of one moment, whole or not there."""
+"""`syncpoint log backup` is online, consistent and atomic."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ from tests.integration.sqlite.log_files import (
 )
 
 
-def silent(done: int, of: int) -> None:
-    """Nobody watches."""
+def silent(done: int, total: int) -> None:
+    """Ignore progress reports."""
 
 
 @pytest.fixture
@@ -60,15 +60,15 @@ def config(tmp_path: Path, path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_it_is_one_file_with_all_that_the_log_holds(path: Path, target: Path) -> None:
     ids = make(path, commits=3, aborts=1)
     before = path.read_bytes()
-    found = back_up(path, target, force=False, progress=silent)
+    summary = back_up(path, target, force=False, progress=silent)
     assert path.read_bytes() == before
     assert sorted(os.listdir(path.parent)) == ["log.db", "log.db.lock"]
     assert os.listdir(target.parent) == ["backup.db"]
     assert target.stat().st_mode & 0o777 == 0o600
     identity = identity_of(path)
-    assert (found.log, found.version, found.records) == (identity.id, schema.VERSION, 4)
-    assert found.unfinished == 3 and found.newest_ms >= identity.created_ms + 4
-    assert [each.transaction for each in records_of(target)] == ids
+    assert (summary.log, summary.version, summary.records) == (identity.id, schema.VERSION, 4)
+    assert summary.unfinished == 3 and summary.newest_ms >= identity.created_ms + 4
+    assert [record.transaction for record in records_of(target)] == ids
     assert records_of(target) == records_of(path)
     assert identity_of(target) == identity
 
@@ -76,12 +76,12 @@ def test_it_is_one_file_with_all_that_the_log_holds(path: Path, target: Path) ->
 def check_holds_what_stands_only_in_the_write_ahead_log(path: Path, target: Path) -> None:
     make(path)
     with Process("endless", path, 0) as process:
-        answered = [int(process.line().split()[0]) for _ in range(20)]
+        acknowledged = [int(process.line().split()[0]) for _ in range(20)]
     assert path.with_name("log.db-wal").stat().st_size > 0, "it was killed"
     back_up(path, target, force=False, progress=silent)
-    standing = {each.transaction for each in records_of(target)}
+    stored = {record.transaction for record in records_of(target)}
     identity = identity_of(target)
-    assert standing >= {transaction_id(identity, number) for number in answered}
+    assert stored >= {transaction_id(identity, number) for number in acknowledged}
 
 
 def check_killed_at_any_step_it_is_whole_or_not_there(path: Path, target: Path) -> None:
@@ -90,8 +90,8 @@ def check_killed_at_any_step_it_is_whole_or_not_there(path: Path, target: Path) 
     seen = set()
 
     def prepare() -> Callable[[], object]:
-        for each in target.parent.iterdir():
-            each.unlink()
+        for entry in target.parent.iterdir():
+            entry.unlink()
         return lambda: back_up(path, target, force=False, progress=silent)
 
     def check() -> None:
@@ -156,28 +156,28 @@ def test_services_go_on_while_it_is_made_and_it_is_of_one_moment(
         before = {int(process.line().split()[0]) for _ in range(30)}
         meanwhile: list[int] = []
 
-        def progress(done: int, of: int) -> None:
-            """The service commits more than the log had when its copy began, before that ends."""
-            assert 0 < done <= of
+        def progress(done: int, total: int) -> None:
+            """During the copy, let the service commit more records than the log held before."""
+            assert 0 < done <= total
             if not meanwhile:
                 records = ask(path, "SELECT count(*) FROM record")
                 while not meanwhile or meanwhile[-1] <= records:
                     meanwhile.append(int(process.line().split()[0]))
 
         back_up(path, target, force=False, progress=progress)
-    standing = {each.transaction for each in records_of(target)}
-    held = [number for number in range(10_000) if transaction_id(identity, number) in standing]
-    assert set(held) >= before, "what was answered before it began"
-    assert held == list(range(len(held))), "and nothing without what was before"
+    stored = {record.transaction for record in records_of(target)}
+    held = [number for number in range(10_000) if transaction_id(identity, number) in stored]
+    assert set(held) >= before, "all records acknowledged before the backup"
+    assert held == list(range(len(held))), "without gaps"
     assert meanwhile[-1] not in held, "and nothing that came later"
     assert ask(target, "PRAGMA integrity_check") == "ok"
 
 
-def interrupted(done: int, of: int) -> None:
+def interrupted(done: int, total: int) -> None:
     raise KeyboardInterrupt
 
 
-def terminated(done: int, of: int) -> None:
+def terminated(done: int, total: int) -> None:
     signal.raise_signal(signal.SIGINT)
 
 
@@ -227,8 +227,8 @@ def test_a_damaged_log_is_not_backed_up(path: Path, target: Path) -> None:
 
 
 def test_what_it_refuses(path: Path, target: Path, tmp_path: Path) -> None:
-    def refused(why: str, source: Path, file: Path, force: bool = False) -> None:
-        with pytest.raises(ConfigurationError, match=why):
+    def refused(match: str, source: Path, file: Path, force: bool = False) -> None:
+        with pytest.raises(ConfigurationError, match=match):
             back_up(source, file, force=force, progress=silent)
 
     refused("no decision log at", path, target)
@@ -236,8 +236,8 @@ def test_what_it_refuses(path: Path, target: Path, tmp_path: Path) -> None:
     make(path)
     refused("is no directory|there is no directory", path, tmp_path / "absent" / "backup.db")
     refused("is a directory", path, target.parent)
-    for beside in ("log.db", "log.db-wal", "log.db-shm", "log.db.lock", "log.db.members"):
-        refused("belongs to the log itself", path, path.with_name(beside), force=True)
+    for name in ("log.db", "log.db-wal", "log.db-shm", "log.db.lock", "log.db.members"):
+        refused("belongs to the log itself", path, path.with_name(name), force=True)
     link = tmp_path / "link.db"
     link.symlink_to(path)
     refused("belongs to the log itself", path, link, force=True)
@@ -255,7 +255,7 @@ def test_what_it_refuses(path: Path, target: Path, tmp_path: Path) -> None:
 
 
 def test_what_is_no_file_is_never_replaced(path: Path, target: Path) -> None:
-    """As root it once put a file in the place of a device."""
+    """Root could otherwise replace a device with a regular file."""
     make(path)
     os.mkfifo(target)
     with pytest.raises(ConfigurationError, match=r"backup\.db is a device, a pipe or a socket"):
@@ -278,15 +278,15 @@ def test_a_symbolic_link_leads_to_what_is_written(path: Path, target: Path, forc
 def test_another_file_that_appears_meanwhile_is_not_replaced(path: Path, target: Path) -> None:
     make(path)
 
-    def progress(done: int, of: int) -> None:
+    def progress(done: int, total: int) -> None:
         target.write_bytes(b"another backup")
 
-    copying_at_once, file_copy.PAGES_PER_STEP = file_copy.PAGES_PER_STEP, 2
+    pages_per_step, file_copy.PAGES_PER_STEP = file_copy.PAGES_PER_STEP, 2
     try:
         with pytest.raises(ConfigurationError, match=os.strerror(errno.EEXIST)):
             back_up(path, target, force=False, progress=progress)
     finally:
-        file_copy.PAGES_PER_STEP = copying_at_once
+        file_copy.PAGES_PER_STEP = pages_per_step
     assert target.read_bytes() == b"another backup"
 
 
@@ -297,10 +297,10 @@ def test_the_command(
     assert "nothing to back up" in capsys.readouterr().err
     make(path)
     assert main(["log", "backup", str(target)]) == 0
-    told = capsys.readouterr()
-    assert told.err == ""
-    assert "4 records" in told.out and "Of its commits 3 are unfinished" in told.out
-    assert "quarantined for a person" in told.out and "keys used since" in told.out
+    output = capsys.readouterr()
+    assert output.err == ""
+    assert "4 records" in output.out and "Of its commits 3 are unfinished" in output.out
+    assert "quarantined for an operator" in output.out and "keys used since" in output.out
     assert main(["log", "backup", str(target)]) == 2
     assert "--force" in capsys.readouterr().err
     assert main(["log", "backup", str(target), "--force", "--json"]) == 0
@@ -315,8 +315,8 @@ def test_a_log_in_memory_is_refused(
     config.write_text('cluster = "shop"\nlog = "memory:"\n')
     for command in ("backup", "restore"):
         assert main(["log", command, str(target)]) == 2
-        told = capsys.readouterr().err
-        assert told.count("\n") == 1 and "memory" in told and "sqlite:///" in told
+        error = capsys.readouterr().err
+        assert error.count("\n") == 1 and "memory" in error and "sqlite:///" in error
 
 
 def test_a_log_in_etcd_says_what_to_type(
@@ -325,5 +325,5 @@ def test_a_log_in_etcd_says_what_to_type(
     config.write_text('cluster = "shop"\nlog = "etcd://user:secret@a:2379,b:2379/shop"\n')
     for command in ("backup", "restore"):
         assert main(["log", command, str(target)]) == 2
-        told = capsys.readouterr().err
-        assert "etcdctl --endpoints a:2379 snapshot save" in told and "secret" not in told
+        error = capsys.readouterr().err
+        assert "etcdctl --endpoints a:2379 snapshot save" in error and "secret" not in error

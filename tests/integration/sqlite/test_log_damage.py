@@ -1,6 +1,6 @@
-"""A record that cannot be read parks its own transaction only; a damaged file is told with the fix.
+"""An unreadable record parks only its own transaction; a damaged file is reported with the fix.
 
-Each check is run with each kind of damage, and has to find the mistakes that are planted for it.
+Each check runs with each kind of damage, and must detect the bugs planted for it.
 """
 
 from __future__ import annotations
@@ -83,15 +83,18 @@ class Damaged:
         self.bad = {self.commit, self.abort}
         connection = apsw.Connection(str(path))
         connection.create_scalar_function("changed", changed)
-        for each in self.bad:
-            connection.execute(f"UPDATE record SET {damage} WHERE id = ?", (packed(each),))
+        for transaction in self.bad:
+            connection.execute(f"UPDATE record SET {damage} WHERE id = ?", (packed(transaction),))
         connection.close()
         self.bytes = self.stored()
 
     def stored(self) -> list[object]:
         return [
-            ask(self.path, f"SELECT hex(decision) FROM record WHERE id = x'{packed(each).hex()}'")
-            for each in sorted(self.bad)
+            ask(
+                self.path,
+                f"SELECT hex(decision) FROM record WHERE id = x'{packed(transaction).hex()}'",
+            )
+            for transaction in sorted(self.bad)
         ]
 
 
@@ -99,9 +102,9 @@ def packed(transaction: TransactionId) -> bytes:
     return bytes.fromhex(transaction.replace("-", ""))
 
 
-def changed(data: bytes, place: int) -> bytes:
-    place %= len(data)
-    return data[:place] + bytes([data[place] ^ 1]) + data[place + 1 :]
+def changed(data: bytes, index: int) -> bytes:
+    index %= len(data)
+    return data[:index] + bytes([data[index] ^ 1]) + data[index + 1 :]
 
 
 Check = Callable[[Damaged, Place, SQLiteLog], Awaitable[None]]
@@ -114,58 +117,58 @@ def check(function: Check) -> Check:
 
 
 @check
-async def it_is_never_decided_again(damaged: Damaged, place: Place, log: SQLiteLog) -> None:
+async def unreadable_record_is_never_decided_again(
+    damaged: Damaged, harness: Place, log: SQLiteLog
+) -> None:
     for horizon in (None, await above_all(log)):
         if horizon is not None:
             await log.raise_horizon(horizon)
-        for each in damaged.bad:
-            commit = place.commit(each, "orders")
+        for transaction in damaged.bad:
+            commit = harness.commit(transaction, "orders")
             for proposal in (
-                Proposal(each, ABORT),
-                Proposal(each, commit),
-                Proposal(each, commit, (OTHER_KEY,)),
-                Proposal(each, commit, (KEY,)),
+                Proposal(transaction, ABORT),
+                Proposal(transaction, commit),
+                Proposal(transaction, commit, (OTHER_KEY,)),
+                Proposal(transaction, commit, (KEY,)),
             ):
-                with pytest.raises(RecordUnreadable, match=each):
+                with pytest.raises(RecordUnreadable, match=transaction):
                     await log.propose(proposal)
     assert (await log.read_key(OTHER_KEY)).holder is None
-    for each in set(damaged.ids) - damaged.bad:
-        assert not stands(await log.propose(Proposal(each, ABORT))).created
+    for transaction in set(damaged.ids) - damaged.bad:
+        assert not stands(await log.propose(Proposal(transaction, ABORT))).created
 
 
 @check
-async def reading_it_is_an_error_and_not_absence(
-    damaged: Damaged, place: Place, log: SQLiteLog
+async def unreadable_record_is_an_error_and_not_absent(
+    damaged: Damaged, harness: Place, log: SQLiteLog
 ) -> None:
-    for each in damaged.ids:
-        if each in damaged.bad:
-            with pytest.raises(RecordUnreadable, match=each):
-                await log.read(each)
+    for transaction in damaged.ids:
+        if transaction in damaged.bad:
+            with pytest.raises(RecordUnreadable, match=transaction):
+                await log.read(transaction)
         else:
-            assert (await log.read(each)).record is not None
+            assert (await log.read(transaction)).record is not None
 
 
 @check
-async def scans_show_it_and_all_others(damaged: Damaged, place: Place, log: SQLiteLog) -> None:
+async def scans_include_unreadable_record(damaged: Damaged, harness: Place, log: SQLiteLog) -> None:
     page = await log.scan(None, 100, unfinished_only=False)
-    assert [each.transaction for each in page.records] == damaged.ids
-    unreadable = [each for each in page.records if isinstance(each, UndecodableRecord)]
-    assert {each.transaction for each in unreadable} == damaged.bad
-    assert all(each.transaction in each.reason for each in unreadable)
+    assert [record.transaction for record in page.records] == damaged.ids
+    unreadable = [record for record in page.records if isinstance(record, UndecodableRecord)]
+    assert {record.transaction for record in unreadable} == damaged.bad
+    assert all(record.transaction in record.reason for record in unreadable)
     unfinished = (await log.scan(None, 100)).records
-    assert [each.transaction for each in unfinished] == damaged.ids[:COMMITS]
+    assert [record.transaction for record in unfinished] == damaged.ids[:COMMITS]
 
 
 @check
-async def it_is_never_deleted_and_holds_up_no_other(
-    damaged: Damaged, place: Place, log: SQLiteLog
-) -> None:
+async def purge_skips_unreadable_record(damaged: Damaged, harness: Place, log: SQLiteLog) -> None:
     records = (await log.scan(None, 100)).records
     marks = [
-        CompletionMark(each.transaction, branch.id)
-        for each in records
-        if isinstance(each, DecisionRecord)
-        for branch in each.decision.branches
+        CompletionMark(record.transaction, branch.id)
+        for record in records
+        if isinstance(record, DecisionRecord)
+        for branch in record.decision.branches
     ]
     await log.finish(marks)
     horizon = await above_all(log)
@@ -174,7 +177,7 @@ async def it_is_never_deleted_and_holds_up_no_other(
     forgotten = [await log.forget(1, claims_before_ms=1 << 46) for _ in range(readable + 1)]
     assert sum(forgotten) == readable, "the damaged abort is among the oldest"
     page = await log.scan(None, 100)
-    assert {each.transaction for each in page.records} == damaged.bad, "it is shown from now on"
+    assert {record.transaction for record in page.records} == damaged.bad, "it is shown from now on"
     await log.register("billing", "system 9", 1)
 
 
@@ -182,7 +185,7 @@ async def it_is_never_deleted_and_holds_up_no_other(
 def test_a_record_that_cannot_be_read(tmp_path: Path, sound: Sound, damage: str) -> None:
     for name, function in CHECKS.items():
         damaged = Damaged(tmp_path / f"{name}.db", sound, DAMAGES[damage])
-        with_log(damaged.path, lambda place, log: function(damaged, place, log))  # noqa: B023
+        with_log(damaged.path, lambda harness, log: function(damaged, harness, log))  # noqa: B023
         assert damaged.stored() == damaged.bytes, "nothing was written over it"
 
 
@@ -190,17 +193,17 @@ def test_a_record_that_cannot_be_read(tmp_path: Path, sound: Sound, damage: str)
 def test_the_checks_find_a_log_where(
     tmp_path: Path, sound: Sound, bug: Bug, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wrong = {"marks_of_strangers_count": "open branches of another"}
+    wrong = {"accepts_foreign_marks": "open branches of another"}
     damage = DAMAGES[wrong.get(bug.__name__, "one changed bit")]
     damaged = Damaged(tmp_path / "log.db", sound, damage)
     function = CHECKS[BUGS[bug]]
     bug(monkeypatch)
     with pytest.raises((AssertionError, LogUnavailable, pytest.fail.Exception)):
-        with_log(damaged.path, lambda place, log: function(damaged, place, log))
+        with_log(damaged.path, lambda harness, log: function(damaged, harness, log))
 
 
 class Left:
-    """What a dead service left prepared: decided commits, and a branch that outlived its abort."""
+    """Prepared branches of a dead service: decided commits, and one that outlived its abort."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -230,8 +233,8 @@ class Left:
 
     def damage(self, *which: int) -> set[TransactionId]:
         bad = {self.ids[number] for number in which}
-        for each in bad:
-            where = f"id = x'{packed(each).hex()}'"
+        for transaction in bad:
+            where = f"id = x'{packed(transaction).hex()}'"
             edit(self.path, f"UPDATE record SET decision = x'01ff' WHERE {where}")
         return bad
 
@@ -253,10 +256,10 @@ async def test_recovery_and_lists_go_on_around_it(left: Left) -> None:
             assert report.unreadable.keys() == bad and not report.clean
         assert left.store.committed == {"order 0": 0, "order 2": 2}
         still = {xid.transaction for xid, _ in left.store.prepared.values()}
-        assert still == bad, "nobody knows how they were decided"
-        for each in bad:
-            for call in (coordinator.status(each), coordinator.abort(each)):
-                with pytest.raises(LogUnavailable, match=each):
+        assert still == bad, "their decisions are unknown"
+        for transaction in bad:
+            for call in (coordinator.status(transaction), coordinator.abort(transaction)):
+                with pytest.raises(LogUnavailable, match=transaction):
                     await call
         async with coordinator.transaction(timeout=0.01):
             pass
@@ -264,11 +267,15 @@ async def test_recovery_and_lists_go_on_around_it(left: Left) -> None:
         await coordinator.close()
     coordinator = left.coordinator()
     async with coordinator:
-        picture = await take_snapshot(coordinator, include_finished=True)
-        found = iter_all_views(coordinator.engine().log, picture, backwards=False)
-        states = {view.transaction: (view.state, view.phase) async for view in found}
-    assert {states[each] for each in bad} == {(TransactionViewState.NEEDS_PERSON, "unreadable")}
-    assert {states[each][0] for each in set(left.ids) - bad} == {TransactionViewState.FINISHED}
+        snapshot = await take_snapshot(coordinator, include_finished=True)
+        views = iter_all_views(coordinator.engine().log, snapshot, backwards=False)
+        states = {view.transaction: (view.state, view.phase) async for view in views}
+    assert {states[transaction] for transaction in bad} == {
+        (TransactionViewState.NEEDS_PERSON, "unreadable")
+    }
+    assert {states[transaction][0] for transaction in set(left.ids) - bad} == {
+        TransactionViewState.FINISHED
+    }
 
 
 def test_a_damaged_file_is_told_with_the_way_out(tmp_path: Path) -> None:
@@ -282,21 +289,21 @@ def test_a_damaged_file_is_told_with_the_way_out(tmp_path: Path) -> None:
     ):
         path.write_bytes(broken)
         with pytest.raises(ConfigurationError) as caught:
-            with_log(path, lambda place, log: log.open())
-        told = str(caught.value)
-        assert str(path) in told and "syncpoint log restore FILE --force" in told
-        assert "\n" not in told and path.read_bytes() == broken
+            with_log(path, lambda harness, log: log.open())
+        message = str(caught.value)
+        assert str(path) in message and "syncpoint log restore FILE --force" in message
+        assert "\n" not in message and path.read_bytes() == broken
     path.write_bytes(sound)
     edit(path, "UPDATE log SET horizon = x'00'")
     with pytest.raises(ConfigurationError, match=r"horizon cannot be read.*log restore"):
-        with_log(path, lambda place, log: log.open())
+        with_log(path, lambda harness, log: log.open())
 
 
 def test_a_file_that_is_damaged_while_it_is_open(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
     make(path, commits=300)
 
-    async def use(place: Place, log: SQLiteLog) -> None:
+    async def use(harness: Place, log: SQLiteLog) -> None:
         edit(path, "DELETE FROM incident")  # so that no page is kept in memory any more
         with path.open("r+b") as opened:
             opened.seek(4096)
@@ -305,32 +312,34 @@ def test_a_file_that_is_damaged_while_it_is_open(tmp_path: Path) -> None:
         for _ in range(2):
             with pytest.raises(LogUnavailable) as caught:
                 await log.scan(None, 1_000)
-            told = str(caught.value)
-            assert str(path) in told and "restart this process" in told and "\n" not in told
-            assert "syncpoint log restore FILE" in told
+            message = str(caught.value)
+            assert (
+                str(path) in message and "restart this process" in message and "\n" not in message
+            )
+            assert "syncpoint log restore FILE" in message
         with pytest.raises(LogUnavailable, match="restart this process"):
-            await log.propose(Proposal(place.draw(), ABORT))
+            await log.propose(Proposal(harness.draw(), ABORT))
 
     with_log(path, use)
     with pytest.raises(ConfigurationError, match="restart this process"):
-        with_log(path, lambda place, log: log.open())
+        with_log(path, lambda harness, log: log.open())
 
 
 async def test_the_horizon_passes_it(left: Left, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its record stands below the horizon too, so nothing can be decided anew."""
+    """The record is kept below the horizon, so the transaction cannot be decided again."""
     monkeypatch.setattr(recovery, "HOUSEKEEPING_SECONDS", 0.0)
     bad = left.damage(1, 3)
     coordinator = left.coordinator()
     await coordinator.open(sweep=False)
     try:
         log = coordinator.engine().log
-        standing = set(left.ids)
+        remaining = set(left.ids)
         async with asyncio.timeout(20):
-            while standing != bad:
+            while remaining != bad:
                 coordinator.engine().generate_id()
                 await coordinator.recover()
                 page = await log.scan(None, 10, unfinished_only=False)
-                standing = {each.transaction for each in page.records}
+                remaining = {record.transaction for record in page.records}
         assert (await log.read(left.ids[0])).horizon > min(bad)
         assert {xid.transaction for xid, _ in left.store.prepared.values()} == bad
         assert await log.incidents() == (), "it is parked and not quarantined"

@@ -1,4 +1,4 @@
-"""What a log in a file is refused for: its file system, or an older copy of it in its place."""
+"""An SQLite log is rejected on a network file system, or if an older copy has replaced it."""
 
 from __future__ import annotations
 
@@ -53,8 +53,8 @@ rclone:x on /Users/ann/cloud (macfuse, nodev, nosuid, mounted by ann)
      ("/Users/ann/cloud/log.db", "macfuse: rclone")],
 )  # fmt: skip
 def test_the_file_system_of_a_path_on_macos(place: str, kind: str) -> None:
-    found = find_mount(place, OF_MACOS)
-    assert str(found) == kind and found.is_network is (kind != "apfs")
+    mount = find_mount(place, OF_MACOS)
+    assert str(mount) == kind and mount.is_network is (kind != "apfs")
 
 
 NETWORK = """
@@ -81,7 +81,7 @@ def test_where_a_log_cannot_be_kept(
         return {put_on(kind) for kind in kinds.split()}
 
     def put_on(kind: str) -> Level:
-        """A source of its own stands behind the colon."""
+        """Mount the log on `kind`, given as `type[:source]`, and return the finding's level."""
         name, _, source = kind.partition(":")
         line = f"40 28 0:50 / {path.parent} rw - {name} {source or 'something'} rw\n"
         mounts.write_text(MOUNTS + line)
@@ -94,10 +94,10 @@ def test_where_a_log_cannot_be_kept(
         open_it(path)
     assert levels(LOCAL) == {Level.OK}
     open_it(path)
-    assert "unknown-file-system" not in {getattr(each, "what", "") for each in caplog.records}
+    assert "unknown-file-system" not in {getattr(record, "what", "") for record in caplog.records}
     assert levels(UNKNOWN) == {Level.NOTE}
     open_it(path)
-    assert [getattr(each, "kind", "") for each in caplog.records] == ["fakeowner: something"]
+    assert [getattr(record, "kind", "") for record in caplog.records] == ["fakeowner: something"]
 
 
 def test_an_older_copy_in_place_of_the_log_is_refused(tmp_path: Path) -> None:
@@ -114,8 +114,10 @@ def test_an_older_copy_in_place_of_the_log_is_refused(tmp_path: Path) -> None:
     shutil.copy(older, path)
     with pytest.raises(ConfigurationError, match="older copy of the log") as refused:
         horizon_of(path)
-    found = asyncio.run(SQLiteLog(path).check(Settings())).findings
-    assert [each.subject for each in found if each.level is Level.MUST_CHANGE] == ["file"]
+    findings = asyncio.run(SQLiteLog(path).check(Settings())).findings
+    assert [finding.subject for finding in findings if finding.level is Level.MUST_CHANGE] == [
+        "file"
+    ]
     assert f"mv {path} {older}" in str(refused.value)
     os.rename(path, older)
     restore.restore(path, older, force=False, progress=lambda done, of: None)

@@ -1,4 +1,4 @@
-"""`syncpoint log restore`: the log of the backup, never with its old horizon, whoever is killed."""
+"""`syncpoint log restore` installs the backup with a raised horizon, even if it is killed."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ from tests.integration.sqlite.log_files import (
 )
 
 
-def silent(done: int, of: int) -> None:
-    """Nobody watches."""
+def silent(done: int, total: int) -> None:
+    """Ignore progress reports."""
 
 
 class Stage:
     """A log, a backup of it, and what was recorded after the backup."""
 
-    def __init__(self, folder: Path) -> None:
-        self.path = folder / "service" / "log.db"
-        self.backup = folder / "backup.db"
+    def __init__(self, directory: Path) -> None:
+        self.path = directory / "service" / "log.db"
+        self.backup = directory / "backup.db"
         self.path.parent.mkdir()
         self.known = make(self.path)
         back_up(self.path, self.backup, force=False, progress=silent)
@@ -54,11 +54,11 @@ class Stage:
         self.lost = self.record_more()
 
     def record_more(self) -> list[TransactionId]:
-        async def record(place: Place, log: SQLiteLog) -> list[TransactionId]:
+        async def record(harness: Place, log: SQLiteLog) -> list[TransactionId]:
             now_ms = time.time_ns() // 1_000_000
             ids = [id_floor(now_ms + number) for number in range(2)]
-            for each in ids:
-                await log.propose(Proposal(each, place.commit(each, "orders")))
+            for transaction in ids:
+                await log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
             await asyncio.sleep(0.005)  # ids of the future would be refused, rightly
             return ids
 
@@ -68,7 +68,7 @@ class Stage:
         return restore.restore(self.path, self.backup, force=force, progress=silent)
 
     def beside(self) -> list[str]:
-        return sorted(each for each in os.listdir(self.path.parent) if not each.endswith(".lock"))
+        return sorted(name for name in os.listdir(self.path.parent) if not name.endswith(".lock"))
 
 
 @pytest.fixture
@@ -77,30 +77,30 @@ def stage(tmp_path: Path) -> Stage:
 
 
 def check_served(stage: Stage, crashed: bool = False) -> str:
-    """Tells what a service finds now: the former log with all it had, the backup, or nothing.
+    """Report which log a service would now open: the previous one, the backup, or none.
 
-    `crashed` tells that some of the former log was in its write-ahead log only.
+    `crashed` means that part of the previous log was only in its write-ahead log.
     """
     if not stage.path.exists():
         return "nothing"
 
-    async def look(place: Place, log: SQLiteLog) -> str:
+    async def inspect(harness: Place, log: SQLiteLog) -> str:
         assert (await log.open()).id == stage.identity.id
         page = await log.scan(None, 1_000, unfinished_only=False)
-        standing = [each.transaction for each in page.records]
-        if stage.lost[0] in standing:
-            assert crashed and len(standing) >= len(stage.known + stage.lost) + 5
+        stored = [record.transaction for record in page.records]
+        if stage.lost[0] in stored:
+            assert crashed and len(stored) >= len(stage.known + stage.lost) + 5
             return "the former"
-        assert standing == stage.known, "all of the backup"
-        for each in stage.lost:
-            answer = await log.propose(Proposal(each, ABORT))
-            assert isinstance(answer, BelowHorizon), "it had committed"
-            assert (await log.read(each)).record is None
+        assert stored == stage.known, "all of the backup"
+        for transaction in stage.lost:
+            result = await log.propose(Proposal(transaction, ABORT))
+            assert isinstance(result, BelowHorizon), "it had committed"
+            assert (await log.read(transaction)).record is None
         assert not stands(await log.propose(Proposal(stage.known[0], ABORT))).created
         return "the backup"
 
     try:
-        return with_log(stage.path, look)
+        return with_log(stage.path, inspect)
     except ConfigurationError:
         return "refused"
 
@@ -112,7 +112,7 @@ def check_restored(stage: Stage) -> None:
     assert id_time_ms(horizon_of(stage.path)) > before_ms
     check_served(stage)
     assert done.replaced_path is not None
-    kept = [each.transaction for each in records_of(done.replaced_path)]
+    kept = [record.transaction for record in records_of(done.replaced_path)]
     assert kept == stage.known + stage.lost, "what was replaced is all there"
     assert horizon_of(done.replaced_path) == stage.horizon
     assert stage.path.stat().st_mode & 0o777 == 0o600
@@ -138,23 +138,23 @@ os._exit(0)
 
 
 def check_killed(stage: Stage, spoil: Callable[[Stage], None], expected: set[str]) -> None:
-    """At any step of a restore."""
-    folder, outcomes = stage.path.parent, set()
+    """Kill a restore at each step, and compare the outcomes."""
+    directory, outcomes = stage.path.parent, set()
     seen: list[list[bytes]] = []
     spoil(stage)
-    former = {each: (folder / each).read_bytes() for each in ("log.db", "log.db-wal")}
+    previous = {name: (directory / name).read_bytes() for name in ("log.db", "log.db-wal")}
 
     def prepare() -> Callable[[], object]:
-        for each in folder.iterdir():
-            each.unlink()
-        for name, content in former.items():
-            (folder / name).write_bytes(content)
+        for entry in directory.iterdir():
+            entry.unlink()
+        for name, content in previous.items():
+            (directory / name).write_bytes(content)
         return stage.restore
 
     def check() -> None:
-        found = [each.read_bytes() for each in sorted(folder.glob("log.db*"))]
-        if found not in seen:
-            seen.append(found)
+        contents = [entry.read_bytes() for entry in sorted(directory.glob("log.db*"))]
+        if contents not in seen:
+            seen.append(contents)
             outcomes.add(check_served(stage, crashed=spoil is crash_service))
 
     assert kill_at_every_step(prepare, check) > 12
@@ -172,30 +172,30 @@ def check_killed_before_a_damaged_one_is_replaced(stage: Stage) -> None:
 
 
 def check_kept(stage: Stage) -> None:
-    """The former log is kept as it was, also where its file is damaged, or only half of it left."""
+    """Check that the replaced log is kept unchanged, even if it is damaged or incomplete."""
     crash_service(stage)
     done = stage.restore()
     assert done.replaced_path is not None
     assert stage.beside() == ["log.db", done.replaced_path.name]
-    kept = {each.transaction for each in records_of(done.replaced_path)}
+    kept = {record.transaction for record in records_of(done.replaced_path)}
     assert kept > set(stage.known + stage.lost)
     done.replaced_path.unlink()
 
     damage_service(stage)
-    former = [stage.path.read_bytes(), stage.path.with_name("log.db-wal").read_bytes()]
+    previous = [stage.path.read_bytes(), stage.path.with_name("log.db-wal").read_bytes()]
     done = stage.restore()
     assert done.replaced_path is not None
-    beside = done.replaced_path.with_name(f"{done.replaced_path.name}-wal")
-    assert [done.replaced_path.read_bytes(), beside.read_bytes()] == former
+    wal = done.replaced_path.with_name(f"{done.replaced_path.name}-wal")
+    assert [done.replaced_path.read_bytes(), wal.read_bytes()] == previous
     assert check_served(stage) == "the backup"
 
     crash_service(stage)
-    beside.unlink()
+    wal.unlink()
     done.replaced_path.unlink()
     stage.path.unlink()
     stage.restore(force=False)
     assert check_served(stage) == "the backup"
-    assert any(each.endswith("-wal") for each in stage.beside()), "it is kept all the same"
+    assert any(name.endswith("-wal") for name in stage.beside()), "it is kept all the same"
 
 
 def check_in_use(stage: Stage) -> None:
@@ -203,12 +203,12 @@ def check_in_use(stage: Stage) -> None:
         process.line()
         with pytest.raises(ConfigurationError, match="another process has it open"):
             stage.restore()
-    with_log(stage.path, lambda place, log: log.open())
-    stranger = apsw.Connection(str(stage.path))
-    stranger.execute("BEGIN; SELECT * FROM log").fetchall()
+    with_log(stage.path, lambda harness, log: log.open())
+    other_connection = apsw.Connection(str(stage.path))
+    other_connection.execute("BEGIN; SELECT * FROM log").fetchall()
     with pytest.raises(ConfigurationError, match="another process has it open"):
         stage.restore()
-    stranger.close()
+    other_connection.close()
     assert stage.beside() == ["log.db"]
     assert len(records_of(stage.path)) > len(stage.known + stage.lost)
 
@@ -234,10 +234,10 @@ def keeps_the_old_horizon(patch: pytest.MonkeyPatch) -> None:
 def raises_it_after_the_rename(patch: pytest.MonkeyPatch) -> None:
     replace = restore._replace
 
-    def planted(path: Path, temporary: Path, former: object) -> Path | None:
+    def planted(path: Path, temporary: Path, previous: object) -> Path | None:
         late = horizon_of(temporary)
         edit(temporary, f"UPDATE log SET horizon = x'{'0' * 32}'")
-        kept = replace(path, temporary, former)  # type: ignore[arg-type]
+        kept = replace(path, temporary, previous)  # type: ignore[arg-type]
         edit(path, f"UPDATE log SET horizon = x'{late.replace('-', '')}'")
         return kept
 
@@ -272,7 +272,7 @@ def writes_into_the_log_itself(patch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_nothing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("syncpoint.coordinator.log.sqlite.restore.os.link", lambda former, kept: None)
+    patch.setattr("syncpoint.coordinator.log.sqlite.restore.os.link", lambda previous, kept: None)
 
 
 BUGS: dict[Callable[[pytest.MonkeyPatch], None], Callable[[Stage], None]] = {
@@ -319,15 +319,15 @@ def test_a_kept_log_can_be_restored_with_what_is_beside_it(stage: Stage) -> None
         os.rename(f"{stage.path}{end}", f"{moved}{end}")
     before = moved.read_bytes()
     restore.restore(stage.path, moved, force=False, progress=silent)
-    found = {each.transaction for each in records_of(stage.path)}
-    assert found > set(stage.known + stage.lost), "what was in the write-ahead log too"
+    restored = {record.transaction for record in records_of(stage.path)}
+    assert restored > set(stage.known + stage.lost), "what was in the write-ahead log too"
     assert moved.read_bytes() == before
 
 
 def test_what_it_refuses(stage: Stage, tmp_path: Path) -> None:
-    def refused(why: str, backup: Path, force: bool = True) -> None:
+    def refused(match: str, backup: Path, force: bool = True) -> None:
         before = stage.path.read_bytes()
-        with pytest.raises(ConfigurationError, match=why) as caught:
+        with pytest.raises(ConfigurationError, match=match) as caught:
             restore.restore(stage.path, backup, force=force, progress=silent)
         assert "\n" not in str(caught.value)
         assert stage.beside() == ["log.db"]
@@ -350,7 +350,7 @@ def test_what_it_refuses(stage: Stage, tmp_path: Path) -> None:
     refused("other.db (is damaged|cannot be read)", other)
     other.write_bytes(content[: 3 * 4096] + b"\xff" * 4096 + content[4 * 4096 :])
     refused("other.db (is damaged|cannot be read)", other)
-    for statement, why in (
+    for statement, match in (
         (f"PRAGMA user_version = {later}", f"version {later}.*reads version {later - 1}"),
         ("UPDATE log SET id = 'ffffffffffffffff'", "of the log ffffffffffffffff, and the one"),
         (f"UPDATE log SET created_ms = {1 << 45}", "clock is behind the log"),
@@ -358,8 +358,8 @@ def test_what_it_refuses(stage: Stage, tmp_path: Path) -> None:
     ):
         other.write_bytes(content)
         edit(other, statement)
-        refused(why, other)
-    assert [each.transaction for each in records_of(stage.path)] == stage.known + stage.lost
+        refused(match, other)
+    assert [record.transaction for record in records_of(stage.path)] == stage.known + stage.lost
 
 
 def test_another_applications_file_is_not_replaced(stage: Stage) -> None:

@@ -1,4 +1,4 @@
-"""A restored log and real databases: what was decided after the backup is shown, and not undone."""
+"""A restored log with real databases: decisions after the backup are reported, not undone."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ EARLY, LATE = 5, 6
 ROOT = Path(__file__).parents[3]
 
 
-def read_json(told: str) -> Any:
-    """What stands in the first line, before anything that was said on stderr."""
-    return json.loads(told.splitlines()[0])
+def read_json(output: str) -> Any:
+    """Parse the first line of the output; stderr follows it."""
+    return json.loads(output.splitlines()[0])
 
 
 class Service:
@@ -35,7 +35,7 @@ class Service:
 
     def __init__(self, path: Path) -> None:
         read = config.load(path)
-        urls = {each.name: str(each.options["url"]) for each in read.participants}
+        urls = {entry.name: str(entry.options["url"]) for entry in read.participants}
         self.accounts = PostgreSQL("accounts", urls["accounts"])
         self.ledger = SlowPostgreSQL("ledger", urls["ledger"])
         self.coordinator = Coordinator(
@@ -52,7 +52,7 @@ class Service:
                 await connection.execute(MOVE, (amount, account))
 
     async def leave_half(self, account: int, *command: str) -> subprocess.CompletedProcess[str]:
-        """Go away in the middle of a second phase; before that, run a command beside it."""
+        """Run a command in the middle of the second phase, then close the coordinator."""
         await self.coordinator.open(sweep=False)
         reached = asyncio.Event()
         with once_at("commit:after", reached.set):
@@ -76,46 +76,50 @@ def test_unfinished_commits_are_finished_and_later_ones_are_quarantined(
 
     def run(*arguments: str) -> tuple[int, str]:
         code = main([*arguments, *for_log])
-        told = capsys.readouterr()
-        return code, told.out + told.err
+        output = capsys.readouterr()
+        return code, output.out + output.err
 
     service = Service(config)
-    beside = asyncio.run(service.leave_half(EARLY, "log", "backup", backup, *for_log))
-    assert beside.returncode == 0 and "Of its commits 1 are unfinished" in beside.stdout
+    concurrent = asyncio.run(service.leave_half(EARLY, "log", "backup", backup, *for_log))
+    assert concurrent.returncode == 0 and "Of its commits 1 are unfinished" in concurrent.stdout
     restore = ("log", "restore", backup, "--force")
-    beside = asyncio.run(service.leave_half(LATE, *restore, *for_log))
-    assert beside.returncode == 2 and "has living members" in beside.stderr
-    assert beside.stderr.count("\n") == 1
+    concurrent = asyncio.run(service.leave_half(LATE, *restore, *for_log))
+    assert concurrent.returncode == 2 and "has live members" in concurrent.stderr
+    assert concurrent.stderr.count("\n") == 1
     _, late = sorted(stage.ledger.prepared(), key=lambda gid: gid.split(":")[3])
 
-    code, told = run(*restore[:3])
-    assert code == 2 and "--force" in told
-    code, told = run(*restore)
-    assert code == 0, told
+    code, output = run(*restore[:3])
+    assert code == 2 and "--force" in output
+    code, output = run(*restore)
+    assert code == 0, output
     for part in ("syncpoint.db.replaced-", "never presumed aborted", "1 are unfinished", "keys"):
-        assert part in told
+        assert part in output
 
     xid = Xid.parse(late)
     assert xid is not None
-    code, told = run("recover", "--dry-run", "--json")
-    results = {each["transaction"]: each["result"] for each in read_json(told)["transactions"]}
-    assert code == 4 and "would be quarantined for a person" in results.pop(xid.transaction)
+    code, output = run("recover", "--dry-run", "--json")
+    results = {row["transaction"]: row["result"] for row in read_json(output)["transactions"]}
+    assert code == 4 and "would be quarantined: older than the log's horizon" in results.pop(
+        xid.transaction
+    )
     assert [*results.values()] == ["would commit"]
-    code, told = run("show", xid.transaction)
-    assert code == 0 and "it is quarantined for a person" in told and "rolled back" not in told
+    code, output = run("show", xid.transaction)
+    assert (
+        code == 0 and "it is quarantined for an operator" in output and "rolled back" not in output
+    )
 
     for _ in range(2):
         code, _ = run("recover", "--wait", "20", "--json")
-        assert code == 4, "a person is needed"
+        assert code == 4, "an operator is needed"
         assert stage.ledger.prepared() == [late], "it has committed in the other database"
     assert stage.accounts.prepared() == []
     assert stage.ledger.balance(EARLY) - stage.ledger.balance(1) == AMOUNT
     assert stage.accounts.balance(LATE) - stage.accounts.balance(1) == -AMOUNT
-    code, told = run("list", "--json")
-    (shown,) = read_json(told)["transactions"]
-    assert shown["transaction"] == xid.transaction
-    assert shown["state"] == "needs-person"
-    assert [branch["state"] for branch in shown["branches"]] == ["quarantined"]
+    code, output = run("list", "--json")
+    (listed,) = read_json(output)["transactions"]
+    assert listed["transaction"] == xid.transaction
+    assert listed["state"] == "needs-person"
+    assert [branch["state"] for branch in listed["branches"]] == ["quarantined"]
 
-    stage.ledger.commit_prepared(late)  # a person has compared both sides
+    stage.ledger.commit_prepared(late)  # an operator has compared both sides
     assert stage.total() == money and stage.prepared() == []

@@ -1,4 +1,4 @@
-"""What a restored log means for sagas, as docs/log.md tells it: what came after is done again."""
+"""Saga steps after the backup run again once a log is restored, as docs/log.md describes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SECONDS_MAX = 100.0
 
 
 class HeldShop(Shop):
-    """Its first step has done its work, and returns when it is let go on."""
+    """A shop whose first step pauses after doing its work."""
 
     def __init__(self, log: str, urls: dict[str, str]) -> None:
         super().__init__(log, **urls)

@@ -1,4 +1,4 @@
-"""Logs by their URL: what is wrong with one, and which log it leads to."""
+"""Log URLs: errors for invalid ones, and the log that a valid one opens."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Logs in a file of another version are refused; records of a later format are parked."""
+"""Log files of another schema version are rejected; records of a later format are parked."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ def test_another_version_is_refused_and_untouched(tmp_path: Path, version: int, 
     edit(path, f"PRAGMA user_version = {version}")
     before = path.read_bytes()
     with pytest.raises(ConfigurationError, match=rf"version {version}\b.*{why}") as caught:
-        with_log(path, lambda place, log: log.open())
+        with_log(path, lambda harness, log: log.open())
     assert "\n" not in str(caught.value) and str(path) in str(caught.value)
-    (told,) = (
-        each
-        for each in asyncio.run(SQLiteLog(path).check(Settings())).findings
-        if each.subject == "file"
+    (finding,) = (
+        finding
+        for finding in asyncio.run(SQLiteLog(path).check(Settings())).findings
+        if finding.subject == "file"
     )
-    assert told.level is Level.MUST_CHANGE and f"version {version}" in told.message
+    assert finding.level is Level.MUST_CHANGE and f"version {version}" in finding.message
     assert path.read_bytes() == before
 
 
@@ -64,8 +64,8 @@ def test_killed_at_any_step_of_its_creation_it_can_be_opened(tmp_path: Path) -> 
         if path.exists():
             assert ask(path, "PRAGMA user_version") in (0, PRESENT), "all of it or nothing"
         assert not records_of(path)
-        for each in tmp_path.iterdir():
-            each.unlink()
+        for entry in tmp_path.iterdir():
+            entry.unlink()
     assert killed > 5, "it makes the tables, sets the version and commits, among others"
 
 
@@ -73,25 +73,32 @@ def test_a_record_of_a_later_format_parks_its_own_transaction_only(tmp_path: Pat
     path = tmp_path / "log.db"
     ids = make(path, commits=2, aborts=4)
     later = [ids[0], ids[2], ids[3]]
-    for each in later:
-        edit(path, f"UPDATE record SET decision = x'02c1' WHERE id = x'{each.replace('-', '')}'")
+    for transaction in later:
+        edit(
+            path,
+            f"UPDATE record SET decision = x'02c1' WHERE id = x'{transaction.replace('-', '')}'",
+        )
 
-    async def look(place: Place, log: SQLiteLog) -> None:
+    async def inspect(harness: Place, log: SQLiteLog) -> None:
         page = await log.scan(None, 10, unfinished_only=False)
-        found = {each.transaction: each for each in page.records}
-        assert {each for each in found if isinstance(found[each], UndecodableRecord)} == set(later)
-        for each in later:
+        records = {record.transaction: record for record in page.records}
+        assert {
+            record for record in records if isinstance(records[record], UndecodableRecord)
+        } == set(later)
+        for transaction in later:
             with pytest.raises(LogUnavailable, match=r"format 2.*newer version"):
-                await log.propose(Proposal(each, ABORT))
+                await log.propose(Proposal(transaction, ABORT))
         await log.finish(
-            [CompletionMark(ids[1], each.id) for each in found[ids[1]].decision.branches]
+            [CompletionMark(ids[1], record.id) for record in records[ids[1]].decision.branches]
         )
         await log.raise_horizon(await above_all(log))
         assert await log.forget(1, claims_before_ms=0) == 1, "those in front hold it up"
         assert await log.forget(10, claims_before_ms=0) == 2
-        left = (await log.scan(None, 10, unfinished_only=False)).records
-        assert [each.transaction for each in left] == later
+        remaining = (await log.scan(None, 10, unfinished_only=False)).records
+        assert [record.transaction for record in remaining] == later
         unfinished = (await log.scan(None, 10)).records
-        assert [each.transaction for each in unfinished] == [ids[0]], "the others are as they were"
+        assert [record.transaction for record in unfinished] == [ids[0]], (
+            "the others are as they were"
+        )
 
-    with_log(path, look)
+    with_log(path, inspect)

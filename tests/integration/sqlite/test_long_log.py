@@ -1,4 +1,4 @@
-"""What a long log costs: whoever asks for a little reads a little, however much there is."""
+"""The cost of a small query does not grow with the size of the log."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ROWS = 10 * PAGE_SIZE
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A log with so many records that have ended."""
+    """Create a log with `ROWS` finished records."""
     path = tmp_path / "log.db"
     for _ in prefill_log(path, ROWS):
         pass
@@ -34,32 +34,32 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def steps() -> Iterator[dict[str, int]]:
-    """How many steps SQLite has taken for each statement, at the most."""
-    found: dict[str, int] = {}
+    """Record the maximum number of SQLite VM steps for each statement."""
+    counts: dict[str, int] = {}
 
-    def told(event: dict[str, Any]) -> None:
+    def on_profile(event: dict[str, Any]) -> None:
         statement, count = event["sql"], event["stmt_status"]["SQLITE_STMTSTATUS_VM_STEP"]
-        found[statement] = max(found.get(statement, 0), count)
+        counts[statement] = max(counts.get(statement, 0), count)
 
     def watch(connection: apsw.Connection) -> None:
-        connection.trace_v2(apsw.SQLITE_TRACE_PROFILE, told)
+        connection.trace_v2(apsw.SQLITE_TRACE_PROFILE, on_profile)
 
     apsw.connection_hooks.append(watch)
-    yield found
+    yield counts
     apsw.connection_hooks.remove(watch)
 
 
 def test_no_statement_reads_the_whole_log(path: Path, steps: dict[str, int]) -> None:
     asyncio.run(use(f"sqlite:///{path}"))
     # A small file is checked whole when it is opened.
-    grown = [each for each, count in steps.items() if count > ROWS and "quick_check" not in each]
+    grown = [sql for sql, count in steps.items() if count > ROWS and "quick_check" not in sql]
     assert len(steps) > 20 and not grown
 
 
 async def test_forgetting_does_not_pass_over_what_is_left(
     path: Path, steps: dict[str, int]
 ) -> None:
-    """A database that is away for long leaves many commits unfinished, the oldest ones."""
+    """A long database outage leaves the oldest commits unfinished."""
     connection = apsw.Connection(str(path))
     later = connection.execute("SELECT id FROM record LIMIT 1 OFFSET ?", (ROWS * 9 // 10,)).get
     connection.execute("UPDATE record SET unfinished = 1 WHERE id < ?", (later,))
@@ -75,17 +75,17 @@ async def test_forgetting_does_not_pass_over_what_is_left(
 
 @pytest.fixture
 def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """How many records each look at the log has found."""
-    found: list[int] = []
+    """Record the number of rows that each scan returns."""
+    counts: list[int] = []
     scan = SQLiteStore.scan
 
     def counted(self: SQLiteStore, after: bytes, limit: int, *, unfinished_only: bool) -> Any:
         rows = scan(self, after, limit, unfinished_only=unfinished_only)
-        found.append(len(rows))
+        counts.append(len(rows))
         return rows
 
     monkeypatch.setattr(SQLiteStore, "scan", counted)
-    return found
+    return counts
 
 
 def test_a_list_reads_little_more_than_it_shows(
@@ -94,16 +94,16 @@ def test_a_list_reads_little_more_than_it_shows(
     config = path.with_name("syncpoint.toml")
     config.write_text(f'cluster = "shop"\nlog = "sqlite:///{path}"\n')
 
-    def shown(*options: str) -> str:
+    def run_list(*options: str) -> str:
         read.clear()
         assert main(["list", "--config", str(config), *options]) == 0
         return capsys.readouterr().out
 
-    assert "... and younger ones; --json shows them all" in shown("--all")
+    assert "... and younger ones; --json shows them all" in run_list("--all")
     assert sum(read) <= 2 * PAGE_SIZE
-    assert "... and older ones; --json shows them all" in shown("--state", "committed")
+    assert "... and older ones; --json shows them all" in run_list("--state", "committed")
     assert sum(read) <= 2 * PAGE_SIZE
     monkeypatch.setattr(list_transactions, "MAX_SCANNED", PAGE_SIZE)
-    assert f"Only the newest {PAGE_SIZE} were looked at" in shown("--state", "aborted")
+    assert f"Only the newest {PAGE_SIZE} were searched" in run_list("--state", "aborted")
     assert sum(read) < ROWS / 2
-    assert shown("--state", "finished", "--json").count('"transaction"') == ROWS
+    assert run_list("--state", "finished", "--json").count('"transaction"') == ROWS

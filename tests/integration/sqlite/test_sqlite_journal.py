@@ -1,4 +1,4 @@
-"""Journals in an SQLite log: shared writes, backups, plans."""
+"""Journals in an SQLite log: group commit, backups and query plans."""
 
 from __future__ import annotations
 
@@ -29,74 +29,77 @@ def path(tmp_path: Path) -> Path:
 
 
 async def test_appends_of_many_sagas_and_decisions_share_a_write(path: Path) -> None:
-    place = Place(lambda: SQLiteLog(path))
-    log = cast(SQLiteLog, await place.open())
-    runs = [await started(place, cast(WholeLog, log), f"{number}") for number in range(200)]
-    ids = [place.draw() for _ in range(200)]
+    harness = Place(lambda: SQLiteLog(path))
+    log = cast(SQLiteLog, await harness.open())
+    runs = [await started(harness, cast(WholeLog, log), f"{number}") for number in range(200)]
+    ids = [harness.draw() for _ in range(200)]
     before = log.statistics.write_transactions
     appends = [log.append(run, 0, b"first") for run in runs]
-    proposals = [log.propose(Proposal(each, place.commit(each, "orders"))) for each in ids]
+    proposals = [
+        log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
+        for transaction in ids
+    ]
     both = [call for pair in zip(appends, proposals, strict=True) for call in pair]
     await asyncio.gather(*both)
     # The writer may begin with the first few while the others are still being queued.
     assert log.statistics.write_transactions - before < 40
-    await place.close()
+    await harness.close()
 
 
 def test_a_backup_has_the_journals_as_they_were(path: Path, tmp_path: Path) -> None:
-    async def begin(place: Place, log: WholeLog) -> RunId:
-        return await started(place, log, "17", b"first")
+    async def begin(harness: Place, log: WholeLog) -> RunId:
+        return await started(harness, log, "17", b"first")
 
     run = with_log(path, begin)
     target = tmp_path / "backup.db"
     back_up(path, target, force=False, progress=lambda done, of: None)
 
-    async def go_on(place: Place, log: WholeLog) -> None:
+    async def write_more(harness: Place, log: WholeLog) -> None:
         await log.append(run, 1, b"lost")
-        await log.start_saga(start_of(place, "18"))
+        await log.start_saga(start_of(harness, "18"))
 
-    with_log(path, go_on)
+    with_log(path, write_more)
     restore(path, target, force=True, progress=lambda done, of: None)
 
-    async def look(place: Place, log: WholeLog) -> None:
+    async def inspect(harness: Place, log: WholeLog) -> None:
         assert await log.entries(run, 0, 10) == (b"first",)
         assert await log.append(run, 1, b"second") == b"second"
         assert await log.find_saga("18") is None
 
-    with_log(path, look)
+    with_log(path, inspect)
 
 
 async def tables_read_whole(path: Path) -> dict[str, list[str]]:
-    """The statements of a round of forgetting that read all of a table, with their plans."""
-    seen: set[tuple[str, int]] = set()
+    """Return the statements of a purge that scan a whole table, with their plans."""
+    statements: set[tuple[str, int]] = set()
 
     def traced(cursor: object, statement: str, bindings: object) -> bool:
         if isinstance(bindings, tuple):
-            seen.add((statement, len(bindings)))
+            statements.add((statement, len(bindings)))
         return True
 
     def listen(connection: apsw.Connection) -> None:
         connection.exec_trace = traced
 
-    place = Place(lambda: SQLiteLog(path))
+    harness = Place(lambda: SQLiteLog(path))
     apsw.connection_hooks.append(listen)
     try:
-        log = await opened(place)
+        log = await opened(harness)
     finally:
         apsw.connection_hooks.remove(listen)
-    run = await ended(place, log, "17", 10)
-    await step_taken(place, log, run, KEY)
-    await log.raise_horizon(place.draw())
+    run = await ended(harness, log, "17", 10)
+    await step_taken(harness, log, run, KEY)
+    await log.raise_horizon(harness.draw())
     await log.forget(10, claims_before_ms=LATER_THAN_ALL)
     await log.sagas(None, 10)
     await log.forget_sagas(10, ended_before_ms=11)
-    await place.close()
+    await harness.close()
     connection = apsw.Connection(str(path))
     plans = {
         statement: [
             line for *_, line in connection.execute(f"EXPLAIN QUERY PLAN {statement}", (1,) * count)
         ]
-        for statement, count in seen
+        for statement, count in statements
         if statement.startswith(("SELECT", "DELETE", "INSERT", "UPDATE"))
     }
     connection.close()

@@ -1,4 +1,4 @@
-"""What is special to the log in a file: its places, its errors, its speed, its sharing."""
+"""Behaviour specific to the SQLite log: paths, errors, performance and sharing."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def path(tmp_path: Path) -> Path:
 
 
 def edit(path: Path, *statements: str) -> None:
-    """Change a log's file behind its back; no log has it open."""
+    """Run SQL directly on a log file that is not open."""
     connection = apsw.Connection(str(path))
     for statement in statements:
         connection.execute(statement)
@@ -51,14 +51,14 @@ def refused(path: Path, match: str) -> None:
 
 
 def made(path: Path) -> None:
-    """A log with a record in it, closed."""
+    """Create a log with one record, and close it."""
 
     async def make() -> None:
-        place = Place(lambda: SQLiteLog(path))
-        log = await place.open()
-        transaction = place.draw()
-        await log.propose(Proposal(transaction, place.commit(transaction, "orders")))
-        await place.close()
+        harness = Place(lambda: SQLiteLog(path))
+        log = await harness.open()
+        transaction = harness.draw()
+        await log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
+        await harness.close()
 
     asyncio.run(make())
 
@@ -136,7 +136,7 @@ asyncio.run(main())
 
 
 def open_without_rights(path: Path) -> str:
-    """What a user who owns nothing here is told, also when the tests are root's."""
+    """Return the error that an unprivileged user gets, even if the tests run as root."""
     command = [sys.executable, "-c", OPEN, str(path)]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
     assert done.returncode == 0, done.stderr
@@ -154,7 +154,7 @@ def test_a_file_or_a_directory_without_the_right_to_write() -> None:
         assert "can only be read" in open_without_rights(path)
         path.chmod(0o666)
         directory.chmod(0o555)
-        assert "the right to write the file and its directory" in open_without_rights(path)
+        assert "permission to write the file and its directory" in open_without_rights(path)
         lock.chmod(0o444)
         assert "log.db.lock cannot be opened for writing" in open_without_rights(path)
         assert "new.db" in open_without_rights(directory / "new.db")
@@ -162,16 +162,16 @@ def test_a_file_or_a_directory_without_the_right_to_write() -> None:
 
 
 async def test_one_unreadable_record_parks_only_itself(path: Path) -> None:
-    place = Place(lambda: SQLiteLog(path))
-    log = await place.open()
-    ids = [place.draw() for _ in range(3)]
-    for each in ids:
-        await log.propose(Proposal(each, place.commit(each, "orders")))
-    await place.close()
+    harness = Place(lambda: SQLiteLog(path))
+    log = await harness.open()
+    ids = [harness.draw() for _ in range(3)]
+    for transaction in ids:
+        await log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
+    await harness.close()
     edit(path, f"UPDATE record SET decision = x'02ff' WHERE id = x'{ids[1].replace('-', '')}'")
-    log = await place.open()
+    log = await harness.open()
     page = await log.scan(None, 10)
-    assert [type(each) is UndecodableRecord for each in page.records] == [False, True, False]
+    assert [type(record) is UndecodableRecord for record in page.records] == [False, True, False]
     unreadable = page.records[1]
     assert isinstance(unreadable, UndecodableRecord)
     assert unreadable.transaction == ids[1] and "format 2" in unreadable.reason
@@ -182,18 +182,18 @@ async def test_one_unreadable_record_parks_only_itself(path: Path) -> None:
     await log.register("stock", "old", 0)
     with pytest.raises(ConfigurationError):
         await log.register("stock", "new", 0)
-    await log.raise_horizon(place.draw())
+    await log.raise_horizon(harness.draw())
     assert await log.forget(10, claims_before_ms=0) == 0, "it is unfinished, whatever it says"
-    await place.close()
+    await harness.close()
 
 
 async def test_what_cannot_be_stored_is_refused_and_harms_nobody(path: Path) -> None:
-    place = Place(lambda: SQLiteLog(path))
-    log = await place.open()
-    transaction, other = place.draw(), place.draw()
-    commit = place.commit(transaction, "orders")
+    harness = Place(lambda: SQLiteLog(path))
+    log = await harness.open()
+    transaction, other = harness.draw(), harness.draw()
+    commit = harness.commit(transaction, "orders")
     unnamed, attempt = Claim("key", "\ud800"), KeyAttempt(transaction, 1_000, MEMBER)
-    *answers, no_text, fine = await asyncio.gather(
+    *results, no_text, fine = await asyncio.gather(
         log.propose(Proposal(transaction, commit, attachment=b"x" * 2_000_000)),
         log.propose(Proposal(other, commit)),
         log.swept("unregistered", other, 1),
@@ -204,62 +204,67 @@ async def test_what_cannot_be_stored_is_refused_and_harms_nobody(path: Path) -> 
         log.propose(Proposal(other, ABORT)),
         return_exceptions=True,
     )
-    for answer in answers:
-        assert isinstance(answer, ProtocolError), answer
+    for result in results:
+        assert isinstance(result, ProtocolError), result
     assert isinstance(no_text, UnicodeEncodeError)
     assert stands(fine).created
     assert (await log.read(transaction)).record is None
     assert await log.read_key(KEY) == KeyState()
-    await place.close()
+    await harness.close()
 
 
 async def test_concurrent_decisions_share_a_write(path: Path) -> None:
-    place = Place(lambda: SQLiteLog(path))
+    harness = Place(lambda: SQLiteLog(path))
     logs = [SQLiteLog(path), SQLiteLog(path)]
     for log in logs:
         await log.open()
-    await place.open()
+    await harness.open()
     before = logs[0].statistics.write_transactions
-    ids = [place.draw() for _ in range(640)]
+    ids = [harness.draw() for _ in range(640)]
 
     async def propose(log: SQLiteLog, number: int) -> None:
-        for each in ids[number::64]:
-            assert stands(await log.propose(Proposal(each, ABORT))).created
+        for transaction in ids[number::64]:
+            assert stands(await log.propose(Proposal(transaction, ABORT))).created
 
     await asyncio.gather(*(propose(logs[number % 2], number) for number in range(64)))
     assert logs[0].statistics.proposals == 640
     assert logs[0].statistics.write_transactions - before <= 64
-    assert sum(each.name == "decision log log.db" for each in threading.enumerate()) == 1
+    assert sum(thread.name == "decision log log.db" for thread in threading.enumerate()) == 1
     for log in logs:
         await log.close()
-    await place.close()
-    assert not any(each.name == "decision log log.db" for each in threading.enumerate())
+    await harness.close()
+    assert not any(thread.name == "decision log log.db" for thread in threading.enumerate())
 
 
 async def test_the_write_ahead_log_stays_short(path: Path) -> None:
-    place = Place(lambda: SQLiteLog(path))
-    log = await place.open()
+    harness = Place(lambda: SQLiteLog(path))
+    log = await harness.open()
     attachment = b"x" * 20_000
     for _ in range(30):
-        ids = [place.draw() for _ in range(50)]
+        ids = [harness.draw() for _ in range(50)]
         await asyncio.gather(
-            *(log.propose(Proposal(each, place.commit(each), (), attachment)) for each in ids)
+            *(
+                log.propose(Proposal(transaction, harness.commit(transaction), (), attachment))
+                for transaction in ids
+            )
         )
     assert os.stat(f"{path}-wal").st_size < 12 * 1024 * 1024, "of 30 MB that were written"
-    await place.close()
+    await harness.close()
 
 
 def test_event_loops_of_several_threads_share_the_writer(path: Path) -> None:
-    place = Place(lambda: SQLiteLog(path))
-    asyncio.run(place.open())
-    ids = [place.draw() for _ in range(50)]
+    harness = Place(lambda: SQLiteLog(path))
+    asyncio.run(harness.open())
+    ids = [harness.draw() for _ in range(50)]
     won: list[int] = []
 
     async def race() -> None:
         log = SQLiteLog(path)
         await log.open()
-        answers = await asyncio.gather(*(log.propose(Proposal(each, ABORT)) for each in ids))
-        won.append(sum(isinstance(each, Recorded) and each.created for each in answers))
+        results = await asyncio.gather(
+            *(log.propose(Proposal(transaction, ABORT)) for transaction in ids)
+        )
+        won.append(sum(isinstance(finding, Recorded) and finding.created for finding in results))
         await log.close()
 
     threads = [threading.Thread(target=lambda: asyncio.run(race())) for _ in range(4)]
@@ -268,22 +273,22 @@ def test_event_loops_of_several_threads_share_the_writer(path: Path) -> None:
     for thread in threads:
         thread.join()
     assert len(won) == 4 and sum(won) == 50
-    asyncio.run(place.close())
+    asyncio.run(harness.close())
 
 
 @pytest.mark.parametrize("quiet", [False, True])
 @pytest.mark.parametrize("suffix", ["", ".lock"])
 async def test_a_file_that_was_replaced_while_open(path: Path, suffix: str, quiet: bool) -> None:
-    place = Place(lambda: SQLiteLog(path))
-    log = await place.open()
-    if quiet:  # nothing has changed in the directory for long: it alone is looked at
+    harness = Place(lambda: SQLiteLog(path))
+    log = await harness.open()
+    if quiet:  # if the directory has not changed for long, only its timestamp is checked
         os.utime(path.parent, (1, 1))
         for _ in range(2):
-            await log.propose(Proposal(place.draw(), ABORT))
+            await log.propose(Proposal(harness.draw(), ABORT))
     os.rename(f"{path}{suffix}", path.with_name("moved"))
     for _ in range(2):
         with pytest.raises(LogUnavailable, match="moved, deleted or replaced"):
-            await log.propose(Proposal(place.draw(), ABORT))
+            await log.propose(Proposal(harness.draw(), ABORT))
     await log.close()
 
 
@@ -305,22 +310,22 @@ asyncio.run(SQLiteLog(sys.argv[1]).open())
 
 
 async def test_a_delegated_decision_awaits_its_answer_whatever_is_marked(path: Path) -> None:
-    place = Place(lambda: SQLiteLog(path))
-    log = await place.open()
-    transaction = place.draw()
-    await log.propose(Proposal(transaction, place.delegated(transaction)))
-    await log.raise_horizon(place.draw())
+    harness = Place(lambda: SQLiteLog(path))
+    log = await harness.open()
+    transaction = harness.draw()
+    await log.propose(Proposal(transaction, harness.delegated(transaction)))
+    await log.raise_horizon(harness.draw())
     assert await log.forget(10, claims_before_ms=0) == 0
     assert await log.record_answer(transaction, Verdict.COMMIT) is Verdict.COMMIT
     assert await log.forget(10, claims_before_ms=0) == 1
-    await place.close()
+    await harness.close()
 
 
 async def test_a_commit_of_no_branches_is_finished(path: Path) -> None:
-    place = Place(lambda: SQLiteLog(path))
-    log = await place.open()
-    transaction = place.draw()
+    harness = Place(lambda: SQLiteLog(path))
+    log = await harness.open()
+    transaction = harness.draw()
     record = stands(await log.propose(Proposal(transaction, Decision(Verdict.COMMIT)))).record
     assert record.finished
     assert (await log.scan(None, 10)).records == ()
-    await place.close()
+    await harness.close()

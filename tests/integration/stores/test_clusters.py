@@ -36,22 +36,22 @@ async def test_a_killed_server_costs_no_decision(
 
 
 async def test_a_consul_that_went_back_is_noticed(consul: EmbeddedConsul) -> None:
-    """A snapshot is restored into the running server, where nothing else tells of it."""
+    """The snapshot is restored into the running server, which gives no other sign of it."""
     url = consul.url(new_prefix())
-    place = Place(lambda: open_log(url)[0])
-    log = await place.open()
+    harness = Place(lambda: open_log(url)[0])
+    log = await harness.open()
     snapshot = await asyncio.to_thread(_ask, consul, "GET")
-    await log.raise_horizon(place.draw())
+    await log.raise_horizon(harness.draw())
     await asyncio.to_thread(_ask, consul, "PUT", snapshot)
     with pytest.raises(LogUnavailable, match="restored from a backup"):
-        await log.read(place.draw())
+        await log.read(harness.draw())
     with pytest.raises(LogUnavailable):
-        await log.propose(Proposal(place.draw(), ABORT))
-    await place.close()
+        await log.propose(Proposal(harness.draw(), ABORT))
+    await harness.close()
 
 
 def _ask(consul: EmbeddedConsul, method: str, body: bytes | None = None) -> bytes:
     url = f"http://{consul[0].address}/v1/snapshot"
-    asked = urllib.request.Request(url, data=body, method=method)
-    with urllib.request.urlopen(asked, timeout=20) as answer:
-        return answer.read()
+    request = urllib.request.Request(url, data=body, method=method)
+    with urllib.request.urlopen(request, timeout=20) as response:
+        return response.read()

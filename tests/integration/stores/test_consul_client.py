@@ -37,11 +37,11 @@ async def connect(url, kind=ConsulStore):
 
 
 def put(client, name, value=b"1"):
-    return KVTransaction(then=(Put(f"{client.place.prefix}/{name}".encode(), value),))
+    return KVTransaction(then=(Put(f"{client.url.prefix}/{name}".encode(), value),))
 
 
 async def get(client, name):
-    return (await client.get(Get(f"{client.place.prefix}/{name}".encode()))).pairs
+    return (await client.get(Get(f"{client.url.prefix}/{name}".encode()))).pairs
 
 
 @pytest.mark.parametrize("concurrent", [2, 3 * MAX_CONNECTIONS])
@@ -196,9 +196,12 @@ async def test_keys_that_the_token_may_no_longer_read_are_not_absent(secured, de
 @pytest.mark.parametrize(
     ("url", "advice"),
     [
-        ("consuls://{https}/shop?ca={ca}", "name a client certificate"),
-        ("consuls://{https}/shop?ca={ca}&cert={foreign}", "name a client certificate"),
-        ("consuls://{https}/shop?cert={trusted}", "let ca in the URL name"),
+        ("consuls://{https}/shop?ca={ca}", "set cert and key in the URL to a client certificate"),
+        (
+            "consuls://{https}/shop?ca={ca}&cert={foreign}",
+            "set cert and key in the URL to a client certificate",
+        ),
+        ("consuls://{https}/shop?cert={trusted}", "set ca in the URL to the certificate file"),
         ("consuls://{http}/shop?ca={ca}", "begin the URL with consul://"),
         ("consul://{https}/shop", "begin the URL with consuls://"),
     ],
@@ -223,7 +226,7 @@ async def test_write_fails_if_a_key_that_it_compares_and_deletes_is_gone(consul,
     url = consul.url(new_prefix())
     async with connect(url) as client, connect(url) as other:
         await client.perform(put(client, "guard"))
-        key, change = f"{client.place.prefix}/guard".encode(), client._compare_and_write
+        key, change = f"{client.url.prefix}/guard".encode(), client._compare_and_write
 
         async def delete_first(*arguments):
             await other.perform(KVTransaction(then=(Delete(key),)))

@@ -36,8 +36,8 @@ async def test_job_cost_is_independent_of_log_size(store, request):
     # A job may list one whole folder of 256 items, so both sizes end at the same place in one.
     url, history = shared_log(store, request), History(1_750_000_000_000, FOLDER_MS, 5)
     costs = []
-    for former, size in ((0, 300), (300, 300 + 5 * 256)):
-        await grow(url, history, former, size, rounds=3)
+    for previous, size in ((0, 300), (300, 300 + 5 * 256)):
+        await grow(url, history, previous, size, rounds=3)
         costs.append((await measure(url, history, size, rounds=3))[-1])
     for job, small in costs[0].items():
         large = costs[1][job]
@@ -48,10 +48,10 @@ async def test_job_cost_is_independent_of_log_size(store, request):
 
 
 @pytest.mark.parametrize("store", LISTING_STORES)
-@pytest.mark.parametrize("table", ["runs", "ending"])
+@pytest.mark.parametrize("table", ["runs", "runs_by_end_time"])
 async def test_range_reads_see_keys_that_others_add_anywhere(place, table):
     reader, writer = await place.open(), await place.open()
-    draw, kept, now = random.Random(7), getattr(reader.layout, table), 1_800_000_000_000
+    rng, kept, now = random.Random(7), getattr(reader.layout, table), 1_800_000_000_000
 
     def key_at(folder: float) -> bytes:
         if table == "runs":
@@ -61,25 +61,25 @@ async def test_range_reads_see_keys_that_others_add_anywhere(place, table):
     keys = {key_at(folder * 3) for folder in range(300)}
     await write_in_bulk(writer, (Put(key, b"") for key in keys))
     for turn in range(24):
-        folder = draw.choice([-draw.uniform(0, 9000), draw.uniform(0, 900), 900 + turn * 20])
-        gone = {min(keys)} if turn % 2 else set()
+        folder = rng.choice([-rng.uniform(0, 9000), rng.uniform(0, 900), 900 + turn * 20])
+        deleted = {min(keys)} if turn % 2 else set()
         new = {key_at(folder)} - keys
-        changes = (*(Put(key, b"") for key in new), *map(Delete, gone))
-        await writer._keys.perform(KVTransaction(then=changes))
-        keys = (keys | new) - gone
-        start = draw.choice([kept.start, key_at(draw.uniform(-100, 900))])
-        end = draw.choice([kept.end, key_at(draw.uniform(900, 1400))])
-        limit = draw.choice([0, 1, 30])
+        changes = (*(Put(key, b"") for key in new), *map(Delete, deleted))
+        await writer._client.perform(KVTransaction(then=changes))
+        keys = (keys | new) - deleted
+        start = rng.choice([kept.start, key_at(rng.uniform(-100, 900))])
+        end = rng.choice([kept.end, key_at(rng.uniform(900, 1400))])
+        limit = rng.choice([0, 1, 30])
         expected = sorted(key for key in keys if start <= key < end)
-        found = await reader._keys.get(Get(start, end, limit, keys_only=True))
-        assert [pair.key for pair in found.pairs] == expected[: limit or None]
-        assert found.more == (0 < limit < len(expected))
+        page = await reader._client.get(Get(start, end, limit, keys_only=True))
+        assert [pair.key for pair in page.pairs] == expected[: limit or None]
+        assert page.more == (0 < limit < len(expected))
 
 
 @pytest.mark.parametrize("store", ["zookeeper"])
 async def test_new_folders_do_not_cause_a_listing_of_the_table(place, monkeypatch):
     log = await place.open()
-    runs, lister, longest = log.layout.runs, log._keys._lister, []
+    runs, lister, longest = log.layout.runs, log._client._lister, []
     keys = [runs.key(pack_transaction(id_floor(10**12 + n * FOLDER_MS))) for n in range(330)]
     await write_in_bulk(log, (Put(key, b"") for key in keys[:300]))
     await log.oldest_run()
@@ -92,8 +92,8 @@ async def test_new_folders_do_not_cause_a_listing_of_the_table(place, monkeypatc
 
     monkeypatch.setattr(lister, "_read", record)
     await write_in_bulk(log, (Put(key, b"") for key in keys[300:]))
-    found = await log._keys.get(Get(keys[295], runs.end))
-    assert [pair.key for pair in found.pairs] == keys[295:]
+    page = await log._client.get(Get(keys[295], runs.end))
+    assert [pair.key for pair in page.pairs] == keys[295:]
     assert max(longest) == 1
 
 
@@ -106,7 +106,7 @@ async def test_claim_pages_are_in_order_with_and_without_slashes(place):
     )
     await write_in_bulk(log, (Put(key, b"") for key in keys))
     for at, key in enumerate(keys):
-        page = await log._keys.get(Get(key, claims.end, 1))
+        page = await log._client.get(Get(key, claims.end, 1))
         assert ([pair.key for pair in page.pairs], page.more) == ([key], at < len(keys) - 1)
 
 
@@ -118,7 +118,7 @@ async def test_paxos_trims_a_bounded_number_of_rows_at_a_time(place, monkeypatch
         puts = (Put(log.layout.metadata.key(b"%d %d" % (slot, row)), b"") for row in range(20))
         await write_in_bulk(log, puts)
     trims = 0
-    for database in log._keys.databases:
+    for database in log._client.databases:
         while await database.trim():
             trims += 1
     assert trims >= 5
@@ -129,30 +129,30 @@ async def test_id_limit_holds_across_segments_and_processes(monkeypatch):
     monkeypatch.setattr(tombstone_count, "SEGMENT_SIZE", 4)
     monkeypatch.setattr(tombstone_count, "COUNT_PAGE_SIZE", 2)
     shelf = Shelf()
-    place = Place(lambda: OptimisticLog(shelf))
-    logs = [await opened(place), await opened(place)]
+    harness = Place(lambda: OptimisticLog(shelf))
+    logs = [await opened(harness), await opened(harness)]
     for turn in range(6):
         log, end = logs[turn % 2], 5 * turn + 5
         for number in range(end - 5, end):
-            await ended(place, log, f"{number}", number)
+            await ended(harness, log, f"{number}", number)
         assert await log.forget_sagas(10, ended_before_ms=end, keep=keep) == 5
         while await log.forget_ids(3, ended_before_ms=0):
             pass
         kept = [number for number in range(end) if await log.forgotten_saga(f"{number}")]
         assert kept == list(range(max(end - 10, 0), end))
-    await place.close()
+    await harness.close()
 
 
 async def test_read_ahead_survives_a_purge_by_another_process(monkeypatch):
     monkeypatch.setattr(backlog, "READ_AHEAD", 8)
     shelf = Shelf()
-    place = Place(lambda: OptimisticLog(shelf))
-    one, other = await opened(place), await opened(place)
+    harness = Place(lambda: OptimisticLog(shelf))
+    one, other = await opened(harness), await opened(harness)
     for number in range(10):
-        await ended(place, one, f"{number}", number)
+        await ended(harness, one, f"{number}", number)
     assert await one.forget_sagas(2, ended_before_ms=10) == 2
     assert await other.forget_sagas(3, ended_before_ms=10) == 3
     while await one.forget_sagas(2, ended_before_ms=10):
         pass
     assert await one.oldest_run() is None
-    await place.close()
+    await harness.close()

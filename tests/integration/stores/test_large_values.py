@@ -32,11 +32,11 @@ async def place(request, monkeypatch):
 async def collect(log) -> int:
     """Run a round of housekeeping; return how many parts are left."""
     await log.forget(1, claims_before_ms=0)
-    return len(await log._keys.list_parts())
+    return len(await log._client.list_parts())
 
 
-async def end_large_saga(place, log):
-    run = await started(place, log, "ended", LARGE)
+async def end_large_saga(harness, log):
+    run = await started(harness, log, "ended", LARGE)
     await log.append(run, 1, LARGE, ended_ms=1)
     return run
 
@@ -46,7 +46,7 @@ async def test_parts_are_deleted_with_their_keys(place):
     await end_large_saga(place, log)
     running = await started(place, log, "running", LARGE)
     assert await log.forget_sagas(10, ended_before_ms=2) == 1
-    assert len(await log._keys.list_parts()) == await collect(log) == 1
+    assert len(await log._client.list_parts()) == await collect(log) == 1
     assert await log.entries(running, 0, 1) == (LARGE,)
 
 
@@ -57,35 +57,35 @@ async def test_parts_of_an_interrupted_deletion_are_collected(place, monkeypatch
     async def cut(*_):
         raise LogUnavailable("the connection was cut")
 
-    monkeypatch.setattr(log._keys, "_delete_parts", cut)
+    monkeypatch.setattr(log._client, "_delete_parts", cut)
     assert await log.forget_sagas(10, ended_before_ms=2) == 1
-    assert len(await log._keys.list_parts()) == 2
+    assert len(await log._client.list_parts()) == 2
     assert await collect(other) == 0
 
 
 async def test_write_starts_over_if_its_parts_were_collected(place, monkeypatch):
     log, other = await opened(place), await opened(place)
-    run, change = await started(place, log, "order"), log._keys._change
+    run, change = await started(place, log, "order"), log._client._compare_and_write
 
     async def collect_first(*arguments):
-        monkeypatch.setattr(log._keys, "_change", change)
+        monkeypatch.setattr(log._client, "_compare_and_write", change)
         assert await collect(other) == 0
         return await change(*arguments)
 
-    monkeypatch.setattr(log._keys, "_change", collect_first)
+    monkeypatch.setattr(log._client, "_compare_and_write", collect_first)
     await log.append(run, 0, LARGE)
     assert await other.entries(run, 0, 1) == (LARGE,)
 
 
 async def test_read_during_a_purge_returns_no_truncated_value(place, monkeypatch):
     log, other = await opened(place), await opened(place)
-    run, read_part = await end_large_saga(place, log), log._keys._read_part
+    run, read_part = await end_large_saga(place, log), log._client._read_part
 
     async def purge_first(*arguments):
         await other.forget_sagas(10, ended_before_ms=2)
         return await read_part(*arguments)
 
-    monkeypatch.setattr(log._keys, "_read_part", purge_first)
+    monkeypatch.setattr(log._client, "_read_part", purge_first)
     assert await log.entries(run, 0, 2) == ()
 
 
@@ -93,20 +93,20 @@ async def test_orphans_of_0_2_0_are_collected_after_the_grace_period(place, monk
     old, log = await opened(place), await opened(place)
 
     async def encode_as_0_2_0(pair, seconds):
-        if len(pair.value) <= old._keys.inline_bytes:
+        if len(pair.value) <= old._client.inline_bytes:
             return INLINE + pair.value
         name = hashlib.sha256(pair.key + b"\0" + pair.value).hexdigest()
-        await old._keys._write_part(name, pair.value, seconds)
+        await old._client._write_part(name, pair.value, seconds)
         return b"+" + name.encode()
 
-    monkeypatch.setattr(old._keys, "_encode", encode_as_0_2_0)
+    monkeypatch.setattr(old._client, "_encode", encode_as_0_2_0)
     monkeypatch.setattr(orphans, "_PAGE", 2)
     run = await started(place, old, "running", *[LARGE] * 5)
     claims = Claim("key", "order"), step_claim(run, "1", "work")
     await old.propose(Proposal(place.draw(), Decision(Verdict.COMMIT), claims, attachment=LARGE))
-    used = len(await log._keys.list_parts())
-    await old._keys._write_part("0" * 64, LARGE, 5)
-    await old._keys._write_part("not-ours", b"x", 5)
+    used = len(await log._client.list_parts())
+    await old._client._write_part("0" * 64, LARGE, 5)
+    await old._client._write_part("not-ours", b"x", 5)
     assert [await collect(log) for _ in range(2)] == [used + 2] * 2
     monkeypatch.setattr(orphans, "GRACE_PERIOD", 0)
     assert [await collect(log) for _ in range(2)] == [used + 1] * 2

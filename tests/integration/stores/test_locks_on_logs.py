@@ -70,9 +70,9 @@ async def test_nothing_is_lost_where_the_token_is_compared(
         assert await holder.tells() == "read"
         await holder.stop()
         async with coordinator.lock(NAME, wait=30) as lock:
-            token, seen = lock.token, resource.arrive(lock.token)
-            assert seen == 0
-            assert resource.add_one(lock, seen)
+            token, value = lock.token, resource.arrive(lock.token)
+            assert value == 0
+            assert resource.add_one(lock, value)
         holder.wake()
         holder.go_on()
         assert await holder.tells() == "refused"

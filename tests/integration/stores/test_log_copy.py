@@ -1,4 +1,4 @@
-"""`syncpoint log copy`: all that stands in a log stands in its copy, and nowhere else."""
+"""`syncpoint log copy` moves a log's entire contents, and retires the original."""
 
 from __future__ import annotations
 
@@ -27,39 +27,39 @@ CALLS = 300
 
 
 async def lived_in(url: str, agreement: object) -> tuple[object, list[object]]:
-    """After many calls at random: who asked, and what stands."""
-    place = Place(lambda: open_log(url)[0])
-    log = await place.open()
-    asker = agreement.Asker(place, Random(7))  # type: ignore[attr-defined]
+    """Make many random calls; return their generator and the log's contents."""
+    harness = Place(lambda: open_log(url)[0])
+    log = await harness.open()
+    generator = agreement.CallGenerator(harness, Random(7))  # type: ignore[attr-defined]
     for _ in range(CALLS):
         with suppress(ProtocolError, SagaUndecided):
-            await asker.call()(log)
+            await generator.call()(log)
     await log.register("accounts", "a database", 5)
     await log.remember("accounts", "its past")
     await log.report(
         Incident("a gid", "accounts", BranchOutcomeKind.HEURISTIC_ROLLBACK, "evidence", 5)
     )
     await log.give_word(Word("a gid", Verdict.COMMIT, "seen", "ann", 6))
-    found = await standing(log, asker, agreement)
-    await place.close()
-    return asker, found
+    contents = await standing(log, generator, agreement)
+    await harness.close()
+    return generator, contents
 
 
-async def standing(log: object, asker: object, agreement: object) -> list[object]:
+async def standing(log: object, generator: object, agreement: object) -> list[object]:
     resources, incidents, words = await asyncio.gather(
         log.resources(),
         log.incidents(),
         log.words(),  # type: ignore[attr-defined]
     )
     kept = (*resources, *incidents, *words, await log.remembered())  # type: ignore[attr-defined]
-    return [*await agreement.all_of(log, asker), *kept]  # type: ignore[attr-defined]
+    return [*await agreement.read_all(log, generator), *kept]  # type: ignore[attr-defined]
 
 
-async def looked_at(url: str, asker: object, agreement: object) -> list[object]:
+async def looked_at(url: str, generator: object, agreement: object) -> list[object]:
     log, _ = open_log(url)
     await log.open()
     try:
-        return await standing(log, asker, agreement)
+        return await standing(log, generator, agreement)
     finally:
         await log.close()
 
@@ -70,20 +70,20 @@ def test_a_file_goes_to_postgresql_to_several_databases_and_back(
 ) -> None:
     file = f"sqlite:///{tmp_path}/log.db"
     urls = [file, new_log(postgres_server), new_paxos_log(paxos), f"{file}-new"]
-    asker, before = asyncio.run(lived_in(file, agreement))
-    for former, new in pairwise(urls):
-        assert cli.main(["log", "copy", former, new]) == 0
-        assert asyncio.run(looked_at(new, asker, agreement)) == before
+    generator, before = asyncio.run(lived_in(file, agreement))
+    for old, new in pairwise(urls):
+        assert cli.main(["log", "copy", old, new]) == 0
+        assert asyncio.run(looked_at(new, generator, agreement)) == before
         with pytest.raises(ConfigurationError, match="copied to another place"):
-            asyncio.run(looked_at(former, asker, agreement))
+            asyncio.run(looked_at(old, generator, agreement))
 
 
 def test_a_copy_that_fails_leaves_the_log_as_it_was(
     tmp_path: Path, postgres_server: EmbeddedServer
 ) -> None:
     file, taken = f"sqlite:///{tmp_path}/log.db", new_log(postgres_server)
-    asker, before = asyncio.run(lived_in(file, test_log_agreement))
+    generator, before = asyncio.run(lived_in(file, test_log_agreement))
     asyncio.run(lived_in(taken, test_log_agreement))
     assert cli.main(["log", "copy", file, taken]) == 2
     assert cli.main(["log", "copy", file, file]) == 2
-    assert asyncio.run(looked_at(file, asker, test_log_agreement)) == before
+    assert asyncio.run(looked_at(file, generator, test_log_agreement)) == before

@@ -1,4 +1,4 @@
-"""A running process records that its log went back, so that later processes respect it."""
+"""A running process records that its log was restored, so that later processes respect it."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ from tests.support.zookeeper import EmbeddedZooKeeper
 COMMIT = Decision(Verdict.COMMIT)
 
 
-async def decide(place, log):
-    transaction = place.draw()
+async def decide(harness, log):
+    transaction = harness.draw()
     assert isinstance(await log.propose(Proposal(transaction, COMMIT)), Recorded)
     return transaction
 
 
-async def assert_fenced(place, lost):
-    restarted = await place.open()
+async def assert_fenced(harness, lost):
+    restarted = await harness.open()
     assert isinstance(await restarted.propose(Proposal(lost, ABORT)), BelowHorizon)
     (incident,) = await restarted.incidents()
     assert is_restore(incident) and "Decisions made between" in incident.evidence
@@ -46,27 +46,27 @@ def consul_snapshot(consul, body=None):
 
 async def test_rollback_noticed_by_two_processes_is_one_incident():
     shelf = Shelf()
-    place = Place(lambda: OptimisticLog(shelf))
-    logs = await place.open(), await place.open()
+    harness = Place(lambda: OptimisticLog(shelf))
+    logs = await harness.open(), await harness.open()
     backup = dict(shelf.pairs)
-    lost = [await decide(place, log) for log in reversed(logs)]
+    lost = [await decide(harness, log) for log in reversed(logs)]
     shelf.pairs = backup
     with pytest.raises(LogUnavailable, match="is recorded in the log: restart this process"):
         await logs[0].incidents()
     assert len(await logs[1].incidents()) == 1
     for log in logs:
         with pytest.raises(LogUnavailable, match="restart this process"):
-            await log.propose(Proposal(place.draw(), COMMIT))
-    await assert_fenced(place, lost[1])
-    await place.close()
+            await log.propose(Proposal(harness.draw(), COMMIT))
+    await assert_fenced(harness, lost[1])
+    await harness.close()
 
 
 async def test_rollback_is_recorded_once_the_store_answers_again(monkeypatch, caplog):
     shelf = Shelf()
-    place = Place(lambda: OptimisticLog(shelf))
-    log = await place.open()
+    harness = Place(lambda: OptimisticLog(shelf))
+    log = await harness.open()
     backup = dict(shelf.pairs)
-    lost = await decide(place, log)
+    lost = await decide(harness, log)
     shelf.pairs = backup
 
     async def unavailable(self, keys):
@@ -77,8 +77,8 @@ async def test_rollback_is_recorded_once_the_store_answers_again(monkeypatch, ca
         with pytest.raises(LogUnavailable, match=r"not recorded.*syncpoint log restored"):
             await log.incidents()
     await until_logged(caplog)
-    await assert_fenced(place, lost)
-    await place.close()
+    await assert_fenced(harness, lost)
+    await harness.close()
 
 
 async def until_logged(caplog):
@@ -89,108 +89,108 @@ async def until_logged(caplog):
 
 async def test_rollback_is_not_mistaken_for_an_expired_decision():
     shelf = Shelf()
-    place = Place(lambda: OptimisticLog(shelf))
-    log = await place.open()
-    await decide(place, log)
-    await log.raise_horizon(place.draw())
+    harness = Place(lambda: OptimisticLog(shelf))
+    log = await harness.open()
+    await decide(harness, log)
+    await log.raise_horizon(harness.draw())
     assert await log.forget(10, claims_before_ms=0) == 1
     assert await log.incidents() == []
-    await place.close()
+    await harness.close()
 
 
 async def test_consul_snapshot_is_recorded_though_the_horizon_never_rose(consul):
     url = consul.url(new_prefix())
-    place = Place(lambda: open_log(url)[0])
-    log = await place.open()
+    harness = Place(lambda: open_log(url)[0])
+    log = await harness.open()
     snapshot = await asyncio.to_thread(consul_snapshot, consul)
-    lost = await decide(place, log)
+    lost = await decide(harness, log)
     await asyncio.to_thread(consul_snapshot, consul, snapshot)
     with pytest.raises(LogUnavailable, match="is recorded in the log"):
         await log.incidents()
-    await assert_fenced(place, lost)
-    await place.close()
+    await assert_fenced(harness, lost)
+    await harness.close()
 
 
 async def test_consul_snapshot_is_recorded_by_an_idle_process(consul, caplog):
     url = consul.url(new_prefix())
-    place = Place(lambda: open_log(url)[0])
+    harness = Place(lambda: open_log(url)[0])
     coordinator = Coordinator(url, cluster="shop", participants=[])
     await coordinator.open(sweep=False)
     snapshot = await asyncio.to_thread(consul_snapshot, consul)
-    lost = await decide(place, await place.open())
-    await place.close()
+    lost = await decide(harness, await harness.open())
+    await harness.close()
     for _ in range(2):  # the second heartbeat reads the revision of the first
         await coordinator.engine().members.send_heartbeat(Heartbeat(clock_ms=0, count=0))
     await asyncio.to_thread(consul_snapshot, consul, snapshot)
     await until_logged(caplog)
     await coordinator.close()
-    await assert_fenced(place, lost)
-    await place.close()
+    await assert_fenced(harness, lost)
+    await harness.close()
 
 
 async def test_zookeeper_backup_is_recorded_through_a_new_session(tmp_path):
     with EmbeddedZooKeeper() as zookeeper:
         server, url = zookeeper[0], zookeeper.url()
         data = server._directory / "data"
-        place = Place(lambda: open_log(url)[0])
-        log = await place.open()
+        harness = Place(lambda: open_log(url)[0])
+        log = await harness.open()
         shutil.copytree(data, tmp_path / "backup")
-        lost = [await decide(place, log) for _ in range(20)][-1]
+        lost = [await decide(harness, log) for _ in range(20)][-1]
         await asyncio.to_thread(server.kill)
         shutil.rmtree(data)
         shutil.copytree(tmp_path / "backup", data)
         await asyncio.to_thread(server.start)
         with pytest.raises(LogUnavailable, match=r"zxid fell.*is recorded in the log"):
             await log.read(lost)
-        await assert_fenced(place, lost)
-        await place.close()
+        await assert_fenced(harness, lost)
+        await harness.close()
 
 
 async def test_sqlite_copy_in_place_of_an_open_log_stays_refused(tmp_path):
     path, copy, original = (tmp_path / name for name in ("log.db", "copy.db", "original.db"))
-    place = Place(lambda: open_log(f"sqlite:///{path}")[0])
-    await place.open()
-    await place.close()
+    harness = Place(lambda: open_log(f"sqlite:///{path}")[0])
+    await harness.open()
+    await harness.close()
     shutil.copy(path, copy)
-    log = await place.open()
-    lost = await decide(place, log)
+    log = await harness.open()
+    lost = await decide(harness, log)
     path.rename(original)
     shutil.copy(copy, path)
     with pytest.raises(LogUnavailable, match="replaced"):
         await log.read(lost)
-    await place.close()
+    await harness.close()
     for suffix in ("-wal", "-shm"):
         path.with_name(path.name + suffix).unlink(missing_ok=True)
     with pytest.raises(ConfigurationError, match=r"older copy.*syncpoint log restore"):
-        await place.open()
+        await harness.open()
     restore(path, copy, force=True, progress=lambda *_: None)
-    restored = await place.open()
+    restored = await harness.open()
     assert isinstance(await restored.propose(Proposal(lost, ABORT)), BelowHorizon)
-    await place.close()
+    await harness.close()
 
 
 async def test_sqlite_log_that_is_put_back_opens_again(tmp_path):
     path, aside = tmp_path / "log.db", tmp_path / "aside.db"
-    place = Place(lambda: open_log(f"sqlite:///{path}")[0])
-    log = await place.open()
-    decided = await decide(place, log)
+    harness = Place(lambda: open_log(f"sqlite:///{path}")[0])
+    log = await harness.open()
+    decided = await decide(harness, log)
     path.rename(aside)
     with pytest.raises(LogUnavailable, match="put it back"):
         await log.read(decided)
-    await place.close()
+    await harness.close()
     aside.rename(path)
-    assert (await (await place.open()).read(decided)).record is not None
-    await place.close()
+    assert (await (await harness.open()).read(decided)).record is not None
+    await harness.close()
 
 
 @pytest.mark.parametrize("backend", ["consul", "zookeeper"])
 async def test_declared_restore_raises_the_horizon(backend, request):
     url = request.getfixturevalue(backend).url(new_prefix())
-    place = Place(lambda: open_log(url)[0])
-    await place.open()
-    undecided = place.draw()
-    await place.close()
+    harness = Place(lambda: open_log(url)[0])
+    await harness.open()
+    undecided = harness.draw()
+    await harness.close()
     await open_log(url)[0].restored()
-    restored = await place.open()
+    restored = await harness.open()
     assert isinstance(await restored.propose(Proposal(undecided, ABORT)), BelowHorizon)
-    await place.close()
+    await harness.close()

@@ -28,19 +28,19 @@ async def checked(url: str) -> list[Finding]:
 
 
 def levels(findings: list[Finding]) -> dict[str, Level]:
-    return {each.subject: each.level for each in findings}
+    return {finding.subject: finding.level for finding in findings}
 
 
 async def test_a_single_zookeeper_is_told(zookeeper: EmbeddedZooKeeper) -> None:
-    found = await checked(zookeeper.url(new_prefix()))
-    assert any("a single server holds the log" in each.message for each in found)
-    assert Level.MUST_CHANGE not in levels(found).values()
+    findings = await checked(zookeeper.url(new_prefix()))
+    assert any("a single server holds the log" in finding.message for finding in findings)
+    assert Level.MUST_CHANGE not in levels(findings).values()
 
 
 async def test_a_single_consul_is_told(consul: EmbeddedConsul) -> None:
-    found = await checked(consul.url(new_prefix()))
-    assert any("1 Consul servers hold the log" in each.message for each in found)
-    assert Level.MUST_CHANGE not in levels(found).values()
+    findings = await checked(consul.url(new_prefix()))
+    assert any("1 Consul servers hold the log" in finding.message for finding in findings)
+    assert Level.MUST_CHANGE not in levels(findings).values()
 
 
 async def test_a_zookeeper_that_lacks_a_request_is_too_old(zookeeper: EmbeddedZooKeeper) -> None:
@@ -53,15 +53,17 @@ async def test_a_zookeeper_that_lacks_a_request_is_too_old(zookeeper: EmbeddedZo
 
 
 def test_servers_of_zookeeper_that_need_something() -> None:
-    answer = "Zookeeper version: 3.6.3--6401e4, built on 04/08/2021\nMode: leader\nNode count: 7\n"
-    old = parse_status(answer)
+    response = (
+        "Zookeeper version: 3.6.3--6401e4, built on 04/08/2021\nMode: leader\nNode count: 7\n"
+    )
+    old = parse_status(response)
     assert old == ZooKeeperStatus((3, 6), "leader", 7)
     assert parse_status("This ZooKeeper instance is not currently serving requests\n") is None
     full = ZooKeeperStatus((3, 9), "follower", 2_000_000)
-    answers = {"a:2181": old, "b:2181": full, "c:2181": "refused", "d:2181": None}
-    away, version, servers, space = of_zookeeper.evaluate_statuses(answers)
-    assert away.level is Level.NOTE
-    assert away.message == "c:2181 cannot be reached: refused"
+    statuses = {"a:2181": old, "b:2181": full, "c:2181": "refused", "d:2181": None}
+    unreachable, version, servers, space = of_zookeeper.evaluate_statuses(statuses)
+    assert unreachable.level is Level.NOTE
+    assert unreachable.message == "c:2181 cannot be reached: refused"
     assert version.level is Level.MUST_CHANGE
     assert "a:2181 is ZooKeeper 3.6" in version.message
     assert servers.level is Level.OK
@@ -75,4 +77,4 @@ def test_servers_of_consul_that_need_something() -> None:
     assert servers.level is Level.OK
     assert version.level is Level.MUST_CHANGE
     assert "waits 5 s" in slow.message
-    assert [each.subject for each in of_consul.evaluate_servers(three, None)] == ["servers"]
+    assert [finding.subject for finding in of_consul.evaluate_servers(three, None)] == ["servers"]

@@ -1,4 +1,4 @@
-"""A log whose URL leads to the wrong place is refused at once, with the fix."""
+"""A log URL with a wrong target or login is rejected immediately, with the fix."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ OF_POSTGRESQL: dict[str, Callable[[EmbeddedServer], str]] = {
 }
 
 
-def refused(url: str, said: str) -> None:
-    """The password is not shown."""
+def refused(url: str, match: str) -> None:
+    """Assert that opening fails with a matching error that hides the password."""
 
     async def opened() -> None:
         log, _ = open_log(url)
         await log.open()
         await log.close()
 
-    with pytest.raises(ConfigurationError, match=said) as caught:
+    with pytest.raises(ConfigurationError, match=match) as caught:
         asyncio.run(opened())
     assert "wrong" not in str(caught.value)
 
@@ -51,16 +51,16 @@ def test_tables_and_keys_of_something_else(
     paxos: Servers, consul: EmbeddedConsul, zookeeper: EmbeddedZooKeeper
 ) -> None:
     schema = new_prefix()
-    for each in paxos:
+    for server in paxos:
         tables = f"CREATE TABLE {schema}.log (id int); CREATE TABLE {schema}.acceptor (id int)"
-        query(each.url(), f"CREATE SCHEMA {schema}; {tables}")
+        query(server.url(), f"CREATE SCHEMA {schema}; {tables}")
     refused(f"{paxos[0].url()}?schema={schema}", "name another schema")
-    hosts = ",".join(each.address for each in paxos)
+    hosts = ",".join(server.address for server in paxos)
     login = f"postgres:{paxos[0].password}"
     refused(f"paxos://{login}@{hosts}/postgres?schema={schema}", "name another schema")
     url = f"http://{consul[0].address}/v1/kv/{schema}/mine"
     urllib.request.urlopen(urllib.request.Request(url, b"1", method="PUT"), timeout=10).close()
-    refused(consul.url(schema), "name another place")
+    refused(consul.url(schema), "use another location")
 
 
 def test_one_database_under_two_names(paxos: Servers) -> None:

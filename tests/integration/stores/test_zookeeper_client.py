@@ -31,7 +31,7 @@ async def connect(zookeeper, prefix, user=None):
 
 
 async def write_and_read(client, name="horizon"):
-    key = f"{client.place.prefix}/{name}".encode()
+    key = f"{client.url.prefix}/{name}".encode()
     await client.perform_once(KVTransaction(then=(Put(key, b"1"),)))
     assert (await client.get(Get(key))).pairs[0].value == b"1"
     return key
@@ -48,9 +48,9 @@ def only_for(user):
 async def test_request_id_wraps_on_the_same_connection(zookeeper):
     async with connect(zookeeper, new_prefix()) as client:
         connection = client._connection
-        connection._number = 2**31 - 3
+        connection._xid = 2**31 - 3
         await write_and_read(client)
-        assert client._connection is connection and 0 < connection._number < 100
+        assert client._connection is connection and 0 < connection._xid < 100
 
 
 async def test_unreadable_node_is_an_error_and_not_absent(zookeeper):
@@ -67,7 +67,9 @@ async def test_node_created_by_an_administrator_is_enough(zookeeper):
     top = new_prefix()
     async with connect(zookeeper, new_prefix(), "admin") as admin:
         for path, user in (top, "admin"), (f"{top}/apps", "admin"), (f"{top}/apps/shop", "shop"):
-            assert (await admin._ask(messages.create(f"/{path}", b"", only_for(user)), 5))[0] == 0
+            assert (await admin._request(messages.create(f"/{path}", b"", only_for(user)), 5))[
+                0
+            ] == 0
     for prefix in f"{top}/apps/shop", f"{top}/apps/shop/logs/first":
         async with connect(zookeeper, prefix, "shop") as client:
             await write_and_read(client)
@@ -98,7 +100,7 @@ async def test_listing_of_names_is_not_a_restore(zookeeper):
 async def test_new_parent_is_not_more_open_than_the_node_above_it(zookeeper):
     top = new_prefix()
     async with connect(zookeeper, new_prefix()) as anonymous:
-        await anonymous._ask(messages.create(f"/{top}", b"", only_for("shop")), 5)
+        await anonymous._request(messages.create(f"/{top}", b"", only_for("shop")), 5)
     async with connect(zookeeper, f"{top}/logs/first", "shop") as client:
         await write_and_read(client)
     with pytest.raises(ConfigurationError, match="refuses access"):
