@@ -158,9 +158,10 @@ class ClusterNode(ServerProcess):
     Data and ports are kept across `stop`, `kill` and another `start`.
     """
 
-    def __init__(self, cluster: EmbeddedCluster[Any], number: int) -> None:
+    def __init__(self, all_of_them: EmbeddedCluster[Any], number: int) -> None:
+        # `all_of_them` is the cluster. `Broker` was released with this parameter name.
         self.number = number
-        self._cluster = cluster
+        self._cluster = all_of_them
 
     def start(self) -> Self:
         """Start the server unless it is running, and wait until it is ready.

@@ -191,3 +191,4 @@ class CallbackInvocation:
 
 # Aliases for the names of earlier releases.
 NeverPossible = PermanentFailure
+PermanentFailure.__name__ = "NeverPossible"  # Saga journals and logs record the class name.
