@@ -166,6 +166,9 @@ class BarrierProvider(Protocol):
     def barriers(self) -> BarrierStore: ...
 
 
+# The `__name__` of a public exception must not change: journals and logs contain it.
+OperationAlreadyFinished.__name__ = "OperationOver"
+
 # Aliases for the names of earlier releases.
 OperationOver = OperationAlreadyFinished
 OperationAlreadyFinished.__name__ = "OperationOver"  # Saga journals and logs record the class name.

@@ -106,7 +106,7 @@ def drain_one(page: Page) -> None:
     """As an operator does it, so that the audit log has it too."""
     page.goto("/members")
     page.locator("tr", has_text="serving").locator("a.id").first.click()
-    page.get_by_label("Why").import_keys("new disks for its host")
+    page.get_by_label("Reason").fill("new disks for its host")
     page.get_by_role("button", name="Drain").click()
     page.locator("button.main").click()
     page.get_by_text("Done", exact=True).wait_for()

@@ -189,6 +189,9 @@ class CallbackInvocation:
         return 500, "the callback failed; retry it"
 
 
+# The `__name__` of a public exception must not change: journals and logs contain it.
+PermanentFailure.__name__ = "NeverPossible"
+
 # Aliases for the names of earlier releases.
 NeverPossible = PermanentFailure
 PermanentFailure.__name__ = "NeverPossible"  # Saga journals and logs record the class name.
