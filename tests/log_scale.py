@@ -81,10 +81,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.log_scale")
     parser.add_argument("--logs", default=",".join(("sqlite", *STORES)))
     parser.add_argument("--sizes", default="10000,100000")
-    given = parser.parse_args()
+    options = parser.parse_args()
     print("| log | job | round | requests | keys read | kB read | CPU, ms |\n" + "|---" * 7 + "|")
-    for kind in given.logs.split(","):
-        run(kind, [int(size) for size in given.sizes.split(",")])
+    for kind in options.logs.split(","):
+        run(kind, [int(size) for size in options.sizes.split(",")])
 
 
 if __name__ == "__main__":

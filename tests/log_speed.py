@@ -1,10 +1,9 @@
-"""Measures every kind of decision log beside the one in a file, one kind after the other.
+"""Benchmark each log backend against the SQLite log, one backend at a time.
 
     python -m tests.log_speed                       # decisions alone, and transfers of 32 clients
     python -m tests.log_speed --logs consul,etcd --rounds 1 --seconds 1
 
-Each cluster has three servers on this machine, which share its cores and its disk; the others are
-down meanwhile.
+Each cluster has three servers that share this machine's cores and disk. Only one runs at a time.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ CLIENTS = 32
 
 
 class BigZooKeeper(EmbeddedZooKeeper):
-    flags = ("-Xmx1g",)  # the usual one; a node takes 600 bytes of it
+    flags = ("-Xmx1g",)  # the usual heap; each znode takes 600 bytes
 
 
 def started(name: str, stack: ExitStack) -> LogFactory:
@@ -44,14 +43,14 @@ def main() -> int:
     parser.add_argument("--logs", default=",".join((POSTGRESQL, *CLUSTERS)))
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.0)
-    given = parser.parse_args()
-    for name in given.logs.split(","):
+    options = parser.parse_args()
+    for name in options.logs.split(","):
         with ExitStack() as stack:
             logs = {} if name == POSTGRESQL else {name: started(name, stack)}
             failed = runner.run(
                 clients=[CLIENTS],
-                rounds=given.rounds,
-                seconds=given.seconds,
+                rounds=options.rounds,
+                seconds=options.seconds,
                 only=["syncpoint-sqlite", LOG],
                 finished=1,
                 as_json=False,

@@ -1,8 +1,7 @@
-"""Takes the pictures of `docs/dashboard.md`: `python -m tests.pictures [--minutes 4]`.
+"""Take the screenshots of `docs/dashboard.md`: `python -m tests.pictures [--minutes 4]`.
 
-Two services work on real databases for so long; then the daemon's pages show what a bad hour leaves
-behind: branches that the log has forgotten, a session that waits for them, a parked saga, a drained
-member.
+Two services work on real databases for that time. The pages then show several problems: quarantined
+branches, a session that waits for them, a parked saga and a drained member.
 """
 
 from __future__ import annotations
@@ -34,11 +33,11 @@ PARKED, LEFT_ACCOUNT = "order-1041", 1
 
 
 class OutOfStock(Exception):
-    """A definite answer of the warehouse."""
+    """A declared error of the warehouse."""
 
 
 async def work(config: Path) -> None:
-    """A service: transfers now and then, and an order in several steps."""
+    """Run a service with occasional transfers and one order saga."""
     coordinator, transfer = open_service(config)
     sagas = Sagas(coordinator)
 
@@ -87,7 +86,7 @@ def services(config: Path, count: int) -> Iterator[None]:
 
 @contextmanager
 def blocked_session(url: str) -> Iterator[None]:
-    """Somebody else's statement, which waits for a branch that nobody ends."""
+    """Run an unrelated statement that blocks on an unresolved branch."""
     program = f"import psycopg; psycopg.connect({url!r}, autocommit=True).execute({QUERY!r})"
     with subprocess.Popen([sys.executable, "-c", program]) as process:
         yield
@@ -95,7 +94,7 @@ def blocked_session(url: str) -> Iterator[None]:
 
 
 def take(page: Page, name: str, path: str) -> None:
-    """The whole page, once everything in it has come."""
+    """Save a screenshot of the whole page once it has loaded."""
     page.goto(path)
     page.wait_for_load_state("load")
     page.wait_for_timeout(1000)  # for the first live update
@@ -103,7 +102,7 @@ def take(page: Page, name: str, path: str) -> None:
 
 
 def drain_one(page: Page) -> None:
-    """As an operator does it, so that the audit log has it too."""
+    """Drain a member through the dashboard, so that the audit log records it."""
     page.goto("/members")
     page.locator("tr", has_text="serving").locator("a.id").first.click()
     page.get_by_label("Reason").fill("new disks for its host")
@@ -112,7 +111,7 @@ def drain_one(page: Page) -> None:
     page.get_by_text("Done", exact=True).wait_for()
 
 
-def take_all(running: Daemon, left: str) -> None:
+def take_all(running: Daemon, orphan: str) -> None:
     with (
         sync_playwright() as playwright,
         playwright.chromium.launch(executable_path=chromium()) as browser,
@@ -123,7 +122,7 @@ def take_all(running: Daemon, left: str) -> None:
         drain_one(page)
         take(page, "overview", "/")
         take(page, "transactions", "/transactions")
-        take(page, "transaction", f"/transactions/{left}")
+        take(page, "transaction", f"/transactions/{orphan}")
         take(page, "needs", "/needs")
         take(page, "saga", f"/sagas/{PARKED}")
         take(page, "participants", "/participants")
@@ -135,20 +134,20 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.pictures")
     parser.add_argument("--minutes", type=float, default=4.0, help="of work before the pictures")
     parser.add_argument("--work", type=Path, help=argparse.SUPPRESS)
-    asked = parser.parse_args()
-    if asked.work:
-        asyncio.run(work(asked.work))
+    options = parser.parse_args()
+    if options.work:
+        asyncio.run(work(options.work))
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
-        stage = stack.enter_context(start_environment(with_topic=False))
-        config = stage.write_config(folder)
-        running = stack.enter_context(daemon(folder))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
+        environment = stack.enter_context(start_environment(with_topic=False))
+        config = environment.write_config(directory)
+        running = stack.enter_context(daemon(directory))
         running.wait_until_ready()
         stack.enter_context(services(config, 2))
-        time.sleep(60 * asked.minutes)
-        left, _ = leave(config, *stage.databases, account=LEFT_ACCOUNT, forgotten=True)
-        stack.enter_context(blocked_session(stage.accounts.url))
-        take_all(running, left.transaction)
+        time.sleep(60 * options.minutes)
+        orphan, _ = leave(config, *environment.databases, account=LEFT_ACCOUNT, forgotten=True)
+        stack.enter_context(blocked_session(environment.accounts.url))
+        take_all(running, orphan.transaction)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Runs tests on every version of Python that is supported, each from conda-forge.
+"""Run tests on every supported version of Python, installed from conda-forge.
 
     python -m tests.pythons                         # tests/unit and tests/protocol on all of them
-    python -m tests.pythons 3.14,3.15 tests/unit -x # or `all`; what follows is for pytest
+    python -m tests.pythons 3.14,3.15 tests/unit -x # or `all`; the other arguments go to pytest
 
-Each has an environment of its own in the user's cache, which the first run fills. Exits with 1 if
-one of them fails.
+The first run creates an environment for each version in the user's cache. The exit code is 1 if
+any version fails.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[1]
 
 
 def main(versions: Sequence[str], arguments: Sequence[str]) -> int:
-    failed = [each for each in versions if not _passes(each, arguments)]
+    failed = [version for version in versions if not _passes(version, arguments)]
     print(f"failed on {', '.join(failed)}" if failed else f"passed on {', '.join(versions)}")
     return 1 if failed else 0
 
@@ -36,15 +36,23 @@ def _passes(version: str, arguments: Sequence[str]) -> bool:
 
 
 def _environment(version: str) -> Path:
-    """With what the tests need of today."""
+    """Return the version's environment, with the current test dependencies installed."""
     cache = cache_directory()
-    folder = cache / f"environment-{version}"
-    if not (folder / "bin" / "python").exists():
+    directory = cache / f"environment-{version}"
+    if not (directory / "bin" / "python").exists():
         interpreter = conda.ensure_installed("python", version, cache) / "bin" / "python"
-        subprocess.run([interpreter, "-m", "venv", folder], check=True)
-    install = [folder / "bin" / "python", "-m", "pip", "install", "--quiet", "-e", f"{ROOT}[dev]"]
+        subprocess.run([interpreter, "-m", "venv", directory], check=True)
+    install = [
+        directory / "bin" / "python",
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "-e",
+        f"{ROOT}[dev]",
+    ]
     subprocess.run([*install, "--disable-pip-version-check", "-c", CONSTRAINTS], check=True)
-    return folder
+    return directory
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
-"""Runs tests on a machine that stands still now and then: what fails then depends on time.
+"""Run tests while their processes stall at random, to find tests that depend on timing.
 
     python -m tests.stalls tests/unit -x
 
-Every process that runs tests is stopped at random for up to half a second, about twice a second.
-Arguments are pytest's, by default `tests/unit`; so is the exit code. Linux only.
+Every worker is stopped for up to half a second, about twice a second. The arguments, by default
+`tests/unit`, and the exit code are pytest's. Linux only.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def main(arguments: list[str]) -> int:
     pytest = [sys.executable, "-m", "pytest", "-q", "-n", str(WORKERS), "--dist", "loadfile"]
     with subprocess.Popen([*pytest, *chosen]) as running:
         while running.poll() is None:
-            with suppress(OSError):  # it has ended just now
+            with suppress(OSError):  # the process has just exited
                 for worker in children_of(running.pid):
                     _stall(worker, random.uniform(0, STALL_SECONDS_MAX))
             time.sleep(random.uniform(0, PAUSE_SECONDS_MAX))

@@ -25,7 +25,7 @@ from tests.support.clusters import STORES, new_logs
 from tests.support.kafka import QUICK
 
 AT_ONCE_ON_A_STORE = 12
-"""Processes: its servers share the machine with them."""
+"""Fewer processes, because the log's servers share the machine with them."""
 
 
 def main() -> int:
@@ -35,8 +35,10 @@ def main() -> int:
     parser.add_argument("--only", default="", help="the cases whose names contain this text")
     parser.add_argument("--list", action="store_true", help="name the cases and run nothing")
     parser.add_argument("--kafka", action="store_true", help="the matrix with Kafka instead")
-    parser.add_argument("--store", choices=STORES, help="the log in three servers of it, or beside")
-    parser.add_argument("--bugs", action="store_true", help="what finds each planted bug")
+    parser.add_argument("--store", choices=STORES, help="keep the log in this store")
+    parser.add_argument(
+        "--bugs", action="store_true", help="list the check that finds each planted bug"
+    )
     arguments = parser.parse_args()
     if arguments.store and (arguments.kafka or arguments.bugs):
         parser.error("--store goes with neither --kafka nor --bugs")
@@ -52,60 +54,60 @@ def main() -> int:
     if not (arguments.all or arguments.only or arguments.bugs):
         parser.error("give --all, --only TEXT, --list or --bugs")
     with (
-        tempfile.TemporaryDirectory() as folder,
+        tempfile.TemporaryDirectory() as directory,
         two_servers() as servers,
-        Nursery(Path(folder)) as nursery,
+        Nursery(Path(directory)) as nursery,
     ):
-        place = Place(servers, nursery, Path(folder))
+        harness = Place(servers, nursery, Path(directory))
         if arguments.store:
-            with new_logs(arguments.store, servers[0]) as place.new_log:
-                return run(place, cases, arguments.rounds, AT_ONCE_ON_A_STORE)
+            with new_logs(arguments.store, servers[0]) as harness.new_log:
+                return run(harness, cases, arguments.rounds, AT_ONCE_ON_A_STORE)
         if not arguments.kafka:
-            return show_bugs(place) if arguments.bugs else run(place, cases, arguments.rounds)
+            return show_bugs(harness) if arguments.bugs else run(harness, cases, arguments.rounds)
         with Brokers(settings=QUICK) as brokers:
-            with_kafka = KafkaPlace(place, brokers)
+            with_kafka = KafkaPlace(harness, brokers)
             if arguments.bugs:
                 return show_bugs(with_kafka)
             return run(with_kafka, cases, arguments.rounds)
 
 
-def run(serve_config: Place, cases: list[Case], rounds: int, at_once: int = AT_ONCE) -> int:
-    """Run them, print what is wrong as it is found, and the table; 1 if anything was wrong."""
-    began = time.monotonic()
-    wrong: Counter[tuple[Way, Fault]] = Counter()
+def run(place: Place, cases: list[Case], rounds: int, batch_size: int = AT_ONCE) -> int:
+    """Run the cases, printing each failure and then a summary table. Return the exit code."""
+    started = time.monotonic()
+    failed: Counter[tuple[Way, Fault]] = Counter()
     failures = 0
     for number in range(rounds):
-        for batch in _batches(serve_config, cases, at_once):
+        for batch in _batches(place, cases, batch_size):
             result = asyncio.run(batch.run())
             failures += len(result.wrong)
-            alike = [each.case for each in batch.all]
-            wrong.update((case.way, case.fault) for case in alike if case.name in result.wrong)
-            for name, found in result.wrong.items():
-                print(f"round {number + 1}: {name}:", *found, sep="\n    ", flush=True)
-    seconds = time.monotonic() - began
-    print_table(cases, rounds, wrong)
+            group = [item.case for item in batch.all]
+            failed.update((case.way, case.fault) for case in group if case.name in result.wrong)
+            for name, violations in result.wrong.items():
+                print(f"round {number + 1}: {name}:", *violations, sep="\n    ", flush=True)
+    seconds = time.monotonic() - started
+    print_table(cases, rounds, failed)
     print(f"{rounds * len(cases)} cases in {seconds:.0f} s, {failures} wrong")
     return 1 if failures else 0
 
 
-def _batches(place: Place, cases: list[Case], at_once: int) -> Iterator[Batch]:
-    if isinstance(place, KafkaPlace):
-        for alike in kafka_batches([case for case in cases if isinstance(case, KafkaCase)]):
-            yield KafkaBatch(place, alike)
+def _batches(harness: Place, cases: list[Case], batch_size: int) -> Iterator[Batch]:
+    if isinstance(harness, KafkaPlace):
+        for group in kafka_batches([case for case in cases if isinstance(case, KafkaCase)]):
+            yield KafkaBatch(harness, group)
     else:
-        for each in batches(cases, at_once):
-            yield Batch(place, each)
+        for item in batches(cases, batch_size):
+            yield Batch(harness, item)
 
 
-def print_table(cases: list[Case], rounds: int, wrong: Counter[tuple[Way, Fault]]) -> None:
-    """Ways against faults: how many cases, and how many of them were wrong."""
+def print_table(cases: list[Case], rounds: int, failed: Counter[tuple[Way, Fault]]) -> None:
+    """Print the number of cases and failures for each scenario and fault."""
     counted = Counter((case.way, case.fault) for case in cases)
     print("|", " | ".join(["way", *Fault, "all"]), "|")
     print("|", "---|" * (len(Fault) + 2))
     for way in Way:
         cells = [
             f"{rounds * counted[way, fault] or ''}"
-            + (f" ({wrong[way, fault]} wrong)" if wrong[way, fault] else "")
+            + (f" ({failed[way, fault]} wrong)" if failed[way, fault] else "")
             for fault in Fault
         ]
         total = rounds * sum(counted[way, fault] for fault in Fault)
@@ -114,18 +116,18 @@ def print_table(cases: list[Case], rounds: int, wrong: Counter[tuple[Way, Fault]
     print("|", " | ".join(["all", *totals, str(rounds * len(cases))]), "|")
 
 
-def show_bugs(place: Place) -> int:
-    """A line for each planted bug; 1 if one was not found by what must find it."""
+def show_bugs(harness: Place) -> int:
+    """Print a line for each planted bug. Return 1 if the expected check missed one."""
     missed = 0
-    bugs = kafka_planted.PLANTED if isinstance(place, KafkaPlace) else PLANTED
+    bugs = kafka_planted.PLANTED if isinstance(harness, KafkaPlace) else PLANTED
     for name, bug in bugs.items():
-        batch = Batch(place, [bug.case], planted=name)
-        if isinstance(place, KafkaPlace) and isinstance(bug.case, KafkaCase):
-            batch = KafkaBatch(place, [bug.case], planted=name)
+        batch = Batch(harness, [bug.case], planted=name)
+        if isinstance(harness, KafkaPlace) and isinstance(bug.case, KafkaCase):
+            batch = KafkaBatch(harness, [bug.case], planted=name)
         result = asyncio.run(batch.run())
-        found = [each for wrong in result.wrong.values() for each in wrong]
-        names = sorted({each.partition(":")[0] for each in found if ":" in each})
-        hit = any(each.startswith(f"{bug.found_by}:") for each in found)
+        violations = [item for failed in result.wrong.values() for item in failed]
+        names = sorted({item.partition(":")[0] for item in violations if ":" in item})
+        hit = any(item.startswith(f"{bug.found_by}:") for item in violations)
         missed += not hit
         print(f"| {name} | {bug.case.name} | {', '.join(names)}{'' if hit else ' MISSED'} |")
     return 1 if missed else 0

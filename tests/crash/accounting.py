@@ -1,6 +1,7 @@
-"""Counts what a case left in the databases and in the log, and names the invariants it breaks.
+"""Check the state that a case left in the databases and the log against the invariants.
 
-The names are those of `docs/design.md` section 3. Nothing here knows how a transaction is run.
+The invariants are named as in `docs/design.md` section 3. The checks do not depend on how a
+transaction is run.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ DELEGATED = "delegated"
 
 
 class Books(msgspec.Struct, frozen=True):
-    """What one database and the log hold of a case at one moment, by participant."""
+    """A snapshot of one case in the log and, by participant, in the databases."""
 
     balance: dict[str, int]
     markers: dict[str, list[str]]
@@ -25,33 +26,33 @@ class Books(msgspec.Struct, frozen=True):
     prepared: dict[str, list[str]]
     """The case's branches that are prepared, by their names."""
     locked: frozenset[str]
-    """Participants in which somebody has a lock on the case's account."""
+    """The participants in which the case's account is locked."""
     verdict: str
-    """What is recorded under the case's id, if anything: of a last resource, what it answered."""
+    """The recorded verdict, if any. With a last resource, that resource's outcome."""
     named: frozenset[str]
     """The participants whose branches the record names."""
     status: Status
 
 
 class Facts(msgspec.Struct, frozen=True, kw_only=True):
-    """All that is known of a case: what was told, and the books before and after recovery."""
+    """The outcome that a case's caller saw, and its state before and after recovery."""
 
     case: Case
     transaction: str
     hit: bool
-    """The process said that it reached the point, and the fault was applied there."""
+    """Whether the process reached the failpoint, and the fault was applied there."""
     said: tuple[str, ...]
-    """All that the process said, for who reads a failure."""
+    """The output of the process, for failure messages."""
     told: str
-    """committed, aborted, unknown, heuristic; empty if the process never said."""
+    """committed, aborted, unknown or heuristic; empty if the process reported no outcome."""
     told_transaction: str
     """The id that came with `unknown`."""
     late: bool
-    """The caller waited for its deadline, and the process was not the one that slept."""
+    """Whether the caller waited until its deadline, although no fault required that."""
     left: bool
-    """The process ended in an orderly way, and yet something in it had not ended."""
+    """Whether the process closed normally with a transaction still unfinished."""
     repeat: tuple[str, str] | None
-    """What the repeat under the key was told, and its own id or that of the first."""
+    """The outcome of the retry with the same idempotency key, and the transaction it named."""
     before: Books
     after: Books
     later: Books
@@ -59,9 +60,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def violations(facts: Facts) -> list[str]:
-    """What is wrong, each with the name of the invariant; empty if nothing is."""
-    found = list(_violations(facts))
-    return [*found, f"it said {facts.said}"] if found else []
+    """Return the violations, each prefixed with the name of its invariant."""
+    messages = list(_violations(facts))
+    return [*messages, f"process output: {facts.said}"] if messages else []
 
 
 def _violations(facts: Facts) -> Iterator[str]:
@@ -74,56 +75,60 @@ def _violations(facts: Facts) -> Iterator[str]:
 
 
 def outcome(facts: Facts) -> str:
-    """What the branches show: committed when every writer's marker is there, aborted when none."""
-    shown = [facts.transaction in facts.after.markers[each] for each in facts.case.writers]
-    if all(shown):
+    """Return committed if every writer has the marker, aborted if none has, or partial."""
+    has_marker = [
+        facts.transaction in facts.after.markers[participant] for participant in facts.case.writers
+    ]
+    if all(has_marker):
         return COMMITTED
-    return ABORTED if not any(shown) else "partial"
+    return ABORTED if not any(has_marker) else "partial"
 
 
 def _before_recovery(facts: Facts) -> Iterator[str]:
-    """The rules that recovery could cover up: validity and the decision before phase two."""
-    books, case = facts.before, facts.case
-    followers = [each for each in case.writers if each != case.decider]
-    ended = [each for each in followers if facts.transaction in books.markers[each]]
-    if ended and case.is_recorded and books.verdict != "commit":
-        yield f"I5: {ended} committed while the log held {books.verdict or 'nothing'}"
-    if books.verdict == "commit":
-        for each in followers:
-            if each not in ended and not books.prepared[each]:
-                yield f"I2: a commit stands, but {each} holds no branch"
-        if unnamed := set(followers) - books.named:
+    """Check what recovery could hide: validity, and the decision preceding phase two."""
+    state, case = facts.before, facts.case
+    followers = [participant for participant in case.writers if participant != case.decider]
+    ended = [
+        participant for participant in followers if facts.transaction in state.markers[participant]
+    ]
+    if ended and case.is_recorded and state.verdict != "commit":
+        yield f"I5: {ended} committed while the log held {state.verdict or 'nothing'}"
+    if state.verdict == "commit":
+        for participant in followers:
+            if participant not in ended and not state.prepared[participant]:
+                yield f"I2: a commit stands, but {participant} holds no branch"
+        if unnamed := set(followers) - state.named:
             yield f"I2: a commit stands that does not name {sorted(unnamed)}"
-    if books.verdict not in ("", DELEGATED, facts.after.verdict):
-        yield f"I3: the log held {books.verdict}, then {facts.after.verdict or 'nothing'}"
+    if state.verdict not in ("", DELEGATED, facts.after.verdict):
+        yield f"I3: the log held {state.verdict}, then {facts.after.verdict or 'nothing'}"
 
 
 def _agreement(facts: Facts) -> Iterator[str]:
-    case, books = facts.case, facts.after
+    case, state = facts.case, facts.after
     happened = outcome(facts)
     if happened == "partial":
-        yield f"I1: markers of {facts.transaction} are {books.markers}"
+        yield f"I1: markers of {facts.transaction} are {state.markers}"
     elif happened not in case.outcomes:
         yield f"outcome: {happened} instead of {' or '.join(sorted(case.outcomes))}"
-    wanted = _wanted_markers(facts)
-    for each, found in books.markers.items():
-        expected = wanted if each in case.writers or facts.repeat is not None else []
-        if sorted(found) != sorted(expected):
-            yield f"I1: {each} has the markers {found} instead of {expected}"
-        worth = OPENING_BALANCE + _moved(each, len(found))
-        if books.balance.get(each, worth) != worth:
-            yield f"I1: {each} has {books.balance[each]} instead of {worth}"
-    if case.is_recorded and (books.verdict == "commit") != (happened == COMMITTED):
-        yield f"I1: {happened}, but the log holds {books.verdict or 'nothing'}"
+    markers = _wanted_markers(facts)
+    for participant, actual in state.markers.items():
+        expected = markers if participant in case.writers or facts.repeat is not None else []
+        if sorted(actual) != sorted(expected):
+            yield f"I1: {participant} has the markers {actual} instead of {expected}"
+        worth = OPENING_BALANCE + _moved(participant, len(actual))
+        if state.balance.get(participant, worth) != worth:
+            yield f"I1: {participant} has {state.balance[participant]} instead of {worth}"
+    if case.is_recorded and (state.verdict == "commit") != (happened == COMMITTED):
+        yield f"I1: {happened}, but the log holds {state.verdict or 'nothing'}"
 
 
 def _wanted_markers(facts: Facts) -> list[str]:
-    """Exactly one a branch and transaction that committed; under a key exactly one altogether."""
+    """Expect one marker per committed transaction, and exactly one per idempotency key."""
     first = [facts.transaction] if outcome(facts) == COMMITTED else []
     if facts.repeat is None:
         return first
-    told, transaction = facts.repeat
-    return [transaction] if told in (COMMITTED, "before") else first
+    reported, transaction = facts.repeat
+    return [transaction] if reported in (COMMITTED, "before") else first
 
 
 def _moved(participant: str, times: int) -> int:
@@ -131,16 +136,16 @@ def _moved(participant: str, times: int) -> int:
 
 
 def _acknowledgement(facts: Facts) -> Iterator[str]:
-    happened, told = outcome(facts), facts.told
-    if told not in facts.case.told | {happened}:
-        yield f"I4: told {told or NOTHING!r}, but it {happened}"
-    if told == "unknown" and facts.told_transaction != facts.transaction:
+    happened, reported = outcome(facts), facts.told
+    if reported not in facts.case.told | {happened}:
+        yield f"I4: told {reported or NOTHING!r}, but it {happened}"
+    if reported == "unknown" and facts.told_transaction != facts.transaction:
         yield f"I4: told unknown with the id {facts.told_transaction!r}"
     before, after = facts.before.status, facts.after.status
-    for told_by, status in ((told, before), (told, after), (happened, after)):
-        denied = {COMMITTED: Status.ABORTED, ABORTED: Status.COMMITTED}.get(told_by)
+    for claimed, status in ((reported, before), (reported, after), (happened, after)):
+        denied = {COMMITTED: Status.ABORTED, ABORTED: Status.COMMITTED}.get(claimed)
         if status is denied:
-            yield f"I4: told or seen {told_by}, but the status is {status}"
+            yield f"I4: told or seen {claimed}, but the status is {status}"
     if facts.case.is_recorded and happened == COMMITTED and after is not Status.COMMITTED:
         yield f"I4: committed, but the status is {after}"
     if before is not after and before is not Status.UNDECIDED:
@@ -149,12 +154,12 @@ def _acknowledgement(facts: Facts) -> Iterator[str]:
         yield from _repeated(facts, *facts.repeat)
 
 
-def _repeated(facts: Facts, told: str, transaction: str) -> Iterator[str]:
+def _repeated(facts: Facts, reported: str, transaction: str) -> Iterator[str]:
     expected = "before" if outcome(facts) == COMMITTED else COMMITTED
-    if told != expected:
-        yield f"I4: the repeat under the key was told {told!r} instead of {expected!r}"
-    if (transaction == facts.transaction) != (told == "before"):
-        yield f"I4: the repeat that was told {told!r} names {transaction}"
+    if reported != expected:
+        yield f"I4: the repeat under the key was told {reported!r} instead of {expected!r}"
+    if (transaction == facts.transaction) != (reported == "before"):
+        yield f"I4: the repeat that was told {reported!r} names {transaction}"
 
 
 def _completion(facts: Facts) -> Iterator[str]:
@@ -162,23 +167,23 @@ def _completion(facts: Facts) -> Iterator[str]:
         yield "I6: the caller was told only at the deadline"
     if facts.left:
         yield "I6: the process closed with the transaction unended"
-    for moment, books in (("recovery", facts.after), ("the next transfer", facts.later)):
-        if left := {each: gids for each, gids in books.prepared.items() if gids}:
+    for moment, state in (("recovery", facts.after), ("the next transfer", facts.later)):
+        if left := {participant: gids for participant, gids in state.prepared.items() if gids}:
             yield f"I6: prepared after {moment}: {left}"
-        if books.locked:
-            yield f"I6: locked after {moment}: {sorted(books.locked)}"
-    for each, balance in facts.later.balance.items():
-        if balance != facts.after.balance[each] + _moved(each, 1):
-            yield f"I6: the next transfer did not reach {each}"
+        if state.locked:
+            yield f"I6: locked after {moment}: {sorted(state.locked)}"
+    for participant, balance in facts.later.balance.items():
+        if balance != facts.after.balance[participant] + _moved(participant, 1):
+            yield f"I6: the next transfer did not reach {participant}"
 
 
 def of_the_whole(exit_code: int, left: dict[str, list[str]], foreign: Sequence[bool]) -> list[str]:
-    """What is wrong with a batch: how recovery ended, branches of nobody, branches of others."""
-    found = []
+    """Check a whole batch: recovery's exit code, orphaned branches, other logs' branches."""
+    messages = []
     if exit_code != 0:
-        found.append(f"I6: recovery ended with {exit_code}")
-    if orphans := {each: gids for each, gids in left.items() if gids}:
-        found.append(f"I7: nobody knows the branches {orphans}")
+        messages.append(f"I6: recovery ended with {exit_code}")
+    if orphans := {participant: gids for participant, gids in left.items() if gids}:
+        messages.append(f"I7: nobody knows the branches {orphans}")
     if not all(foreign):
-        found.append("I8: a branch of another log was touched")
-    return found
+        messages.append("I8: a branch of another log was touched")
+    return messages

@@ -1,7 +1,7 @@
-"""Runs cases that share a fault side by side: each has a process and an account of its own.
+"""Run cases that share a fault concurrently, each with its own process and account.
 
-One crash of a server meets all of them, each at its own boundary, and one `syncpoint recover` ends
-what they left. Each case is counted alone.
+One server crash hits all of them, each at its own boundary, and one `syncpoint recover` completes
+their branches. Each case is checked separately.
 """
 
 from __future__ import annotations
@@ -32,13 +32,12 @@ from tests.support.proxy import Fault as LinkFault
 from tests.support.proxy import Proxy
 
 AT_ONCE = 40
-"""So many processes at a time: two connections each, of the three hundred of a server."""
+"""Each process uses two of a server's three hundred connections."""
 TURNS = 4
-"""So many of them open their log and begin at a time, so that none meets a deadline before its
-fault."""
+"""Limits concurrent start-up, so that no transaction times out before its fault."""
 SECONDS = 20.0
 SECONDS_OF_A_PAUSE = 1.5
-"""The deadline of transactions that somebody pauses."""
+"""The timeout of transactions whose process or server is paused."""
 
 LINK_FAULTS = {
     Fault.LOST: LinkFault.LOSE_ANSWER,
@@ -48,20 +47,20 @@ LINK_FAULTS = {
 
 
 class Result(msgspec.Struct, frozen=True):
-    """What was wrong with each case, by its name, and with the batch as a whole."""
+    """The violations of each case by name, and of the batch as a whole."""
 
     cases: dict[str, list[str]]
     whole: list[str]
     options: str = ""
-    """Of the command that runs a case again."""
+    """Options for the command that reruns a case."""
 
     @property
     def wrong(self) -> dict[str, list[str]]:
-        found = {name: wrong for name, wrong in self.cases.items() if wrong}
-        return found | ({"the whole batch": self.whole} if self.whole else {})
+        failed = {name: wrong for name, wrong in self.cases.items() if wrong}
+        return failed | ({"the whole batch": self.whole} if self.whole else {})
 
     def check(self) -> None:
-        """Raise `AssertionError` that says for each case what is wrong, and how to run it again."""
+        """Raise `AssertionError` with each failed case's violations and the command to rerun it."""
         lines = [
             f"{name}: {'; '.join(wrong)}\n    python -m tests.crash {self.options}--only '{name}'"
             for name, wrong in self.wrong.items()
@@ -70,20 +69,20 @@ class Result(msgspec.Struct, frozen=True):
 
 
 def batches(cases: Iterable[Case], at_once: int = AT_ONCE) -> Iterator[list[Case]]:
-    """Cases that can share a fault, so many at a time."""
+    """Group the cases by fault into batches of at most `at_once`."""
 
     def kind(case: Case) -> tuple[str, bool]:
         return case.fault, case.has_key
 
-    for _, alike in groupby(sorted(cases, key=kind), key=kind):
-        rest = list(alike)
+    for _, group in groupby(sorted(cases, key=kind), key=kind):
+        rest = list(group)
         while rest:
             yield rest[:at_once]
             del rest[:at_once]
 
 
 class Running:
-    """One case under way."""
+    """A case in progress."""
 
     def __init__(self, case: Case, plan: Plan) -> None:
         self.case = case
@@ -110,12 +109,12 @@ class Batch:
     options = ""
 
     def __init__(
-        self, place: Place, cases: list[Case], planted: str = "", log: str | None = None
+        self, harness: Place, cases: list[Case], planted: str = "", log: str | None = None
     ) -> None:
-        self.place = place
+        self.place = harness
         self.fault = cases[0].fault
         self.seconds = self._seconds()
-        self.log = log or place.new_log()
+        self.log = log or harness.new_log()
         self.planted = planted
         name = secrets.token_hex(3)
         self.all = [
@@ -123,7 +122,7 @@ class Batch:
         ]
 
     def _seconds(self) -> float:
-        """The deadline of its transactions."""
+        """Return the timeout of the batch's transactions."""
         return SECONDS_OF_A_PAUSE if self.fault in PAUSES else SECONDS
 
     def _plan(self, case: Case, account: str) -> Plan:
@@ -139,26 +138,26 @@ class Batch:
         )
 
     def plan(self, **fields: object) -> Plan:
-        """A plan of a process in this batch."""
+        """Return the plan for a process of this batch."""
         base = Plan(log=self.log, timeout=self.seconds, planted=self.planted, **self.place.direct)
         return msgspec.structs.replace(base, **fields)
 
     async def run(self) -> Result:
-        self.place.open_accounts([each.plan.account for each in self.all])
+        self.place.open_accounts([running.plan.account for running in self.all])
         with self.place.branches_of_another_log() as foreign:
             async with self._proxies():
                 await self._meet_the_fault()
             self.place.wait_for_sessions_to_end()
-            transactions = {each.plan.account: each.transaction for each in self.all}
+            transactions = {running.plan.account: running.transaction for running in self.all}
             before = await self.place.books(self.log, transactions)
             exit_code = await self._recover()
             after = await self.place.books(self.log, transactions)
             await self._transfer_again()
             later = await self.place.books(self.log, transactions)
             left = self.place.prepared()
-        facts = {each.case.name: _facts(each, before, after, later) for each in self.all}
+        facts = {running.case.name: _facts(running, before, after, later) for running in self.all}
         return Result(
-            {name: violations(found) for name, found in facts.items()},
+            {name: violations(evidence) for name, evidence in facts.items()},
             of_the_whole(exit_code, left, foreign),
             self.options,
         )
@@ -166,25 +165,25 @@ class Batch:
     # The faults.
 
     async def _meet_the_fault(self) -> None:
-        turns = asyncio.Semaphore(TURNS)
+        slots = asyncio.Semaphore(TURNS)
 
-        async def open_in_turn(each: Running) -> None:
-            async with turns:
-                each.process = await self.place.nursery.start(each.plan)
-                assert await each.alive.says("open"), self.place.nursery.errors()
+        async def open_in_turn(running: Running) -> None:
+            async with slots:
+                running.process = await self.place.nursery.start(running.plan)
+                assert await running.alive.says("open"), self.place.nursery.errors()
 
         await self._each(open_in_turn)
 
-        async def take_its_turn(each: Running) -> None:
-            async with turns:
-                each.alive.go_on()
-                await self._has_begun(each)
+        async def take_its_turn(running: Running) -> None:
+            async with slots:
+                running.alive.go_on()
+                await self._has_begun(running)
 
         await self._each(take_its_turn)
         await self._strike()
 
     async def _strike(self) -> None:
-        """All are where the fault meets them: apply it, and see them to their ends."""
+        """Apply the fault to all waiting processes, and wait for them to exit."""
         if self.fault is Fault.KILLED:
             await self._each(self._is_killed)
         elif self.fault is Fault.PAUSED:
@@ -194,55 +193,59 @@ class Batch:
             await self._kill_and_start(server)
         elif self.fault in SERVER_FAULTS:
             with stopped(self.place.servers[SERVER_FAULTS[self.fault]]):
-                for each in self.all:
-                    each.alive.go_on()
+                for running in self.all:
+                    running.alive.go_on()
                 await self._each(self._is_told)
             await self._each(self._ends)
         else:
             await self._each(self._is_told)
-            for each in self.all:
-                for proxy in each.proxies.values():
+            for running in self.all:
+                for proxy in running.proxies.values():
                     proxy.heal()
             await self._each(self._ends)
 
     async def _kill_and_start(self, server: EmbeddedServer | Brokers) -> None:
         await asyncio.to_thread(server.kill)
-        for each in self.all:
-            each.alive.go_on()
+        for running in self.all:
+            running.alive.go_on()
         await asyncio.to_thread(server.start)
         await self._each(self._ends)
 
     async def _each(self, do: Callable[[Running], Awaitable[None]]) -> None:
-        await asyncio.gather(*(do(each) for each in self.all))
+        await asyncio.gather(*(do(running) for running in self.all))
 
-    async def _has_begun(self, each: Running) -> None:
-        """Until it is where the fault meets it."""
+    async def _has_begun(self, running: Running) -> None:
+        """Wait until the process has reached the point of its fault."""
         if self.fault is Fault.SILENT:
             loop = asyncio.get_running_loop()
-            give_up = loop.time() + self.seconds
-            while loop.time() < give_up and not any(p.fired for p in each.proxies.values()):
+            deadline = loop.time() + self.seconds
+            while loop.time() < deadline and not any(p.fired for p in running.proxies.values()):
                 await asyncio.sleep(0.01)
         elif self.fault not in NETWORK_FAULTS:
-            each.hit = await each.alive.says("reached")
+            running.hit = await running.alive.says("reached")
         else:
-            await each.alive.until("told")
+            await running.alive.until("told")
 
-    async def _is_killed(self, each: Running) -> None:
-        each.hit = await each.alive.ended() == -signal.SIGKILL and bool(each.alive.said("reached"))
+    async def _is_killed(self, running: Running) -> None:
+        running.hit = await running.alive.ended() == -signal.SIGKILL and bool(
+            running.alive.said("reached")
+        )
 
-    async def _is_told(self, each: Running) -> None:
-        await each.alive.until("told")
+    async def _is_told(self, running: Running) -> None:
+        await running.alive.until("told")
 
-    async def _ends(self, each: Running) -> None:
-        assert await each.alive.ended() == 0, self.place.nursery.errors()
+    async def _ends(self, running: Running) -> None:
+        assert await running.alive.ended() == 0, self.place.nursery.errors()
         if self.fault in NETWORK_FAULTS:
-            each.fired = [fault for proxy in each.proxies.values() for fault in proxy.fired]
-            wanted = 1 + each.case.point.count("+")
-            each.hit = len(each.fired) == wanted or bool(each.alive.said("reached"))
+            running.fired = [fault for proxy in running.proxies.values() for fault in proxy.fired]
+            expected = 1 + running.case.point.count("+")
+            running.hit = len(running.fired) == expected or bool(running.alive.said("reached"))
 
     async def _pause_the_processes(self) -> None:
-        """Beyond their deadlines, while another process ends what they have prepared: for those
-        with a key the command, for the others a service that sweeps.
+        """Pause the processes beyond their deadlines, while another process recovers their
+        branches.
+
+        That is `syncpoint recover` for cases with a key, and a sweeping service otherwise.
         """
         await self._stop_all()
         loop = asyncio.get_running_loop()
@@ -255,67 +258,65 @@ class Batch:
             assert await other.ended() == 0 and other.said("exit") == ["0"], other.lines
         await asyncio.sleep(deadline - loop.time())
         await asyncio.to_thread(self.place.wait_for_branches_to_end)
-        for each in self.all:
-            each.alive.signal(signal.SIGCONT)
-            each.alive.go_on()
+        for running in self.all:
+            running.alive.signal(signal.SIGCONT)
+            running.alive.go_on()
         await self._each(self._ends)
         if sweeps:
             other.go_on()
             assert await other.ended() == 0, self.place.nursery.errors()
 
     async def _stop_all(self) -> None:
-        """Stop every process, none of them inside a write of a file: its lock would keep the log
-        from all.
-        """
+        """Stop every process, retrying if one of them holds the log file's lock."""
         path = self.log.partition("sqlite:///")[2]
         lock = Path(f"{path}.lock") if path else None
         while True:
-            for each in self.all:
-                each.alive.signal(signal.SIGSTOP)
-            while not all(stands_still(each.alive.id) for each in self.all):
+            for running in self.all:
+                running.alive.signal(signal.SIGSTOP)
+            while not all(stands_still(running.alive.id) for running in self.all):
                 await asyncio.sleep(0.001)
             if lock is None or _is_free(lock):
                 return
-            for each in self.all:
-                each.alive.signal(signal.SIGCONT)
+            for running in self.all:
+                running.alive.signal(signal.SIGCONT)
             await asyncio.sleep(0.02)
 
     @asynccontextmanager
     async def _proxies(self) -> AsyncIterator[None]:
-        """For faults of the network: a proxy before each database, for each case its own."""
+        """For network faults, give each case its own proxy in front of each database."""
         async with AsyncExitStack() as stack:
-            for each in self.all:
-                if each.case.fault not in NETWORK_FAULTS or each.plan.point:
+            for running in self.all:
+                if running.case.fault not in NETWORK_FAULTS or running.plan.point:
                     continue
                 urls = {}
                 for name, server in zip(self.place.direct, self.place.servers, strict=True):
                     proxy = await stack.enter_async_context(Proxy(server.port))
                     cut_by_reset(proxy)
-                    each.proxies[name] = proxy
+                    running.proxies[name] = proxy
                     urls[name] = proxy.url(self.place.direct[name])
-                participant, _, statements = each.case.point.partition(" ")
+                participant, _, statements = running.case.point.partition(" ")
                 *before, last = statements.split(" + ")
                 for verb in before:
-                    each.proxies[participant].on(ON_THE_WIRE[verb], LinkFault.LOSE_ANSWER)
-                fault = LINK_FAULTS[each.case.fault]
-                each.proxies[participant].on(ON_THE_WIRE[last], fault)
-                each.plan = msgspec.structs.replace(each.plan, **urls)
+                    running.proxies[participant].on(ON_THE_WIRE[verb], LinkFault.LOSE_ANSWER)
+                fault = LINK_FAULTS[running.case.fault]
+                running.proxies[participant].on(ON_THE_WIRE[last], fault)
+                running.plan = msgspec.structs.replace(running.plan, **urls)
             yield
 
     # After the fault.
 
     async def _recover(self) -> int:
-        """Recover by the command, while repeats under the keys of the dead wait for their turn."""
-        for each in self.all:
-            if self.fault is Fault.KILLED and each.case.has_key:
-                again = msgspec.structs.replace(each.plan, way=Way.KEYED, point="")
-                each.repeat = await self.place.nursery.start(again)
-                each.repeat.go_on()
+        """Run `syncpoint recover` while retries wait on the keys of the killed processes."""
+        for running in self.all:
+            if self.fault is Fault.KILLED and running.case.has_key:
+                again = msgspec.structs.replace(running.plan, way=Way.KEYED, point="")
+                running.repeat = await self.place.nursery.start(again)
+                running.repeat.go_on()
         command = await self._start_the_command()
         assert await command.ended() == 0, command.lines
-        for each in self.all:
-            if each.repeat is not None:
-                assert await each.repeat.ended() == 0, self.place.nursery.errors()
+        for running in self.all:
+            if running.repeat is not None:
+                assert await running.repeat.ended() == 0, self.place.nursery.errors()
         return int(command.said("exit")[0])
 
     async def _start(self, role: str, **fields: object) -> Process:
@@ -325,7 +326,7 @@ class Batch:
         return await self._start("recover", config=str(self.place.config(self.log, self.seconds)))
 
     async def _transfer_again(self) -> None:
-        accounts = tuple(each.plan.account for each in self.all)
+        accounts = tuple(running.plan.account for running in self.all)
         customer = await self._start("customer", many=accounts, timeout=SECONDS)
         await customer.until("done")
         assert await customer.ended() == 0, self.place.nursery.errors()
@@ -339,33 +340,36 @@ def _is_free(lock: Path) -> bool:
 
 
 def cut_by_reset(proxy: Proxy) -> None:
-    """What it closes is cut by a RST, not by an orderly FIN; accepted sockets inherit that."""
+    """Make the proxy close connections with RST instead of FIN. Accepted sockets inherit this."""
     assert proxy._listener is not None
     linger = struct.pack("ii", 1, 0)
     proxy._listener.sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 
 
 def _facts(
-    each: Running, before: dict[str, Books], after: dict[str, Books], later: dict[str, Books]
+    running: Running, before: dict[str, Books], after: dict[str, Books], later: dict[str, Books]
 ) -> Facts:
-    account = each.plan.account
-    slow = [float(seconds) >= each.plan.timeout for seconds in each.alive.said("took")]
-    told = (each.alive.said("told") or [""])[0].split() or [""]
+    account = running.plan.account
+    slow = [float(seconds) >= running.plan.timeout for seconds in running.alive.said("took")]
+    outcome = (running.alive.said("told") or [""])[0].split() or [""]
     repeat = None
-    if each.repeat is not None:
-        answer = (each.repeat.said("told") or [""])[0].split() or [""]
-        repeat = (answer[0], answer[1] if len(answer) > 1 else each.repeat.said("id")[0])
-    # It comes back after many seconds: later than a process that closes waits for it.
-    is_away = each.case.fault is Fault.BROKER_KILLED
+    if running.repeat is not None:
+        retry_outcome = (running.repeat.said("told") or [""])[0].split() or [""]
+        repeat = (
+            retry_outcome[0],
+            retry_outcome[1] if len(retry_outcome) > 1 else running.repeat.said("id")[0],
+        )
+    # The broker takes longer to restart than a closing process waits for it.
+    is_unreachable = running.case.fault is Fault.BROKER_KILLED
     return Facts(
-        case=each.case,
-        transaction=each.transaction,
-        hit=each.hit,
-        said=(*each.alive.lines, *(f"fired {fault.value}" for fault in each.fired)),
-        told=told[0],
-        told_transaction=told[1] if len(told) > 1 else "",
-        late=each.case.fault not in PAUSES and not is_away and any(slow),
-        left=not is_away and any(each.alive.said("left")),
+        case=running.case,
+        transaction=running.transaction,
+        hit=running.hit,
+        said=(*running.alive.lines, *(f"fired {fault.value}" for fault in running.fired)),
+        told=outcome[0],
+        told_transaction=outcome[1] if len(outcome) > 1 else "",
+        late=running.case.fault not in PAUSES and not is_unreachable and any(slow),
+        left=not is_unreachable and any(running.alive.said("left")),
         repeat=repeat,
         before=before[account],
         after=after[account],

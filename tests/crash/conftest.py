@@ -1,4 +1,4 @@
-"""The place of the crash tests: two servers of their own, which are killed and paused at will."""
+"""Fixtures of the crash tests, with two dedicated servers that tests may kill and pause."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Where a process of the crash tests meets its fate: seams around effects, statements and the log.
+"""Fault injection for crash-test processes: hooks around effects, statements and the log.
 
-They are installed in a process that was forked for one case, and never taken out again.
+The hooks are installed in a process that was forked for one case, and are never removed.
 """
 
 from __future__ import annotations
@@ -36,12 +36,13 @@ ON_THE_WIRE = {
     "ROLLBACK": b"ROLLBACK; RESET ALL",
     "FATE": b"pg_xact_status",
 }
-"""The statements of the protocol by what only their messages hold, and earlier ones of a message do
-not count: a branch that has certainly written is examined and prepared in one."""
+"""The bytes that identify each protocol statement. The first match counts, because a branch that
+has certainly written is checked and prepared in one message.
+"""
 
 
 class Wire:
-    """The process's end of its socket to the test: lines of words, both ways."""
+    """The process's end of its line-based socket to the test."""
 
     def __init__(self, connection: socket.socket) -> None:
         self.descriptor = connection.fileno()
@@ -52,12 +53,12 @@ class Wire:
         self._connection.sendall((" ".join(map(str, words)) + "\n").encode())
 
     def wait(self) -> None:
-        """Until the test says a word."""
+        """Block until the test sends a line."""
         self._lines.readline()
 
 
 class Fate:
-    """What happens at the n-th time that a point is reached; once."""
+    """Triggers a fault once, on the n-th time that a point is reached."""
 
     def __init__(self, point: str, occurrence: int, kind: str, wire: Wire) -> None:
         self.point = point
@@ -67,7 +68,7 @@ class Fate:
         self.is_over = False
 
     def reach(self, point: str) -> None:
-        """Be killed there, or wait there until told to go on."""
+        """If the fault is due here, kill this process or wait for the test to resume it."""
         if self.is_due(point):
             self.meet()
 
@@ -85,24 +86,22 @@ class Fate:
         self.is_over = True
 
 
-def install(fate: Fate, urls: dict[str, str], log: Log) -> None:
-    """Set the seam that the fate's point is at. `urls` are the databases by participant, `log` is
-    the open one.
-    """
-    point = fate.point
+def install(trigger: Fate, urls: dict[str, str], log: Log) -> None:
+    """Install the hook for the trigger's point. `urls` maps participants to their databases."""
+    point = trigger.point
     effect, _, when = point.partition(":")
     if " " in effect:
-        _around_statements(fate, urls)
+        _around_statements(trigger, urls)
     elif when in ("written", "durable"):
-        _inside_the_log(fate, effect, when)
+        _inside_the_log(trigger, effect, when)
     elif when:
-        failpoint.install(fate.reach)
+        failpoint.install(trigger.reach)
     else:
-        _around_the_log(fate, effect, log)
+        _around_the_log(trigger, effect, log)
 
 
 def go_by_proxy(port: int) -> None:
-    """Every connection to a broker goes to that port: brokers tell clients their own ones."""
+    """Send all broker connections to this port, whatever address the brokers advertise."""
     connect = aiokafka_compat.connect
 
     async def by_proxy(host: str, _: int, security: Any) -> Any:
@@ -111,8 +110,8 @@ def go_by_proxy(port: int) -> None:
     vars(aiokafka_compat)["connect"] = by_proxy
 
 
-def roll_back_by_hand_then(fate: Fate, url: str) -> None:
-    """Somebody ends the branch in that database by hand when the commit stands."""
+def roll_back_by_hand_then(trigger: Fate, url: str) -> None:
+    """Roll back the branch in this database, as an operator might, once the commit is recorded."""
 
     def handler(point: str) -> None:
         if point == "decide:after":
@@ -121,16 +120,16 @@ def roll_back_by_hand_then(fate: Fate, url: str) -> None:
                     "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"
                 ).fetchall()
                 connection.execute(f"ROLLBACK PREPARED '{gid}'".encode())
-        fate.reach(point)
+        trigger.reach(point)
 
     failpoint.install(handler)
 
 
 def hold_decisions_and_commits(log: Log, everybody: int) -> set[TransactionId]:
-    """Every other decision is never sent; the other half is recorded, and no commit is sent.
+    """Record every second decision, hold back the others, and send no commit.
 
-    Nothing is decided before so many have voted: sweeps of others would end it meanwhile. Returns
-    those that wait for ever, filled as they come.
+    Nothing is decided until `everybody` transactions have voted, because other processes' sweeps
+    would complete them meanwhile. The returned set fills with the blocked transactions.
     """
     waiting: set[TransactionId] = set()
     numbers: dict[TransactionId, int] = {}
@@ -144,7 +143,7 @@ def hold_decisions_and_commits(log: Log, everybody: int) -> set[TransactionId]:
     propose = log.propose
 
     async def every_other(proposal: Proposal) -> ProposalResult:
-        # One that the log did not answer is proposed again.
+        # A proposal is repeated if the log did not respond.
         number = numbers.setdefault(proposal.transaction, len(numbers))
         if len(numbers) == everybody:
             all_have_voted.set()
@@ -162,7 +161,7 @@ def hold_decisions_and_commits(log: Log, everybody: int) -> set[TransactionId]:
     return waiting
 
 
-def _around_statements(fate: Fate, urls: dict[str, str]) -> None:
+def _around_statements(trigger: Fate, urls: dict[str, str]) -> None:
     send = ServerConnection.send
     names = {urlsplit(url).path.lstrip("/"): participant for participant, url in urls.items()}
 
@@ -174,13 +173,13 @@ def _around_statements(fate: Fate, urls: dict[str, str]) -> None:
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         where = f"{names[self.server_info.database]} {_verb(statement)}"
-        if fate.is_due(f"{where}:sent"):
+        if trigger.is_due(f"{where}:sent"):
             self.pgconn.send_query(statement)
             self.pgconn.flush()
-            fate.meet()
+            trigger.meet()
 
         def then(reply: PostgresReply) -> None:
-            fate.reach(f"{where}:answered")
+            trigger.reach(f"{where}:answered")
             answered(reply)
 
         send(self, statement, then, seconds, loop)
@@ -189,14 +188,14 @@ def _around_statements(fate: Fate, urls: dict[str, str]) -> None:
 
 
 def _verb(statement: bytes) -> str:
-    """What a statement is, or the last of several in one message."""
+    """Return the name of the protocol statement in a message, or an empty string."""
     message = statement + b"; RESET ALL"  # what follows the end of a transaction
-    found = [verb for verb, part in ON_THE_WIRE.items() if part in message]
-    return found[0] if found else ""
+    matches = [verb for verb, part in ON_THE_WIRE.items() if part in message]
+    return matches[0] if matches else ""
 
 
-def _inside_the_log(fate: Fate, effect: str, when: str) -> None:
-    """Between a write and its COMMIT, or between that and the answer."""
+def _inside_the_log(trigger: Fate, effect: str, when: str) -> None:
+    """Hook between a write and its COMMIT, or between the COMMIT and the response."""
     name = {"decide": "propose", "forget": "finish"}[effect]
     write, write_together, deliver = (
         getattr(SQLiteStore, name),
@@ -209,48 +208,48 @@ def _inside_the_log(fate: Fate, effect: str, when: str) -> None:
         nonlocal wrote
         outcome = write(self, work)
         wrote = True
-        fate.reach(f"{effect}:written")
+        trigger.reach(f"{effect}:written")
         return outcome
 
     def written_together(self: BulkWriter, rows: BulkPlan) -> bool:
-        """One statement is its own transaction: it is split here, to stop before its COMMIT."""
+        """Wrap the autocommit statement in a transaction, to stop before its COMMIT."""
         nonlocal wrote
         self._connection.execute("BEGIN IMMEDIATE")
         done = write_together(self, rows)
         if done and any("INTO record" in text for text, _, _ in rows.statements):
             wrote = True
-            fate.reach(f"{effect}:written")
+            trigger.reach(f"{effect}:written")
         self._connection.execute("COMMIT" if done else "ROLLBACK")
         return done
 
     def durable(*outcomes: Any) -> None:
         if wrote:
-            fate.reach(f"{effect}:durable")
+            trigger.reach(f"{effect}:durable")
         deliver(*outcomes)
 
     setattr(SQLiteStore, name, written)
     if effect == "decide":
         BulkWriter.write = written_together  # type: ignore[method-assign]
     if when == "durable":
-        vars(writer)["deliver"] = durable
+        vars(writer)["deliver_outcomes"] = durable
 
 
-def _around_the_log(fate: Fate, effect: str, log: Log) -> None:
-    """The log fails once, after it has written (`lose`) or before."""
+def _around_the_log(trigger: Fate, effect: str, log: Log) -> None:
+    """Make the log fail once: after the write for `lose`, and before it otherwise."""
     name = {"decide": "propose", "forget": "finish"}[effect]
     write: Callable[..., Any] = getattr(log, name)
 
     async def failing(work: Any) -> Any:
-        if not fate.is_due(effect):
+        if not trigger.is_due(effect):
             return await write(work)
-        if fate.kind == "lose":
+        if trigger.kind == "lose":
             await write(work)
-        fate.wire.say("reached")
-        fate.is_over = True
+        trigger.wire.say("reached")
+        trigger.is_over = True
         return _unavailable()
 
     vars(log)[name] = failing
 
 
 def _unavailable() -> NoReturn:
-    raise LogUnavailable("the log did not answer: so the test wants it")
+    raise LogUnavailable("injected fault: the log did not respond")

@@ -1,4 +1,4 @@
-"""Runs cases with Kafka side by side, as `tests.crash.batch` does those of databases alone."""
+"""Run cases with Kafka concurrently, as `tests.crash.batch` does for databases alone."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.kafka_sending import settled
 from tests.support.proxy import Proxy
 
 SECONDS = 50.0
-"""A broker that was killed takes five seconds to come back, and more on a machine that is busy."""
+"""A killed broker takes five seconds to restart, and longer on a busy machine."""
 SECONDS_OF_A_PAUSE = 5.0
 
 END_ON_THE_WIRE = struct.pack(">hhh", 26, 5, 0)
@@ -29,11 +29,11 @@ class KafkaBatch(Batch):
 
     options = "--kafka "
 
-    def __init__(self, place: KafkaPlace, cases: Sequence[KafkaCase], planted: str = "") -> None:
-        self.kafka = place
+    def __init__(self, harness: KafkaPlace, cases: Sequence[KafkaCase], planted: str = "") -> None:
+        self.kafka = harness
         self.mode = cases[0].mode
         self.topic = name_of_topic()
-        super().__init__(place, list(cases), planted)
+        super().__init__(harness, list(cases), planted)
 
     def _seconds(self) -> float:
         return SECONDS_OF_A_PAUSE if self.fault in PAUSES else SECONDS
@@ -49,7 +49,7 @@ class KafkaBatch(Batch):
         )
 
     async def run(self) -> Result:
-        partitions = {each.plan.account: each.plan.partitions for each in self.all}
+        partitions = {running.plan.account: running.plan.partitions for running in self.all}
         self.kafka.open_topic(self.topic, self.mode, partitions)
         return await super().run()
 
@@ -62,14 +62,14 @@ class KafkaBatch(Batch):
 
     @asynccontextmanager
     async def _proxies(self) -> AsyncIterator[None]:
-        """For faults of the network: a proxy before the broker, for each case its own."""
+        """For network faults, give each case its own proxy in front of the broker."""
         async with AsyncExitStack() as stack:
-            for each in self.all:
-                if each.case.fault not in NETWORK_FAULTS:
+            for running in self.all:
+                if running.case.fault not in NETWORK_FAULTS:
                     continue
                 proxy = await stack.enter_async_context(Proxy(self.kafka.brokers[0].port))
                 cut_by_reset(proxy)
-                proxy.on(END_ON_THE_WIRE, LINK_FAULTS[each.case.fault])
-                each.proxies[EVENTS] = proxy
-                each.plan = msgspec.structs.replace(each.plan, proxied=proxy.port)
+                proxy.on(END_ON_THE_WIRE, LINK_FAULTS[running.case.fault])
+                running.proxies[EVENTS] = proxy
+                running.plan = msgspec.structs.replace(running.plan, proxied=proxy.port)
             yield

@@ -43,8 +43,10 @@ class KafkaCase(Case, frozen=True, kw_only=True):
 
     @property
     def is_always_run(self) -> bool:
-        """By every `make test`. Of a killed broker only what readers could see go wrong; and a vote
-        no is the same in both modes, since it comes before the decision.
+        """Whether `make test` runs this case.
+
+        For a killed broker, it runs only the cases whose failure readers could see. A no vote
+        precedes the decision, so one mode covers both.
         """
         if self.fault is not Fault.BROKER_KILLED:
             return self.way is not Way.VOTE_NO or self.mode is KafkaMode.PREPARED
@@ -53,7 +55,7 @@ class KafkaCase(Case, frozen=True, kw_only=True):
 
     @property
     def is_decided(self) -> bool:
-        """Whether the commit stands there: in the log, or, for the last resource, at the broker."""
+        """Whether the commit is already decided, in the log or at a last resource's broker."""
         effect, _, when = self.point.partition(":")
         decides = "ask" if self.decider else "decide"
         followed = ("record-answer", "commit", "forget")
@@ -65,7 +67,7 @@ class KafkaCase(Case, frozen=True, kw_only=True):
             return frozenset({ABORTED})
         if self.is_decided or self.point == END:
             return frozenset({COMMITTED})
-        if self.fault is Fault.BROKER_KILLED:  # it comes back before the deadline, mostly
+        if self.fault is Fault.BROKER_KILLED:  # it usually restarts before the deadline
             return frozenset({COMMITTED, ABORTED})
         return frozenset({ABORTED})
 
@@ -79,7 +81,7 @@ def _each(effect: str, times: int) -> list[tuple[str, int]]:
 
 
 def boundaries(mode: KafkaMode, way: Way) -> list[tuple[str, int]]:
-    """Every effect boundary of a way, with how often it is reached."""
+    """Return every effect boundary of a scenario, with its occurrence."""
     prepares, rollbacks = _each("prepare", 3), _each("rollback", 3)
     if way is Way.ABORT:
         return rollbacks
@@ -119,13 +121,13 @@ def kafka_cases() -> Iterator[KafkaCase]:
 
 
 def kafka_batches(cases: Iterable[KafkaCase]) -> Iterator[list[KafkaCase]]:
-    """Cases of one mode that share a fault, so many at a time."""
+    """Group the cases by mode and fault into batches of limited size."""
 
     def kind(case: KafkaCase) -> tuple[str, str]:
         return case.mode, case.fault
 
-    for _, alike in groupby(sorted(cases, key=kind), key=kind):
-        rest = list(alike)
+    for _, group in groupby(sorted(cases, key=kind), key=kind):
+        rest = list(group)
         while rest:
             yield rest[:AT_ONCE]
             del rest[:AT_ONCE]

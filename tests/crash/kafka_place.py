@@ -1,4 +1,4 @@
-"""The place of the crash tests with a broker beside the two databases."""
+"""The crash-test harness with a broker in addition to the two databases."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _T = TypeVar("_T")
 
 
 class KafkaPlace(Place):
-    """Where cases with a topic are run: each account has two partitions of it."""
+    """Runs cases with a topic, in which each account has two partitions."""
 
-    def __init__(self, place: Place, brokers: Brokers) -> None:
-        super().__init__(place.servers, place.nursery, place.folder)
+    def __init__(self, harness: Place, brokers: Brokers) -> None:
+        super().__init__(harness.servers, harness.nursery, harness.folder)
         self.brokers = brokers
         self.servers_of_kafka = brokers.bootstrap_servers
         self.topic = ""
@@ -44,12 +44,12 @@ class KafkaPlace(Place):
     def open_topic(
         self, topic: str, mode: KafkaMode, partitions: dict[str, tuple[int, int]]
     ) -> None:
-        """Make a topic; what a failure has left open is somebody else's from here on."""
+        """Create a topic, and from now on ignore transactions that earlier failures left open."""
         self.brokers.resume()
         self.brokers.start()
         self.mode = mode
         self.topic = self.brokers.create_topic(topic, 2 * len(partitions))
-        self._accounts = {each: name for name, both in partitions.items() for each in both}
+        self._accounts = {item: name for name, both in partitions.items() for item in both}
         self._of_others = aside(ids_in(self.servers_of_kafka, "Ongoing"))
 
     @contextmanager
@@ -75,7 +75,7 @@ class KafkaPlace(Place):
         return Branch(tried.branch.xid, EVENTS, vote.token)
 
     async def _end_for_another_log(self, branch: Branch) -> bool:
-        """Whether it was open still."""
+        """Roll back the branch, and return whether it was still open."""
         was_open = str(branch.xid) in await ids_in(self.servers_of_kafka, "Ongoing")
         events = Kafka(EVENTS, self.servers_of_kafka)
         await events.open(binding(branch.xid.log))
@@ -87,9 +87,9 @@ class KafkaPlace(Place):
 
     def wait_for_branches_to_end(self) -> None:
         super().wait_for_branches_to_end()
-        give_up = time.monotonic() + WAIT_SECONDS_MAX
+        deadline = time.monotonic() + WAIT_SECONDS_MAX
         while aside(self._open()):
-            assert time.monotonic() < give_up, "a branch of the topic did not end"
+            assert time.monotonic() < deadline, "a branch of the topic did not end"
             time.sleep(POLL_SECONDS)
 
     def prepared(self) -> dict[str, list[str]]:
@@ -100,8 +100,8 @@ class KafkaPlace(Place):
 
     async def _open_or_waited_for(self) -> list[str]:
         waiting = await stalled(self.servers_of_kafka, self.topic)
-        told = [f"readers wait behind {waiting} offsets"] if waiting else []
-        return [*await self._open(), *told]
+        lag = [f"readers wait behind {waiting} offsets"] if waiting else []
+        return [*await self._open(), *lag]
 
     def config(self, log: str, timeout: float) -> Path:
         path = super().config(log, timeout)
@@ -110,37 +110,39 @@ class KafkaPlace(Place):
         return path
 
     async def books(self, log: str, cases: dict[str, str]) -> dict[str, Books]:
-        """With what is open first: it may end before the records are read, but not begin."""
+        """Read the open transactions first: they may end before the records are read, but not
+        start.
+        """
         opened: dict[str, list[str]] = {}
         names = await self._open()
         used = await used_by(log)
-        for each in names:
-            if xid := Xid.parse(used.get(each, each)):
-                opened.setdefault(xid.transaction, []).append(each)
+        for item in names:
+            if xid := Xid.parse(used.get(item, item)):
+                opened.setdefault(xid.transaction, []).append(item)
         await settled(self.servers_of_kafka)
         sent = await self._sent()
         return {
             account: msgspec.structs.replace(
-                found,
-                markers=found.markers | {EVENTS: sent.get(account, [])},
-                prepared=found.prepared | {EVENTS: opened.get(cases[account], [])},
+                state,
+                markers=state.markers | {EVENTS: sent.get(account, [])},
+                prepared=state.prepared | {EVENTS: opened.get(cases[account], [])},
             )
-            for account, found in (await super().books(log, cases)).items()
+            for account, state in (await super().books(log, cases)).items()
         }
 
     async def _sent(self) -> dict[str, list[str]]:
-        """By account, whose records readers see: a transaction once for each pair of records."""
-        seen: dict[str, dict[int, list[str]]] = {}
+        """Return the visible transactions by account, one entry per pair of records."""
+        values: dict[str, dict[int, list[str]]] = {}
         for record in await read_visible(self.servers_of_kafka, self.topic):
             account = self._accounts[record.partition]
             assert (record.key or b"").decode() == account, record
-            by_partition = seen.setdefault(account, {})
+            by_partition = values.setdefault(account, {})
             by_partition.setdefault(record.partition, []).append((record.value or b"").decode())
-        return {account: pairs(list(parts.values())) for account, parts in seen.items()}
+        return {account: pairs(list(parts.values())) for account, parts in values.items()}
 
 
 async def used_by(url: str) -> dict[str, str]:
-    """The branches that use transactional ids, by these."""
+    """Return the xid of the branch that uses each transactional id."""
     log, _ = open_log(url)
     await log.open()
     try:
@@ -150,19 +152,19 @@ async def used_by(url: str) -> dict[str, str]:
     uses = [
         msgspec.json.decode(note, type=IdAssignment) for name, note in notes.items() if "/" in name
     ]
-    return {each.transactional_id: each.xid for each in uses}
+    return {item.transactional_id: item.xid for item in uses}
 
 
 def pairs(parts: Sequence[list[str]]) -> list[str]:
-    """What is in both partitions; what is in one only is named as such."""
+    """Return the transactions in both partitions, and mark those that are only in one."""
     first, second = parts if len(parts) == 2 else (parts[0], [])
     if sorted(first) == sorted(second):
         return first
-    return [f"half of {each}" for each in {*first, *second}]
+    return [f"half of {item}" for item in {*first, *second}]
 
 
 def aside(work: Coroutine[Any, Any, _T]) -> _T:
-    """Run it to its end on a loop of its own, also from inside another one."""
+    """Run a coroutine on a separate event loop, so that it also works from inside another."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, work).result()
 

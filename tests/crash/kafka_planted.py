@@ -1,4 +1,4 @@
-"""Bugs of a participant for topics, planted in the processes of a case as those of `planted`."""
+"""Planted bugs in the Kafka participant, applied like those of the databases."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def _begin_a_producer_and_take_47_for_success() -> None:
     def hopeful(code: int) -> EndTxnResult:
         return EndTxnResult.DONE if code in (47, 90) else classify_end_txn(code)
 
-    vars(completion)["read_end"] = hopeful
+    vars(completion)["classify_end_txn"] = hopeful
 
 
 def _leave_what_is_open() -> None:
@@ -84,10 +84,10 @@ def _answer_unasked() -> None:
 
 def _list_every_log() -> None:
     async def greedy(self: KafkaBranchCompleter, log: object) -> list[Branch]:
-        answers = await self._cluster.request_all_brokers(
+        responses = await self._cluster.request_all_brokers(
             lambda: requests.list_transactions([completion.OPEN_STATE])
         )
-        names = [name for answer in answers for name, *_ in answer.transaction_states]
+        names = [name for response in responses for name, *_ in response.transaction_states]
         xids = [Xid.parse(name) for name in names]
         return [Branch(xid, self._name) for xid in xids if xid is not None]
 
@@ -108,10 +108,10 @@ PLANTED = {
         _leave_what_is_open, _killed_at("prepare:after", occurrence=3), "I6"
     ),
     "recovery lists no open transaction": Bug(_list_nothing, _killed_at(SENT), "I6"),
-    # The horizon keeps what is old of another log from being ended; recovery says that it failed.
+    # The horizon protects another log's old branches, so recovery reports a failure instead.
     "recovery lists those of every log": Bug(_list_every_log, _killed_at(SENT), "I6"),
     "the last resource answers unasked": Bug(
         _answer_unasked, _killed_at("ask:after", KafkaMode.LAST_RESOURCE), "I1"
     ),
 }
-"""Bugs by what they do."""
+"""The bugs by description."""

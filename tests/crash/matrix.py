@@ -1,16 +1,16 @@
-"""Which fault meets which boundary on which way of a transaction, and what must come of it.
+"""The crash matrix: every fault at every boundary of every scenario, and its allowed outcomes.
 
-A *way* is how the transaction goes, a *boundary* a point of it, a *fault* what happens there. The
-boundaries are those of `coordinator.runtime.failpoint`, `<effect>:<before|after>` for the n-th
-time, and finer ones:
+A *scenario* is a path through the protocol, and a *boundary* is a point on it at which a *fault*
+occurs. The boundaries are the failpoints of `coordinator.runtime.failpoint`, written
+`<effect>:<before|after>` with an occurrence, and these finer ones:
 
     decide:written, forget:written     inside the log's transaction, before its COMMIT
-    decide:durable, forget:durable     after that COMMIT, before anybody hears of it
-    <participant> <STATEMENT>:sent     the server has it, its answer is not read
-    <participant> <STATEMENT>:answered the answer is read, nothing was done about it
-    <participant> <STATEMENT>          on its way, for faults of the network
+    decide:durable, forget:durable     after that COMMIT, before the result is delivered
+    <participant> <STATEMENT>:sent     the server has the statement; its reply is unread
+    <participant> <STATEMENT>:answered the reply is read, but not yet handled
+    <participant> <STATEMENT>          in transit, for network faults
 
-`all_cases` is the whole matrix, `NO_SENSE` what is left out of it and why.
+`all_cases` yields the whole matrix, and `EXCLUDED_CASES` explains what it leaves out.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ NO_SENSE = {
     "ask and record-answer of a last resource": "no database is one: tests/crash/kafka_matrix.py",
     "carry": "the log stands in no participant here: tests/crash/test_shared_log_crash.py",
 }
-"""What is not in the matrix, and why."""
+"""The combinations that the matrix leaves out, with the reasons."""
 
 _PREPARES = [(f"prepare:{when}", n) for when in ("before", "after") for n in (1, 2)]
 _DECISION = [("decide:before", 1), ("decide:after", 1)]
@@ -97,10 +97,10 @@ BOUNDARIES: dict[Way, list[tuple[str, int]]] = {
     Way.KEYED_ABORT: _DECISION + _ROLLBACKS,
     Way.VOTE_NO: _PREPARES + _ROLLBACKS,
 }
-"""Every effect boundary of each way, with how often it is reached."""
+"""Every effect boundary of each scenario, with its occurrence."""
 
-# Whether a branch has written is asked before PREPARE only where the answers to its statements have
-# not told, as after a SELECT of a function that writes; else both go in one message.
+# The pre-commit check is a separate message only if the statements' replies did not show a write,
+# as after a SELECT of a function that writes.
 _WRITER = ("PREPARE", "COMMIT PREPARED")
 _BOTH_WRITE = [(each, verb) for each in PARTICIPANTS for verb in _WRITER]
 
@@ -122,11 +122,11 @@ STATEMENTS: dict[Way, list[tuple[str, str]]] = {
         (each, verb) for each in PARTICIPANTS for verb in ("PREPARE", "ROLLBACK PREPARED")
     ],
 }
-"""The statements of the protocol that each participant sends on each way."""
+"""The protocol statements that each participant sends in each scenario."""
 
 
 class Case(msgspec.Struct, frozen=True):
-    """One fault at one boundary of one way."""
+    """One fault at one boundary of one scenario."""
 
     way: Way
     point: str
@@ -151,15 +151,17 @@ class Case(msgspec.Struct, frozen=True):
 
     @property
     def is_always_run(self) -> bool:
-        """By every `make test`. Where two ways differ only in who writes or asks, that is seen by
-        kills and lost messages; their other faults are left to `python -m tests.crash --all`.
+        """Whether `make test` runs this case.
+
+        For scenarios that differ only in how they write, it runs kills and lost messages. `python
+        -m tests.crash --all` runs the other faults.
         """
         alike = self.way in (Way.THREAD, Way.EXAMINED, Way.KEYED)
         return not alike or self.fault in (Fault.KILLED, Fault.LOST, Fault.CUT)
 
     @property
     def is_inside_the_file(self) -> bool:
-        """Its process is killed between the steps of a write that only a log in a file has."""
+        """Whether the boundary is inside a write that only the SQLite log has."""
         effect, _, when = self.point.partition(":")
         return effect in ("decide", "forget") and when in ("written", "durable")
 
@@ -169,12 +171,12 @@ class Case(msgspec.Struct, frozen=True):
 
     @property
     def is_recorded(self) -> bool:
-        """Its commit stands in the log, if it commits."""
+        """Whether a commit is recorded in the log."""
         return self.way is not Way.ONE_PHASE
 
     @property
     def outcomes(self) -> frozenset[str]:
-        """What may have become of it in the end."""
+        """The allowed final outcomes."""
         if self.way in (Way.ABORT, Way.KEYED_ABORT, Way.VOTE_NO):
             return _ONLY_ABORTED
         if self.fault in NETWORK_FAULTS:
@@ -186,12 +188,12 @@ class Case(msgspec.Struct, frozen=True):
         if self.fault is Fault.KILLED:
             return _ONLY_ABORTED
         if self.fault is Fault.PAUSED:
-            # Another process ends what it finds prepared, and finds nothing else.
-            found = all_voted or (self.point == "prepare:after" and self.way is not Way.READER)
-            return _ONLY_ABORTED if found else _EITHER
+            # Another process aborts the transaction only if it finds a prepared branch.
+            is_visible = all_voted or (self.point == "prepare:after" and self.way is not Way.READER)
+            return _ONLY_ABORTED if is_visible else _EITHER
         if all_voted:
             return _ONLY_COMMITTED
-        # Who was asked first may have voted before its server was gone.
+        # The first participant may have voted before its server failed.
         first = self.way is Way.READER or self.fault in (Fault.FIRST_KILLED, Fault.FIRST_PAUSED)
         voted_one = self.point == "prepare:after" or (first and self.occurrence == 2)
         return _EITHER if voted_one else _ONLY_ABORTED
@@ -206,11 +208,11 @@ class Case(msgspec.Struct, frozen=True):
 
     @property
     def told(self) -> frozenset[str]:
-        """What its caller may have been told, beside what really happened."""
+        """The outcomes that the caller may see, in addition to the real one."""
         if self.fault is Fault.KILLED:
             return frozenset({NOTHING})
-        # Its deadline passes: only the database knows how one phase ended, and where the decision
-        # is on its way just then the log is given a second and no more.
+        # The deadline passes: only the database knows the outcome of a one-phase commit, and a
+        # decision in flight gets only one more second.
         return frozenset({UNKNOWN}) if self.fault in PAUSES else frozenset()
 
 
@@ -220,7 +222,7 @@ _EITHER = _ONLY_COMMITTED | _ONLY_ABORTED
 
 
 def _is_decided(point: str) -> bool:
-    """Whether the commit stands at a boundary of a way that is to commit."""
+    """Return whether a committing scenario has decided at this boundary."""
     effect, _, when = point.partition(" + ")[0].partition(":")
     if effect in ("decide", "carry", "one-phase"):
         return when in ("after", "durable")
@@ -228,7 +230,7 @@ def _is_decided(point: str) -> bool:
 
 
 def all_cases() -> Iterator[Case]:
-    """The whole matrix, in an order in which neighbours can share a fault."""
+    """Yield the whole matrix, ordered so that adjacent cases can share a fault."""
     for fault in (Fault.KILLED, Fault.PAUSED, *SERVER_FAULTS):
         for way, boundaries in BOUNDARIES.items():
             if SERVER_FAULTS.get(fault) == 1 and way in (Way.ALONE, Way.ONE_PHASE):
@@ -258,7 +260,7 @@ def _on_the_network() -> Iterator[Case]:
             for participant, verb in statements:
                 yield Case(way, f"{participant} {verb}", 1, fault)
     for fault in (Fault.LOST, Fault.CUT):
-        # The answer to a COMMIT is lost, then the question what became of it meets the fault.
+        # The reply to a COMMIT is lost, and then the status query hits the fault.
         yield Case(Way.COMMIT, f"{ACCOUNTS} COMMIT PREPARED + FATE", 1, fault)
         yield Case(Way.COMMIT, f"{LEDGER} COMMIT PREPARED + FATE", 1, fault)
         yield Case(Way.ONE_PHASE, f"{ACCOUNTS} COMMIT + FATE", 1, fault)

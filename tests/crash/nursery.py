@@ -1,10 +1,7 @@
-"""A warm process that forks the processes of the crash tests: an interpreter for each is too dear.
+"""A fork server for the crash tests, because a new interpreter for each process is too slow.
 
-    with Nursery(folder) as nursery:
-        process = await nursery.start(plan)
-
-Run as `python -m tests.crash.nursery DESCRIPTOR` it has imported everything, has no thread and no
-event loop, and opens nothing itself, so that its forks are as good as fresh processes.
+The server, `python -m tests.crash.nursery DESCRIPTOR`, has imported everything but has no threads,
+event loop or connections, so each fork behaves like a fresh process.
 """
 
 from __future__ import annotations
@@ -34,7 +31,7 @@ _END_ALL = b"end all"
 
 
 class Process:
-    """A process of a test, at the other end of a socket. `lines` is all that it said."""
+    """The test's handle on a forked process. `lines` is its output so far."""
 
     def __init__(
         self,
@@ -50,19 +47,19 @@ class Process:
         self._writer = writer
 
     async def until(self, word: str) -> None:
-        """Read until a line begins with the word."""
-        said = await self.says(word)
-        assert said, f"the process ended and never said {word!r}, only {self.lines}"
+        """Read until a line starts with `word`, and fail if the process exits first."""
+        has_line = await self.says(word)
+        assert has_line, f"the process ended and never said {word!r}, only {self.lines}"
 
     async def says(self, word: str) -> bool:
-        """Read until a line begins with the word; False if the process ended without."""
+        """Read until a line starts with `word`. Return False if the process exits first."""
         while not self.said(word):
             if await self.line() is None:
                 return False
         return True
 
     def said(self, word: str) -> list[str]:
-        """What followed the word in each line that began with it."""
+        """Return the rest of each line that starts with `word`."""
         parted = [line.partition(" ") for line in self.lines]
         return [rest for first, _, rest in parted if first == word]
 
@@ -73,18 +70,18 @@ class Process:
         os.kill(self.id, number)
 
     async def ended(self) -> int:
-        """Read to the end; returns the exit code, negative for a signal."""
+        """Read all output and return the exit code, which is negative for a signal."""
         while await self.line() is not None:
             pass
         self._writer.close()
         return self._nursery.exit_code(self.id)
 
     async def line(self) -> str | None:
-        """The next one; None at its end."""
+        """Return the next line, or None at the end of the output."""
         async with asyncio.timeout(LINE_SECONDS_MAX):
             try:
                 line = await self._reader.readline()
-            except ConnectionResetError:  # it was killed with something unread
+            except ConnectionResetError:  # it was killed with unread input
                 line = b""
         if not line:
             return None
@@ -93,10 +90,10 @@ class Process:
 
 
 class Nursery:
-    """Starts processes by forks of one that is warm; kills them all at its end."""
+    """Starts processes by forking a warmed-up one, and kills them all on exit."""
 
-    def __init__(self, folder: Path) -> None:
-        self._errors = folder / "stderr"
+    def __init__(self, directory: Path) -> None:
+        self._errors = directory / "stderr"
 
     def __enter__(self) -> Nursery:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -116,7 +113,7 @@ class Nursery:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._socket.close()  # which it takes as its end
+        self._socket.close()  # tells the server to exit
         self._process.wait()
 
     async def start(self, plan: Plan) -> Process:
@@ -132,17 +129,17 @@ class Nursery:
         return int(self._socket.recv(_MESSAGE_BYTES_MAX))
 
     def end_all(self) -> None:
-        """Kill every process that has not been asked for its exit code."""
+        """Kill every process whose exit code has not been collected."""
         self._socket.send(_END_ALL)
         self._socket.recv(_MESSAGE_BYTES_MAX)
 
     def errors(self) -> str:
-        """The end of what all processes wrote to stderr."""
+        """Return the tail of all processes' stderr."""
         return self._errors.read_text(errors="replace")[-4000:]
 
 
 def _serve(control: socket.socket) -> None:
-    """Fork for each plan, and tell the exit code of each process that is asked for."""
+    """Fork for each plan, and return exit codes on request."""
     children: set[int] = set()
     while True:
         message, descriptors, _, _ = socket.recv_fds(control, _MESSAGE_BYTES_MAX, 1)
@@ -175,7 +172,7 @@ def _end(children: set[int]) -> None:
 
 
 def _live(plan: Plan, connection: socket.socket) -> None:
-    """Be the process of the plan, and end without the parent's cleanup."""
+    """Run the plan in the child, and exit without the parent's cleanup."""
     code = 70
     try:
         run(plan, Wire(connection))
@@ -188,9 +185,7 @@ def _live(plan: Plan, connection: socket.socket) -> None:
 
 
 def _warm_up() -> None:
-    """Import what is only imported when it is needed: by a command, which fails here as its file is
-    missing, and by a connection to etcd.
-    """
+    """Trigger the lazy imports of etcd and of the CLI, whose command fails harmlessly."""
     cli.main(["recover", "--config", str(ROOT / "missing.toml")])
     import_module("syncpoint.coordinator.members.kv")
     import_module("syncpoint.coordinator.stores.etcd.grpc")

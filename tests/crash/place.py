@@ -1,4 +1,4 @@
-"""Two databases on two servers, a nursery, and what a test reads there from outside."""
+"""The crash-test harness: two databases on two servers, a fork server, and state inspection."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ CREATE FUNCTION move(amount int, transaction text, owner text) RETURNS void LANG
     INSERT INTO marker VALUES (transaction, owner)
 $$;
 """
-# Younger than any horizon, which would protect it as well.
+# Newer than any horizon, so that only their log id protects them.
 OF_ANOTHER_LOG = {
     name: f"sp:{'f' * 16}:{'e' * 16}:ffffffff-0000-7000-8000-000000000000:{number:016x}"
     for number, name in enumerate(PARTICIPANTS)
@@ -42,19 +42,19 @@ POLL_SECONDS = 0.02
 
 @contextmanager
 def two_servers() -> Iterator[tuple[EmbeddedServer, EmbeddedServer]]:
-    """Of the newest version or the one that SYNCPOINT_TEST_POSTGRESQL names, with room for many.
+    """Run two servers with many connections, in the version of `SYNCPOINT_TEST_POSTGRESQL`.
 
-    They do not wait for the disk: tests crash processes, and not the machine.
+    `fsync` is off, because tests crash processes and not the machine.
     """
     major = int(os.environ.get("SYNCPOINT_TEST_POSTGRESQL", "18"))
-    room = {"max_connections": "300"}
-    new = (server_of(major, slots=400, settings=room) for _ in range(2))
+    settings = {"max_connections": "300"}
+    new = (server_of(major, slots=400, settings=settings) for _ in range(2))
     with run_servers(*new) as (first, second):
         yield first, second
 
 
 class Sight(msgspec.Struct):
-    """What is in one database: balances, markers, branches, locked accounts."""
+    """The balances, markers, prepared branches and locked accounts of one database."""
 
     balances: dict[str, int]
     markers: dict[str, list[str]]
@@ -64,7 +64,7 @@ class Sight(msgspec.Struct):
 
 
 class Place:
-    """Where cases are run; `servers` hold `accounts` and `ledger`, and are running."""
+    """Runs cases against `accounts` and `ledger` on the running `servers`."""
 
     def __init__(self, servers: Sequence[EmbeddedServer], nursery: Nursery, folder: Path) -> None:
         self.servers = servers
@@ -76,13 +76,13 @@ class Place:
             keep_connections(self.direct[name])
             query(self.direct[name], SCHEMA)
         self.new_log: Callable[[], str] = self._new_file
-        """Names a log that is not there yet."""
+        """Returns the URL of a new log."""
 
     def _new_file(self) -> str:
         return f"sqlite:///{self.folder / secrets.token_hex(4)}.db"
 
     def open_accounts(self, accounts: Sequence[str]) -> None:
-        """Make the accounts in both databases; what a failure has left goes first."""
+        """Clean up after earlier failures, and create the accounts in both databases."""
         self.nursery.end_all()
         for server in self.servers:
             server.start()
@@ -97,53 +97,55 @@ class Place:
 
     @contextmanager
     def branches_of_another_log(self) -> Iterator[list[bool]]:
-        """Hold one in each database; fills in at the end whether each was still there."""
-        kept: list[bool] = []
+        """Prepare a foreign branch in each database. On exit, record whether each survived."""
+        survived: list[bool] = []
         for name, url in self.direct.items():
             with psycopg.connect(url, autocommit=True) as connection:
                 connection.execute("BEGIN")
                 connection.execute("INSERT INTO marker VALUES ('another', 'log')")
                 connection.execute(f"PREPARE TRANSACTION '{OF_ANOTHER_LOG[name]}'".encode())
         try:
-            yield kept
+            yield survived
         finally:
             for name, url in self.direct.items():
-                kept.append(OF_ANOTHER_LOG[name] in gids(url))
-                if kept[-1]:
+                survived.append(OF_ANOTHER_LOG[name] in gids(url))
+                if survived[-1]:
                     query(url, f"ROLLBACK PREPARED '{OF_ANOTHER_LOG[name]}'")
 
     def wait_for_sessions_to_end(self) -> None:
-        """Of processes that are gone: what they had sent is done then, or never will be."""
+        """Wait until exited processes' sessions are gone, so that their statements are final."""
         self._wait_for_none(
             "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() "
             "AND application_name = 'syncpoint'"
         )
 
     def wait_for_branches_to_end(self) -> None:
-        """Until nothing is prepared but the branches of another log."""
+        """Wait until only the foreign branches are prepared."""
         self._wait_for_none(
             "SELECT 1 FROM pg_prepared_xacts WHERE database = current_database() "
             f"AND gid NOT IN ('{OF_ANOTHER_LOG[ACCOUNTS]}', '{OF_ANOTHER_LOG[LEDGER]}')"
         )
 
     def _wait_for_none(self, statement: str) -> None:
-        """Poll what no event announces, in both databases."""
-        give_up = time.monotonic() + WAIT_SECONDS_MAX
+        """Poll until the statement returns no row in either database."""
+        deadline = time.monotonic() + WAIT_SECONDS_MAX
         for url in self.direct.values():
             with psycopg.connect(url, autocommit=True) as connection:
                 while connection.execute(statement.encode()).fetchone():
-                    assert time.monotonic() < give_up, "it did not come to pass"
+                    assert time.monotonic() < deadline, (
+                        "timed out waiting for the query to return no rows"
+                    )
                     time.sleep(POLL_SECONDS)
 
     def prepared(self) -> dict[str, list[str]]:
-        """All branches but those of another log, by participant."""
+        """Return the prepared branches by participant, except the foreign ones."""
         return {
             name: [gid for gid in gids(url) if gid != OF_ANOTHER_LOG[name]]
             for name, url in self.direct.items()
         }
 
     def config(self, log: str, timeout: float) -> Path:
-        """A file for `syncpoint recover`."""
+        """Write a configuration file for `syncpoint recover`."""
         tables = "".join(
             f'[participants.{name}]\nkind = "postgresql"\nurl = "{url}"\npool_size = 2\n'
             for name, url in self.direct.items()
@@ -156,13 +158,13 @@ class Place:
         return path
 
     async def books(self, log: str, cases: dict[str, str]) -> dict[str, Books]:
-        """The books of many cases, by account; `cases` maps each account to its transaction."""
-        sights = {name: _look(url) for name, url in self.direct.items()}
+        """Return the state of each case by account. `cases` maps accounts to transactions."""
+        snapshots = {name: _look(url) for name, url in self.direct.items()}
         coordinator = Coordinator(log, cluster="crash")
         await coordinator.open(sweep=False)
         try:
             return {
-                account: await _books(coordinator, sights, account, transaction)
+                account: await _books(coordinator, snapshots, account, transaction)
                 for account, transaction in cases.items()
             }
         finally:
@@ -170,15 +172,19 @@ class Place:
 
 
 async def _books(
-    coordinator: Coordinator, sights: dict[str, Sight], account: str, transaction: str
+    coordinator: Coordinator, snapshots: dict[str, Sight], account: str, transaction: str
 ) -> Books:
     record = (await coordinator.engine().log.read(TransactionId(transaction))).record
     branches = record.decision.branches if record else ()
     return Books(
-        balance={name: sight.balances[account] for name, sight in sights.items()},
-        markers={name: sight.markers.get(account, []) for name, sight in sights.items()},
-        prepared={name: sight.branches.get(transaction, []) for name, sight in sights.items()},
-        locked=frozenset(name for name, sight in sights.items() if account in sight.locked),
+        balance={name: snapshot.balances[account] for name, snapshot in snapshots.items()},
+        markers={name: snapshot.markers.get(account, []) for name, snapshot in snapshots.items()},
+        prepared={
+            name: snapshot.branches.get(transaction, []) for name, snapshot in snapshots.items()
+        },
+        locked=frozenset(
+            name for name, snapshot in snapshots.items() if account in snapshot.locked
+        ),
         verdict=str(record.answer or record.decision.verdict) if record else "",
         named=frozenset(branch.participant for branch in branches),
         status=await coordinator.status(transaction),

@@ -1,7 +1,7 @@
-"""Planted bugs: each breaks one rule in the processes of a case, and the counting must find it.
+"""Planted bugs: each breaks one rule in a case's processes, and the checks must detect it.
 
-A bug is planted in the forked processes of a batch, the service, its repeat and the recovery alike.
-`python -m tests.crash --bugs` prints what found each of them.
+A bug is planted in all forked processes of a batch: the service, its retry and the recovery.
+`python -m tests.crash --bugs` prints the invariant that caught each one.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.crash.matrix import Case, Fault, Way
 
 
 class Bug(msgspec.Struct, frozen=True):
-    """What is planted, the case that meets it, and the invariant that must be named."""
+    """A bug, the case that triggers it, and the invariant that must be reported."""
 
     plant: Callable[[], None]
     case: Case
@@ -63,10 +63,10 @@ def _answer_without_writing() -> None:
 
 def _take_silence_for_yes() -> None:
     def hopeful(reply: Any) -> ResponseClass:
-        meaning = classify_prepare(reply)
-        return ResponseClass.DONE if meaning is ResponseClass.IN_DOUBT else meaning
+        response_class = classify_prepare(reply)
+        return ResponseClass.DONE if response_class is ResponseClass.IN_DOUBT else response_class
 
-    vars(work)["read_prepare"] = hopeful
+    vars(work)["classify_prepare"] = hopeful
 
 
 def _always_say_committed() -> None:
@@ -151,4 +151,4 @@ PLANTED = {
     "the sweep takes every log's branches": Bug(_sweep_every_log, _killed_at("decide:after"), "I8"),
     "a record goes with its mark": Bug(_delete_with_the_mark, _killed_at("decide:after"), "I11"),
 }
-"""Bugs by what they do."""
+"""The bugs by description."""

@@ -1,16 +1,16 @@
-"""What the processes of the crash tests do, each in a fork of the nursery.
+"""The roles of the crash-test processes, each of which runs in a fork of the fork server.
 
-A *service* makes one transfer on the way that its plan names and meets its fate. A *customer* makes
-a transfer on each of many accounts, a *crowd* many that are in doubt at once. A *sweeper* is a
-service that only sweeps, *recover* the command `syncpoint recover`. They talk in lines:
+A *service* runs one transfer in its plan's scenario, with an injected fault. A *customer* runs a
+transfer on each of many accounts. A *crowd* leaves many transactions in doubt. A *sweeper* only
+sweeps, and *recover* runs `syncpoint recover`. They print these lines:
 
-    open          a service waits for its turn
-    id ID         of the transaction, before it can be in doubt anywhere
-    reached       the point of its fate; a crowd adds the time, on the monotonic clock
-    took SECONDS  until the caller was told
-    told OUTCOME  what the caller was told, perhaps with an id
-    left ID ...   of the transactions that had not ended when the process closed its coordinator
-    exit CODE     of the command
+    open          the service is ready and waits for the test
+    id ID         the transaction's id, before it can be in doubt anywhere
+    reached       the failpoint was reached; a crowd adds the monotonic time
+    took SECONDS  the time until the caller got an outcome
+    told OUTCOME  the outcome that the caller saw, possibly with an id
+    left ID ...   the transactions that were unfinished when the coordinator closed
+    exit CODE     the command's exit code
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ READ = "SELECT balance FROM account WHERE id = %s"
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """Who the process is, where it works, and where it meets its fate."""
+    """A process's role, its databases and log, and the fault to inject."""
 
     role: str = "service"
     """service, customer, sweeper, crowd, recover, saga or orders."""
@@ -58,7 +58,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     point: str = ""
     occurrence: int = 1
     fate: str = ""
-    """kill, wait, lose or refuse; the last two are of calls of the log."""
+    """kill, wait, lose or refuse. The last two apply to log calls."""
     key: str | None = None
     timeout: float = 20.0
     config: str = ""
@@ -66,9 +66,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     many: tuple[str, ...] = ()
     """The accounts of a customer; or orders, of which `occurrence` are placed at once."""
     by_hand: bool = False
-    """Somebody rolls the branch in `accounts` back by hand once the commit stands."""
+    """Whether to roll back the branch in `accounts` manually once the commit is recorded."""
     page: int = 0
-    """Read the log so many records at a time, if it is not 0."""
+    """The page size of log scans, or 0 for the default."""
     planted: str = ""
     """A bug to plant first."""
     brokers: str = ""
@@ -78,11 +78,11 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     partitions: tuple[int, int] = (0, 1)
     """A record goes to each."""
     proxied: int = 0
-    """The port to which every connection to a broker goes instead, if it is not 0."""
+    """The port to which all broker connections are redirected, or 0."""
 
 
 class Unwanted(Exception):
-    """The work's own reason to abort."""
+    """Raised by the transaction's body to abort it."""
 
 
 def settings(timeout: float, at_once: int) -> Settings:
@@ -98,11 +98,11 @@ def settings(timeout: float, at_once: int) -> Settings:
 
 
 def run(plan: Plan, wire: Wire) -> None:
-    """Live the life of the plan's process."""
+    """Run the plan's role in this process."""
     if plan.planted:
         (planted.PLANTED | kafka_planted.PLANTED)[plan.planted].plant()
     if plan.page:
-        vars(base)["PAGE"] = plan.page
+        vars(base)["PAGE_SIZE"] = plan.page
     if plan.proxied:
         fates.go_by_proxy(plan.proxied)
     if plan.role == "recover":
@@ -112,7 +112,7 @@ def run(plan: Plan, wire: Wire) -> None:
 
 
 def _recover(plan: Plan, wire: Wire) -> None:
-    """The command with its output in the lines that the test reads."""
+    """Run `syncpoint recover` with its output redirected to the test."""
     for descriptor in (1, 2):
         os.dup2(wire.descriptor, descriptor)
     code = cli.main(["recover", "--config", plan.config, "--wait", "30"])
@@ -140,7 +140,7 @@ class Service:
         self.wire.say(*words)
 
     async def told(self) -> tuple[object, ...]:
-        """Run the plan's transfer and say what its caller was told."""
+        """Run the plan's transfer, and return the outcome that its caller saw."""
         try:
             if self.plan.way is Way.THREAD:
                 await asyncio.to_thread(self._in_a_thread)
@@ -161,7 +161,7 @@ class Service:
         way, name = self.plan.way, self._own_id()
         if way is Way.ALONE:
             transaction = active_transaction()
-            assert transaction is not None and transaction.id == name  # which is read, and leaves
+            assert transaction is not None and transaction.id == name  # reading it forces a record
         first = await self.accounts.connection()
         if way is Way.EXAMINED:
             await first.execute(MOVE, (-AMOUNT, name, account))
@@ -186,8 +186,9 @@ class Service:
             raise Unwanted
 
     async def _publish(self, events: Kafka, name: str) -> None:
-        """A record to each partition of the account. The first is at the broker before the second
-        is sent, and with it the branch is open there.
+        """Send a record to each of the account's two partitions.
+
+        The first reaches the broker, and opens the branch there, before the second is sent.
         """
         first, second = self.plan.partitions
         key = self.plan.account.encode()
@@ -206,7 +207,7 @@ class Service:
             second.execute(MARK, (name, account))
 
     def _own_id(self) -> str:
-        """Tell the id without reading it: that would make every commit a recorded one."""
+        """Report the id without the public property, which would force a recorded commit."""
         transaction = active_transaction()
         assert transaction is not None
         self.say("id", transaction._driver.core.id)
@@ -216,21 +217,21 @@ class Service:
 async def _serve(plan: Plan, wire: Wire) -> None:
     service = Service(plan, wire)
     await service.coordinator.open(sweep=False)
-    fate = service.fate = fates.Fate(plan.point, plan.occurrence, plan.fate, wire)
+    trigger = service.fate = fates.Fate(plan.point, plan.occurrence, plan.fate, wire)
     if plan.by_hand:
-        fates.roll_back_by_hand_then(fate, plan.accounts)
+        fates.roll_back_by_hand_then(trigger, plan.accounts)
     elif plan.point:
         urls = {"accounts": plan.accounts, "ledger": plan.ledger}
-        fates.install(fate, urls, service.coordinator.engine().log)
+        fates.install(trigger, urls, service.coordinator.engine().log)
     service.say("open")
-    wire.wait()  # its deadline must not pass while others only start
-    began = time.monotonic()
-    told = await service.told()
-    service.say("took", f"{time.monotonic() - began:.3f}")
-    service.say("told", *told)
+    wire.wait()  # the deadline must not pass while other processes start
+    started = time.monotonic()
+    outcome = await service.told()
+    service.say("took", f"{time.monotonic() - started:.3f}")
+    service.say("told", *outcome)
     if plan.point.startswith("forget"):
-        async with asyncio.timeout(FORGET_SECONDS_MAX):  # a batch of marks is written now and then
-            while not fate.is_over:
+        async with asyncio.timeout(FORGET_SECONDS_MAX):  # completion records are written in batches
+            while not trigger.is_over:
                 await asyncio.sleep(0.01)
     drivers = service.coordinator.engine().drivers
     await service.coordinator.close()
@@ -238,23 +239,21 @@ async def _serve(plan: Plan, wire: Wire) -> None:
 
 
 async def _crowd(plan: Plan, wire: Wire) -> None:
-    """Many transactions, which are in doubt when the process is killed: the log has decided about
-    each other one, and no branch has heard of it.
-    """
-    everybody = len(plan.many)
-    service = Service(plan, wire, at_once=everybody)
+    """Leave many transactions in doubt, half of them decided, and kill this process."""
+    count = len(plan.many)
+    service = Service(plan, wire, at_once=count)
     await service.coordinator.open(sweep=False)
     log = service.coordinator.engine().log
-    waiting = fates.hold_decisions_and_commits(log, everybody)
-    all_have_worked = asyncio.Barrier(everybody)
+    waiting = fates.hold_decisions_and_commits(log, count)
+    all_have_worked = asyncio.Barrier(count)
 
     async def one(account: str) -> None:
         async with service.coordinator.transaction():
             await service.work(account)
-            await all_have_worked.wait()  # else sweeps of others end the first ones meanwhile
+            await all_have_worked.wait()  # or other sweeps would complete the first ones
 
     tasks = [asyncio.create_task(one(account)) for account in plan.many]
-    while len(waiting) < everybody:
+    while len(waiting) < count:
         await asyncio.sleep(0.01)
         for task in tasks:
             if task.done():
@@ -264,7 +263,7 @@ async def _crowd(plan: Plan, wire: Wire) -> None:
 
 
 async def _buy(plan: Plan, wire: Wire) -> None:
-    """A transfer on each account; says how many were committed, and what went wrong."""
+    """Run a transfer on each account, and report the number of commits and any errors."""
     service = Service(plan, wire)
     await service.coordinator.open(sweep=False)
 
@@ -288,7 +287,7 @@ async def _buy(plan: Plan, wire: Wire) -> None:
 
 
 async def _sweep(plan: Plan, wire: Wire) -> None:
-    """Sweep until told to go on."""
+    """Sweep until the test sends a line."""
     service = Service(plan, wire)
     async with service.coordinator:
         service.say("sweeping")

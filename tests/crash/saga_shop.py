@@ -1,7 +1,7 @@
-"""An order over two databases, whose process is killed at one of its boundaries.
+"""An order saga over two databases, whose process is killed at one of its boundaries.
 
-Its steps are of every manner, and each leaves a row for every time that it takes effect, with the
-key that it was called with. Whether the last one but one is declined decides if the saga goes back.
+It has a step of every mode. Each execution inserts a row with its idempotency key. The saga
+compensates if the payment is declined.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ EFFECTS = "CREATE TABLE effect (saga text, what text, key text)"
 NOTE = "INSERT INTO effect VALUES (%s, %s, %s)"
 
 ONCE = {"pack", "unpack", "invoice", "credit", "pay"}
-"""What takes effect exactly once, if at all; everything else at least once, under one key."""
+"""The steps that run at most once. All others may repeat, always with the same key."""
 COMPLETED = {"reserve", "pack", "invoice", "pay", "ship"}
 COMPENSATED = {"reserve", "release", "pack", "unpack", "invoice", "credit"}
 
 
 class Declined(Exception):
-    """The customer's bank says no."""
+    """The payment was declined."""
 
 
 class Shop:
@@ -65,26 +65,26 @@ class Shop:
 
     @asynccontextmanager
     async def connected(self, name: str) -> AsyncIterator[psycopg.AsyncConnection]:
-        """A connection of the step's own, with a transaction that ends with the block."""
+        """Yield a separate connection, whose transaction commits when the block exits."""
         async with await psycopg.AsyncConnection.connect(self._urls[name]) as connection:
             yield connection
 
-    async def _plainly(self, saga: str, what: str) -> None:
-        """As a service of somebody else does it."""
+    async def _plainly(self, saga: str, step: str) -> None:
+        """Apply an effect without deduplication, as an external service would."""
         async with self.connected("ledger") as connection:
-            await connection.execute(NOTE, (saga, what, self.sagas.idempotency_key()))
-        failpoint.reach(f"{what}:done", self)
+            await connection.execute(NOTE, (saga, step, self.sagas.idempotency_key()))
+        failpoint.reach(f"{step}:done", self)
 
-    async def _behind_barrier(self, saga: str, what: str) -> None:
+    async def _behind_barrier(self, saga: str, step: str) -> None:
         async with self.connected("accounts") as connection, self.sagas.barrier(connection):
-            await connection.execute(NOTE, (saga, what, self.sagas.idempotency_key()))
-            failpoint.reach(f"{what}:uncommitted", self)
-        failpoint.reach(f"{what}:done", self)
+            await connection.execute(NOTE, (saga, step, self.sagas.idempotency_key()))
+            failpoint.reach(f"{step}:uncommitted", self)
+        failpoint.reach(f"{step}:done", self)
 
-    async def _in_both(self, saga: str, what: str) -> None:
+    async def _in_both(self, saga: str, step: str) -> None:
         for participant in (self.accounts, self.ledger):
             connection = await participant.connection()
-            await connection.execute(NOTE, (saga, what, self.sagas.idempotency_key()))
+            await connection.execute(NOTE, (saga, step, self.sagas.idempotency_key()))
 
     def _define(self) -> None:
         sagas = self.sagas
@@ -138,7 +138,7 @@ class Shop:
 
 
 class Points:
-    """Counts the boundaries, and is killed at the one that the plan gives by number or by name."""
+    """Counts boundaries, and kills the process at the plan's occurrence or point."""
 
     def __init__(self, plan: Plan, wire: Wire) -> None:
         self.seen = 0
@@ -153,23 +153,23 @@ class Points:
 
 
 async def buy(plan: Plan, wire: Wire) -> None:
-    """Place the order of the plan, and say what its caller was told."""
-    # It looks after nobody else's sagas, so that its boundaries are those of its own.
+    """Place the plan's order, and report the outcome."""
+    # It recovers no other sagas, so that it counts only its own boundaries.
     shop = Shop(plan.log, plan.accounts, plan.ledger, look_interval=3600.0)
     async with shop.coordinator:
         points = Points(plan, wire)
         failpoint.install(points.reach)
         declined = plan.way != "commit"
         try:
-            told = await shop.order.with_id(plan.account)(plan.account, declined)
+            outcome = await shop.order.with_id(plan.account)(plan.account, declined)
         except SagaCompensated:
-            told = "compensated"
-        wire.say("told", told)
+            outcome = "compensated"
+        wire.say("told", outcome)
         wire.say("points", points.seen)
 
 
 class BusyShop(Shop):
-    """Keeps its connections, as services do, until its process ends."""
+    """A shop that reuses its connections, as real services do."""
 
     def __init__(self, log: str, accounts: str, ledger: str) -> None:
         super().__init__(log, accounts, ledger, look_interval=Settings().sweep_interval)
@@ -181,14 +181,14 @@ class BusyShop(Shop):
         connection = idle.pop() if idle else await psycopg.AsyncConnection.connect(self._urls[name])
         async with connection.transaction() if name == "ledger" else nullcontext():
             yield connection
-        idle.append(connection)  # who failed is not seen again
+        idle.append(connection)  # a connection that failed is dropped
 
 
 async def place_many(plan: Plan, wire: Wire) -> None:
-    """Place the orders of `many`, and say of each what its caller was told.
+    """Place the orders of `many`, and report each outcome.
 
-    Who places them once more after a crash finds those that are there. Until it is told to go on
-    the process also looks after what others have left, with the pauses that a user gets.
+    Placing them again after a crash attaches to the existing sagas. Until the test sends a line,
+    the process also recovers other sagas, at the default interval.
     """
     shop = Shop(plan.log, plan.accounts, plan.ledger, look_interval=Settings().sweep_interval)
     orders = iter(plan.many)
@@ -211,12 +211,12 @@ async def place_many(plan: Plan, wire: Wire) -> None:
 
 
 def is_declined(name: str) -> bool:
-    """Every third order that `place_many` places."""
+    """Return whether an order is declined, which every third one is."""
     return int(name.rpartition("-")[2]) % 3 == 0
 
 
 class Effects(msgspec.Struct, frozen=True):
-    """What took effect for one saga: how often in each database, and under how many keys."""
+    """One saga's effects: their count in each database, and their idempotency keys."""
 
     times: Counter[tuple[str, str]]
     keys: dict[str, set[str]]
@@ -226,28 +226,28 @@ class Effects(msgspec.Struct, frozen=True):
         return cls(Counter(), {})
 
     def wrong(self, *, completed: bool) -> list[str]:
-        """What is not as it must be."""
-        wanted = COMPLETED if completed else COMPENSATED
-        found = {what for _, what in self.times}
-        wrong = [f"{what} is missing" for what in sorted(wanted - found)]
-        wrong += [f"{what} took effect" for what in sorted(found - wanted)]
-        for (database, what), count in sorted(self.times.items()):
-            if what in ONCE and count != 1:
-                wrong.append(f"{what} took effect {count} times in {database}")
-        for what in ("invoice", "credit", "pay"):
-            if what in found and {("accounts", what), ("ledger", what)} - self.times.keys():
-                wrong.append(f"{what} took effect in one database only")
-        wrong += [f"{what} had {len(k)} keys" for what, k in self.keys.items() if len(k) != 1]
+        """Return the deviations from the expected effects."""
+        expected = COMPLETED if completed else COMPENSATED
+        actual = {step for _, step in self.times}
+        wrong = [f"{step} is missing" for step in sorted(expected - actual)]
+        wrong += [f"{step} took effect" for step in sorted(actual - expected)]
+        for (database, step), count in sorted(self.times.items()):
+            if step in ONCE and count != 1:
+                wrong.append(f"{step} took effect {count} times in {database}")
+        for step in ("invoice", "credit", "pay"):
+            if step in actual and {("accounts", step), ("ledger", step)} - self.times.keys():
+                wrong.append(f"{step} took effect in one database only")
+        wrong += [f"{step} had {len(k)} keys" for step, k in self.keys.items() if len(k) != 1]
         return wrong
 
 
 def read_effects(urls: dict[str, str]) -> dict[str, Effects]:
     """All effects, by saga."""
-    found: dict[str, Effects] = {}
+    by_saga: dict[str, Effects] = {}
     for name, url in urls.items():
         with psycopg.connect(url) as connection:
-            for saga, what, key in connection.execute("SELECT saga, what, key FROM effect"):
-                effects = found.setdefault(saga, Effects.none())
-                effects.times[name, what] += 1
-                effects.keys.setdefault(what, set()).add(key)
-    return found
+            for saga, step, key in connection.execute("SELECT saga, what, key FROM effect"):
+                effects = by_saga.setdefault(saga, Effects.none())
+                effects.times[name, step] += 1
+                effects.keys.setdefault(step, set()).add(key)
+    return by_saga

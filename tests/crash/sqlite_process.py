@@ -1,8 +1,8 @@
-"""A process that uses a log in a file, to be raced, stopped and killed by the tests.
+"""A process on a SQLite log, which tests race, stop and kill.
 
     python -m tests.crash.sqlite_process MODE PATH [ARGUMENT ...]
 
-It prints a line for everything that a test waits for, and goes on when it is sent one.
+It prints a line for each event that a test waits for, and continues when it receives a line.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ MEMBER = MemberId("00000000000000aa")
 
 
 def transaction_id(identity: LogIdentity, number: int) -> TransactionId:
-    """The same ids in every process."""
+    """Return an id that is the same in every process."""
     floor = id_floor(identity.created_ms + number // 1000)
     return TransactionId(f"{floor[:-12]}{number:012x}")
 
@@ -57,7 +57,7 @@ def commit(log: LogId, transaction: TransactionId, participant: str) -> Decision
 
 
 def shown(decision: Decision) -> str:
-    """A decision in one word: who is named by a commit, or abort."""
+    """Return the participant that a commit names, or "abort"."""
     return decision.branches[0].participant if decision.branches else "abort"
 
 
@@ -65,42 +65,42 @@ def say(*words: object) -> None:
     print(*words, flush=True)
 
 
-def decision_of(answer: ProposalResult) -> Decision:
-    if not isinstance(answer, Recorded):
-        raise TypeError(answer)
-    return answer.record.decision
+def decision_of(result: ProposalResult) -> Decision:
+    if not isinstance(result, Recorded):
+        raise TypeError(result)
+    return result.record.decision
 
 
 async def race(path: Path, name: str, count: str) -> None:
-    """Propose for all ids in an order of one's own, half of them commit, half abort."""
+    """Propose commit or abort for every id, in an order specific to this process."""
     log = SQLiteLog(path)
     identity = await log.open()
     say("ready")
     sys.stdin.readline()
     numbers = list(range(int(count)))
-    draw = random.Random(name)
-    draw.shuffle(numbers)
+    rng = random.Random(name)
+    rng.shuffle(numbers)
 
     async def propose() -> None:
         while numbers:
             number = numbers.pop()
             transaction = transaction_id(identity, number)
-            aborts = draw.random() < 0.5
+            aborts = rng.random() < 0.5
             decision = ABORT if aborts else commit(identity.id, transaction, name)
-            answer = await log.propose(Proposal(transaction, decision))
-            say(number, shown(decision_of(answer)), isinstance(answer, Recorded) and answer.created)
+            result = await log.propose(Proposal(transaction, decision))
+            say(number, shown(decision_of(result)), isinstance(result, Recorded) and result.created)
 
     await asyncio.gather(*(propose() for _ in range(8)))
     await log.close()
 
 
 def key(number: int) -> Claim:
-    """The same keys in every process."""
+    """Return a key that is the same in every process."""
     return Claim("key", f"order {number}")
 
 
 async def race_for_names(path: Path, name: str, count: str) -> None:
-    """Name an attempt of one's own under all keys, in an order of one's own."""
+    """Register an attempt under every key, in an order specific to this process."""
     log = SQLiteLog(path)
     identity = await log.open()
     say("ready")
@@ -111,18 +111,18 @@ async def race_for_names(path: Path, name: str, count: str) -> None:
     async def take() -> None:
         while numbers:
             number = numbers.pop()
-            # The time of an attempt tells whose it is.
+            # The attempt's timeout identifies its process.
             attempt = KeyAttempt(transaction_id(identity, number), ord(name), MEMBER)
-            stands = (await log.name_attempt(key(number), attempt, None)).attempt
-            assert stands is not None
-            say(number, chr(stands.timeout_ms), stands == attempt)
+            stored = (await log.name_attempt(key(number), attempt, None)).attempt
+            assert stored is not None
+            say(number, chr(stored.timeout_ms), stored == attempt)
 
     await asyncio.gather(*(take() for _ in range(8)))
     await log.close()
 
 
 async def endless(path: Path, first: str) -> None:
-    """Propose commits for ever, telling of each answer; to be killed."""
+    """Propose commits and print each result, until killed."""
     log = SQLiteLog(path)
     identity = await log.open()
     numbers = iter(range(int(first), 1 << 40))
@@ -146,7 +146,7 @@ async def once(path: Path, number: str, *how: str) -> None:
     """
     log = SQLiteLog(path)
     identity = await log.open()
-    # With a write-ahead log that is not empty, the next write appends to it and asks no lock again.
+    # With a non-empty write-ahead log, the next write appends without locking again.
     await log.propose(Proposal(transaction_id(identity, 1_000), ABORT))
     if "unguarded" in how:
         FileLock.acquire = lambda self, timeout_seconds: None  # type: ignore[method-assign]
@@ -168,20 +168,20 @@ async def once(path: Path, number: str, *how: str) -> None:
         return outcome
 
     SQLiteStore.propose = interrupted  # type: ignore[method-assign, assignment]
-    # One statement is a transaction of its own, which nothing here can get into.
+    # Disable bulk writes: they are single statements, which cannot be interrupted.
     BulkWriter.write = lambda self, rows: False  # type: ignore[method-assign]
     if "after" in how:
-        vars(writer)["deliver"] = lambda *answers: os.kill(os.getpid(), signal.SIGKILL)
+        vars(writer)["deliver_outcomes"] = lambda *outcomes: os.kill(os.getpid(), signal.SIGKILL)
     say("ready")
     transaction = transaction_id(identity, int(number))
     decision = commit(identity.id, transaction, "once")
-    answer = await log.propose(Proposal(transaction, decision))
-    say(shown(decision_of(answer)), isinstance(answer, Recorded) and answer.created)
+    result = await log.propose(Proposal(transaction, decision))
+    say(shown(decision_of(result)), isinstance(result, Recorded) and result.created)
     await log.close()
 
 
 async def full_disk(path: Path) -> None:
-    """Let the disk be full at opening and later, and have space again."""
+    """Simulate a full disk while opening and while writing, and then free space again."""
 
     def limit_files_to(size: int) -> None:
         # The limit is on the size of each file; reaching it is what a full disk looks like.
@@ -210,15 +210,15 @@ async def full_disk(path: Path) -> None:
             say(error)
     say(shown(decision_of(await log.propose(Proposal(transaction_id(identity, 0), ABORT)))))
     limit_files_to(resource.RLIM_INFINITY)
-    answer = await propose(1)
-    say(shown(decision_of(answer)), isinstance(answer, Recorded) and answer.created)
+    result = await propose(1)
+    say(shown(decision_of(result)), isinstance(result, Recorded) and result.created)
     await log.close()
 
 
 def fork(path: Path) -> None:
-    """A copy of an open log in a child says so; one of the child's own works; the parent's too.
+    """Check that an inherited log is rejected, while the child's and the parent's own logs work.
 
-    What each of them was answered stands, also what the child wrote after the parent had closed.
+    All decisions survive, including those that the child wrote after the parent closed its log.
     """
     log = SQLiteLog(path)
     loop = asyncio.new_event_loop()
@@ -245,7 +245,7 @@ def fork(path: Path) -> None:
     child = os.fork()
     if child == 0:
         asyncio.run(in_the_child())
-        return  # and the interpreter ends in order, with the parent's objects in its memory
+        return  # exit normally, with the parent's objects in memory
     os.read(from_child[0], 1)
     say("parent", loop.run_until_complete(propose(log, 3)))
     loop.run_until_complete(log.close())

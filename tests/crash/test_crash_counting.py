@@ -1,6 +1,6 @@
-"""The counting of the crash tests finds what is wrong: planted bugs, doctored books, missed points.
+"""The crash checks detect planted bugs, tampered evidence and unreached failpoints.
 
-Also: the matrix has every effect boundary there is.
+Also checks that the matrix covers every effect boundary.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ NOT_IN_THE_MATRIX = {"report", "ask", "record-answer", "carry"}
 async def test_a_planted_bug_is_found(place: Place, name: str) -> None:
     bug = PLANTED[name]
     result = await Batch(place, [bug.case], planted=name).run()
-    found = [wrong for each in result.wrong.values() for wrong in each]
-    assert any(wrong.startswith(f"{bug.found_by}:") for wrong in found), found
+    messages = [wrong for item in result.wrong.values() for wrong in item]
+    assert any(wrong.startswith(f"{bug.found_by}:") for wrong in messages), messages
 
 
 def test_without_the_bugs_their_cases_are_in_the_matrix() -> None:
@@ -41,15 +41,15 @@ async def test_a_point_that_is_not_reached_fails_the_case(place: Place, fault: F
 
 
 def test_the_matrix_has_every_effect_boundary() -> None:
-    wanted = {point for point in POINTS if point.partition(":")[0] not in NOT_IN_THE_MATRIX}
-    assert {point for boundaries in BOUNDARIES.values() for point, _ in boundaries} == wanted
+    expected = {point for point in POINTS if point.partition(":")[0] not in NOT_IN_THE_MATRIX}
+    assert {point for boundaries in BOUNDARIES.values() for point, _ in boundaries} == expected
     for fault in set(Fault) - {Fault.BROKER_KILLED}:
         met = {case.point.partition(":")[0] for case in all_cases() if case.fault is fault}
         assert met, fault
 
 
 def books(**changes: object) -> Books:
-    """Of a transfer that is committed and ended."""
+    """Return the state of a completed, committed transfer, with the given changes."""
     fine = Books(
         balance={"accounts": 70, "ledger": 130},
         markers={"accounts": ["one"], "ledger": ["one"]},
@@ -124,4 +124,4 @@ def test_doctored_batches_are_found() -> None:
         (of_the_whole(0, nothing | {"ledger": ["x"]}, [True, True]), "I7"),
         (of_the_whole(0, nothing, [True, False]), "I8"),
     ):
-        assert [each.partition(":")[0] for each in wrong] == [named]
+        assert [item.partition(":")[0] for item in wrong] == [named]

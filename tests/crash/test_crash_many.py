@@ -1,7 +1,7 @@
-"""Hundreds of branches are in doubt when the first process starts: it drains them, bounded.
+"""Recovery of hundreds of in-doubt branches uses bounded resources.
 
-Half of the transactions are decided and no branch has heard of it, half are not. Recovery reads the
-log in pages and takes no more connections than its pool has. The rate is printed, not judged.
+Half of the transactions are decided. Recovery reads the log in pages and stays within its
+connection pool. The rate is printed but not checked.
 """
 
 from __future__ import annotations
@@ -19,23 +19,23 @@ from tests.crash.process import AMOUNT, POOL_SIZE, Plan
 from tests.support.postgres import query, sessions
 
 OWN_CONNECTIONS = 4
-"""What a participant has beside its pool, to end branches."""
+"""The connections that a participant uses for phase two, in addition to its pool."""
 PAGE = 20
 
 
-async def leave_in_doubt(place: Place, plan: Plan, processes: int, each: int) -> list[str]:
-    """Kill so many processes with so many transactions in doubt each; returns their accounts."""
+async def leave_in_doubt(harness: Place, plan: Plan, processes: int, each: int) -> list[str]:
+    """Kill `processes` processes with `each` transactions in doubt, and return their accounts."""
     name = secrets.token_hex(3)
-    everybody = [f"{name}-{number}" for number in range(processes * each)]
-    place.open_accounts(everybody)
-    for first in range(0, len(everybody), each):
-        many = tuple(everybody[first : first + each])
-        crowd = await place.nursery.start(
-            Plan(role="crowd", log=plan.log, many=many, **place.direct)
+    account_ids = [f"{name}-{number}" for number in range(processes * each)]
+    harness.open_accounts(account_ids)
+    for first in range(0, len(account_ids), each):
+        many = tuple(account_ids[first : first + each])
+        crowd = await harness.nursery.start(
+            Plan(role="crowd", log=plan.log, many=many, **harness.direct)
         )
-        assert await crowd.ended() == -signal.SIGKILL, place.nursery.errors()
+        assert await crowd.ended() == -signal.SIGKILL, harness.nursery.errors()
         assert crowd.said("reached")
-    return everybody
+    return account_ids
 
 
 @pytest.mark.parametrize(
@@ -46,43 +46,45 @@ async def test_it_drains_what_many_processes_left(
 ) -> None:
     log = f"sqlite:///{place.folder / secrets.token_hex(4)}.db"
     plan = Plan(log=log, role=who, page=PAGE, **place.direct)
-    everybody = await leave_in_doubt(place, plan, processes, each=30)
+    account_ids = await leave_in_doubt(place, plan, processes, each=30)
     branches = sum(len(gids) for gids in place.prepared().values())
-    assert branches == 2 * len(everybody)
+    assert branches == 2 * len(account_ids)
 
     config = str(place.config(log, plan.timeout))
-    began = time.monotonic()
+    started = time.monotonic()
     process = await place.nursery.start(
         Plan(log=log, role=who, page=PAGE, config=config, **place.direct)
     )
-    most = 0
+    max_sessions = 0
     while any(place.prepared().values()):
-        assert time.monotonic() < began + 60
-        most = max(most, *(sessions(url) for url in place.direct.values()))
+        assert time.monotonic() < started + 60
+        max_sessions = max(max_sessions, *(sessions(url) for url in place.direct.values()))
         await asyncio.sleep(0.01)
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - started
     if who == "sweeper":  # `syncpoint recover` ends by itself
         process.go_on()
     await process.ended()
     with capsys.disabled():
-        print(f"\n{who}: {branches} branches in {seconds:.2f} s, at most {most} connections")
+        print(
+            f"\n{who}: {branches} branches in {seconds:.2f} s, at most {max_sessions} connections"
+        )
 
-    assert 0 < most <= POOL_SIZE + OWN_CONNECTIONS
+    assert 0 < max_sessions <= POOL_SIZE + OWN_CONNECTIONS
     if who == "recover":
         assert process.said("exit") == ["0"], process.lines
-        half = len(everybody) // 2
+        half = len(account_ids) // 2
         assert f"{half} committed, {half} rolled back, 0 still in doubt" in "".join(process.lines)
-    assert moved(place, everybody) == ([-AMOUNT, 0], [AMOUNT, 0])
+    assert moved(place, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
 
 
-def moved(place: Place, everybody: list[str]) -> tuple[list[int], list[int]]:
-    """What each database lost or won on which accounts; they must be the same ones in both."""
-    names = ", ".join(f"'{account}'" for account in everybody)
+def moved(harness: Place, account_ids: list[str]) -> tuple[list[int], list[int]]:
+    """Return each database's distinct balance changes, and assert that the two sides match."""
+    names = ", ".join(f"'{account}'" for account in account_ids)
     statement = f"SELECT id, balance FROM account WHERE id IN ({names})"
     changed = [
         {account: int(str(balance)) - OPENING_BALANCE for account, balance in query(url, statement)}
-        for url in place.direct.values()
+        for url in harness.direct.values()
     ]
-    assert all(changed[0][account] == -changed[1][account] for account in everybody)
-    assert sum(change != 0 for change in changed[0].values()) == len(everybody) // 2, changed
+    assert all(changed[0][account] == -changed[1][account] for account in account_ids)
+    assert sum(change != 0 for change in changed[0].values()) == len(account_ids) // 2, changed
     return sorted(set(changed[0].values())), sorted(set(changed[1].values()), reverse=True)

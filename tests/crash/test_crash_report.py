@@ -1,6 +1,6 @@
-"""A branch is rolled back by hand after the decision: crashes around the report of it.
+"""Crashes around the report of a branch that an operator rolled back after the decision.
 
-The one place where a person breaks agreement. It has to be shown, once, and the rest be committed.
+The heuristic outcome must be reported exactly once, and the other branch must commit.
 """
 
 from __future__ import annotations
@@ -28,24 +28,24 @@ async def test_what_somebody_ended_by_hand_is_shown(place: Place, point: str) ->
     if point:
         assert (code, service.said("reached")) == (-signal.SIGKILL, [""])
     else:
-        told = service.said("told")[0]
-        assert (code, told) == (0, f"heuristic {service.said('id')[0]}"), place.nursery.errors()
+        outcome = service.said("told")[0]
+        assert (code, outcome) == (0, f"heuristic {service.said('id')[0]}"), place.nursery.errors()
     config = place.config(log, plan.timeout)
     command = await place.nursery.start(
         Plan(role="recover", log=log, config=str(config), **place.direct)
     )
     await command.ended()
     assert command.said("exit") == ["4"], command.lines
-    found = (await place.books(log, {account: service.said("id")[0]}))[account]
-    assert _is_as_reported(found), found
+    state = (await place.books(log, {account: service.said("id")[0]}))[account]
+    assert _is_as_reported(state), state
     assert await _incidents(log) == ["accounts heuristic rollback"]
 
 
-def _is_as_reported(found: Books) -> bool:
-    """The ledger is committed, as decided; accounts is not, and nothing is left."""
-    moved = found.balance == {"accounts": 100, "ledger": 130}
-    ended = found.prepared == {"accounts": [], "ledger": []} and not found.locked
-    return moved and ended and found.verdict == "commit"
+def _is_as_reported(state: Books) -> bool:
+    """Return whether only the ledger committed, and nothing is still prepared or locked."""
+    moved = state.balance == {"accounts": 100, "ledger": 130}
+    ended = state.prepared == {"accounts": [], "ledger": []} and not state.locked
+    return moved and ended and state.verdict == "commit"
 
 
 async def _incidents(log: str) -> list[str]:
@@ -53,6 +53,6 @@ async def _incidents(log: str) -> list[str]:
     await coordinator.open(sweep=False)
     try:
         incidents = await coordinator.engine().log.incidents()
-        return [f"{each.participant} {each.kind}" for each in incidents]
+        return [f"{incident.participant} {incident.kind}" for incident in incidents]
     finally:
         await coordinator.close()

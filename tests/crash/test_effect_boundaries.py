@@ -1,7 +1,7 @@
-"""Servers are killed and paused, answers lost, links cut and silent, at every effect boundary.
+"""Server kills and pauses, and network faults, at every effect boundary.
 
-`tests/crash/matrix.py` says which faults meet which boundaries; processes that are killed and
-paused themselves are in `test_process_crashes.py`.
+`tests/crash/matrix.py` defines the cases. `test_process_crashes.py` kills and pauses the client
+processes.
 """
 
 from __future__ import annotations

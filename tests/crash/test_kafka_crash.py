@@ -37,8 +37,8 @@ async def test_a_planted_bug_of_the_topic_is_found(kafka_place: KafkaPlace, name
     bug = PLANTED[name]
     assert isinstance(bug.case, KafkaCase)
     result = await KafkaBatch(kafka_place, [bug.case], planted=name).run()
-    found = [wrong for each in result.wrong.values() for wrong in each]
-    assert any(wrong.startswith(f"{bug.found_by}:") for wrong in found), found
+    messages = [wrong for item in result.wrong.values() for wrong in item]
+    assert any(wrong.startswith(f"{bug.found_by}:") for wrong in messages), messages
 
 
 def test_every_effect_boundary_is_met() -> None:
@@ -91,8 +91,8 @@ def test_doctored_books_of_a_topic_are_found(
     moment: str, changes: dict[str, object], named: str
 ) -> None:
     assert violations(FINE) == []
-    doctored = msgspec.structs.replace(getattr(FINE, moment), **changes)
-    facts = msgspec.structs.replace(FINE, **{moment: doctored})
+    state = msgspec.structs.replace(getattr(FINE, moment), **changes)
+    facts = msgspec.structs.replace(FINE, **{moment: state})
     assert named in {wrong.partition(":")[0] for wrong in violations(facts)}
 
 

@@ -1,7 +1,8 @@
-"""Processes are killed, and paused beyond their deadline, at every effect boundary.
+"""Processes are killed, or paused beyond their deadline, at every effect boundary.
 
-After a kill a repeat under the key comes at once, before any recovery. While a process sleeps a
-service that sweeps ends what it has prepared; then it wakes and has to hear what became of it.
+After a kill, a retry with the same idempotency key arrives before any recovery. During a pause, a
+sweeping service completes the prepared branches, and the resumed process must report the real
+outcome.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Processes are killed at every boundary of a saga, and others complete what they have left.
+"""Processes are killed at every boundary of a saga, and other processes complete it.
 
-Transactional steps and those behind a barrier take effect exactly once, plain ones at least once
-and under one key: counted in the databases, for sagas that complete and for those that go back.
+Transactional and barrier steps must take effect exactly once, and plain steps at least once with a
+single key, both in sagas that complete and in sagas that compensate.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Street:
         return Shop(self.log, **self.place.direct)
 
     async def order(self, killed_at: int | str) -> Process:
-        """One whose process is killed at a boundary, given by its number or its name."""
+        """Place an order whose process is killed at a boundary, given by number or name."""
         plan = Plan(
             role="saga",
             log=self.log,
@@ -62,8 +62,8 @@ class Street:
         await process.ended()
         return process
 
-    async def kill_at(self, places: Iterable[int]) -> dict[str, str]:
-        """An order for each, with the boundary at which its process was killed, if it was."""
+    async def kill_at(self, boundaries: Iterable[int]) -> dict[str, str]:
+        """Place an order for each boundary. Return the point at which each was killed, if any."""
         limit = asyncio.Semaphore(AT_ONCE)
 
         async def one(killed_at: int) -> tuple[str, str]:
@@ -71,10 +71,10 @@ class Street:
                 process = await self.order(killed_at)
             return f"order-{killed_at}", " ".join(process.said("reached"))
 
-        return dict(await asyncio.gather(*(one(each) for each in places)))
+        return dict(await asyncio.gather(*(one(boundary) for boundary in boundaries)))
 
     async def until_all_have_ended(self, sagas: list[str]) -> dict[str, SagaState]:
-        """Another process goes on with all of them, and begins those that were not recorded yet."""
+        """Resume all sagas in this process, and start those that were never recorded."""
         shop = self.shop()
         async with shop.coordinator:
             await _until_none_runs(shop)
@@ -85,32 +85,32 @@ class Street:
 
 
 async def _until_none_runs(shop: Shop) -> None:
-    ends = time.monotonic() + SECONDS_MAX
+    deadline = time.monotonic() + SECONDS_MAX
     while (await shop.sagas.engine().journal.sagas(None, 1)).runs:
-        assert time.monotonic() < ends, "some sagas do not end"
+        assert time.monotonic() < deadline, "some sagas do not end"
         await asyncio.sleep(0.05)
 
 
 @pytest.mark.parametrize("way", [Way.COMMIT, Way.ABORT])
 async def test_every_step_has_its_effect_whoever_dies(place: Place, way: Way) -> None:
-    street = Street(place, way)
-    await street.open()
-    whole = await street.order(0)
+    crash_run = Street(place, way)
+    await crash_run.open()
+    whole = await crash_run.order(0)
     assert whole.said("told") == ["seat 7" if way is Way.COMMIT else "compensated"], (
         place.nursery.errors()
     )
     points = int(whole.said("points")[0])
     assert points > 40
-    killed = await street.kill_at(range(1, points + 1))
+    killed = await crash_run.kill_at(range(1, points + 1))
     assert sum(map(bool, killed.values())) > points - 5, "nearly all must have been killed"
-    states = await street.until_all_have_ended([saga for saga, point in killed.items() if point])
+    states = await crash_run.until_all_have_ended([saga for saga, point in killed.items() if point])
     completed = way is Way.COMMIT
     assert set(states.values()) == {SagaState.COMPLETED if completed else SagaState.COMPENSATED}
     effects = read_effects(place.direct)
     wrong = {
-        f"{saga}, killed at {killed[saga]}": found
+        f"{saga}, killed at {killed[saga]}": errors
         for saga in states
-        if (found := effects[saga].wrong(completed=completed))
+        if (errors := effects[saga].wrong(completed=completed))
     }
     assert not wrong
 
@@ -118,12 +118,12 @@ async def test_every_step_has_its_effect_whoever_dies(place: Place, way: Way) ->
 async def test_a_key_for_each_call_would_be_noticed(
     place: Place, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    street = Street(place, Way.KEYED)
-    await street.open()
-    killed = await street.order("reserve:done")
+    crash_run = Street(place, Way.KEYED)
+    await crash_run.open()
+    killed = await crash_run.order("reserve:done")
     assert killed.said("reached")
     monkeypatch.setattr(StepContext, "key", lambda self, operation: secrets.token_hex(8))
-    (order,) = await street.until_all_have_ended(["order-reserve:done"])
+    (order,) = await crash_run.until_all_have_ended(["order-reserve:done"])
     assert "reserve had 2 keys" in read_effects(place.direct)[order].wrong(completed=False)
 
 

@@ -1,6 +1,6 @@
-"""Processes whose log machines share are killed at every effect boundary, and beside living ones.
+"""Processes on a shared log are killed at every effect boundary, also while others keep running.
 
-What happens inside the log is the store's own; `tests/integration` loses its answers.
+Faults inside the log's store are covered by `tests/integration`.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ CASES = [
 
 
 CARRIED = [("carry:before", 1), ("carry:after", 1)]
-"""The log stands in the ledger's database, whose commit records the decision."""
+"""For a log in the ledger's database, whose commit records the decision."""
 
 
 @pytest.fixture(params=["etcd", "postgresql"])
 def log(request: pytest.FixtureRequest, place: Place) -> str:
-    """In PostgreSQL it stands beside the accounts, in their own server."""
+    """A new log in etcd, or in the server of `accounts`."""
     if request.param == "etcd":
         etcd: EmbeddedEtcd = request.getfixturevalue("etcd")
         return etcd.url(new_prefix())
@@ -48,9 +48,10 @@ async def test_money_markers_and_branches_agree(place: Place, log: str) -> None:
 
 async def test_a_decision_that_a_branch_carries(place: Place) -> None:
     boundaries = [
-        each
-        for each in BOUNDARIES[Way.COMMIT]
-        if each not in (("commit:before", 2), ("commit:after", 2)) and each[0][:6] != "decide"
+        boundary
+        for boundary in BOUNDARIES[Way.COMMIT]
+        if boundary not in (("commit:before", 2), ("commit:after", 2))
+        and boundary[0][:6] != "decide"
     ]
     cases = [
         Case(way, point, occurrence, Fault.KILLED)
@@ -63,16 +64,16 @@ async def test_a_decision_that_a_branch_carries(place: Place) -> None:
 
 async def test_the_living_end_what_a_killed_process_left(place: Place, log: str) -> None:
     name = secrets.token_hex(3)
-    everybody = [f"{name}-{number}" for number in range(20)]
-    place.open_accounts(everybody)
-    plan = Plan(role="sweeper", log=log, many=tuple(everybody), **place.direct)
+    account_ids = [f"{name}-{number}" for number in range(20)]
+    place.open_accounts(account_ids)
+    plan = Plan(role="sweeper", log=log, many=tuple(account_ids), **place.direct)
     survivors = [await place.nursery.start(plan) for _ in range(SURVIVORS)]
-    for each in survivors:
-        await each.until("sweeping")
+    for survivor in survivors:
+        await survivor.until("sweeping")
     killed = await place.nursery.start(msgspec.structs.replace(plan, role="crowd"))
     assert await killed.ended() == -signal.SIGKILL, place.nursery.errors()
     await asyncio.to_thread(place.wait_for_branches_to_end)
-    assert moved(place, everybody) == ([-AMOUNT, 0], [AMOUNT, 0])
-    for each in survivors:
-        each.go_on()
-        assert await each.ended() == 0, place.nursery.errors()
+    assert moved(place, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
+    for survivor in survivors:
+        survivor.go_on()
+        assert await survivor.ended() == 0, place.nursery.errors()

@@ -1,4 +1,4 @@
-"""The shop of three services keeps its books while its processes die: `make demo-services`."""
+"""The three-service shop stays consistent while its processes are killed: `make demo-services`."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ KILLS = 6
 
 
 async def order_with_approval(programs: Programs) -> None:
-    """A large order waits for somebody, and is placed everywhere then."""
+    """Place a large order that waits for approval, and approve it."""
     order = {"id": "large", "customer": "c1", "item": "i1", "price": 1000}
-    place = programs.orders.replace("orders", "requests")
+    url = programs.orders.replace("orders", "requests")
     async with httpx.AsyncClient(timeout=30, trust_env=False) as http, asyncio.timeout(30):
-        assert (await http.get(f"{place}/large")).status_code == 404
-        assert (await http.post(place, json=order)).status_code == 202
-        asked = (await http.get(f"{place}/large")).json()
-        assert asked["state"] == "RUNNING"
+        assert (await http.get(f"{url}/large")).status_code == 404
+        assert (await http.post(url, json=order)).status_code == 202
+        pending = (await http.get(f"{url}/large")).json()
+        assert pending["state"] == "RUNNING"
         for by, status in (("ada", 200), ("ada", 200), ("eve", 409)):
-            answer = {"by": by, "granted": True}
-            assert (await http.post(f"{place}/large/approval", json=answer)).status_code == status
-        while (told := (await http.get(f"{place}/large")).json())["state"] == "RUNNING":
+            approval = {"by": by, "granted": True}
+            assert (await http.post(f"{url}/large/approval", json=approval)).status_code == status
+        while (progress := (await http.get(f"{url}/large")).json())["state"] == "RUNNING":
             await asyncio.sleep(0.02)
-        assert told["result"] == "placed, approved by ada"
+        assert progress["result"] == "placed, approved by ada"
 
 
 def test_nothing_is_lost_split_or_doubled(
@@ -47,7 +47,7 @@ def test_nothing_is_lost_split_or_doubled(
         asyncio.run(order_with_approval(town.programs))
         assert Found(town).wrong({*result.told.committed, "large"}, result.told.aborted) == []
 
-        # The books are looked at with open eyes: one order that is missing in one place is seen.
+        # The check must notice an order that is missing from one database.
         oldest = "(SELECT min(id) FROM reservation)"
         query(town.databases["stock"], f"DELETE FROM reservation WHERE id = {oldest} RETURNING id")
         wrong = Found(town).wrong(result.told.committed, result.told.aborted)

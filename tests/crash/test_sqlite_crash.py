@@ -1,4 +1,4 @@
-"""The log in a file while processes race, die, stop and fork, and while its disk fails."""
+"""The SQLite log under racing, killed, stopped and forked processes, and under disk failures."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ROOT = Path(__file__).parents[2]
 
 
 class Process(subprocess.Popen[str]):
-    """A process of `sqlite_process`, talked with by lines; killed when its block is left."""
+    """A `sqlite_process` controlled through lines, and killed on exit from its block."""
 
     def __init__(self, mode: str, path: Path, *arguments: object) -> None:
         module = [sys.executable, "-W", "ignore", "-m", "tests.crash.sqlite_process"]
@@ -47,7 +47,7 @@ class Process(subprocess.Popen[str]):
         return self.stdout.readline().rstrip("\n")
 
     def lines(self) -> list[str]:
-        """All that it still says, until it ends."""
+        """Return the remaining output, once the process has exited."""
         assert self.stdout is not None
         return self.stdout.read().splitlines()
 
@@ -85,7 +85,7 @@ def create(path: Path) -> LogIdentity:
 
 
 def race(mode: str, path: Path, count: int) -> dict[int, str]:
-    """What stands under each number after three processes raced for all, with one winner each."""
+    """Race three processes for every number, assert one winner each, and return the results."""
     with ExitStack() as stack:
         racers = [stack.enter_context(Process(mode, path, name, count)) for name in "abc"]
         for racer in racers:
@@ -96,22 +96,22 @@ def race(mode: str, path: Path, count: int) -> dict[int, str]:
         winners = set()
         for name, racer in zip("abc", racers, strict=True):
             for line in racer.lines():
-                number, stands_there, ours = line.split()
-                views.setdefault(int(number), []).append([stands_there, ours])
-                if ours == "True":
+                number, decision, created = line.split()
+                views.setdefault(int(number), []).append([decision, created])
+                if created == "True":
                     winners.add(name)
-    for seen in views.values():
-        assert len(seen) == len(racers)
-        assert len({stands_there for stands_there, _ in seen}) == 1, seen
-        assert [ours for _, ours in seen].count("True") == 1, seen
+    for reports in views.values():
+        assert len(reports) == len(racers)
+        assert len({decision for decision, _ in reports}) == 1, reports
+        assert [created for _, created in reports].count("True") == 1, reports
     assert len(views) == count
     assert len(winners) > 1, "it was a race"
-    return {number: seen[0][0] for number, seen in views.items()}
+    return {number: reports[0][0] for number, reports in views.items()}
 
 
 def test_processes_that_race_for_the_same_ids_agree(path: Path) -> None:
     identity = create(path)
-    count = 1_500  # enough for a quarter of a second, so that all are at work together
+    count = 1_500  # about a quarter of a second, so that the processes overlap
     decisions = race("race", path, count)
     assert "abort" in decisions.values()
 
@@ -143,22 +143,24 @@ def test_processes_that_race_for_the_same_keys_agree_on_the_attempt(path: Path) 
 
 def test_what_was_answered_before_a_kill_stands(path: Path) -> None:
     identity = create(path)
-    draw = random.Random(7)
-    answered: list[int] = []
-    for life in range(8):
-        first = life * 10_000
+    rng = random.Random(7)
+    acknowledged: list[int] = []
+    for attempt in range(8):
+        first = attempt * 10_000
         with Process("endless", path, first) as process:
-            for _ in range(draw.randrange(1, 60)):
-                answered.append(int(process.line().split()[0]))
+            for _ in range(rng.randrange(1, 60)):
+                acknowledged.append(int(process.line().split()[0]))
             process.kill()
-            answered += [int(line.split()[0]) for line in process.lines() if line.count(" ") == 1]
+            acknowledged += [
+                int(line.split()[0]) for line in process.lines() if line.count(" ") == 1
+            ]
 
     async def check() -> None:
         log = SQLiteLog(path)
         await log.open()
-        for number in answered:
-            answer = await log.propose(Proposal(transaction_id(identity, number), ABORT))
-            assert shown(decision_of(answer)) == "endless", number
+        for number in acknowledged:
+            result = await log.propose(Proposal(transaction_id(identity, number), ABORT))
+            assert shown(decision_of(result)) == "endless", number
         await log.close()
 
     asyncio.run(check())
@@ -184,11 +186,11 @@ def waiting(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     event = threading.Event()
     sleep = time.sleep
 
-    def told(seconds: float) -> None:
+    def notify_and_sleep(seconds: float) -> None:
         event.set()
         sleep(seconds)
 
-    monkeypatch.setattr("syncpoint.coordinator.log.sqlite.file_lock.time.sleep", told)
+    monkeypatch.setattr("syncpoint.coordinator.log.sqlite.file_lock.time.sleep", notify_and_sleep)
     return event
 
 
@@ -204,14 +206,14 @@ async def test_locks_that_vanish_do_not_let_two_win(
         assert not proposing.done()
         process.go_on()
         assert process.line() == "once True"
-        answer = stands(await proposing)
-        assert (shown(answer.record.decision), answer.created) == ("once", False)
+        result = stands(await proposing)
+        assert (shown(result.record.decision), result.created) == ("once", False)
 
 
 async def test_without_our_own_lock_two_would_win(
     path: Path, log: SQLiteLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The bug that the lock is for, so that the test above is known to test something."""
+    """A control: without the lock the bug occurs, so the previous test is not vacuous."""
     identity = await log.open()
     monkeypatch.setattr(FileLock, "acquire", lambda self, timeout_seconds: None)
     monkeypatch.setattr(FileLock, "release", lambda self: None)
@@ -251,9 +253,9 @@ async def test_a_forked_child_does_not_keep_the_lock_of_its_dead_parent(
 def test_a_log_that_came_over_a_fork_says_so(path: Path) -> None:
     create(path)
     with Process("fork", path) as process:
-        said = process.lines()
-    assert "after the fork" in said[0]
-    assert said[1:] == [
+        lines = process.lines()
+    assert "after the fork" in lines[0]
+    assert lines[1:] == [
         "same log True",
         "child abort",
         "parent abort",
@@ -274,7 +276,7 @@ def test_a_full_disk_is_told_and_recovers(path: Path) -> None:
 
 
 class Disk(apsw.VFS):
-    """Every file that SQLite opens, with an error that can be switched on."""
+    """A SQLite VFS whose writes and syncs can be made to fail."""
 
     def __init__(self) -> None:
         self.write_error: apsw.Error | None = None
@@ -351,11 +353,11 @@ async def test_a_write_without_space_loses_its_batch_only(path: Path, disk: Disk
     identity = await log.open()
     proposals = [Proposal(transaction_id(identity, number), ABORT) for number in range(8)]
     disk.write_error = apsw.FullError("no space")
-    answers = await asyncio.gather(
+    results = await asyncio.gather(
         *(log.propose(proposal) for proposal in proposals), return_exceptions=True
     )
-    assert all(isinstance(answer, LogUnavailable) for answer in answers)
-    assert len({id(answer) for answer in answers}) == 8, "each caller has an exception of its own"
+    assert all(isinstance(result, LogUnavailable) for result in results)
+    assert len({id(result) for result in results}) == 8, "each caller has an exception of its own"
     disk.write_error = None
     for proposal in proposals:
         assert (await log.read(proposal.transaction)).record is None
@@ -395,7 +397,7 @@ async def test_on_a_full_disk_nothing_begins_and_no_lock_is_left(
             await greet()
         disk.write_error = None
         async with asyncio.timeout(10):
-            while shop.engine().log.full:  # it looks by itself
+            while shop.engine().log.full:  # the log probes the disk by itself
                 await asyncio.sleep(0.001)
         await write(3)
         assert await greet() == "hello"
@@ -405,7 +407,7 @@ async def test_on_a_full_disk_nothing_begins_and_no_lock_is_left(
 async def test_what_may_stand_on_a_full_disk_is_not_taken_for_refused(
     path: Path, disk: Disk
 ) -> None:
-    """The page that commits may be written, and what SQLite keeps beside it not."""
+    """The commit page may be written even though growing the shared-memory file fails."""
     log = SQLiteLog(path)
     identity = await log.open()
     for error, is_definite in (("WRITE", True), ("SHMSIZE", False)):

@@ -1,4 +1,4 @@
-"""Others end at once what a killed coordinator held; `tests.torture.takeover` says how soon."""
+"""Daemons promptly recover a killed coordinator's branches. `tests.torture.takeover` times it."""
 
 from __future__ import annotations
 

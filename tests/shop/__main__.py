@@ -22,16 +22,16 @@ from tests.shop.trial import Result, Trial
 
 
 def trial(kills: int, seed: int, clients: int, *, kafka: bool, etcd: bool) -> Result:
-    """One run on servers of its own."""
+    """Run one trial on dedicated servers."""
     with (
-        tempfile.TemporaryDirectory(prefix="syncpoint-shop-") as folder,
+        tempfile.TemporaryDirectory(prefix="syncpoint-shop-") as directory,
         run_two_servers() as servers,
-        open_town(Path(folder), servers, kafka=kafka, etcd=etcd) as town,
+        open_town(Path(directory), servers, kafka=kafka, etcd=etcd) as town,
     ):
-        began = time.monotonic()
-        course = Trial(town, kills, seed, clients)
-        asyncio.run(course.run())
-        return course.judge(time.monotonic() - began)
+        started = time.monotonic()
+        kill_trial = Trial(town, kills, seed, clients)
+        asyncio.run(kill_trial.run())
+        return kill_trial.judge(time.monotonic() - started)
 
 
 def main() -> int:
@@ -39,33 +39,33 @@ def main() -> int:
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--seed", type=int, default=None)
     parser.add_argument("--clients", type=int, default=8)
-    parser.add_argument("--kafka", action="store_true", help="stock tells a topic as well")
+    parser.add_argument("--kafka", action="store_true", help="make stock also send to a topic")
     parser.add_argument("--etcd", action="store_true", help="the log in etcd instead of a file")
-    wanted = parser.parse_args()
-    seed = random.randrange(1_000_000) if wanted.seed is None else wanted.seed
-    narrator = DemoReporter(stdout_console())
-    narrator.title("A shop of three services, and everything in it is killed")
-    narrator.paragraph(
-        f"""orders, payments and stock have a database each and share a log. {wanted.clients}
-        customers order; {wanted.kills} times somebody dies. The seed is {seed}."""
+    options = parser.parse_args()
+    seed = random.randrange(1_000_000) if options.seed is None else options.seed
+    reporter = DemoReporter(stdout_console())
+    reporter.title("A shop of three services, and everything in it is killed")
+    reporter.paragraph(
+        f"""orders, payments and stock have a database each and share a log. {options.clients}
+        customers order; {options.kills} times somebody dies. The seed is {seed}."""
     )
-    result = trial(wanted.kills, seed, wanted.clients, kafka=wanted.kafka, etcd=wanted.etcd)
-    rows = [(place, str(count)) for place, count in sorted(result.deaths.items())]
-    narrator.table(build_comparison_table("Killed", ["times"], rows))
-    told = result.told
+    result = trial(options.kills, seed, options.clients, kafka=options.kafka, etcd=options.etcd)
+    rows = [(point, str(count)) for point, count in sorted(result.deaths.items())]
+    reporter.table(build_comparison_table("Killed", ["times"], rows))
+    outcomes = result.told
     rows = [
-        ("orders that customers were told are placed", f"{len(told.committed):,}"),
-        ("that nothing happened", f"{len(told.aborted):,}"),
-        ("without an answer", f"{len(told.unknown):,}"),
-        ("orders in every database" + " and the topic" * wanted.kafka, f"{result.orders:,}"),
+        ("orders that customers were told are placed", f"{len(outcomes.committed):,}"),
+        ("that nothing happened", f"{len(outcomes.aborted):,}"),
+        ("without an answer", f"{len(outcomes.unknown):,}"),
+        ("orders in every database" + " and the topic" * options.kafka, f"{result.orders:,}"),
         ("seconds under load", f"{result.seconds:.0f}"),
         ("seconds until nothing was in doubt", f"{result.settled:.1f}"),
     ]
-    narrator.table(build_comparison_table("Counted", [""], rows))
+    reporter.table(build_comparison_table("Counted", [""], rows))
     for line in result.wrong:
-        narrator.failure(line)
+        reporter.failure(line)
     if not result.wrong:
-        narrator.success("Nothing is lost, split, doubled or left in doubt.")
+        reporter.success("Nothing is lost, split, doubled or left in doubt.")
     return 1 if result.wrong else 0
 
 

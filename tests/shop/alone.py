@@ -1,6 +1,6 @@
-"""The service `orders` with one more address, where each service commits by itself: `/alone`.
+"""The service `orders` with an extra endpoint `/alone`, where each service commits separately.
 
-For `tests.shop.bench`: the same work and the same calls, and nothing that holds them together.
+It is the baseline of `tests.shop.bench`: the same work and calls, without a global transaction.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The service `payments` with one more address, where a payment commits by itself."""
+"""The service `payments` with an extra endpoint that commits a payment locally."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The service `stock` with one more address, where a reservation commits by itself."""
+"""The service `stock` with an extra endpoint that commits a reservation locally."""
 
 from __future__ import annotations
 

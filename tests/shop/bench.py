@@ -1,7 +1,7 @@
-"""What one transaction across three services costs, beside the same calls that commit alone.
+"""Compare one transaction across three services with the same calls committing separately.
 
-`python -m tests.shop.bench [--seconds 4]`: both kinds take turns on the same servers, with 1, 8 and
-32 customers, no two of whom share a row. The bar is 0.6 of the throughput.
+`python -m tests.shop.bench [--seconds 4]` alternates both on the same servers, with 1, 8 and 32
+customers that share no rows. The target is 0.6 of the baseline's throughput.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ BAR = 0.6
 
 
 async def load(town: Town, kind: str, customers: int, seconds: float, name: str) -> list[float]:
-    """How long each order took, in seconds."""
+    """Place orders for `seconds`, and return the latency of each."""
     times: list[float] = []
     url = town.programs.orders.replace("/orders", f"/{KINDS[kind]}")
     end = time.monotonic() + seconds
@@ -40,11 +40,11 @@ async def load(town: Town, kind: str, customers: int, seconds: float, name: str)
             while time.monotonic() < end:
                 count += 1
                 order = {"id": f"{name}-{number}-{count}", "price": 1, **rows}
-                began = time.perf_counter()
+                started = time.perf_counter()
                 response = await http.post(url, json=order)
                 if response.status_code == 200:
-                    times.append(time.perf_counter() - began)
-                else:  # it counts as an order that took its time and was not placed
+                    times.append(time.perf_counter() - started)
+                else:  # a failed order uses time but does not count
                     print(f"{kind}: {response.text}", file=sys.stderr)
 
     await asyncio.gather(*(customer(number) for number in range(customers)))
@@ -58,15 +58,17 @@ async def measure(town: Town, seconds: float) -> list[tuple[str, ...]]:
     rows = []
     for customers in CUSTOMERS:
         times: dict[str, list[float]] = {kind: [] for kind in KINDS}
-        for turn in range(ROUNDS):
+        for round_number in range(ROUNDS):
             for kind in KINDS:
-                name = f"{kind} {customers} {turn}"
+                name = f"{kind} {customers} {round_number}"
                 times[kind] += await load(town, kind, customers, seconds, name)
         alone = len(times["alone"])
-        for kind, found in times.items():
-            p50, *_, p99 = (1000 * each for each in statistics.quantiles(found, n=100)[49:])
-            rate = len(found) / (ROUNDS * seconds)
-            share = f"{len(found) / alone:.2f}"
+        for kind, latencies in times.items():
+            p50, *_, p99 = (
+                1000 * quantile for quantile in statistics.quantiles(latencies, n=100)[49:]
+            )
+            rate = len(latencies) / (ROUNDS * seconds)
+            share = f"{len(latencies) / alone:.2f}"
             cells = f"{rate:.0f}", f"{p50:.0f}", f"{p99:.0f}", share
             rows.append((f"{customers} customers, {kind}", *cells))
     return rows

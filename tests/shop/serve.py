@@ -1,9 +1,9 @@
-"""One of the services of `examples/shop`, as a process that is gone wherever it is told to be.
+"""Serve one service of `examples/shop` in a process that kills itself at a chosen failpoint.
 
-`python -m tests.shop.serve MODULE PORT` serves it again and again, each time in a new process that
-is ready at once, since what takes long is loaded before the fork. When a file `fate` is put into
-the current folder, with a point of `coordinator.runtime.failpoint` and a count, the process is gone
-at the so many-th time that it reaches the point, as with `kill -9`; the file is gone then as well.
+`python -m tests.shop.serve MODULE PORT` forks a new server whenever the previous one dies. It
+starts quickly, because slow imports happen before the fork. If a file `fate` in the working
+directory names a failpoint and a count, the server deletes the file and sends itself SIGKILL on
+that occurrence.
 """
 
 from __future__ import annotations
@@ -37,35 +37,35 @@ ANYWHERE = "anywhere"
 
 
 class Fate:
-    """Looks at every point whether this is the one."""
+    """A failpoint handler that kills the process when the kill file says so."""
 
     def __init__(self) -> None:
         self._reached = 0
 
     def __call__(self, point: str) -> None:
         try:
-            wanted, count = FATE.read_text("ascii").split()
+            target, count = FATE.read_text("ascii").split()
         except FileNotFoundError:
             self._reached = 0
             return
-        self._reached += wanted in (point, ANYWHERE)
+        self._reached += target in (point, ANYWHERE)
         if self._reached >= int(count):
             FATE.unlink(missing_ok=True)
             os.kill(os.getpid(), signal.SIGKILL)
 
 
 class Handler(WSGIRequestHandler):
-    """Keeps connections, as the servers do that people run."""
+    """Keeps connections alive, as production servers do."""
 
     protocol_version = "HTTP/1.1"
 
 
-def serve(module: str, port: int, keeper_lives: int) -> None:
-    def end_with_the_keeper() -> None:
-        os.read(keeper_lives, 1)
+def serve(module: str, port: int, parent_pipe: int) -> None:
+    def exit_with_parent() -> None:
+        os.read(parent_pipe, 1)
         os._exit(0)
 
-    threading.Thread(target=end_with_the_keeper, daemon=True).start()
+    threading.Thread(target=exit_with_parent, daemon=True).start()
     failpoint.install(Fate())
     app = import_module(module).app
     if hasattr(app, "wsgi_app"):
@@ -75,12 +75,12 @@ def serve(module: str, port: int, keeper_lives: int) -> None:
 
 
 def main(module: str, port: int) -> None:
-    keeper_lives, held_by_the_keeper = os.pipe()
+    parent_pipe, write_end = os.pipe()
     while True:
         child = os.fork()
         if child == 0:
-            os.close(held_by_the_keeper)
-            serve(module, port, keeper_lives)
+            os.close(write_end)
+            serve(module, port, parent_pipe)
             return
         os.waitpid(child, 0)
 

@@ -1,4 +1,4 @@
-"""The shop with everything that it needs, on one machine, and what can be counted in it."""
+"""Run the shop and its servers on one machine, and check their contents."""
 
 from __future__ import annotations
 
@@ -49,15 +49,15 @@ class Programs(EmbeddedCluster[ClusterNode]):
 
     @property
     def orders(self) -> str:
-        """Where customers go."""
+        """The URL at which customers place orders."""
         return f"http://{self[0].address}/orders"
 
     def fate_of(self, number: int) -> Path:
-        """The file that says where a service is to die; see `tests.shop.serve`."""
+        """Return the file that tells a service where to die; see `tests.shop.serve`."""
         return self[number]._directory / "fate"
 
     def prepare(self) -> None:
-        """Python runs already."""
+        """Do nothing: the services need no installation."""
 
     def _configure(self) -> None:
         for name, server, port in zip(SERVICES, self.each, free_ports(3), strict=True):
@@ -69,18 +69,18 @@ class Programs(EmbeddedCluster[ClusterNode]):
         program = [sys.executable, "-m", "tests.shop.serve", self._modules[server.number - 1]]
         return ["env", *environment, *program, str(server.port)]
 
-    def _wait_until_ready(self, servers: Sequence[ClusterNode], give_up: float) -> None:
+    def _wait_until_ready(self, servers: Sequence[ClusterNode], deadline: float) -> None:
         for server in servers:
             while True:
                 with suppress(OSError), socket.create_connection(("127.0.0.1", server.port), 1):
                     break
-                if not server.is_running or time.monotonic() > give_up:
+                if not server.is_running or time.monotonic() > deadline:
                     raise ConfigurationError(f"a service did not start: {server.complaint()}")
                 time.sleep(0.05)
 
 
 class Found:
-    """What is in the three databases and in the topic, once nothing is in doubt."""
+    """The contents of the three databases and the topic, once nothing is in doubt."""
 
     def __init__(self, town: Town) -> None:
         placed, paid, reserved = (
@@ -91,26 +91,26 @@ class Found:
         self.everywhere = {"orders": placed, "payments": paid, "stock": reserved}
         if town.brokers is not None:
             records = asyncio.run(read_committed(town.brokers.bootstrap_servers, TOPIC))
-            self.everywhere["records"] = Counter(str(each.value, "ascii") for each in records)
+            self.everywhere["records"] = Counter(str(item.value, "ascii") for item in records)
         self.money = _number(town, "payments", "SELECT sum(money) FROM wallet")
         self.money += _number(town, "payments", "SELECT coalesce(sum(price), 0) FROM payment")
         self.pieces = _number(town, "stock", "SELECT sum(pieces) FROM item") + reserved.total()
 
     def wrong(self, committed: set[str], aborted: set[str]) -> list[str]:
-        """What is not as it should be, by what customers were told."""
-        found: dict[str, object] = {}
-        for name, each in self.everywhere.items():
-            found[f"{name} has orders twice"] = [one for one, count in each.items() if count > 1]
-            found[f"{name} and orders differ"] = each.keys() ^ self.orders.keys()
-        found["committed orders are lost"] = committed - self.orders.keys()
-        found["aborted orders are there"] = aborted & self.orders.keys()
-        found["money was made or lost"] = self.money - MANY * MONEY
-        found["pieces were made or lost"] = self.pieces - MANY * PIECES
-        return [f"{what}: {which}" for what, which in found.items() if which]
+        """Return the inconsistencies, given the outcomes that customers saw."""
+        checks: dict[str, object] = {}
+        for name, item in self.everywhere.items():
+            checks[f"{name} has orders twice"] = [one for one, count in item.items() if count > 1]
+            checks[f"{name} and orders differ"] = item.keys() ^ self.orders.keys()
+        checks["committed orders are lost"] = committed - self.orders.keys()
+        checks["aborted orders are there"] = aborted & self.orders.keys()
+        checks["money was made or lost"] = self.money - MANY * MONEY
+        checks["pieces were made or lost"] = self.pieces - MANY * PIECES
+        return [f"{label}: {detail}" for label, detail in checks.items() if detail]
 
 
 class Town:
-    """Everything that runs."""
+    """The running servers and services."""
 
     def __init__(
         self,
@@ -128,15 +128,15 @@ class Town:
         return [gid for url in self.databases.values() for gid in gids(url)]
 
     def settle(self) -> float:
-        """Wait until nothing is in doubt; the seconds that it took."""
-        began = time.monotonic()
-        while left := self.in_doubt():
-            assert time.monotonic() < began + SECONDS_MAX, f"in doubt for ever: {left}"
+        """Wait until nothing is in doubt, and return the seconds that this took."""
+        started = time.monotonic()
+        while pending := self.in_doubt():
+            assert time.monotonic() < started + SECONDS_MAX, f"in doubt for ever: {pending}"
             time.sleep(0.05)
-        return time.monotonic() - began
+        return time.monotonic() - started
 
     def cut_connections(self, name: str) -> None:
-        """As a firewall does that forgets them."""
+        """Terminate all connections to a service's database."""
         query(
             self.databases[name],
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
@@ -153,10 +153,7 @@ def open_town(
     etcd: bool = False,
     modules: Sequence[str] = SERVICES,
 ) -> Iterator[Town]:
-    """Start the services on two running servers, with a broker and etcd if wished.
-
-    `modules` are those of the services.
-    """
+    """Start the services in `modules` on two running servers, optionally with Kafka and etcd."""
     with ExitStack() as stack:
         brokers = stack.enter_context(Brokers()) if kafka else None
         log = f"sqlite:///{folder / 'syncpoint.db'}"
@@ -176,12 +173,12 @@ def open_town(
 
 @contextmanager
 def _database(server: EmbeddedServer, name: str) -> Iterator[str]:
-    """One with all tables, from now until the end of the block."""
+    """Yield a new database with the shop's tables, and drop it afterwards."""
     url = server.create_database(name)
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute((TABLES + FILL).encode())
     yield url
-    for gid in gids(url):  # of a trial that has failed
+    for gid in gids(url):  # left by a failed trial
         query(url, f"ROLLBACK PREPARED '{gid}'")
     query(server.url(), f"DROP DATABASE {name} WITH (FORCE)")
 

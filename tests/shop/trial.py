@@ -1,4 +1,4 @@
-"""Customers who order without end, and services that die in every place meanwhile."""
+"""Customers place orders continuously while the services are killed at every failpoint."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ BEGINNING = ("prepare:before", "prepare:after", "decide:before", "decide:after")
 CALLED = ("prepare:before", "prepare:after", "answer:before", "second-phase:before",
           "second-phase:after")  # fmt: skip
 PLACES = ((*BEGINNING, "commit:before", "commit:after"), CALLED, CALLED)
-"""Where each service is killed, in the order of their names."""
+"""The failpoints at which each service is killed, in the order of `SERVICES`."""
 REACH_SECONDS_MAX = 10.0
 COUNT_MOST = 15
 DATABASE_EVERY = 8
-"""At one of so many deaths a database server is killed too, or connections are cut."""
+"""After one in this many kills, a database is also killed or its connections are cut."""
 
 
 class Told(msgspec.Struct):
-    """What customers were told of each order."""
+    """The order ids by the outcome that the customer saw."""
 
     committed: set[str] = msgspec.field(default_factory=set)
     aborted: set[str] = msgspec.field(default_factory=set)
@@ -36,7 +36,7 @@ class Told(msgspec.Struct):
 
 
 class Result(msgspec.Struct):
-    """How a trial came out; times in seconds."""
+    """The result of a trial. Times are in seconds."""
 
     told: Told
     deaths: Counter[str]
@@ -59,7 +59,7 @@ class Trial:
         self._stop = asyncio.Event()
 
     async def run(self) -> None:
-        """Order and kill until enough have died; then everything runs again, undisturbed."""
+        """Place orders until enough kills have happened, and then until one more order commits."""
         async with asyncio.TaskGroup() as tasks:
             for number in range(self._clients):
                 tasks.create_task(self._order(number))
@@ -68,43 +68,43 @@ class Trial:
             self._stop.set()
 
     async def _until_orders_are_placed(self) -> None:
-        """Nobody has to do anything after the last death."""
+        """Wait for a commit, which shows that the shop recovered without intervention."""
         before = len(self._told.committed)
         async with asyncio.timeout(SECONDS_MAX):
             while len(self._told.committed) == before:
                 await asyncio.sleep(0.02)
 
     def judge(self, seconds: float) -> Result:
-        """Wait until nothing is in doubt, and count."""
+        """Wait until nothing is in doubt, and check the result."""
         settled = self._town.settle()
-        found = Found(self._town)
-        wrong = found.wrong(self._told.committed, self._told.aborted)
-        return Result(self._told, self._deaths, seconds, settled, found.orders.total(), wrong)
+        snapshot = Found(self._town)
+        wrong = snapshot.wrong(self._told.committed, self._told.aborted)
+        return Result(self._told, self._deaths, seconds, settled, snapshot.orders.total(), wrong)
 
     # Customers.
 
     async def _order(self, client: int) -> None:
-        draw = random.Random(client)
+        rng = random.Random(client)
         async with httpx.AsyncClient(timeout=30, trust_env=False) as http:
             number = 0
             while not self._stop.is_set():
                 number += 1
                 order = {
                     "id": f"{client}-{number}",
-                    "customer": f"c{draw.randrange(MANY) + 1}",
-                    "item": f"i{draw.randrange(MANY) + 1}",
-                    "price": draw.randrange(1, 100),
+                    "customer": f"c{rng.randrange(MANY) + 1}",
+                    "item": f"i{rng.randrange(MANY) + 1}",
+                    "price": rng.randrange(1, 100),
                 }
-                told = await self._place(http, order)
-                told.add(str(order["id"]))
-                if told is not self._told.committed:
+                outcome_set = await self._place(http, order)
+                outcome_set.add(str(order["id"]))
+                if outcome_set is not self._told.committed:
                     await asyncio.sleep(0.2)
 
     async def _place(self, http: httpx.AsyncClient, order: dict[str, object]) -> set[str]:
         try:
             response = await http.post(self._town.programs.orders, json=order)
         except httpx.ConnectError:
-            return self._told.aborted  # nobody has heard of it
+            return self._told.aborted  # the request was never sent
         except httpx.HTTPError:
             return self._told.unknown
         if response.status_code == 200:
@@ -112,31 +112,35 @@ class Trial:
         is_definite = response.status_code in (409, 503)
         return self._told.aborted if is_definite else self._told.unknown
 
-    # Death.
+    # Kills.
 
     async def _kill_all_in_turn(self) -> None:
-        """One after the other, so that the others work meanwhile."""
-        places = [(number, place) for number, each in enumerate(PLACES) for place in each]
-        self._random.shuffle(places)
-        for number, place in cycle(places):
+        """Kill one service at a time, so that the others keep working."""
+        points = [
+            (number, point)
+            for number, service_points in enumerate(PLACES)
+            for point in service_points
+        ]
+        self._random.shuffle(points)
+        for number, point in cycle(points):
             if self._deaths.total() >= self._kills:
                 return
-            place = await self._kill(number, place)
-            self._deaths[f"{SERVICES[number]} at {place}"] += 1
+            point = await self._kill(number, point)
+            self._deaths[f"{SERVICES[number]} at {point}"] += 1
             if self._random.randrange(DATABASE_EVERY) == 0:
                 await asyncio.to_thread(self._disturb_a_database)
 
-    async def _kill(self, number: int, place: str) -> str:
-        """Returns where it was killed."""
-        fate = self._town.programs.fate_of(number)
-        give_up = time.monotonic() + REACH_SECONDS_MAX
-        _write(fate, place, self._random.randint(1, COUNT_MOST))
-        while fate.exists():
-            if time.monotonic() > give_up:  # nobody comes there just now
-                place, give_up = ANYWHERE, math.inf
-                _write(fate, place, 1)
+    async def _kill(self, number: int, point: str) -> str:
+        """Kill a service, and return the failpoint at which it died."""
+        kill_file = self._town.programs.fate_of(number)
+        deadline = time.monotonic() + REACH_SECONDS_MAX
+        _write(kill_file, point, self._random.randint(1, COUNT_MOST))
+        while kill_file.exists():
+            if time.monotonic() > deadline:  # this failpoint is not being reached
+                point, deadline = ANYWHERE, math.inf
+                _write(kill_file, point, 1)
             await asyncio.sleep(0.01)
-        return place
+        return point
 
     def _disturb_a_database(self) -> None:
         if self._random.random() < 0.5:
@@ -150,8 +154,8 @@ class Trial:
             self._town.servers[number].start()
 
 
-def _write(fate: Path, place: str, count: int) -> None:
-    """In one step, since the service looks at it all the time."""
-    draft = fate.with_suffix(".draft")
-    draft.write_text(f"{place} {count}")
-    draft.replace(fate)
+def _write(kill_file: Path, point: str, count: int) -> None:
+    """Replace the kill file atomically, because the service reads it continuously."""
+    draft = kill_file.with_suffix(".draft")
+    draft.write_text(f"{point} {count}")
+    draft.replace(kill_file)

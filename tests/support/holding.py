@@ -28,7 +28,7 @@ class Holding(Proxy):
         self._hold: bytes | None = None
 
     def hold(self, request: bytes) -> None:
-        """Delay the next request that contains these bytes, and all later ones on its connection."""
+        """Delay the next request that contains these bytes, and later ones on its connection."""
         self._hold = request
 
     def count(self, part: bytes) -> int:

@@ -36,11 +36,11 @@ SHOWN = re.compile(rb"Tests run:|<<< (FAILURE|ERROR)|BUILD|COMPILATION ERROR")
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "syncpoint"
 
 LOG = CACHE / "wildfly/tck.log"
-"""All that the last run has said."""
+"""The full output of the last run."""
 
 
 class Late:
-    """The service `orders`, which learns where it is before it begins."""
+    """The service `orders`, whose routes are added once its URL is known."""
 
     def __init__(self) -> None:
         self.app = FastAPI()
@@ -50,7 +50,7 @@ class Late:
         await self.app(scope, receive, send)
 
     def begin(self, coordinator: str, url: str) -> None:
-        """Take orders, each in an action with the service that is named."""
+        """Add the endpoint that places an order in an action with the given stock service."""
         orders = Participant("orders", coordinator=coordinator, url=url)
         orders.complete(lambda action: self.note("complete", action))
         orders.compensate(lambda action: self.note("compensate", action))
@@ -69,16 +69,16 @@ class Late:
         async def told() -> str:
             return self.told
 
-    def note(self, what: str, action: Action) -> None:
-        """What the coordinator wanted last."""
-        self.told = what
+    def note(self, callback: str, action: Action) -> None:
+        """Record the coordinator's latest callback."""
+        self.told = callback
 
 
 async def run(tests: str, kill_every: float) -> int:
-    """The exit code of Maven, which is that of the tests."""
+    """Run the suite and return Maven's exit code."""
     home = await asyncio.to_thread(prepare, CACHE / "wildfly")
-    with tempfile.TemporaryDirectory(prefix="syncpoint-tck-") as made:
-        folder, service = Path(made), Late()
+    with tempfile.TemporaryDirectory(prefix="syncpoint-tck-") as temporary:
+        folder, service = Path(temporary), Late()
         async with replicas(folder, 2, kill_every=kill_every) as daemons, serving(service) as url:
             service.begin(daemons.url, url)
             command = [
@@ -105,10 +105,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.tck")
     parser.add_argument("--tests", default="", help="a class, CLASS#METHOD, camel or quarkus")
     parser.add_argument("--kill-every", type=float, default=0, metavar="SECONDS")
-    asked = parser.parse_args()
-    results = [] if asked.tests in CHECKS else [asyncio.run(run(asked.tests, asked.kill_every))]
+    options = parser.parse_args()
+    results = (
+        [] if options.tests in CHECKS else [asyncio.run(run(options.tests, options.kill_every))]
+    )
     for client in CHECKS:
-        if asked.tests in ("", client):
+        if options.tests in ("", client):
             results.append(asyncio.run(run_client(client, CACHE)))
     return int(any(results))
 

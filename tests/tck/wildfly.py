@@ -1,4 +1,4 @@
-"""WildFly from Maven Central, with a folder for participants; made once on a machine."""
+"""Install WildFly from Maven Central once per machine, configured for LRA participants."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ stop-embedded-server
 
 
 def prepare(folder: Path) -> Path:
-    """The folder of WildFly below this one, which participants call home."""
+    """Install WildFly below the given directory if necessary, and return its home."""
     if shutil.which("mvn") is None or shutil.which("java") is None:
         raise ConfigurationError("the suite needs Java 17 and Maven: install openjdk-17-jdk, maven")
     home = folder / f"wildfly-{VERSION}"
@@ -39,14 +39,14 @@ def prepare(folder: Path) -> Path:
     archive.unlink()
     for script in (home / "bin").glob("*.sh"):
         script.chmod(0o755)
-    made = home / "participants.new"
-    shutil.copytree(home / "standalone", made)
+    staging = home / "participants.new"
+    shutil.copytree(home / "standalone", staging)
     (folder / "setup.cli").write_text(_SETUP)
     subprocess.run(
         [home / "bin/jboss-cli.sh", f"--file={folder / 'setup.cli'}"],
-        env={**os.environ, "JAVA_OPTS": f"-Djboss.server.base.dir={made}"},
+        env={**os.environ, "JAVA_OPTS": f"-Djboss.server.base.dir={staging}"},
         stdout=subprocess.DEVNULL,
         check=True,
     )
-    made.rename(participants)
+    staging.rename(participants)
     return home

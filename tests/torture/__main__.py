@@ -1,10 +1,10 @@
-"""The torture from the command line.
+"""Run the torture test from the command line.
 
     python -m tests.torture --minutes 3 [--seed 7] [--clients 32] [--kafka] [--store etcd]
     python -m tests.torture check FOLDER
 
-The first runs it and says what was found; Ctrl-C ends the faults, and what ran so far is judged.
-The second judges a folder once more. Exit code 0: nothing is wrong; 1: something is.
+The first form runs it and prints the result; Ctrl-C ends the faults early and checks the run so
+far. The second form checks an earlier run again. The exit code is 1 if there is a violation.
 """
 
 from __future__ import annotations
@@ -60,20 +60,20 @@ def main() -> int:
         interval=(arguments.every * 4 / 7, arguments.every * 10 / 7),
     )
     folder = arguments.folder or Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
-    again = f"python -m tests.torture --minutes {arguments.minutes:g} --seed {seed}"
-    again += f" --clients {options.clients}" + (" --kafka" if arguments.kafka else "")
-    again += f" --every {arguments.every:g} --longest {arguments.longest:g}"
-    again += f" --store {arguments.store}" if arguments.store else ""
+    command = f"python -m tests.torture --minutes {arguments.minutes:g} --seed {seed}"
+    command += f" --clients {options.clients}" + (" --kafka" if arguments.kafka else "")
+    command += f" --every {arguments.every:g} --longest {arguments.longest:g}"
+    command += f" --store {arguments.store}" if arguments.store else ""
     say(f"seed {seed}: {options.clients} clients in {options.processes} processes, in {folder}")
     try:
         asyncio.run(_run(options, folder))
         code = show(judge(folder))
     except BaseException:
-        say(f"the run itself failed; everything is in {folder}\nrun it again: {again}")
+        say(f"the run itself failed; everything is in {folder}\nrun it again: {command}")
         raise
     if code:
         say(f"everything is in {folder}\ncheck it again: python -m tests.torture check {folder}")
-        say(f"run it again: {again}")
+        say(f"run it again: {command}")
     elif arguments.folder is None:
         shutil.rmtree(folder)
     return code
@@ -85,15 +85,15 @@ async def _run(options: Options, folder: Path) -> None:
     await torture(options, folder, say, stop=stop)
 
 
-def show(judgement: Judgement) -> int:
-    """Say what was found; returns the exit code."""
-    say(judgement.seen)
-    for violation in judgement.violations[:VIOLATIONS_SHOWN]:
+def show(report: Judgement) -> int:
+    """Print the result and return the exit code."""
+    say(report.seen)
+    for violation in report.violations[:VIOLATIONS_SHOWN]:
         say(f"VIOLATION {violation}")
-    if len(judgement.violations) > VIOLATIONS_SHOWN:
-        say(f"... and {len(judgement.violations) - VIOLATIONS_SHOWN} more")
-    say("nothing is wrong" if not judgement.violations else "something is wrong")
-    return 1 if judgement.violations else 0
+    if len(report.violations) > VIOLATIONS_SHOWN:
+        say(f"... and {len(report.violations) - VIOLATIONS_SHOWN} more")
+    say("violations were found" if report.violations else "no violations")
+    return 1 if report.violations else 0
 
 
 if __name__ == "__main__":

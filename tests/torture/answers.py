@@ -1,4 +1,4 @@
-"""What the caller of an operation was told, by how its call ended."""
+"""Classify the outcome that an operation's caller saw."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ _NEVER = (ConfigurationError, HeuristicOutcome, ProtocolError)
 
 
 def told(operation: Operation, returned: str | None, error: BaseException | None) -> dict[str, Any]:
-    """The fields of `Told` for how a call ended: by returning, or by an exception."""
+    """Return the fields of the history's outcome line for a call's result or exception."""
     fields: dict[str, Any] = {"op": operation.op}
     if error is None:
         if returned == operation.op:
@@ -42,7 +42,7 @@ def told(operation: Operation, returned: str | None, error: BaseException | None
     fields["error"] = f"{type(error).__name__}: {error}"
     fields["transaction"] = getattr(error, "transaction_id", None)
     if isinstance(error, asyncio.CancelledError):
-        # A note tells what became of the transaction; without one nothing was begun.
+        # The exception's note gives the outcome. Without a note, no transaction was started.
         _, name, outcome = str(getattr(error, "__notes__", ["- - aborted"])[-1]).split()
         return fields | {"outcome": outcome, "transaction": name.strip("-:") or None}
     return fields | {"outcome": _outcome(error)}

@@ -1,9 +1,9 @@
-"""How fast a large backlog is drained: `python -m tests.torture.backlog`.
+"""Measure how fast a large backlog is recovered: `python -m tests.torture.backlog`.
 
-10,000 branches are in doubt in two databases when a coordinator starts: 5,000 transactions that are
-decided, of somebody who is dead. Measured is `coordinator.recover()` against a bare loop of COMMIT
-PREPARED over as many connections, on the same servers, in turns. Exit code 1 if anything is left,
-if the rate is below 0.7 of the loop's, or if memory grew by more than 10 KB a branch.
+A dead member left 5,000 decided transactions with 10,000 prepared branches in two databases.
+`coordinator.recover()` alternates with a bare loop of COMMIT PREPARED that has the same servers and
+number of connections. The exit code is 1 if a branch remains, if the rate is below 0.7 of the
+loop's, or if memory grows by more than 10 KB per branch.
 """
 
 from __future__ import annotations
@@ -33,21 +33,21 @@ from tests.support.postgres import gids, query
 DEAD = MemberId("d" * 16)
 NAMES = ("accounts", "ledger")
 CONNECTIONS = 4
-"""To each database, as the second phase has them."""
+"""Per database, as in phase two."""
 RATIO_LEAST = 0.7
 KILOBYTES_A_BRANCH_MOST = 10.0
 PROPOSED_AT_ONCE = 500
 
 
 class Drained(msgspec.Struct, frozen=True):
-    """Branches a second, and by how many MB the process grew."""
+    """Branches per second, and the growth of the process in MB."""
 
     per_second: float
     grew_mb: float
 
 
 class Backlog:
-    """Two databases, and a log of its own that knows what was decided."""
+    """Two databases and a separate log with their decisions."""
 
     def __init__(self, urls: Sequence[str], folder: Path, transactions: int) -> None:
         self.urls = dict(zip(NAMES, urls, strict=True))
@@ -60,22 +60,28 @@ class Backlog:
         await coordinator.open(sweep=False)
         try:
             engine = coordinator.engine()
-            drawn = [engine.generate_id() for _ in range(self._transactions)]
+            ids = [engine.generate_id() for _ in range(self._transactions)]
             branches = {
                 name: [
                     Branch(
-                        Xid(engine.identity.id, DEAD, each, BranchId(f"{number:015x}{at}")), name
+                        Xid(
+                            engine.identity.id,
+                            DEAD,
+                            transaction_id,
+                            BranchId(f"{number:015x}{index}"),
+                        ),
+                        name,
                     )
-                    for number, each in enumerate(drawn)
+                    for number, transaction_id in enumerate(ids)
                 ]
-                for at, name in enumerate(NAMES)
+                for index, name in enumerate(NAMES)
             }
             await asyncio.gather(
                 *(asyncio.to_thread(_prepare, self.urls[name], branches[name]) for name in NAMES)
             )
             proposals = [
                 Proposal(transaction, Decision(Verdict.COMMIT, named))
-                for transaction, *named in zip(drawn, *branches.values(), strict=True)
+                for transaction, *named in zip(ids, *branches.values(), strict=True)
             ]
             for start in range(0, len(proposals), PROPOSED_AT_ONCE):
                 some = proposals[start : start + PROPOSED_AT_ONCE]
@@ -84,23 +90,23 @@ class Backlog:
             await coordinator.close()
 
     async def recover(self) -> Drained:
-        """By Syncpoint; raises `AssertionError` if anything is left."""
+        """Recover with Syncpoint, and assert that no branch remains."""
         coordinator = self._coordinator()
         await coordinator.open(sweep=False)
         try:
-            before, began = (resident_peak_mb() or 0.0), time.monotonic()
+            before, started = (resident_peak_mb() or 0.0), time.monotonic()
             report = await coordinator.recover()
-            seconds = time.monotonic() - began
+            seconds = time.monotonic() - started
         finally:
             await coordinator.close()
         assert report.clean, f"{len(report.in_doubt)} transactions are still in doubt"
         return self._drained(seconds, (resident_peak_mb() or 0.0) - before)
 
     async def commit_by_hand(self) -> Drained:
-        """By the bare loop, which is told nothing and decides nothing."""
-        before, began = (resident_peak_mb() or 0.0), time.monotonic()
+        """Commit all branches with the bare loop, without reading the log."""
+        before, started = (resident_peak_mb() or 0.0), time.monotonic()
         await asyncio.gather(*(_commit_all(url) for url in self.urls.values()))
-        return self._drained(time.monotonic() - began, (resident_peak_mb() or 0.0) - before)
+        return self._drained(time.monotonic() - started, (resident_peak_mb() or 0.0) - before)
 
     def _drained(self, seconds: float, grew_mb: float) -> Drained:
         for url in self.urls.values():
@@ -141,7 +147,7 @@ async def _commit_all(url: str) -> None:
 
 
 async def run(urls: Sequence[str], folder: Path, transactions: int, rounds: int) -> bool:
-    """Both ways in turns; prints each, and returns whether the bars are met."""
+    """Alternate both methods, print each round, and return whether the targets are met."""
     ratios, grew = [], []
     for number in range(1, rounds + 1):
         recovered, looped = (Backlog(urls, folder, transactions) for _ in range(2))
@@ -156,9 +162,9 @@ async def run(urls: Sequence[str], folder: Path, transactions: int, rounds: int)
             f"{by_hand.per_second:,.0f}: {ratios[-1]:.2f}; {ours.grew_mb:.1f} MB more",
             flush=True,
         )
-    most = KILOBYTES_A_BRANCH_MOST * len(NAMES) * transactions / 1024
-    print(f"median {statistics.median(ratios):.2f}, wanted {RATIO_LEAST}; at most {most:.0f} MB")
-    return statistics.median(ratios) >= RATIO_LEAST and max(grew) <= most
+    max_mb = KILOBYTES_A_BRANCH_MOST * len(NAMES) * transactions / 1024
+    print(f"median {statistics.median(ratios):.2f}, wanted {RATIO_LEAST}; at most {max_mb:.0f} MB")
+    return statistics.median(ratios) >= RATIO_LEAST and max(grew) <= max_mb
 
 
 def main() -> int:

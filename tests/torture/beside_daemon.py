@@ -1,8 +1,8 @@
-"""What a daemon with an open dashboard costs: `python -m tests.torture.beside_daemon`.
+"""Measure the cost of a daemon with an open dashboard: `python -m tests.torture.beside_daemon`.
 
-Transfers between two databases on a log in a file, by turns with a daemon on the same log and
-without one. Somebody watches that daemon: an event stream, and the first page once a second. Exit
-code 1 if the lower bound of the ratio of the rates is below 0.9.
+Transfers between two databases on a SQLite log alternate with and without a daemon on the same log.
+A viewer keeps an event stream open and loads the first page once a second. The exit code is 1 if
+the lower bound of the throughput ratio is below 0.9.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ url = "{}"
 
 
 def browse(url: str, token: str) -> None:
-    """Look on until killed, as a browser does while everything changes all the time.
+    """Reload the dashboard until killed, as a browser does under constant change.
 
-    It prints a line once it has seen the page, so that what its start costs is not measured.
+    A line is printed after each load, so that the caller can exclude start-up from its measurement.
     """
     headers = {"Authorization": f"Bearer {token}"}
     with (
@@ -61,35 +61,35 @@ def browse(url: str, token: str) -> None:
 
 @contextmanager
 def watched(folder: Path) -> Iterator[None]:
-    """A daemon on the log in this folder, and somebody who looks at its dashboard."""
+    """Run a daemon on the log in this directory, and a viewer of its dashboard."""
     with daemon(folder) as running:
         running.wait_until_ready()
         command = [sys.executable, "-m", __spec__.name, "--browse", running.url]
         command.append(running.token("eve", Role.READER))
-        with subprocess.Popen(command, stdout=subprocess.PIPE) as eve:
-            assert eve.stdout is not None
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as viewer:
+            assert viewer.stdout is not None
             try:
-                eve.stdout.readline()
+                viewer.stdout.readline()
                 yield
-                assert eve.poll() is None, "nobody has watched"
+                assert viewer.poll() is None, "nobody has watched"
             finally:
-                eve.kill()
+                viewer.kill()
 
 
 def lower_bound(ratios: Sequence[float]) -> float:
-    """Of their median, whatever their distribution; 0.0 if they are too few to tell.
+    """Return a distribution-free lower confidence bound of the median, or 0.0 for too few ratios.
 
-    The median is below the k-th smallest of n only if fewer than k of them fell below it, each of
-    which is as likely as not.
+    The median is below the k-th smallest of n samples only if fewer than k fell below it, and each
+    does so with probability 1/2.
     """
-    number, below, place = len(ratios), 0.0, 0
-    while (below := below + math.comb(number, place) / 2**number) <= 1 - CONFIDENCE:
-        place += 1
-    return sorted(ratios)[place - 1] if place else 0.0
+    number, below, rank = len(ratios), 0.0, 0
+    while (below := below + math.comb(number, rank) / 2**number) <= 1 - CONFIDENCE:
+        rank += 1
+    return sorted(ratios)[rank - 1] if rank else 0.0
 
 
 def run(databases: BenchDatabases, folder: Path, clients: int, rounds: int, seconds: float) -> bool:
-    """Both by turns; prints each, and returns whether the bar is met."""
+    """Alternate both set-ups, print each round, and return whether the target is met."""
     log = f"sqlite:///{folder}/log.db"
     (folder / "syncpoint.toml").write_text(CONFIG.format(log, *databases.urls))
     ratios = []
@@ -102,8 +102,8 @@ def run(databases: BenchDatabases, folder: Path, clients: int, rounds: int, seco
                 case = SyncpointCase(log=log)
                 rates[is_watched] = measure(case, databases, clients, seconds).per_second
         ratios.append(rates[True] / rates[False])
-        told = f"{rates[True]:.0f} a second with a daemon, {rates[False]:.0f} without"
-        print(f"round {number + 1}: {told}: {ratios[-1]:.3f}", flush=True)
+        message = f"{rates[True]:.0f} a second with a daemon, {rates[False]:.0f} without"
+        print(f"round {number + 1}: {message}: {ratios[-1]:.3f}", flush=True)
     bound = lower_bound(ratios)
     print(f"median {statistics.median(ratios):.3f}, lower bound {bound:.3f}, wanted {RATIO_LEAST}")
     return bound >= RATIO_LEAST
@@ -115,15 +115,15 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=61)
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--browse", nargs=2, help=argparse.SUPPRESS)
-    given = parser.parse_args()
-    if given.browse:
-        browse(*given.browse)
+    options = parser.parse_args()
+    if options.browse:
+        browse(*options.browse)
     with (
         tempfile.TemporaryDirectory(prefix="syncpoint-beside-") as folder,
         run_two_servers() as servers,
     ):
-        databases = BenchDatabases(tuple(each.create_database("beside") for each in servers))
-        met = run(databases, Path(folder), given.clients, given.rounds, given.seconds)
+        databases = BenchDatabases(tuple(server.create_database("beside") for server in servers))
+        met = run(databases, Path(folder), options.clients, options.rounds, options.seconds)
     return 0 if met else 1
 
 

@@ -1,8 +1,8 @@
-"""What must hold of a whole run. Pure: evidence in, violations out.
+"""Pure checks of the invariants of a whole run.
 
-The names are those of `docs/design.md` section 3, with a few more for what only a run of real
-processes can break. The checker knows properties and no mechanism: who told what to whom, which
-rows are there, what the log was seen to hold.
+The invariants are named as in `docs/design.md` section 3, plus a few that only real processes can
+break. The checks use only observations: the outcomes that callers saw, the rows in the databases,
+and the records seen in the log.
 """
 
 from __future__ import annotations
@@ -62,13 +62,13 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 def check(evidence: Evidence) -> list[Violation]:
-    """Everything that is wrong, in the order of the checks."""
+    """Return all violations, in the order of the checks."""
     run = _Run(evidence)
     checks = (
         run.histories, run.rows, run.told, run.keys, run.statuses, run.records, run.decisions,
         run.left_behind, run.money, run.topic, run.processes, run.end,
     )  # fmt: skip
-    return [violation for each in checks for violation in each()]
+    return [violation for item in checks for violation in item()]
 
 
 class _Run:
@@ -100,16 +100,16 @@ class _Run:
             if line.op in self.invoked and line.op not in self.answers:
                 self.answers[line.op] = line
             else:
-                why = f"{name}: {line.op} was told without having begun, or twice"
-                self._wrong.append(Violation("history", why))
+                detail = f"{name}: {line.op} was told without having begun, or twice"
+                self._wrong.append(Violation("history", detail))
 
     @cached_property
     def transactions(self) -> dict[str, str]:
-        """The operation of each transaction whose id is known: by its rows, or by what was told."""
+        """The operation of each transaction whose id is known from its rows or its outcome."""
         known = {
-            told.transaction: told.op
-            for told in self.answers.values()
-            if told.transaction is not None and told.outcome != "repeat"
+            result.transaction: result.op
+            for result in self.answers.values()
+            if result.transaction is not None and result.outcome != "repeat"
         }
         return known | {m.transaction: m.op for m in self.found.markers if m.transaction}
 
@@ -130,27 +130,29 @@ class _Run:
                 yield from _rows_of(op, invoked.changes, rows)
 
     def told(self) -> Iterator[Violation]:
-        for op, told in self.answers.items():
+        for op, result in self.answers.items():
             applied, expected = self.is_applied(op), bool(self.invoked[op].changes)
-            if told.outcome == "committed" and expected and not applied:
+            if result.outcome == "committed" and expected and not applied:
                 yield Violation("I4", f"{op} was told committed, and nothing of it is there")
-            if told.outcome == "aborted" and applied:
-                yield Violation("I4", f"{op} was told {told.error}, but it is there")
-            if told.outcome == "repeat" and applied:
+            if result.outcome == "aborted" and applied:
+                yield Violation("I4", f"{op} was told {result.error}, but it is there")
+            if result.outcome == "repeat" and applied:
                 yield Violation("keys", f"{op} was told to be a repeat, but it is there")
-            if told.outcome == "surprise":
-                yield Violation("told", f"{op} was told {told.error}")
-        for asked in self.asked:
-            op = self.transactions.get(asked.transaction)
+            if result.outcome == "surprise":
+                yield Violation("told", f"{op} was told {result.error}")
+        for request in self.asked:
+            op = self.transactions.get(request.transaction)
             if op not in self.invoked or not self.invoked[op].changes:
                 continue
-            if asked.status == "committed" and not self._has(op, asked.transaction):
-                yield Violation("I4", f"{asked.transaction} was said committed: {op} is not there")
-            if asked.status == "aborted" and self._has(op, asked.transaction):
-                yield Violation("I4", f"{asked.transaction} was said aborted: {op} is there")
+            if request.status == "committed" and not self._has(op, request.transaction):
+                yield Violation(
+                    "I4", f"{request.transaction} was said committed: {op} is not there"
+                )
+            if request.status == "aborted" and self._has(op, request.transaction):
+                yield Violation("I4", f"{request.transaction} was said aborted: {op} is there")
 
     def _has(self, op: str, transaction: str) -> bool:
-        """Whether that transaction of the operation is applied; it may have run several times."""
+        """Return whether this transaction of the operation was applied. It may have had several."""
         return any(m.transaction in (None, transaction) for m in self.markers.get(op, ()))
 
     def keys(self) -> Iterator[Violation]:
@@ -161,18 +163,20 @@ class _Run:
         for key, ops in applied.items():
             if len(ops) > 1:
                 yield Violation("keys", f"key {key} was applied by {', '.join(sorted(ops))}")
-        for op, told in self.answers.items():
-            if told.outcome != "repeat":
+        for op, result in self.answers.items():
+            if result.outcome != "repeat":
                 continue
             key = self.invoked[op].key
             winners = self._winners(key)
-            if told.first is not None and told.first not in winners:
-                yield Violation("keys", f"{op} got the result of {told.first}, not of {winners}")
-            names = [self._names(each) for each in winners]
-            known = told.first is None and all(names)
-            if known and not any(told.transaction in each for each in names):
-                why = f"{op} was told that {told.transaction} has key {key}, but {winners} have"
-                yield Violation("keys", why)
+            if result.first is not None and result.first not in winners:
+                yield Violation("keys", f"{op} got the result of {result.first}, not of {winners}")
+            names = [self._names(item) for item in winners]
+            known = result.first is None and all(names)
+            if known and not any(result.transaction in item for item in names):
+                detail = (
+                    f"{op} was told that {result.transaction} has key {key}, but {winners} have"
+                )
+                yield Violation("keys", detail)
 
     def _winners(self, key: str | None) -> list[str]:
         """The operations that may have taken the key: applied, or with nothing to apply."""
@@ -192,11 +196,11 @@ class _Run:
         return by_key
 
     def _may_have_committed(self, op: str) -> bool:
-        told = self.answers.get(op)
-        return told is None or told.outcome in ("committed", "unknown")
+        result = self.answers.get(op)
+        return result is None or result.outcome in ("committed", "unknown")
 
     def _names(self, op: str) -> set[str]:
-        """The transactions that applied an operation; none if it left no row and told no id."""
+        """Return the transactions that applied an operation, as far as they are known."""
         rows = self.markers.get(op, ())
         names = {self.committed.get((m.database, m.writer)) for m in rows}
         names |= {m.transaction for m in rows}
@@ -215,16 +219,16 @@ class _Run:
         }
 
     def statuses(self) -> Iterator[Violation]:
-        """Reads that did not overlap: the later one never says less, nor something else."""
+        """Check that a later status read never regresses from, or contradicts, an earlier one."""
         reads: dict[str, list[tuple[float, float, str]]] = defaultdict(list)
-        for asked in self.asked:
-            reads[asked.transaction].append((asked.since, asked.mono, asked.status))
+        for request in self.asked:
+            reads[request.transaction].append((request.since, request.mono, request.status))
         for record in self.found.records:
             for began, ended in {record.first, record.last}:
                 read = (began, ended, _STATUS.get(record.verdict, "undecided"))
                 reads[record.transaction].append(read)
-        for transaction, seen in reads.items():
-            yield from _backwards(transaction, seen)
+        for transaction, observations in reads.items():
+            yield from _backwards(transaction, observations)
 
     def records(self) -> Iterator[Violation]:
         verdicts: dict[str, set[str]] = defaultdict(set)
@@ -232,8 +236,8 @@ class _Run:
             verdicts[record.transaction].add(record.verdict)
             if record.verdict not in _STATUS:
                 yield Violation("I3", f"the log holds {record.verdict} under {record.transaction}")
-            gone = record.last[0] < self.found.last_scan
-            if gone and record.transaction >= self.found.horizon:
+            is_purged = record.last[0] < self.found.last_scan
+            if is_purged and record.transaction >= self.found.horizon:
                 yield Violation("I9", f"the record of {record.transaction} went above the horizon")
             op = self.transactions.get(record.transaction)
             if op not in self.invoked or not self.invoked[op].changes:
@@ -242,15 +246,15 @@ class _Run:
                 yield Violation("I4", f"{record.transaction} commits in the log: {op} is not there")
             if record.verdict == "abort" and self._has_named(op, record.transaction):
                 yield Violation("I3", f"{record.transaction} aborts in the log, but {op} is there")
-        for transaction, found in verdicts.items():
-            if len(found) > 1:
-                yield Violation("I3", f"the log held {' and '.join(found)} under {transaction}")
+        for transaction, distinct in verdicts.items():
+            if len(distinct) > 1:
+                yield Violation("I3", f"the log held {' and '.join(distinct)} under {transaction}")
 
     def _has_named(self, op: str, transaction: str) -> bool:
         return any(m.transaction == transaction for m in self.markers.get(op, ()))
 
     def decisions(self) -> Iterator[Violation]:
-        """Rows and commit records belong together, by the servers' own transaction numbers."""
+        """Check that rows and commit records match, by the servers' transaction ids."""
         writers = {(m.database, m.writer) for m in self.found.markers}
         for branch, transaction in self.committed.items():
             if branch not in writers:
@@ -259,8 +263,8 @@ class _Run:
         if self.found.longest_gap > GAP_SECONDS_MAX:
             return
         for op, rows in self.markers.items():
-            asked = self.invoked.get(op)
-            recorded = asked is not None and (asked.publishes or asked.sends)
+            request = self.invoked.get(op)
+            recorded = request is not None and (request.publishes or request.sends)
             if len({m.database for m in rows}) < 2 and not recorded:
                 continue  # one phase: the database's own commit was the decision
             by = {self.committed.get((m.database, m.writer)) for m in rows}
@@ -300,13 +304,15 @@ class _Run:
             yield Violation(name, detail)
 
     def processes(self) -> Iterator[Violation]:
-        last = {each.name: each.lines[-1] for each in self.evidence.histories if each.lines}
-        for gone in self.evidence.exits:
-            if gone.how not in ("killed", "ended", "stopped"):
-                yield Violation("told", f"process {gone.name} {gone.how}")
-            begun = gone.has_history and (gone.how != "stopped" or gone.name in last)
-            if gone.how != "killed" and begun and not isinstance(last.get(gone.name), Ended):
-                yield Violation("history", f"{gone.name} {gone.how}, but its history does not end")
+        last = {item.name: item.lines[-1] for item in self.evidence.histories if item.lines}
+        for exited in self.evidence.exits:
+            if exited.how not in ("killed", "ended", "stopped"):
+                yield Violation("told", f"process {exited.name} {exited.how}")
+            begun = exited.has_history and (exited.how != "stopped" or exited.name in last)
+            if exited.how != "killed" and begun and not isinstance(last.get(exited.name), Ended):
+                yield Violation(
+                    "history", f"{exited.name} {exited.how}, but its history does not end"
+                )
 
     def end(self) -> Iterator[Violation]:
         found = self.found
@@ -352,10 +358,10 @@ def _backwards(transaction: str, reads: Iterable[tuple[float, float, str]]) -> I
         while by_end[position][1] < began:
             earlier.add(by_end[position][2])
             position += 1
-        for former in earlier:
-            less = _RANKS[status] < _RANKS[former]
-            if less or (_RANKS[status] == _RANKS[former] and status != former):
-                yield Violation("I11", f"{transaction} was {former}, and later {status}")
-    # What overlapped must agree as well.
+        for previous in earlier:
+            less = _RANKS[status] < _RANKS[previous]
+            if less or (_RANKS[status] == _RANKS[previous] and status != previous):
+                yield Violation("I11", f"{transaction} was {previous}, and later {status}")
+    # Overlapping reads must agree too.
     if len({status for _, _, status in by_end} & {"committed", "aborted"}) > 1:
         yield Violation("I11", f"{transaction} was said committed and aborted")

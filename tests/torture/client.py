@@ -1,8 +1,8 @@
-"""A client process: a few clients on one coordinator, each doing one operation after another.
+"""A client process: several clients on one coordinator, each running operations in sequence.
 
-Started by the torture as `python -m tests.torture.client PLAN`. SIGTERM ends it after the running
-operations, in the way a service is stopped; the end of its parent ends it at once. On an event
-loop, the last of its clients is a thread; else all of them are, and the coordinator opens itself.
+The torture starts it as `python -m tests.torture.client PLAN`. On SIGTERM it finishes its current
+operations and exits; if its parent dies, it exits immediately. In an asynchronous process the last
+client is a thread. In a synchronous process all clients are.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG
 
 
 class Client:
-    """One of the clients of this process: draws operations and writes down how they end."""
+    """One client, which generates operations and records their outcomes."""
 
     def __init__(self, service: Service, number: int, *, blocking: bool) -> None:
         self._plan = service.plan
@@ -59,7 +59,7 @@ class Client:
         self._blocking = blocking
 
     def operations(self, stop: threading.Event) -> Iterator[Operation]:
-        """Announced in the history when they come out of here."""
+        """Yield operations, each after recording its invocation in the history."""
         count = 0
         while not stop.is_set():
             count += 1
@@ -98,9 +98,9 @@ class Client:
             ids.pop(next(iter(ids)), None)
 
     def question(self) -> tuple[str, str] | None:
-        """Now and then, a transaction to ask about, and how: its status, or an abort.
+        """Sometimes return a recent transaction and a request for it: `status` or `abort`.
 
-        It may be one that another client of this process has just begun.
+        Another client of this process may have just started that transaction.
         """
         ids = list(self._service.ids.values())
         if not ids or self.draw.random() < 0.7:
@@ -117,11 +117,11 @@ class Client:
 
 
 async def client_on_the_loop(
-    client: Client, face: AsyncFace, coordinator: Coordinator, stop: threading.Event
+    client: Client, runner: AsyncFace, coordinator: Coordinator, stop: threading.Event
 ) -> None:
     for operation in client.operations(stop):
         try:
-            client.note(operation, await face.run(operation))
+            client.note(operation, await runner.run(operation))
         except (Exception, asyncio.CancelledError) as error:
             client.note(operation, None, error)
         if question := client.question():
@@ -136,11 +136,11 @@ async def client_on_the_loop(
 
 
 def client_in_a_thread(
-    client: Client, face: BlockingFace, coordinator: Coordinator, stop: threading.Event
+    client: Client, runner: BlockingFace, coordinator: Coordinator, stop: threading.Event
 ) -> None:
     for operation in client.operations(stop):
         try:
-            client.note(operation, face.run(operation))
+            client.note(operation, runner.run(operation))
         except Exception as error:
             client.note(operation, None, error)
         if question := client.question():
@@ -155,7 +155,7 @@ def client_in_a_thread(
 
 
 class Service:
-    """What the process consists of."""
+    """The coordinator, participants and clients of the process."""
 
     def __init__(self, plan: Plan) -> None:
         self.plan = plan
@@ -213,12 +213,12 @@ class Service:
                 self._refuse_to_go_on(error)
                 await asyncio.sleep(OPENING_PAUSE_SECONDS)
         self._say_which_member()
-        face = AsyncFace(self.coordinator, self.participants, self.ids, self.topic)
+        runner = AsyncFace(self.coordinator, self.participants, self.ids, self.topic)
         last = self.plan.clients - 1
         thread = asyncio.create_task(asyncio.to_thread(self._in_a_thread, last))
         on_the_loop = [
             client_on_the_loop(
-                Client(self, number, blocking=False), face, self.coordinator, self.stop
+                Client(self, number, blocking=False), runner, self.coordinator, self.stop
             )
             for number in range(last)
         ]
@@ -226,20 +226,20 @@ class Service:
         await self.coordinator.close()
 
     def _say_which_member(self) -> None:
-        """Branches are named after it."""
+        """Log the member id, which the names of its branches contain."""
         if not self.coordinator.is_closed:
             logging.info("is member %s", self.coordinator.engine().member)
 
     def _refuse_to_go_on(self, error: TransactionError) -> None:
-        """A server or the log that is away comes back; anything else is a finding."""
+        """Tolerate an unavailable server or log, and raise any other error."""
         logging.warning("cannot open yet: %s", error)
         if not isinstance(error, ConfigurationError | LogUnavailable):
             raise error
 
     def _in_a_thread(self, number: int) -> None:
-        face = BlockingFace(self.coordinator, self.participants, self.ids, self.topic)
+        runner = BlockingFace(self.coordinator, self.participants, self.ids, self.topic)
         client = Client(self, number, blocking=True)
-        client_in_a_thread(client, face, self.coordinator, self.stop)
+        client_in_a_thread(client, runner, self.coordinator, self.stop)
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
-"""What happens to a replicated log and to daemons; see `faults` for what a fault is.
+"""Faults of a replicated log and of daemons; `faults` defines what a fault is.
 
-Of the log one thing is done at a time, so that a minority stays one.
+Only one fault affects the log at a time, so that a minority stays a minority.
 """
 
 from __future__ import annotations
@@ -15,39 +15,37 @@ from tests.torture.slots import ClientSlot, DaemonSlot
 from tests.torture.values import DATABASES
 
 AWAY_SHARE = 2 / 3
-"""Of the longest fault: ten seconds where that is fifteen."""
+"""The share of the longest fault that an outage lasts."""
 VOTES_TRIES = 200
 VOTES_PAUSE_SECONDS = 0.02
 
 
-def _daemon(scene: Scene) -> DaemonSlot:
-    return scene.draw.choice(scene.stage.daemons)
+def _daemon(context: Scene) -> DaemonSlot:
+    return context.draw.choice(context.stage.daemons)
 
 
-async def _away(scene: Scene) -> None:
-    await scene.wait(AWAY_SHARE * scene.stage.options.longest)
+async def _away(context: Scene) -> None:
+    await context.wait(AWAY_SHARE * context.stage.options.longest)
 
 
-async def kill_daemon(scene: Scene) -> str:
-    return await kill(_daemon(scene))
+async def kill_daemon(context: Scene) -> str:
+    return await kill(_daemon(context))
 
 
-async def pause_daemon(scene: Scene) -> str:
-    return await pause(scene, _daemon(scene))
+async def pause_daemon(context: Scene) -> str:
+    return await pause(context, _daemon(context))
 
 
-async def pause_with_votes(scene: Scene) -> str:
-    """A client process stands still while branches of it are prepared, until others have long
-    ended them; then it goes on with the votes that it had.
-    """
-    slot = scene.slot()
+async def pause_with_votes(context: Scene) -> str:
+    """Pause a client with prepared branches until others have completed them, then resume it."""
+    slot = context.slot()
     async with slot.lock:
         for _ in range(VOTES_TRIES):
-            if scene.healing.is_set() or not slot.signal(signal.SIGSTOP):
+            if context.healing.is_set() or not slot.signal(signal.SIGSTOP):
                 break
             try:
-                if votes := await asyncio.to_thread(_prepared_by, scene, slot):
-                    await _away(scene)
+                if votes := await asyncio.to_thread(_prepared_by, context, slot):
+                    await _away(context)
                     return f"{slot.name}, {votes} branches"
             finally:
                 slot.signal(signal.SIGCONT)
@@ -55,64 +53,64 @@ async def pause_with_votes(scene: Scene) -> str:
     return "it had none"
 
 
-def _prepared_by(scene: Scene, slot: ClientSlot) -> int:
+def _prepared_by(context: Scene, slot: ClientSlot) -> int:
     member = slot.member()
-    names = [gid for number in range(len(DATABASES)) for gid in gids(scene.stage.direct(number))]
+    names = [gid for number in range(len(DATABASES)) for gid in gids(context.stage.direct(number))]
     return sum(f":{member}:" in gid for gid in names) if member else 0
 
 
-async def kill_log_leader(scene: Scene) -> str:
-    assert scene.stage.replicated is not None
-    servers = scene.stage.replicated.servers
-    async with scene.stage.replicated.lock:
+async def kill_log_leader(context: Scene) -> str:
+    assert context.stage.replicated is not None
+    servers = context.stage.replicated.servers
+    async with context.stage.replicated.lock:
         leader = await asyncio.to_thread(servers.leader)
         try:
             await asyncio.to_thread(leader.kill)
-            await scene.wait()
+            await context.wait()
         finally:
             await asyncio.to_thread(leader.start)
     return leader.address
 
 
-async def pause_log_minority(scene: Scene) -> str:
-    assert scene.stage.replicated is not None
-    async with scene.stage.replicated.lock:
-        node = scene.draw.choice(scene.stage.replicated.servers.each)
+async def pause_log_minority(context: Scene) -> str:
+    assert context.stage.replicated is not None
+    async with context.stage.replicated.lock:
+        node = context.draw.choice(context.stage.replicated.servers.each)
         try:
             node.pause()
-            await scene.wait()
+            await context.wait()
         finally:
             node.resume()
     return node.address
 
 
-async def kill_log_majority(scene: Scene) -> str:
-    assert scene.stage.replicated is not None
-    servers = scene.stage.replicated.servers
-    async with scene.stage.replicated.lock:
-        nodes = scene.draw.sample(servers.each, 2)
+async def kill_log_majority(context: Scene) -> str:
+    assert context.stage.replicated is not None
+    servers = context.stage.replicated.servers
+    async with context.stage.replicated.lock:
+        nodes = context.draw.sample(servers.each, 2)
         try:
             for node in nodes:
                 await asyncio.to_thread(node.kill)
-            await _away(scene)
+            await _away(context)
         finally:
             await asyncio.to_thread(servers.start)
     return f"{nodes[0].address} and {nodes[1].address}"
 
 
-async def log_answers_vanish(scene: Scene) -> str:
-    """Of one member, while its clients believe to be connected."""
-    assert scene.stage.replicated is not None
-    network = scene.draw.choice(scene.stage.replicated.networks)
-    await lose(scene, network, "loses_answers")
+async def log_answers_vanish(context: Scene) -> str:
+    """Drop one log server's responses while its clients stay connected."""
+    assert context.stage.replicated is not None
+    network = context.draw.choice(context.stage.replicated.networks)
+    await lose(context, network, "loses_answers")
     return f"port {network.server_port}"
 
 
-async def lose_log_answer(scene: Scene) -> str:
-    """Something is recorded, and who asked for it never hears of it."""
-    assert scene.stage.replicated is not None
-    network = scene.draw.choice(scene.stage.replicated.networks)
-    met = await meet(scene, network, scene.stage.replicated.proposal, OnRequest.LOSE_ANSWER)
+async def lose_log_answer(context: Scene) -> str:
+    """Drop the responses to proposals that were recorded."""
+    assert context.stage.replicated is not None
+    network = context.draw.choice(context.stage.replicated.networks)
+    met = await meet(context, network, context.stage.replicated.proposal, OnRequest.LOSE_ANSWER)
     return f"port {network.server_port}, {met} of them"
 
 

@@ -1,4 +1,4 @@
-"""What can be wrong with a run, planted in the evidence of one that went right."""
+"""Violations planted in the evidence of a correct run, for testing the checker."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ T = TypeVar("T")
 # Damage.
 
 DAMAGE: dict[str, tuple[str, Callable[[Evidence], Evidence]]] = {}
-"""What was done to the evidence, by the invariant that must tell of it."""
+"""Each kind of damage by name, with the invariant that must report it."""
 
 Damage = Callable[[Evidence], Evidence]
 
@@ -51,7 +51,7 @@ def found(evidence: Evidence, **fields: Any) -> Evidence:
 
 
 def markers(evidence: Evidence, edit: Callable[[Marker], Iterator[Marker]]) -> Evidence:
-    """The rows edited, and the balances as if that had really happened."""
+    """Edit the marker rows, and adjust the balances to match."""
     rows = tuple(new for row in evidence.found.markers for new in edit(row))
     balances = {name: dict.fromkeys(range(8), BALANCE) for name in DATABASES}
     for row in rows:

@@ -1,7 +1,7 @@
 """The dashboard under load: `python -m tests.torture.dashboard --transactions 50000 --streams 50`.
 
-A daemon's application with so many transactions in doubt, of which some end and others come all the
-time, and a visitor that measures: pages, filters, how late events are, and the daemon's memory.
+The daemon's application serves many in-doubt transactions with constant turnover. A client measures
+page loads, filters, event delays and the daemon's memory.
 """
 
 from __future__ import annotations
@@ -30,33 +30,33 @@ from tests.support.dashboard_place import API, Place
 LOOKS = 40
 TICK_SECONDS = 0.1
 WARM_EVENTS = 4
-"""The first looks of a daemon at so many transactions take longer."""
+"""The daemon's first polls of this many transactions are slower."""
 PROBE_EVERY_TICKS = 7
-"""Out of step with the looks of the daemon."""
+"""Chosen to be out of step with the daemon's polls."""
 
 
 async def serve(transactions: int, changes: int) -> None:
-    """Answer until killed; the first line of the output has the address and a token."""
+    """Serve until killed. The first line of output has the address and a token."""
     with tempfile.TemporaryDirectory() as folder, listen("127.0.0.1", 0) as listener:
-        place = Place(Path(folder))
-        await place.coordinator.open(sweep=False)
-        place.house.desk.health.obstacle = ""
+        harness = Place(Path(folder))
+        await harness.coordinator.open(sweep=False)
+        harness.house.desk.health.obstacle = ""
         for _ in range(transactions):
-            place.leave(place.stock)
+            harness.leave(harness.stock)
         serving = asyncio.create_task(
-            DaemonHTTPServer(place.house.app, None).serve(sockets=[listener])
+            DaemonHTTPServer(harness.house.app, None).serve(sockets=[listener])
         )
-        watching = asyncio.create_task(place.house.desk.poller.run())
+        watching = asyncio.create_task(harness.house.desk.poller.run())
         host, port = listener.getsockname()[:2]
-        print(f"http://{host}:{port} {place.house.token(Role.READER, 'load')}", flush=True)
+        print(f"http://{host}:{port} {harness.house.token(Role.READER, 'load')}", flush=True)
         ticks = itertools.count(1)
         while not (serving.done() or watching.done()):
             await asyncio.sleep(TICK_SECONDS)
             for _ in range(int(changes * TICK_SECONDS)):
-                place.stock.prepared.pop(next(iter(place.stock.prepared)))
-                place.leave(place.stock)
+                harness.stock.prepared.pop(next(iter(harness.stock.prepared)))
+                harness.leave(harness.stock)
             if next(ticks) % PROBE_EVERY_TICKS == 0:
-                place.leave(place.bins)
+                harness.leave(harness.bins)
 
 
 @contextmanager
@@ -72,64 +72,66 @@ def served(transactions: int, changes: int) -> Iterator[tuple[str, str]]:
             process.kill()
 
 
-async def listen_to(visitor: httpx.AsyncClient) -> None:
-    """A browser's stream, of one that nobody looks at just now."""
-    async with visitor.stream("GET", "/events", timeout=None) as answer:
-        async for _ in answer.aiter_bytes():
+async def listen_to(client: httpx.AsyncClient) -> None:
+    """Consume the event stream, like a background browser tab."""
+    async with client.stream("GET", "/events", timeout=None) as response:
+        async for _ in response.aiter_bytes():
             pass
 
 
-async def look_on(visitor: httpx.AsyncClient, late: list[float]) -> None:
-    """As `live.js`: at each event load the page again; note how old a transaction is, of those that
-    come one by one at a participant of their own, when the page has it for the first time."""
+async def look_on(client: httpx.AsyncClient, delays: list[float]) -> None:
+    """Reload the page on each event, as `live.js` does.
+
+    Record the age of each probe transaction when it first appears.
+    """
     seen: set[str] = set()
     events = itertools.count(1)
-    async with visitor.stream("GET", "/events", timeout=None) as answer:
-        async for line in answer.aiter_lines():
+    async with client.stream("GET", "/events", timeout=None) as response:
+        async for line in response.aiter_lines():
             if not line.startswith("data: "):
                 continue
-            page = (await visitor.get("/transactions?participant=bins&limit=500")).text
-            shown = set(re.findall(r'id="t-([0-9a-f-]+)"', page))
-            new = shown - seen if next(events) > WARM_EVENTS else ()
-            late += [(now_ms() - id_time_ms(TransactionId(each))) / 1000 for each in new]
-            seen = shown
+            page = (await client.get("/transactions?participant=bins&limit=500")).text
+            visible = set(re.findall(r'id="t-([0-9a-f-]+)"', page))
+            new = visible - seen if next(events) > WARM_EVENTS else ()
+            delays += [(now_ms() - id_time_ms(TransactionId(item))) / 1000 for item in new]
+            seen = visible
 
 
 async def measure(url: str, token: str, streams: int) -> dict[str, float]:
-    """Seconds, of forty looks the slowest but one, and megabytes."""
+    """Return the second-slowest latency of each page, the event delays, and memory in MB."""
     headers = {"Authorization": f"Bearer {token}"}
     limits = httpx.Limits(max_connections=streams + 10)
     async with httpx.AsyncClient(
         base_url=url, headers=headers, timeout=60, limits=limits, trust_env=False
-    ) as visitor:
-        while not (await visitor.get(f"{API}/transactions")).json()["matching"]:
+    ) as client:
+        while not (await client.get(f"{API}/transactions")).json()["matching"]:
             await asyncio.sleep(TICK_SECONDS)
-        late: list[float] = []
-        tasks = [asyncio.create_task(listen_to(visitor)) for _ in range(streams - 1)]
-        tasks.append(asyncio.create_task(look_on(visitor, late)))
-        found: dict[str, float] = {}
-        asked = {
+        delays: list[float] = []
+        tasks = [asyncio.create_task(listen_to(client)) for _ in range(streams - 1)]
+        tasks.append(asyncio.create_task(look_on(client, delays)))
+        results: dict[str, float] = {}
+        paths = {
             "first page": "/transactions",
             "filter": "/transactions?participant=stock&older_than=1&state=in-doubt",
             "overview": "/",
         }
-        for name, path in asked.items():
+        for name, path in paths.items():
             took = []
             for _ in range(LOOKS):
-                began = time.monotonic()
-                (await visitor.get(path)).raise_for_status()
-                took.append(time.monotonic() - began)
+                started = time.monotonic()
+                (await client.get(path)).raise_for_status()
+                took.append(time.monotonic() - started)
                 await asyncio.sleep(TICK_SECONDS)
-            found[name] = sorted(took)[-2]
+            results[name] = sorted(took)[-2]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        found["event, median"] = sorted(late)[len(late) // 2]
-        found["event, latest"] = max(late)
-        lines = (await visitor.get("/metrics")).text.splitlines()
-        memory = next(each for each in lines if each.startswith("process_resident_memory_bytes "))
-        found["megabytes"] = float(memory.split()[1]) / 1e6
-        return found
+        results["event, median"] = sorted(delays)[len(delays) // 2]
+        results["event, latest"] = max(delays)
+        lines = (await client.get("/metrics")).text.splitlines()
+        memory = next(item for item in lines if item.startswith("process_resident_memory_bytes "))
+        results["megabytes"] = float(memory.split()[1]) / 1e6
+        return results
 
 
 def main() -> None:
@@ -138,12 +140,12 @@ def main() -> None:
     parser.add_argument("--changes", type=int, default=500, help="so many a second")
     parser.add_argument("--streams", type=int, default=50)
     parser.add_argument("--serve", action="store_true", help=argparse.SUPPRESS)
-    given = parser.parse_args()
-    if given.serve:
-        asyncio.run(serve(given.transactions, given.changes))
+    options = parser.parse_args()
+    if options.serve:
+        asyncio.run(serve(options.transactions, options.changes))
         return
-    with served(given.transactions, given.changes) as (url, token):
-        for name, value in asyncio.run(measure(url, token, given.streams)).items():
+    with served(options.transactions, options.changes) as (url, token):
+        for name, value in asyncio.run(measure(url, token, options.streams)).items():
             print(f"{name:14} {value:8.3f}")
 
 

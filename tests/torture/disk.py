@@ -1,12 +1,11 @@
-"""A file system of one's own that can lose power: what was not flushed to it is gone.
+"""A private file system that can simulate a power cut, losing everything that was not flushed.
 
-It lives in an image file behind a loop device. `cut` shuts it down without flushing anything, as
-`xfs_io -x -c shutdown` does: from then on nothing of it can be written, and what was in memory only
-is not there after the next mount. All mounts are in a mount namespace of this process, so nothing
-is left behind, however it ends.
+It is an image file behind a loop device. `cut` shuts it down without flushing, like `xfs_io -x -c
+shutdown`. All mounts are in this process's mount namespace, so nothing is left behind however the
+process ends.
 
-What this cannot show: a disk that keeps written blocks in a cache of its own and loses that, or a
-block torn in the middle. What reached the image stays there in order.
+It cannot simulate a disk that loses its own write cache, or torn blocks: writes that reached the
+image stay there, in order.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ import msgspec
 
 
 class Kind(msgspec.Struct, frozen=True):
-    """How a file system is made without questions, and which package brings its program."""
+    """The package that provides a file system's mkfs, and its non-interactive options."""
 
     package: str
     options: tuple[str, ...]
@@ -45,15 +44,15 @@ _NEW_MOUNTS = 0x00020000  # CLONE_NEWNS
 
 
 class CannotHere(Exception):
-    """This machine does not allow it; says what is missing and what to do."""
+    """This machine cannot run the test. The message says what is missing and how to fix it."""
 
 
 class CommandFailed(Exception):
-    """A program that mounts, unmounts or makes a file system failed, with what it said."""
+    """A mount, umount or mkfs command failed."""
 
 
 def enter_namespace() -> None:
-    """Give this process mounts of its own. Raises `CannotHere`."""
+    """Move this process into a new mount namespace, or raise `UnsupportedMachine`."""
     if os.geteuid() != 0:
         raise CannotHere("power cuts need root, to mount a file system: run this as root")
     for program in ("mount", "umount"):
@@ -63,26 +62,26 @@ def enter_namespace() -> None:
         raise CannotHere("there is no /dev/loop-control: load the kernel module `loop`")
     library = ctypes.CDLL(None, use_errno=True)
     if library.unshare(_NEW_MOUNTS) != 0:
-        why = os.strerror(ctypes.get_errno())
-        raise CannotHere(f"no mount namespace can be made ({why}): CAP_SYS_ADMIN is needed")
-    _run("mount", "--make-rprivate", "/")  # what is mounted here is seen by nobody else
+        reason = os.strerror(ctypes.get_errno())
+        raise CannotHere(f"no mount namespace can be made ({reason}): CAP_SYS_ADMIN is needed")
+    _run("mount", "--make-rprivate", "/")  # hide the mounts from other processes
 
 
-def kinds_here(wanted: list[str]) -> list[str]:
-    """Those that can be made and mounted here. Raises `CannotHere` if none of them can."""
-    found, reasons = [], []
-    for kind in wanted:
+def kinds_here(kinds: list[str]) -> list[str]:
+    """Return the kinds that can be mounted here, or raise `UnsupportedMachine` if none can."""
+    supported, reasons = [], []
+    for kind in kinds:
         if shutil.which(f"mkfs.{kind}") is None:
             reasons.append(f"mkfs.{kind} is not there, install {KINDS[kind].package}")
             continue
         try:
             with tempfile.TemporaryDirectory() as folder, Disk(kind, Path(folder)):
-                found.append(kind)
+                supported.append(kind)
         except CommandFailed as error:
             reasons.append(str(error))
-    if not found:
+    if not supported:
         raise CannotHere("; ".join(reasons))
-    return found
+    return supported
 
 
 class Disk:
@@ -109,7 +108,7 @@ class Disk:
         _run("mount", "-t", self.kind, "-o", "loop", str(self._image), str(self.place))
 
     def cut(self) -> None:
-        """From now on nothing reaches it. Whoever has files open there gets errors."""
+        """Cut the power. All further access to open files fails."""
         descriptor = os.open(self.place, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.ioctl(descriptor, _SHUT_DOWN, _WITHOUT_FLUSHING)
@@ -117,13 +116,13 @@ class Disk:
             os.close(descriptor)
 
     def unmount(self) -> None:
-        """Every file there must be closed, or it is mounted still and holds what it had."""
-        give_up = time.monotonic() + UNMOUNT_SECONDS_MAX
+        """Unmount, retrying while files are open. Until then the cache survives."""
+        deadline = time.monotonic() + UNMOUNT_SECONDS_MAX
         while True:
             try:
                 return _run("umount", str(self.place))
             except CommandFailed:
-                if time.monotonic() > give_up:
+                if time.monotonic() > deadline:
                     raise
                 time.sleep(0.05)
 
@@ -131,5 +130,5 @@ class Disk:
 def _run(*command: str) -> None:
     finished = subprocess.run(command, capture_output=True, text=True, check=False)
     if finished.returncode != 0:
-        told = " ".join((finished.stderr or finished.stdout).split())
-        raise CommandFailed(f"{' '.join(command)} failed: {told}")
+        output = " ".join((finished.stderr or finished.stdout).split())
+        raise CommandFailed(f"{' '.join(command)} failed: {output}")

@@ -1,4 +1,4 @@
-"""Collects what a run has left, and reads it again from its folder."""
+"""Collect the final state of a run, and load it again from the run's directory."""
 
 from __future__ import annotations
 
@@ -37,14 +37,11 @@ from tests.torture.values import (
 
 SCAN_PAUSE_SECONDS = 2.0
 XID_MASK = 0xFFFFFFFF
-"""A row holds the lower half of its writer's number."""
+"""A row's `xmin` is the lower half of its writer's 64-bit transaction id."""
 
 
 class Observer:
-    """Reads the whole log every few seconds, as another process of the service could.
-
-    Records are forgotten a while after their transactions have ended; what it has seen it keeps.
-    """
+    """Scans the whole log every few seconds, and remembers records that the log later purges."""
 
     def __init__(self, stage: Stage) -> None:
         self._log, _ = open_log(stage.log_past_the_network)
@@ -59,7 +56,7 @@ class Observer:
         self._task = asyncio.get_running_loop().create_task(self._keep_looking())
 
     async def stop(self) -> None:
-        """The last look is taken now."""
+        """Stop scanning, after one final scan."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -76,24 +73,27 @@ class Observer:
         return (await self._log.read(id_floor(0))).horizon
 
     async def incidents(self) -> tuple[str, ...]:
-        found = await self._log.incidents()
-        return tuple(f"{each.gid} of {each.participant}: {each.evidence}" for each in found)
+        incidents = await self._log.incidents()
+        return tuple(
+            f"{incident.gid} of {incident.participant}: {incident.evidence}"
+            for incident in incidents
+        )
 
     async def _keep_looking(self) -> None:
         while True:
-            with suppress(LogUnavailable):  # its lock was held for long: nobody else wrote either
+            with suppress(LogUnavailable):  # the lock was held, so no process wrote meanwhile
                 await self._look()
             await asyncio.sleep(SCAN_PAUSE_SECONDS)
 
     async def _look(self) -> None:
-        began = time.monotonic()
-        found = [record async for record in scan_all_records(self._log, unfinished_only=False)]
-        scan = (began, time.monotonic())
-        for record in found:
+        started = time.monotonic()
+        records = [record async for record in scan_all_records(self._log, unfinished_only=False)]
+        scan = (started, time.monotonic())
+        for record in records:
             self._note(record, scan)
         if self.last_scan:
-            self.longest_gap = max(self.longest_gap, began - self.last_scan)
-        self.last_scan = began
+            self.longest_gap = max(self.longest_gap, started - self.last_scan)
+        self.last_scan = started
 
     def _note(self, record: DecisionRecord | UndecodableRecord, scan: tuple[float, float]) -> None:
         if isinstance(record, UndecodableRecord):
@@ -116,7 +116,7 @@ def _number(token: bytes) -> int:
 
 
 async def collect(stage: Stage, observer: Observer, **counted: Any) -> None:
-    """Write down what is there now; nobody works any more. `counted` are further fields of it."""
+    """Save the final state after all work has stopped. `counted` holds additional fields."""
     markers: list[Marker] = []
     balances: dict[str, dict[int, int]] = {}
     prepared: list[str] = []
@@ -131,7 +131,7 @@ async def collect(stage: Stage, observer: Observer, **counted: Any) -> None:
             balances[name] = {int(row[0]): int(row[1]) for row in await rows.fetchall()}
             rows = await session.execute("SELECT gid FROM pg_prepared_xacts")
             prepared += [str(row[0]) for row in await rows.fetchall()]
-    found = Found(
+    final_state = Found(
         log=observer.identity,
         planted=tuple(stage.planted),
         balances=balances,
@@ -145,12 +145,12 @@ async def collect(stage: Stage, observer: Observer, **counted: Any) -> None:
         **await _topic(stage, observer.identity),
         **counted,
     )
-    (stage.folder / "found.json").write_bytes(msgspec.json.encode(found))
+    (stage.folder / "found.json").write_bytes(msgspec.json.encode(final_state))
     (stage.folder / "exits.json").write_bytes(msgspec.json.encode(stage.exits))
 
 
 async def _topic(stage: Stage, log: str) -> dict[str, Any]:
-    """The records that a reader of committed ones finds, and what he waits for, if he does."""
+    """Return the committed records, and anything that blocks `read_committed` consumers."""
     if stage.brokers is None:
         return {}
     servers = stage.brokers.bootstrap_servers
@@ -169,13 +169,13 @@ async def _topic(stage: Stage, log: str) -> dict[str, Any]:
 
 
 def recovered_by_sweeps(folder: Path) -> int:
-    """How many transactions clients and daemons ended for others, by what they logged."""
-    wanted = re.compile(rb": recovered: ")
-    return sum(len(wanted.findall(path.read_bytes())) for path in folder.glob("*.log"))
+    """Count the transactions that clients and daemons recovered, from their logs."""
+    pattern = re.compile(rb": recovered: ")
+    return sum(len(pattern.findall(path.read_bytes())) for path in folder.glob("*.log"))
 
 
 def load(folder: Path) -> Evidence:
-    """Everything that the checker needs, from the folder of a run."""
+    """Load the checker's input from the directory of a run."""
     faults = folder / "faults.jsonl"
     lines = faults.read_bytes().splitlines() if faults.exists() else []
     return Evidence(

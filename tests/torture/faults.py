@@ -1,7 +1,7 @@
-"""The kinds of faults. Each does one thing to the stage and undoes it before it returns.
+"""The kinds of fault. Each one disrupts the environment and heals it before it returns.
 
-`seconds` is how long it may last. Waiting is cut short when the run heals. A fault returns what it
-did, for the file of faults; what it cannot do just now (the server is down already) it says.
+Waits end early when the run heals. A fault returns a description for the fault log, which also says
+if it could not be applied.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ EXHAUSTING_MAX = 1000
 
 
 class Scene:
-    """What a fault gets: the stage, dice of its own, and how long it may last in seconds."""
+    """A fault's environment, random generator and maximum duration in seconds."""
 
     def __init__(
         self, stage: Stage, draw: random.Random, seconds: float, healing: asyncio.Event
@@ -40,7 +40,7 @@ class Scene:
         self.healing = healing
 
     async def wait(self, seconds: float | None = None, event: asyncio.Event | None = None) -> bool:
-        """Wait, but no longer than until the healing; True if the event came first."""
+        """Wait for a timeout, the healing or `event`. Return whether the event was set."""
         waits = [asyncio.ensure_future((event or self.healing).wait())]
         if event is not None:
             waits.append(asyncio.ensure_future(self.healing.wait()))
@@ -48,8 +48,8 @@ class Scene:
         try:
             await asyncio.wait(waits, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for each in waits:
-                each.cancel()
+            for waiter in waits:
+                waiter.cancel()
         return event is not None and event.is_set()
 
     def server(self) -> int:
@@ -59,7 +59,7 @@ class Scene:
         return self.draw.choice(self.stage.slots)
 
     async def session(self, server: int, **options: Any) -> psycopg.AsyncConnection[Any]:
-        """A session of a stranger, past the network. Raises `psycopg.Error`."""
+        """Open an unrelated session that bypasses the proxies. Raises `psycopg.Error`."""
         return await psycopg.AsyncConnection.connect(
             self.stage.direct(server), autocommit=True, connect_timeout=5, **options
         )
@@ -93,7 +93,7 @@ async def kill(slot: Slot) -> str:
 
 @kind("kill clients together")
 async def kill_clients(scene: Scene) -> str:
-    """A machine full of workers goes down, the log's file stays."""
+    """Kill half of the clients at once, as if their machine failed but the log survived."""
     count = max(1, len(scene.stage.slots) // 2)
     slots = sorted(scene.draw.sample(scene.stage.slots, count), key=lambda slot: slot.number)
     async with AsyncExitStack() as stack:
@@ -104,7 +104,7 @@ async def kill_clients(scene: Scene) -> str:
 
 @kind("stop client")
 async def stop_client(scene: Scene) -> str:
-    """As a deployment does: SIGTERM, and it ends in order."""
+    """Stop a client gracefully with SIGTERM, as a deployment does."""
     slot = scene.slot()
     async with slot.lock:
         return slot.name if slot.signal(signal.SIGTERM) else "it had just gone"
@@ -115,13 +115,13 @@ async def pause_client(scene: Scene) -> str:
     return await pause(scene, scene.slot())
 
 
-async def pause(scene: Scene, slot: Slot) -> str:
+async def pause(context: Scene, slot: Slot) -> str:
     async with slot.lock:
         name = slot.name
         if not slot.signal(signal.SIGSTOP):
             return "it had just gone"
         try:
-            await scene.wait()
+            await context.wait()
         finally:
             slot.signal(signal.SIGCONT)
         return name
@@ -130,13 +130,13 @@ async def pause(scene: Scene, slot: Slot) -> str:
 # Servers.
 
 
-async def _down(scene: Scene, how: str) -> str:
-    number = scene.server()
-    server = scene.stage.servers[number]
-    async with scene.stage.server_locks[number]:
+async def _down(context: Scene, how: str) -> str:
+    number = context.server()
+    server = context.stage.servers[number]
+    async with context.stage.server_locks[number]:
         try:
             await asyncio.to_thread(server.kill if how == "kill" else lambda: server.stop(how))
-            await scene.wait(scene.seconds / 3)
+            await context.wait(context.seconds / 3)
         finally:
             await asyncio.to_thread(server.start)
     return f"{DATABASES[number]}, {how}"
@@ -154,7 +154,7 @@ async def restart_server(scene: Scene) -> str:
 
 @kind("pause server")
 async def pause_server(scene: Scene) -> str:
-    """Postmaster and backends stand still, in the middle of whatever they do."""
+    """Suspend the postmaster and all backends."""
     number = scene.server()
     async with scene.stage.server_locks[number]:
         with stopped(scene.stage.servers[number]) as processes:
@@ -178,7 +178,7 @@ async def terminate_backends(scene: Scene) -> str:
 
 @kind("no prepared slots")
 async def no_prepared_slots(scene: Scene) -> str:
-    """Somebody else's transactions fill max_prepared_transactions."""
+    """Fill `max_prepared_transactions` with unrelated transactions."""
     number = scene.server()
     prepared: list[str] = []
     async with scene.stage.server_locks[number], await scene.session(number) as session:
@@ -211,23 +211,25 @@ async def locked_table(scene: Scene) -> str:
     return DATABASES[number]
 
 
-# The brokers, where a topic takes part.
+# The brokers, if the run has a topic.
 
 
-async def _broker(scene: Scene, down: Callable[[Broker], object], seconds: float) -> str:
-    """One at a time, and the next when all replicas are in sync: a partition that has no leader
-    for a moment may lose the marker of a transaction for good (KAFKA-20734).
+async def _broker(context: Scene, down: Callable[[Broker], object], seconds: float) -> str:
+    """Disrupt one broker at a time, and wait until all replicas are in sync again.
+
+    A partition that is briefly without a leader may lose a transaction marker permanently
+    (KAFKA-20734).
     """
-    assert scene.stage.brokers is not None
-    broker = scene.draw.choice(scene.stage.brokers.each)
-    async with scene.stage.broker_lock:
+    assert context.stage.brokers is not None
+    broker = context.draw.choice(context.stage.brokers.each)
+    async with context.stage.broker_lock:
         try:
             await asyncio.to_thread(down, broker)
-            await scene.wait(seconds)
+            await context.wait(seconds)
         finally:
             broker.resume()
             await asyncio.to_thread(broker.start)
-            await scene.stage.until_in_sync()
+            await context.stage.until_in_sync()
     return f"number {broker.number}"
 
 
@@ -269,41 +271,41 @@ async def answers_vanish(scene: Scene) -> str:
     return await _one_way(scene, "loses_answers")
 
 
-async def _one_way(scene: Scene, which: str) -> str:
-    number = scene.server()
-    await lose(scene, scene.stage.networks[number], which)
+async def _one_way(context: Scene, which: str) -> str:
+    number = context.server()
+    await lose(context, context.stage.networks[number], which)
     return DATABASES[number]
 
 
-async def lose(scene: Scene, network: Network, which: str) -> None:
-    """Requests or answers vanish for a while."""
+async def lose(context: Scene, network: Network, which: str) -> None:
+    """Drop requests or responses for a while."""
     try:
         setattr(network, which, True)
-        await scene.wait(scene.seconds / 2)
+        await context.wait(context.seconds / 2)
     finally:
         setattr(network, which, False)
         network.cut_broken()
 
 
-async def _on_request(scene: Scene, what: OnRequest) -> str:
-    number = scene.server()
-    part = scene.draw.choice(REQUESTS)
-    met = await meet(scene, scene.stage.networks[number], part, what)
-    return f"{DATABASES[number]}, {met} of {part.decode()}"
+async def _on_request(context: Scene, action: OnRequest) -> str:
+    number = context.server()
+    part = context.draw.choice(REQUESTS)
+    hits = await meet(context, context.stage.networks[number], part, action)
+    return f"{DATABASES[number]}, {hits} of {part.decode()}"
 
 
-async def meet(scene: Scene, network: Network, part: bytes, what: OnRequest) -> int:
-    """A few requests with these bytes meet it, one after another; returns how many."""
-    met = 0
-    for _ in range(scene.draw.randint(1, 4)):
-        rule = Rule(part, what, late=scene.draw.uniform(0.1, scene.seconds / 3))
+async def meet(context: Scene, network: Network, part: bytes, action: OnRequest) -> int:
+    """Apply a fault to a few requests that contain `part`, and return their number."""
+    hits = 0
+    for _ in range(context.draw.randint(1, 4)):
+        rule = Rule(part, action, late=context.draw.uniform(0.1, context.seconds / 3))
         network.rules.append(rule)
         try:
-            met += await scene.wait(2.0, rule.fired)
+            hits += await context.wait(2.0, rule.fired)
         finally:
             if rule in network.rules:
                 network.rules.remove(rule)
-    return met
+    return hits
 
 
 @kind("lose request")
@@ -321,12 +323,12 @@ async def deliver_late(scene: Scene) -> str:
     return await _on_request(scene, OnRequest.DELIVER_LATE)
 
 
-# The log, and people.
+# The log, and operators.
 
 
 @asynccontextmanager
 async def log_held(stage: Stage) -> AsyncIterator[None]:
-    """Keep the lock of the log, or stop its servers, so that nobody can write."""
+    """Block all writes to the log, by holding its lock or pausing its servers."""
     if stage.replicated is not None:
         async with stage.replicated.lock:
             stage.replicated.servers.pause()
@@ -351,7 +353,7 @@ async def log_held(stage: Stage) -> AsyncIterator[None]:
 
 @kind("hold the log")
 async def hold_the_log(scene: Scene) -> str:
-    """A process that was stopped inside its write keeps the log's lock for a while."""
+    """Hold the log's lock, like a process that was stopped during a write."""
     async with log_held(scene.stage):
         await scene.wait(scene.seconds / 2.5)
     return "its lock" if scene.stage.replicated is None else "all of its servers"
@@ -359,6 +361,6 @@ async def hold_the_log(scene: Scene) -> str:
 
 @kind("recover beside")
 async def recover_beside(scene: Scene) -> str:
-    """A person runs `syncpoint recover` in the middle of it."""
+    """Run `syncpoint recover` during the load, as an operator might."""
     code, _ = await scene.stage.command("recover", "--json")
     return f"exit {code}"

@@ -1,8 +1,7 @@
-"""History files: how a client writes one, and what can be read of one afterwards.
+"""Write and read the history files of clients.
 
-A line is on the disk before the operation that it announces begins, and before anything follows
-from the answer that it notes. A process may be killed in the middle of its last line; everything
-else that is missing or torn is damage.
+An invocation is on disk before its operation starts, and an outcome before the client acts on it. A
+kill may tear the last line; any other missing or torn line is damage.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ _decoder: msgspec.json.Decoder[Line] = msgspec.json.Decoder(Line)
 
 
 class HistoryFile:
-    """The one writer of a file; every thread of the process may use it."""
+    """The thread-safe writer of one history file."""
 
     def __init__(self, path: str) -> None:
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
@@ -39,7 +38,7 @@ class HistoryFile:
 
 
 def read(name: str, data: bytes) -> History:
-    """What a file holds. Pure."""
+    """Parse the content of a history file."""
     lines: list[Line] = []
     damage: list[str] = []
     *whole, last = data.split(b"\n")  # the last is empty, or torn by a kill
@@ -74,7 +73,7 @@ class Tail:
         self._offsets: dict[Path, int] = {}
 
     def look(self) -> dict[str, int]:
-        """How often each outcome was told until now, and `invoked`, by all files together."""
+        """Return the counts of invocations and of each outcome so far, over all files."""
         for path in self._folder.glob("*.jsonl"):
             with path.open("rb") as file:
                 file.seek(self._offsets.get(path, 0))

@@ -1,8 +1,8 @@
-"""Whether anything grows over many transactions with a topic: `python -m tests.torture.leaks`.
+"""Check for leaks over many transactions with a topic: `python -m tests.torture.leaks`.
 
-A database and a topic, 20,000 transactions in mode `prepared`, and as many in `last_resource`; a
-tenth of them in each chunk, and a look at the process and at the broker after each. What the first
-chunk leaves is what a service needs; of what comes on top nothing may stay. Exit code 1 if it does.
+It runs 20,000 transactions in each of the modes `prepared` and `last_resource`, in ten chunks, and
+samples the process and the broker after each. The first sample is the baseline. The exit code is 1
+if anything grows beyond it.
 """
 
 from __future__ import annotations
@@ -35,19 +35,19 @@ POOL = 4
 OPEN_STATES = ("Ongoing", "PrepareCommit", "PrepareAbort")
 
 SOCKETS_MAX = MAX_CONNECTIONS + POOL + 8
-"""To the broker, to the database, and a few: second phases, the sweep, the event loop's own."""
+"""Connections to the broker and the database, plus phase two, the sweep and the event loop."""
 TASKS_MAX = MAX_CONNECTIONS + 8
-"""A reader for each connection to the broker, and a few that work as long as a service does."""
+"""One reader per broker connection, plus the service's background tasks."""
 MEMORY_MORE_MB = 8.0
-"""Of a process that does nothing else: what others have left there comes and goes."""
+"""Only meaningful in a dedicated process."""
 OBJECTS_MORE = 1000
-"""What deadlines hold that have been cancelled: an event loop lets go of many of them at once."""
+"""Allows for cancelled timers, which the event loop frees in batches."""
 OBJECTS_EACH = 0.02
 IDS_MORE = 8
 
 
 class Look(msgspec.Struct, frozen=True):
-    """What there is after so many transactions, while none runs."""
+    """Resource usage after a number of transactions, while none is running."""
 
     transactions: int
     memory_mb: float
@@ -59,33 +59,34 @@ class Look(msgspec.Struct, frozen=True):
     prepared: int
     """Transactions that have not ended at the database."""
     remembered: int | None = None
-    """Transactional ids that the broker keeps. To list them takes memory here, so that it is done
-    after the first chunk and the last, when the rest has been seen."""
-
-
-def grown(looks: Sequence[Look], *, is_alone: bool = True) -> list[str]:
-    """What has grown from the first look to the last, in words; nothing when all is well.
-
-    Memory is that of the whole process, and is left out unless the run `is_alone` in it.
+    """Transactional ids known to the broker. Listing them uses memory here, so it is done only
+    after the first and the last chunk, once everything else is sampled.
     """
-    first, last = looks[0], looks[-1]
+
+
+def grown(samples: Sequence[Look], *, is_alone: bool = True) -> list[str]:
+    """Describe everything that grew between the first and the last sample.
+
+    Memory is that of the whole process, so it is checked only if `is_alone`.
+    """
+    first, last = samples[0], samples[-1]
     count = last.transactions - first.transactions
-    wrong = []
+    growth = []
     if is_alone and last.memory_mb - first.memory_mb > MEMORY_MORE_MB:
-        wrong.append(f"memory from {first.memory_mb:.1f} to {last.memory_mb:.1f} MB")
+        growth.append(f"memory from {first.memory_mb:.1f} to {last.memory_mb:.1f} MB")
     if last.objects - first.objects > OBJECTS_EACH * count + OBJECTS_MORE:
-        wrong.append(f"objects from {first.objects} to {last.objects}")
+        growth.append(f"objects from {first.objects} to {last.objects}")
     if last.sockets > max(first.sockets, SOCKETS_MAX):
-        wrong.append(f"sockets from {first.sockets} to {last.sockets}")
+        growth.append(f"sockets from {first.sockets} to {last.sockets}")
     if last.tasks > max(first.tasks, TASKS_MAX):
-        wrong.append(f"tasks from {first.tasks} to {last.tasks}")
+        growth.append(f"tasks from {first.tasks} to {last.tasks}")
     if (last.remembered or 0) > (first.remembered or 0) + IDS_MORE:
-        wrong.append(f"transactional ids from {first.remembered} to {last.remembered}")
+        growth.append(f"transactional ids from {first.remembered} to {last.remembered}")
     if last.open:
-        wrong.append(f"{last.open} transactions are open at the broker")
+        growth.append(f"{last.open} transactions are open at the broker")
     if last.prepared:
-        wrong.append(f"{last.prepared} transactions are prepared in the database")
-    return wrong
+        growth.append(f"{last.prepared} transactions are prepared in the database")
+    return growth
 
 
 async def run(
@@ -98,24 +99,24 @@ async def run(
     clients: int = 32,
     chunks: int = CHUNKS,
 ) -> list[Look]:
-    """Make so many transactions, and look after every chunk of them. Raises if one fails."""
+    """Run the transactions, and return a sample for each chunk."""
     with tempfile.TemporaryDirectory(prefix="syncpoint-leaks-") as folder:
         ledger = PostgreSQL("ledger", url, pool_size=POOL)
         events = Kafka("events", servers, mode=mode)
         coordinator = Coordinator(
             f"sqlite:///{Path(folder) / 'log.db'}", cluster="leaks", participants=[ledger, events]
         )
-        looks = []
+        samples = []
         before, sockets = await ids_in(servers), _sockets()
         async with coordinator:
             for chunk in range(1, chunks + 1):
                 number = transactions // chunks
                 await _chunk(coordinator, ledger, events, topic, number, clients)
-                look = await _look(chunk * number, servers, url, before)
+                sample = await _look(chunk * number, servers, url, before)
                 if chunk in (1, chunks):
-                    look = replace(look, remembered=len(await ids_in(servers) - before))
-                looks.append(replace(look, sockets=look.sockets - sockets))
-        return looks
+                    sample = replace(sample, remembered=len(await ids_in(servers) - before))
+                samples.append(replace(sample, sockets=sample.sockets - sockets))
+        return samples
 
 
 async def _chunk(
@@ -126,12 +127,12 @@ async def _chunk(
     number: int,
     clients: int,
 ) -> None:
-    left = iter(range(number))
+    remaining = iter(range(number))
 
     async def client() -> None:
-        for each in left:
+        for item in remaining:
             async with coordinator.transaction():
-                await events.send(topic, b"%d" % each)
+                await events.send(topic, b"%d" % item)
                 connection = await ledger.connection()
                 await connection.execute(b"INSERT INTO entry DEFAULT VALUES")
 
@@ -141,10 +142,7 @@ async def _chunk(
 
 
 async def _look(transactions: int, servers: str, url: str, before: set[str]) -> Look:
-    """Once the broker has ended what it was told to end, and no task is on its way to its end.
-
-    The ids that were there before are not ours.
-    """
+    """Take a sample once the broker and all tasks have settled, ignoring the ids in `before`."""
     tasks, still_open = -1, {""}
     with suppress(TimeoutError):
         async with asyncio.timeout(SETTLE_SECONDS_MAX):
@@ -178,19 +176,19 @@ def _resident_mb() -> float:
 
 
 def _sockets() -> int:
-    found = 0
-    for each in Path("/proc/self/fd").iterdir():
-        with suppress(OSError):  # the descriptor that lists the others is gone already
-            found += os.readlink(each).startswith("socket:")
-    return found
+    count = 0
+    for item in Path("/proc/self/fd").iterdir():
+        with suppress(OSError):  # the listing's own descriptor is already closed
+            count += os.readlink(item).startswith("socket:")
+    return count
 
 
-def table(looks: Sequence[Look]) -> str:
-    """A line for each look."""
+def table(samples: Sequence[Look]) -> str:
+    """Format the samples as a table."""
     headings = ("transactions", "MB", "objects", "sockets", "tasks", "open", "prepared", "ids")
     lines = ["".join(f"{heading:>13}" for heading in headings)]
-    for each in looks:
-        values = (each.transactions, f"{each.memory_mb:.1f}", *msgspec.structs.astuple(each)[2:])
+    for item in samples:
+        values = (item.transactions, f"{item.memory_mb:.1f}", *msgspec.structs.astuple(item)[2:])
         lines.append("".join(f"{'' if value is None else value:>13}" for value in values))
     return "\n".join(lines)
 
@@ -207,7 +205,7 @@ def main() -> int:
             connection.execute("CREATE TABLE entry (note text)")
         for mode in ("prepared", "last_resource"):
             topic = brokers.create_topic(f"leaks-{mode}", 6)
-            looks = asyncio.run(
+            samples = asyncio.run(
                 run(
                     url,
                     brokers.bootstrap_servers,
@@ -217,9 +215,11 @@ def main() -> int:
                     clients=arguments.clients,
                 )
             )
-            wrong = grown(looks)
-            code = 1 if wrong else code
-            print(f"Mode {mode}\n{table(looks)}\n{'; '.join(wrong) or 'nothing grows'}", flush=True)
+            growth = grown(samples)
+            code = 1 if growth else code
+            print(
+                f"Mode {mode}\n{table(samples)}\n{'; '.join(growth) or 'nothing grows'}", flush=True
+            )
     return code
 
 

@@ -1,4 +1,4 @@
-"""A participant of long running actions in a process of its own: what it did survives a kill.
+"""An LRA participant in a separate process, whose state survives a kill.
 
 `python -m tests.torture.lra_participant PORT FILE`
 """
@@ -27,18 +27,18 @@ def serve(port: int, file: str) -> None:
         await receive()
         headers = dict(scope["headers"])
         action, verb = headers[b"long-running-action"].decode(), scope["path"].strip("/")
-        answer = ""
+        body = ""
         if verb in STATES:
             with database:
                 database.execute(_WRITE, (action, STATES[verb]))
         else:
-            found = database.execute("SELECT state FROM work WHERE action = ?", (action,))
-            answer = {"completed": "Completed", "compensated": "Compensated"}.get(
-                (found.fetchone() or [""])[0], "Active"
+            cursor = database.execute("SELECT state FROM work WHERE action = ?", (action,))
+            body = {"completed": "Completed", "compensated": "Compensated"}.get(
+                (cursor.fetchone() or [""])[0], "Active"
             )
-        length = (b"content-length", str(len(answer)).encode())
+        length = (b"content-length", str(len(body)).encode())
         await send({"type": "http.response.start", "status": 200, "headers": [length]})
-        await send({"type": "http.response.body", "body": answer.encode()})
+        await send({"type": "http.response.body", "body": body.encode()})
 
     uvicorn.run(app, port=port, log_level="warning", lifespan="off", interface="asgi3")
 

@@ -33,7 +33,7 @@ PAUSE_SECONDS = 0.05
 
 
 class Participant:
-    """A process at a port of its own, which is started again after a kill."""
+    """A participant process on a fixed port, which is restarted after a kill."""
 
     def __init__(self, folder: Path, name: str) -> None:
         with closing(socket.create_server(("127.0.0.1", 0))) as listener:
@@ -54,17 +54,17 @@ class Participant:
     @property
     def link(self) -> str:
         relations = ("complete", "compensate", "status")
-        return ", ".join(f'<{self.url}/{each}>; rel="{each}"' for each in relations)
+        return ", ".join(f'<{self.url}/{relation}>; rel="{relation}"' for relation in relations)
 
     def work(self) -> dict[str, tuple[str, int]]:
-        """How each action ended here, and how often that was done."""
+        """Return each action's final state here, and how often it was applied."""
         with closing(sqlite3.connect(self.file)) as database:
             rows = database.execute("SELECT action, state, times FROM work")
             return {action: (state, times) for action, state, times in rows}
 
 
 class Load:
-    """The actions; `wanted` is how each was told to end."""
+    """The workload. `wanted` holds the outcome that was requested for each action."""
 
     def __init__(self, daemons: Replicas, participants: list[Participant], actions: int) -> None:
         self.wanted: dict[str, str] = {}
@@ -81,85 +81,89 @@ class Load:
     async def _work(self) -> None:
         while self._left:
             number = self._left.pop()
-            begun = await self._send("POST", f"{self._daemons.url}/start?ClientID=shop")
-            for each in self._participants:
-                await self._send("PUT", begun.text, {"Link": each.link})
-                await self._send("PUT", f"{each.url}/try", {"Long-Running-Action": begun.text})
+            action = await self._send("POST", f"{self._daemons.url}/start?ClientID=shop")
+            for participant in self._participants:
+                await self._send("PUT", action.text, {"Link": participant.link})
+                await self._send(
+                    "PUT", f"{participant.url}/try", {"Long-Running-Action": action.text}
+                )
             verb, state = ("cancel", "compensated") if number % 3 == 0 else ("close", "completed")
-            await self._send("PUT", f"{begun.text}/{verb}")
-            self.wanted[begun.text] = state
+            await self._send("PUT", f"{action.text}/{verb}")
+            self.wanted[action.text] = state
 
     async def _send(
         self, method: str, url: str, headers: dict[str, str] | None = None
     ) -> httpx.Response:
-        """Until there is an answer: who was asked may just be dead."""
+        """Send a request, retrying while its target is down."""
         async with asyncio.timeout(SECONDS_MAX):
             while True:
                 try:
-                    answer = await self._client.request(method, url, headers=headers)
-                    answer.raise_for_status()
-                    return answer
+                    response = await self._client.request(method, url, headers=headers)
+                    response.raise_for_status()
+                    return response
                 except httpx.TransportError:
                     await asyncio.sleep(PAUSE_SECONDS)
 
     async def settle(self) -> None:
-        """Until no participant has anything to do."""
+        """Wait until no callback is pending."""
         async with asyncio.timeout(SECONDS_MAX):
             while (await self._send("GET", f"{self._daemons.url}/recovery")).json():
                 await asyncio.sleep(PAUSE_SECONDS)
 
     async def statuses(self) -> Counter[str]:
-        """What the coordinator says of all of them."""
-        found = Counter[str]()
+        """Count the workload's actions by their status at the coordinator."""
+        counts = Counter[str]()
         for status in ("Closed", "Cancelled", "Active"):
             listed = await self._send("GET", f"{self._daemons.url}?Status={status}")
-            found[status] = sum(each["lraId"] in self.wanted for each in listed.json())
-        return found
+            counts[status] = sum(entry["lraId"] in self.wanted for entry in listed.json())
+        return counts
 
 
 async def run(folder: Path, actions: int, kills: int, seed: int) -> list[str]:
-    """What was wrong."""
-    chance = random.Random(seed)
+    """Run the workload with kills, and return the violations."""
+    rng = random.Random(seed)
     participants = [Participant(folder, name) for name in ("orders", "stock", "payments")]
-    await asyncio.gather(*(each.start() for each in participants))
+    await asyncio.gather(*(participant.start() for participant in participants))
     try:
         async with replicas(folder, 2) as daemons:
-            load, began = Load(daemons, participants, actions), time.monotonic()
+            load, started = Load(daemons, participants, actions), time.monotonic()
             working = asyncio.create_task(load.run())
             for number in range(1, kills + 1):
                 while len(load.wanted) < number * actions // (kills + 1) and not working.done():
                     await asyncio.sleep(PAUSE_SECONDS)
-                if chance.random() < 0.5:
+                if rng.random() < 0.5:
                     await daemons.kill_one()
                 else:
-                    killed = chance.choice(participants)
+                    killed = rng.choice(participants)
                     await killed.kill()
                     await killed.start()
             await working
             await load.settle()
-            seconds, statuses = time.monotonic() - began, await load.statuses()
+            seconds, statuses = time.monotonic() - started, await load.statuses()
             print(
                 f"{actions:,} actions in {seconds:.0f} s; {daemons.kills} daemons and "
                 f"{kills - daemons.kills} participants were killed; {dict(statuses)}"
             )
             return list(_wrong(load, participants, statuses))
     finally:
-        await asyncio.gather(*(each.kill() for each in participants))
+        await asyncio.gather(*(participant.kill() for participant in participants))
 
 
 def _wrong(load: Load, participants: list[Participant], statuses: Counter[str]) -> list[str]:
-    wrong, repeated = [], 0
-    for each in participants:
-        work = each.work()
+    violations, repeated = [], 0
+    for participant in participants:
+        work = participant.work()
         for action, state in load.wanted.items():
-            found, times = work.get(action, ("nothing", 0))
+            actual, times = work.get(action, ("nothing", 0))
             repeated += times > 1
-            if found != state:
-                wrong.append(f"{action} is {found} at {each.file.stem}, and not {state}")
+            if actual != state:
+                violations.append(
+                    f"{action} is {actual} at {participant.file.stem}, and not {state}"
+                )
     print(f"{repeated} callbacks of {len(participants) * len(load.wanted):,} were repeated")
     if statuses["Closed"] + statuses["Cancelled"] != len(load.wanted):
-        wrong.append(f"{len(load.wanted)} actions ended, and the coordinator says {statuses}")
-    return wrong
+        violations.append(f"{len(load.wanted)} actions ended, and the coordinator says {statuses}")
+    return violations
 
 
 def main() -> int:
@@ -167,11 +171,11 @@ def main() -> int:
     parser.add_argument("--actions", type=int, default=1000)
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--seed", type=int, default=1)
-    asked = parser.parse_args()
+    options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="syncpoint-") as folder:
-        wrong = asyncio.run(run(Path(folder), asked.actions, asked.kills, asked.seed))
-    print("\n".join(wrong[:50]) or "Nothing was wrong.")
-    return int(bool(wrong))
+        violations = asyncio.run(run(Path(folder), options.actions, options.kills, options.seed))
+    print("\n".join(violations[:50]) or "Nothing was wrong.")
+    return int(bool(violations))
 
 
 if __name__ == "__main__":

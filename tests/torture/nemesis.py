@@ -1,7 +1,7 @@
-"""Draws faults, does them, several at once, and writes down each with its times.
+"""Inject random, overlapping faults, and record each with its times.
 
-Which fault comes when, against whom and for how long, follows from the seed alone; what the clients
-were doing at that moment does not. Every kind comes once before any comes again.
+The seed determines each fault's time, target and duration, but not what the clients are doing then.
+Every kind occurs once before any repeats.
 """
 
 from __future__ import annotations
@@ -27,14 +27,14 @@ KINDS = {**faults.KINDS, **cluster_faults.KINDS}
 
 
 def kinds_of(options: Options) -> tuple[str, ...]:
-    """Those that can be done to a run: without a topic there is no broker, for instance."""
+    """Return the faults that apply to a run. Without a topic, for example, there is no broker."""
     missing = () if options.kafka else faults.OF_BROKERS
     without = (*missing, *(() if options.is_replicated else cluster_faults.KINDS))
     return tuple(name for name in KINDS if name not in without)
 
 
 class Nemesis:
-    """`kinds` are the names to draw from."""
+    """Injects faults of the given `kinds`."""
 
     def __init__(self, stage: Stage, kinds: Sequence[str]) -> None:
         self.faults: list[Fault] = []
@@ -48,16 +48,16 @@ class Nemesis:
         self._file = (stage.folder / "faults.jsonl").open("ab", buffering=0)
 
     async def run(self, seconds: float, stop: asyncio.Event) -> None:
-        """Do faults for so long, and until each kind came once, or until `stop`; then heal all."""
-        until = time.monotonic() + seconds
+        """Inject faults for `seconds` and until each kind has occurred, or until `stop`."""
+        deadline = time.monotonic() + seconds
         try:
             while not stop.is_set():
-                left = until - time.monotonic()
-                if left <= 0 and self._count >= len(self._kinds):
+                remaining = deadline - time.monotonic()
+                if remaining <= 0 and self._count >= len(self._kinds):
                     break
                 pause = self._draw.uniform(*self._stage.options.interval)
-                if left > 0:
-                    pause = min(pause, left)
+                if remaining > 0:
+                    pause = min(pause, remaining)
                 try:
                     await asyncio.wait_for(stop.wait(), pause)
                 except TimeoutError:
@@ -79,15 +79,15 @@ class Nemesis:
         self._count += 1
         draw = random.Random(f"{self._stage.options.seed} fault {self._count}")
         seconds = draw.uniform(0.06, 1.0) * self._stage.options.longest
-        scene = Scene(self._stage, draw, seconds, self._healing)
-        task = asyncio.get_running_loop().create_task(self._do(name, scene))
+        context = Scene(self._stage, draw, seconds, self._healing)
+        task = asyncio.get_running_loop().create_task(self._do(name, context))
         self._under_way.add(task)
         task.add_done_callback(self._under_way.discard)
 
-    async def _do(self, name: str, scene: Scene) -> None:
+    async def _do(self, name: str, context: Scene) -> None:
         at, mono, detail, failure = time.time(), time.monotonic(), "", ""
         try:
-            detail = await KINDS[name](scene)
+            detail = await KINDS[name](context)
         except psycopg.Error as error:
             detail = f"not possible just now: {error}"
         except Exception:

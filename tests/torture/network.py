@@ -1,8 +1,8 @@
-"""The wire between the clients and one server, with everything that wires do.
+"""A faulty network between the clients and one server.
 
-Links can be reset; requests or answers can vanish while both ends believe to be connected; and a
-rule waits for the next request that holds certain bytes: it is lost, or its answer is, or it
-arrives late, after its sender has seen the connection break.
+It can reset connections, and silently drop requests or responses. A rule waits for the next request
+with certain bytes, and then loses it, loses its response, or delivers it after the sender has seen
+the connection break.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ class Network:
     def url(self, direct: str) -> str:
         """The same database through this network."""
         parts = urlsplit(direct)
-        who = parts.netloc.rpartition("@")[0]
-        return urlunsplit(parts._replace(netloc=f"{who}@127.0.0.1:{self.port}"))
+        credentials = parts.netloc.rpartition("@")[0]
+        return urlunsplit(parts._replace(netloc=f"{credentials}@127.0.0.1:{self.port}"))
 
     def cut_broken(self) -> None:
         """Reset the links on which something was lost."""
@@ -69,14 +69,14 @@ class Rule:
 
 
 class Link:
-    """One connection of a client and the one to the server that belongs to it."""
+    """A client's connection and the matching connection to the server."""
 
     def __init__(self, network: Network) -> None:
         self.network = network
         self.client = _End(self, self._from_client)
         self.server = _End(self, self._from_server)
         self.is_broken = False
-        """Something was lost on it: the one end does not learn that the other has gone."""
+        """Whether data was dropped, in which case neither end learns that the other has closed."""
         self._is_awaited = False
         self._early: list[bytes] = []
         self._drops_answer = False
@@ -106,7 +106,7 @@ class Link:
         self.server.reset()
 
     def lost(self, end: _End) -> None:
-        """One of the ends is gone: so is the other, unless nobody could tell it."""
+        """Handle a closed end by closing the other, unless the link hides that."""
         other = self.server if end is self.client else self.client
         if end is self.client and self._opening is not None and not self.server.is_open:
             self._opening.cancel()

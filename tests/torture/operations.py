@@ -1,8 +1,7 @@
-"""What a client does, drawn by its seed, and how it is done on both faces.
+"""Random client operations, and their execution through the async and the sync API.
 
-An operation moves money between accounts in one branch or two, and leaves a marker row for every
-change in the same branch. Some are meant to fail: by the work's own will, by a vote against, by
-their deadline, or because their caller is cancelled.
+An operation moves money in one or two branches, and inserts a marker row for each change in the
+same branch. Some are meant to fail: by an exception, a no vote, a timeout or cancellation.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ from syncpoint.postgres import PostgreSQL
 from tests.torture.values import DATABASES, EVENTS, Change
 
 KEY_SECONDS = 3.0
-"""For so long the same few keys are drawn by all clients; they repeat those of the time before."""
+"""All clients use the same few keys for this long, along with those of the previous period."""
 KEYS_AT_A_TIME = 4
 REQUEST_TIMEOUT = 3.0
 
 MOVE = "UPDATE account SET balance = balance + {amount} WHERE id = {account}"
 LOOK = "SELECT sum(balance) FROM account"
 SAME_NAME = "operation"
-"""Of the function that does it on either face: another one would be refused its key."""
+"""Shared by both APIs, because reusing a key from another function is a conflict."""
 REFUSE = "INSERT INTO refused (note) VALUES ('twice'), ('twice')"
 TABLES = """
 CREATE TABLE account (id int PRIMARY KEY, balance bigint NOT NULL CHECK (balance >= 0));
@@ -57,11 +56,11 @@ class MarkerRow(Base):
 
 
 class Unwanted(Exception):
-    """The work's own reason to abort."""
+    """Raised by the transaction's body to abort it."""
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):
-    """One thing to do. `fate` is what is to happen to it of its own, most often nothing."""
+    """One operation. `fate` is its deliberate failure, usually "none"."""
 
     op: str
     changes: tuple[Change, ...]
@@ -83,7 +82,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def how(self) -> str:
-        """For people who read a history."""
+        """A readable description for the history."""
         words = ["session" if self.sessions else "connection"]
         words.append("decorated" if self.decorated else "block")
         words += [name for name in ("joined", "savepoint") if getattr(self, name)]
@@ -102,7 +101,7 @@ def draw_operation(
     blocking: bool,
     kafka: bool = False,
 ) -> Operation:
-    """The next operation of a client; `elapsed` is the seconds since the run began."""
+    """Generate a client's next operation. `elapsed` is the time since the run started."""
     fates = ["none"] * 72 + ["raise"] * 8 + ["doom"] * 4 + ["vote no"] * 6 + ["slow"] * 4
     fates += ["slow"] * 3 if blocking else ["cancel"] * 3
     fate = draw.choice(fates)
@@ -131,7 +130,7 @@ def draw_operation(
 
 
 def _changes(draw: random.Random, accounts: int) -> tuple[tuple[Change, ...], tuple[str, ...]]:
-    """What it moves, and where it only looks. The amounts are zero together."""
+    """Return random changes that sum to zero, and the databases to read only."""
     shape = draw.choices(("two", "wide", "one", "one and look", "look"), (60, 10, 15, 10, 5))[0]
     here, there = draw.sample(DATABASES, 2)
     amount = draw.randint(1, 5)
@@ -151,7 +150,7 @@ def _changes(draw: random.Random, accounts: int) -> tuple[tuple[Change, ...], tu
     return tuple(changes), (there,) if shape == "one and look" else ()
 
 
-# The work itself, in words that both kinds of connection and session understand.
+# Statements shared by connections and sessions.
 
 
 def _marker(operation: Operation, number: int, transaction: str | None) -> dict[str, Any]:
@@ -173,7 +172,7 @@ MARK = (
 
 
 class Topic:
-    """Where operations send a record each, keyed by the account that they take from."""
+    """The topic to which operations send a record, keyed by the debited account."""
 
     def __init__(self, brokers: str, name: str) -> None:
         self.events = Kafka(EVENTS, brokers, request_timeout=REQUEST_TIMEOUT)
@@ -195,7 +194,7 @@ def _record(operation: Operation, transaction: str | None) -> tuple[bytes, bytes
 
 
 class AsyncFace:
-    """Operations on an event loop. `ids` gets the id of each that reads it, while it runs."""
+    """Runs operations on an event loop, and adds the transaction ids that they read to `ids`."""
 
     def __init__(
         self,
@@ -210,7 +209,7 @@ class AsyncFace:
         self._topic = topic
 
     async def run(self, operation: Operation) -> str:
-        """Returns what the transaction returned: the name of the operation that was applied."""
+        """Run an operation, and return the name of the operation that was applied."""
         if operation.fate == "cancel":
             task = asyncio.ensure_future(self._run(operation))
             asyncio.get_running_loop().call_later(operation.after, task.cancel)
@@ -286,7 +285,7 @@ class AsyncFace:
 
 
 class BlockingFace:
-    """The same operations in a thread without an event loop."""
+    """Runs the same operations in a thread without an event loop."""
 
     def __init__(
         self,

@@ -1,14 +1,13 @@
-"""Power cuts: what the log in a file acknowledged is there afterwards.
+"""Check that everything the SQLite log acknowledged survives a power cut.
 
     python -m tests.torture.power --cuts 30 [--controls 10] [--seed 1] [--kind ext4]
 
-Two processes with sixteen proposers each decide on one log; then its file system loses power, comes
-back, and everything that they were answered is looked for, also what former cuts left there. The
-control is the same with `synchronous` OFF or NORMAL, a planted bug: it must lose something, or the
-cuts would be none.
+Two processes with sixteen proposers each write to one log. Its file system then loses power and is
+remounted, and every acknowledgement is verified, including those before earlier cuts. A control run
+with `synchronous` OFF or NORMAL must lose data, which shows that the cuts are real.
 
-Exit code 0: nothing was lost, and the controls did lose. 1: otherwise. 3: this machine cannot do
-it; what is missing is said.
+The exit code is 0 if only the controls lost data, 3 if this machine cannot run the test, and 1
+otherwise.
 """
 
 from __future__ import annotations
@@ -41,17 +40,17 @@ LINES_SHOWN = 5
 
 
 class Answers(msgspec.Struct):
-    """What was acknowledged until now, and what is wrong with that in itself."""
+    """All acknowledgements so far, and the contradictions among them."""
 
     decisions: dict[str, str] = msgspec.field(default_factory=dict)
     names: dict[str, str] = msgspec.field(default_factory=dict)
     wrong: list[str] = msgspec.field(default_factory=list)
 
     def add(self, data: bytes, before: float) -> int:
-        """Take what one process was answered before a moment; returns how many decisions.
+        """Add one process's acknowledgements up to the time `before`, and count its decisions.
 
-        A torn last line is none. What came later is left out: a process goes on for a moment after
-        the cut, which no process does when the power is really gone.
+        A torn last line is ignored. So are later lines: the process runs briefly after the
+        simulated cut, which it could not do after a real one.
         """
         count = 0
         for line in data.decode().split("\n")[:-1]:
@@ -67,7 +66,7 @@ class Answers(msgspec.Struct):
 
 
 class Held(msgspec.Struct, frozen=True):
-    """What a log holds when it is opened again."""
+    """The contents of a log after it is reopened."""
 
     decisions: dict[str, str]
     names: dict[str, str]
@@ -75,7 +74,7 @@ class Held(msgspec.Struct, frozen=True):
 
 
 class Cut(msgspec.Struct, frozen=True):
-    """One power cut: how many answers with a decision came before it, and what is wrong now."""
+    """One power cut: the decisions acknowledged before it, and the violations after it."""
 
     acknowledged: int
     known: int
@@ -103,23 +102,23 @@ async def held_by(path: Path, names: list[str]) -> Held:
 
 
 def compare(answers: Answers, held: Held) -> list[str]:
-    """What does not stand as it was acknowledged. Pure."""
+    """Return the acknowledgements that the log's contents contradict."""
     wrong = list(answers.wrong)
-    for kind, told, found in (
+    for kind, acknowledged_values, actual in (
         ("decision of", answers.decisions, held.decisions),
         ("name under", answers.names, held.names),
     ):
-        for name, value in told.items():
-            if found.get(name) != value:
-                stands = found.get(name, "nothing")
-                wrong.append(f"the {kind} {name} was acknowledged as {value}: {stands} stands")
+        for name, value in acknowledged_values.items():
+            if actual.get(name) != value:
+                stored = actual.get(name, "nothing")
+                wrong.append(f"the {kind} {name} was acknowledged as {value}: {stored} stands")
     if held.integrity != "ok":
         wrong.append(f"integrity_check says {held.integrity}")
     return wrong
 
 
 class Place:
-    """A disk with a log on it, which is cut again and again."""
+    """A log on a disk whose power is cut repeatedly."""
 
     def __init__(self, disk: Disk, folder: Path, synchronous: str, draw: random.Random) -> None:
         self._disk = disk
@@ -131,10 +130,10 @@ class Place:
         self._log = disk.place / "syncpoint.db"
 
     def cut(self) -> Cut:
-        """Let two processes work for a while, cut the power, and see what is there."""
+        """Let two processes write for a while, cut the power, and check the log."""
         self._count += 1
         files = [self._folder / f"answers-{self._count}-{name}" for name in ("one", "two")]
-        asyncio.run(held_by(self._log, []))  # the file is there, as that of a running service
+        asyncio.run(held_by(self._log, []))  # create the file first, as in a running service
         first = str(self._count * 1_000_000)
         processes = [self._start(path, first) for path in files]
         try:
@@ -164,10 +163,10 @@ class Place:
         return subprocess.Popen([*module, *arguments], cwd=ROOT, stderr=subprocess.DEVNULL)
 
     def _wait_for(self, files: list[Path]) -> None:
-        """Both work."""
-        give_up = time.monotonic() + START_SECONDS_MAX
+        """Wait until both processes are writing."""
+        deadline = time.monotonic() + START_SECONDS_MAX
         while not all(path.exists() and path.stat().st_size for path in files):
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 raise RuntimeError("the processes that were to write the log did not start")
             time.sleep(0.01)
 
@@ -193,17 +192,17 @@ class Series(msgspec.Struct, frozen=True):
 
 
 def run_series(kind: str, synchronous: str, cuts: int, seed: int) -> Series:
-    """A fresh disk for every few cuts; a control gets one for each, since it loses everything."""
+    """Run the cuts, with a new disk every few cuts. A control needs a new disk for each."""
     draw = random.Random(f"{seed} {kind} {synchronous}")
-    each = CUTS_A_DISK if synchronous == "FULL" else 1
+    cuts_per_disk = CUTS_A_DISK if synchronous == "FULL" else 1
     done: list[Cut] = []
     while len(done) < cuts:
         with tempfile.TemporaryDirectory(prefix="syncpoint-power-") as name:
             folder = Path(name)
             with Disk(kind, folder) as disk:
-                place = Place(disk, folder, synchronous, draw)
-                for _ in range(min(each, cuts - len(done))):
-                    done.append(place.cut())
+                power_run = Place(disk, folder, synchronous, draw)
+                for _ in range(min(cuts_per_disk, cuts - len(done))):
+                    done.append(power_run.cut())
                     _tell(kind, synchronous, len(done), done[-1])
     return Series(kind, synchronous, tuple(done))
 
@@ -233,24 +232,24 @@ def main() -> int:
     except CannotHere as reason:
         print(f"power cuts cannot be tried here: {reason}", file=sys.stderr)
         return EXIT_CANNOT
-    found: list[Series] = []
+    all_series: list[Series] = []
     for kind in kinds:
-        found.append(run_series(kind, "FULL", arguments.cuts, arguments.seed))
+        all_series.append(run_series(kind, "FULL", arguments.cuts, arguments.seed))
         for number, planted in enumerate(("OFF", "NORMAL")):
             controls = (arguments.controls + 1 - number) // 2
-            found.append(run_series(kind, planted, controls, arguments.seed))
-    return conclude([series for series in found if series.cuts])
+            all_series.append(run_series(kind, planted, controls, arguments.seed))
+    return conclude([series for series in all_series if series.cuts])
 
 
-def conclude(found: list[Series]) -> int:
+def conclude(all_series: list[Series]) -> int:
     """Print the table; returns the exit code."""
     print("\n| file system | synchronous | cuts | answers | cuts with losses | losses |")
     print("|---|---|---|---|---|---|")
-    for series in found:
+    for series in all_series:
         print(series.row)
-    lost = [series for series in found if series.synchronous == "FULL" and series.bad]
-    real = {series.kind for series in found if series.synchronous != "FULL" and series.bad}
-    unreal = {series.kind for series in found} - real
+    lost = [series for series in all_series if series.synchronous == "FULL" and series.bad]
+    real = {series.kind for series in all_series if series.synchronous != "FULL" and series.bad}
+    unreal = {series.kind for series in all_series} - real
     if lost:
         print("acknowledged decisions were lost")
     if unreal:

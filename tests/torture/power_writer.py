@@ -1,11 +1,10 @@
-"""A process that decides as fast as it can, until it is killed.
+"""A process that proposes decisions as fast as it can, until it is killed.
 
     python -m tests.torture.power_writer LOG ACKNOWLEDGED SYNCHRONOUS FIRST NAME
 
-Several proposers share the log. What each was answered goes to the file ACKNOWLEDGED, which is on
-another file system: a line an answer, with the monotonic time at which it was there. Two such
-processes with the same FIRST propose different decisions under the same ids.
-SYNCHRONOUS is FULL, as it has to be, or the control's planted bug.
+Several proposers share the log. Each result is appended, with its monotonic time, to the file
+ACKNOWLEDGED on another file system. Two processes with the same FIRST propose different decisions
+for the same ids. SYNCHRONOUS is FULL, or a weaker setting for a control run.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from tests.crash.sqlite_process import MEMBER, commit, decision_of, shown, trans
 
 PROPOSERS = 16
 NEAR = 64
-"""How far the order of two processes may differ: so both meet most ids at about the same time."""
+"""The window in which ids are shuffled, so that both processes reach an id at similar times."""
 
 
 def plant(synchronous: str) -> None:
@@ -46,36 +45,36 @@ def plant(synchronous: str) -> None:
     vars(file)["open_file"] = without_durability
 
 
-def numbers(first: int, draw: random.Random) -> Iterator[int]:
+def numbers(first: int, rng: random.Random) -> Iterator[int]:
     """All numbers from the first on, nearly in order."""
     while True:
         near = list(range(first, first + NEAR))
-        draw.shuffle(near)
+        rng.shuffle(near)
         yield from near
         first += NEAR
 
 
-def note(answers: int, what: str) -> None:
-    os.write(answers, f"{time.monotonic():.6f} {what}\n".encode())
+def note(answers: int, line: str) -> None:
+    os.write(answers, f"{time.monotonic():.6f} {line}\n".encode())
 
 
 async def propose(
-    log: SQLiteLog, identity: LogIdentity, left: Iterator[int], name: str, answers: int
+    log: SQLiteLog, identity: LogIdentity, remaining: Iterator[int], name: str, answers: int
 ) -> None:
-    draw = random.Random(f"{name} {os.getpid()}")
-    for number in left:
+    rng = random.Random(f"{name} {os.getpid()}")
+    for number in remaining:
         transaction = transaction_id(identity, number)
         claim = Claim("key", f"order {number}")
-        if draw.random() < 0.2:
+        if rng.random() < 0.2:
             state = await log.name_attempt(claim, KeyAttempt(transaction, 1, MEMBER), None)
             if state.attempt is not None:
                 note(answers, f"name {claim.key} {state.attempt.transaction}")
-        aborts = draw.random() < 0.5
+        aborts = rng.random() < 0.5
         decision = ABORT if aborts else commit(identity.id, transaction, name)
-        claims = (claim,) if draw.random() < 0.2 else ()
-        proposal = Proposal(transaction, decision, claims, attachment=b"x" * draw.randrange(2000))
-        told = shown(decision_of(await log.propose(proposal)))
-        note(answers, f"decision {transaction} {told}")
+        claims = (claim,) if rng.random() < 0.2 else ()
+        proposal = Proposal(transaction, decision, claims, attachment=b"x" * rng.randrange(2000))
+        result = shown(decision_of(await log.propose(proposal)))
+        note(answers, f"decision {transaction} {result}")
 
 
 async def main(path: str, answers_path: str, synchronous: str, first: str, name: str) -> None:
@@ -84,14 +83,14 @@ async def main(path: str, answers_path: str, synchronous: str, first: str, name:
     answers = os.open(answers_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     log = SQLiteLog(path)
     identity = await log.open()
-    left = numbers(int(first), random.Random(name))
+    remaining = numbers(int(first), random.Random(name))
     try:
         async with asyncio.TaskGroup() as group:
             for _ in range(PROPOSERS):
-                group.create_task(propose(log, identity, left, name, answers))
+                group.create_task(propose(log, identity, remaining, name, answers))
     except* LogUnavailable as errors:
         note(answers, f"unavailable {errors.exceptions[0]}")
-    await asyncio.Event().wait()  # with its files open, as a process that was cut has them
+    await asyncio.Event().wait()  # keep the files open, as a process does during a cut
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The log in three servers of a store, each behind a network of its own."""
+"""A log on three servers of a store, each behind its own faulty network."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from tests.torture.network import Network
 
 PREFIX = "torture"
 RECORDS = {"paxos": b"record/".hex().encode()}
-"""What is in each request that records a decision, where it is not its key as it stands."""
+"""The bytes that identify a proposal, for stores that encode its key."""
 
 
 class Replicated:
-    """`lock` is held by who takes some of them away, so that no more are missing than is meant."""
+    """A replicated log. A fault holds `lock` while servers are down, to limit their number."""
 
     def __init__(self, store: str) -> None:
         self.servers = CLUSTERS[store](MEMBERS)
@@ -23,7 +23,7 @@ class Replicated:
 
     async def start(self) -> None:
         await asyncio.to_thread(self.servers.start)
-        self.networks = tuple(Network(each.port) for each in self.servers.each)
+        self.networks = tuple(Network(node.port) for node in self.servers.each)
         for network in self.networks:
             await network.open()
 
@@ -34,7 +34,7 @@ class Replicated:
 
     @property
     def url(self) -> str:
-        """By the networks."""
+        """The log's URL through the faulty networks."""
         url = self.direct
         for server, network in zip(self.servers.each, self.networks, strict=True):
             url = url.replace(server.address, f"127.0.0.1:{network.port}")

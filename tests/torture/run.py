@@ -1,4 +1,4 @@
-"""A whole run: start everything, torture it, heal it, recover, look at what is there, judge it."""
+"""One torture run: start the environment, inject faults, heal, recover, collect and check."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.torture.values import DATABASES, Asked, Evidence, Invoked, Options, T
 PROGRESS_SECONDS = 5.0
 CALM_SECONDS_MAX = 20.0
 CALM_COMMITS_EACH = 5
-"""So many commits a process are waited for when the faults are over, before it is stopped."""
+"""The commits per process to wait for after the faults, before stopping the clients."""
 RECOVERY_SECONDS_MAX = 30
 WAITING_SECONDS_MAX = 4.0
 
@@ -35,14 +35,14 @@ Say = Callable[[str], None]
 async def torture(
     options: Options,
     folder: Path,
-    say: Say,
+    report_line: Say,
     *,
     kinds: Sequence[str] | None = None,
     stop: asyncio.Event | None = None,
 ) -> None:
-    """Leaves everything that `judge` needs in the folder. `stop` ends the faults early.
+    """Run the torture, leaving the evidence in `folder`. `stop` ends the faults early.
 
-    `kinds` are the faults to draw from, all that there are unless they are given.
+    `kinds` restricts the faults; by default all applicable ones occur.
     """
     stop = stop or asyncio.Event()
     async with Stage(options, folder) as stage:
@@ -51,21 +51,23 @@ async def torture(
         try:
             nemesis = Nemesis(stage, kinds or kinds_of(options))
             tail = Tail(folder / "history")
-            telling = asyncio.create_task(_keep_telling(stage, nemesis, tail, say))
+            progress = asyncio.create_task(_keep_telling(stage, nemesis, tail, report_line))
             try:
                 await _commits(stage, tail, each=1)
                 await nemesis.run(options.seconds, stop)
             finally:
-                telling.cancel()
-            await _end(stage, observer, tail, say)
+                progress.cancel()
+            await _end(stage, observer, tail, report_line)
         finally:
             await observer.close()
 
 
-async def _end(stage: Stage, observer: Observer, tail: Tail, say: Say) -> None:
-    say("the faults are over: the clients go on for a while")
+async def _end(stage: Stage, observer: Observer, tail: Tail, report_line: Say) -> None:
+    report_line("the faults are over: the clients go on for a while")
     calm = await _commits(stage, tail, each=CALM_COMMITS_EACH)
-    say(f"{calm} commits in calm; half of the processes are stopped, then the others killed")
+    report_line(
+        f"{calm} commits in calm; half of the processes are stopped, then the others killed"
+    )
     close_seconds = await _end_clients(stage)
     code, output = await stage.command("recover", "--wait", str(RECOVERY_SECONDS_MAX), "--json")
     await asyncio.gather(*(daemon.end(signal.SIGTERM) for daemon in stage.daemons))
@@ -85,36 +87,35 @@ async def _end(stage: Stage, observer: Observer, tail: Tail, say: Say) -> None:
 
 
 async def _commits(stage: Stage, tail: Tail, *, each: int) -> int:
-    """Wait until so many more commits a process were told; returns how many were, in a while."""
+    """Wait for `each` more commits per process, with a timeout, and return the total number."""
     before = tail.look().get("committed", 0)
-    give_up = time.monotonic() + CALM_SECONDS_MAX
+    deadline = time.monotonic() + CALM_SECONDS_MAX
     while True:
         done = tail.look().get("committed", 0) - before
-        if done >= each * len(stage.slots) or time.monotonic() > give_up:
+        if done >= each * len(stage.slots) or time.monotonic() > deadline:
             return done
         await asyncio.sleep(0.1)
 
 
 async def _end_clients(stage: Stage) -> float:
-    """Stop half of the processes in order; then kill the others while their branches wait.
+    """Stop half of the processes gracefully, and kill the others while they have prepared branches.
 
-    So `syncpoint recover` has something to do for certain. Returns how many seconds the slowest of
-    the first took to end.
+    This guarantees work for `syncpoint recover`. Return the longest graceful shutdown in seconds.
     """
     half = random.Random(f"{stage.options.seed} end").sample(stage.slots, len(stage.slots) // 2)
-    began = time.monotonic()
+    started = time.monotonic()
     await asyncio.gather(*(slot.end(signal.SIGTERM) for slot in half))
-    close_seconds = time.monotonic() - began
+    close_seconds = time.monotonic() - started
     async with log_held(stage):
-        give_up = time.monotonic() + WAITING_SECONDS_MAX
-        while await _prepared(stage) < len(stage.slots) and time.monotonic() < give_up:
+        deadline = time.monotonic() + WAITING_SECONDS_MAX
+        while await _prepared(stage) < len(stage.slots) and time.monotonic() < deadline:
             await asyncio.sleep(0.1)
         await asyncio.gather(*(slot.end(signal.SIGKILL) for slot in stage.slots))
     return close_seconds
 
 
 async def _prepared(stage: Stage) -> int:
-    """How many branches are prepared, but for those of strangers."""
+    """Count the prepared branches, except the foreign ones."""
     count = -len(stage.planted)
     for number in range(len(DATABASES)):
         url = stage.direct(number)
@@ -124,24 +125,26 @@ async def _prepared(stage: Stage) -> int:
     return count
 
 
-async def _keep_telling(stage: Stage, nemesis: Nemesis, tail: Tail, say: Say) -> None:
+async def _keep_telling(stage: Stage, nemesis: Nemesis, tail: Tail, report_line: Say) -> None:
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
         counts = await asyncio.to_thread(tail.look)
         since = round(time.monotonic() - stage.epoch)
         faults = nemesis.counts()
-        say(
+        report_line(
             f"{since // 60:02}:{since % 60:02}  {counts.get('invoked', 0)} operations: "
             f"{_outcomes(counts)}; {faults.total()} faults of {len(faults)} kinds"
         )
 
 
 def _outcomes(counts: dict[str, int]) -> str:
-    return ", ".join(f"{counts[each]} {each}" for each in sorted(counts) if each != "invoked")
+    return ", ".join(
+        f"{counts[outcome]} {outcome}" for outcome in sorted(counts) if outcome != "invoked"
+    )
 
 
 class Judgement(msgspec.Struct, frozen=True):
-    """What the checker found, and what the run consisted of."""
+    """The violations and the statistics of a run."""
 
     violations: tuple[Violation, ...]
     operations: int
@@ -157,7 +160,7 @@ class Judgement(msgspec.Struct, frozen=True):
 
     @property
     def seen(self) -> str:
-        """In a few lines."""
+        """A short summary of the run."""
         faults = ", ".join(f"{count} {kind}" for kind, count in sorted(self.faults.items()))
         long = " (too long: I5 was not checked)" if self.longest_gap > GAP_SECONDS_MAX else ""
         return (
@@ -193,11 +196,11 @@ def judge(folder: Path) -> Judgement:
 
 
 def outcomes_of(evidence: Evidence) -> Counter[str]:
-    """What callers were told; who was killed before it was told anything counts as `cut off`."""
+    """Count the outcomes that callers saw. An operation without one counts as `cut off`."""
     outcomes: Counter[str] = Counter()
     for history in evidence.histories:
-        asked = {line.op for line in history.lines if isinstance(line, Invoked)}
-        told = {line.op: line.outcome for line in history.lines if isinstance(line, Told)}
-        outcomes.update(told.values())
-        outcomes["cut off"] += len(asked - told.keys())
+        invoked = {line.op for line in history.lines if isinstance(line, Invoked)}
+        results = {line.op: line.outcome for line in history.lines if isinstance(line, Told)}
+        outcomes.update(results.values())
+        outcomes["cut off"] += len(invoked - results.keys())
     return outcomes

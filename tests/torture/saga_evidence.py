@@ -1,4 +1,4 @@
-"""What a torture of sagas leaves, and what must be true of it: values in, values out."""
+"""The evidence of a saga torture run, and pure checks of it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.crash.saga_shop import ONCE, Effects
 
 
 class Kill(msgspec.Struct, frozen=True):
-    """A process that was killed: its place among the others, its name as a member, and when."""
+    """A killed process: its slot, its member id, and the time of the kill."""
 
     slot: int
     member: str
@@ -21,9 +21,9 @@ class Kill(msgspec.Struct, frozen=True):
 class Order(msgspec.Struct, frozen=True):
     """One saga at the end of a run.
 
-    `states` are all that its callers were told; `state` is what stands, None for one that has not
-    ended or is not there. `since_kill_ms` is the time from the last kill of a process that was at
-    work on it to its end; None if it was never interrupted. `took_ms` is all of it.
+    `states` are the outcomes that its callers saw. `state` is the recorded one, or None if the saga
+    is unfinished or missing. `since_kill_ms` is the time from its last interruption to its end, or
+    None if it was never interrupted. `took_ms` is its total duration.
     """
 
     name: str
@@ -36,34 +36,38 @@ class Order(msgspec.Struct, frozen=True):
 
 
 def check(orders: Iterable[Order]) -> list[str]:
-    """All that is wrong, in words."""
-    wrong = []
+    """Return all violations."""
+    violations = []
     for order in orders:
-        wanted = SagaState.COMPENSATED if order.is_declined else SagaState.COMPLETED
-        if order.state is not wanted:
-            wrong.append(f"{order.name} has not ended as {wanted}: {order.state or 'it runs'}")
+        expected = SagaState.COMPENSATED if order.is_declined else SagaState.COMPLETED
+        if order.state is not expected:
+            violations.append(
+                f"{order.name} has not ended as {expected}: {order.state or 'it runs'}"
+            )
         if not order.states:
-            wrong.append(f"{order.name}: no caller was told of its end")
+            violations.append(f"{order.name}: no caller was told of its end")
         if set(order.states) - {order.state}:
-            told = ", ".join(order.states)
-            wrong.append(f"{order.name}: callers were told {told}, and {order.state} stands")
-        found = order.effects.wrong(completed=not order.is_declined)
-        wrong += [f"{order.name}: {each}" for each in found]
-    return wrong
+            reported = ", ".join(order.states)
+            violations.append(
+                f"{order.name}: callers were told {reported}, and {order.state} stands"
+            )
+        errors = order.effects.wrong(completed=not order.is_declined)
+        violations += [f"{order.name}: {error}" for error in errors]
+    return violations
 
 
 def doubled(orders: Iterable[Order]) -> int:
-    """How many effects of plain steps and compensations happened once more than needed."""
+    """Count the redundant executions of plain steps and compensations."""
     return sum(
         count - 1
         for order in orders
-        for (_, what), count in order.effects.times.items()
-        if what not in ONCE
+        for (_, step), count in order.effects.times.items()
+        if step not in ONCE
     )
 
 
 def end_of(entries: Iterable[JournalEntry]) -> tuple[SagaState, int] | None:
-    """The last event of a journal, and when that was written."""
+    """Return a journal's final state and the time at which it was written, if any."""
     for entry in entries:
         for event in entry.events:
             if isinstance(event, SagaFinished):
@@ -74,9 +78,9 @@ def end_of(entries: Iterable[JournalEntry]) -> tuple[SagaState, int] | None:
 def since_kill_ms(
     slot: int, began_ms: int, entries: Sequence[JournalEntry], kills: Sequence[Kill]
 ) -> float | None:
-    """See `Order`, for a saga that was started from this slot.
+    """Compute `Order.since_kill_ms` for a saga that was started from this slot.
 
-    Who has started it is at work on it before the journal has an owner.
+    The starting process counts as its owner until the journal names one.
     """
     end = end_of(entries)
     if end is None:

@@ -2,11 +2,10 @@
 
     make torture-sagas SAGAS=10000 KILLS=200
 
-Two PostgreSQL servers, a log in a file, and some processes that place orders: each is a saga of
-plain, barrier and transactional steps, and every third is declined and goes back. Every so many
-orders one of the processes is killed with `kill -9`, and another takes its place. At the end each
-saga must have ended as it should, as its callers were told, with the effects that
-`tests.crash.saga_shop` counts in the databases. Exit code 1 if one has not.
+Several processes place orders on two PostgreSQL servers and a SQLite log. Each order is a saga of
+plain, barrier and transactional steps, and every third is declined and compensated. Processes are
+regularly killed with SIGKILL and replaced. The exit code is 1 unless every saga ends in the
+expected state, as reported to its callers, with the effects that `tests.crash.saga_shop` checks.
 """
 
 from __future__ import annotations
@@ -41,23 +40,23 @@ BAR_SECONDS = 3.0
 
 
 class Load(msgspec.Struct, frozen=True):
-    """How much is done, and how often somebody is killed."""
+    """The size of the workload and the number of kills."""
 
     sagas: int
     kills: int
     processes: int = 4
     at_once: int = 8
-    """Orders of each process."""
+    """Concurrent orders per process."""
     seed: int = 1
 
 
 class Crowd:
-    """The processes, and what they have said."""
+    """The worker processes and the outcomes that they reported."""
 
-    def __init__(self, place: Place, log: str, load: Load) -> None:
+    def __init__(self, harness: Place, log: str, load: Load) -> None:
         self.told: dict[str, list[SagaState]] = {}
         self.kills: list[Kill] = []
-        self._place = place
+        self._place = harness
         self._log = log
         self._load = load
         self._random = random.Random(load.seed)
@@ -67,7 +66,7 @@ class Crowd:
         self._idle = 0
 
     async def run(self) -> None:
-        """Until every order was told to its caller, and everybody has been killed that is to be."""
+        """Run until every order has an outcome and all kills have happened."""
         async with asyncio.TaskGroup() as group:
             for slot in range(self._load.processes):
                 group.create_task(self._fill(slot))
@@ -78,7 +77,7 @@ class Crowd:
         return self._idle == self._load.processes
 
     async def _fill(self, slot: int) -> None:
-        """One process after the other, until one has nothing left to do."""
+        """Keep a slot's process running, until one has no orders left."""
         share = range(slot, self._load.sagas, self._load.processes)
         orders = [f"order-{slot}-{number}" for number in share]
         while True:
@@ -86,7 +85,7 @@ class Crowd:
                 Plan(
                     role="orders",
                     log=self._log,
-                    many=tuple(each for each in orders if each not in self.told),
+                    many=tuple(name for name in orders if name not in self.told),
                     occurrence=self._load.at_once,
                     **self._place.direct,
                 )
@@ -102,7 +101,7 @@ class Crowd:
         assert code == 0 or process in self._killed, self._place.nursery.errors()
 
     async def _hear(self, slot: int, process: Process) -> bool:
-        """Hear a process to its end, or until it is idle, which is True."""
+        """Read a process's output. Return True if it became idle, and False if it was killed."""
         while (line := await process.line()) is not None:
             word, *rest = line.split()
             async with self._progress:
@@ -111,7 +110,7 @@ class Crowd:
                 elif word == "open":
                     self._at_work[slot] = process
                 self._progress.notify_all()
-            await asyncio.sleep(0)  # whoever waits for this line acts before the next one
+            await asyncio.sleep(0)  # let waiters react to this line before the next one
             if word == "idle":
                 self._at_work.pop(slot, None)
                 return True
@@ -134,23 +133,23 @@ class Crowd:
                 self.kills.append(Kill(slot, process.said("open")[0], time.time() * 1000))
 
 
-async def run(serve_config: Place, load: Load) -> tuple[list[Order], list[Kill]]:
-    """All orders as they are at the end, and who was killed."""
-    log = f"sqlite:///{serve_config.folder}/sagas-{load.seed}.db"
-    for url in serve_config.direct.values():
+async def run(place: Place, load: Load) -> tuple[list[Order], list[Kill]]:
+    """Run the workload, and return the final orders and the kills."""
+    log = f"sqlite:///{place.folder}/sagas-{load.seed}.db"
+    for url in place.direct.values():
         query(url, "DROP TABLE IF EXISTS effect")
         query(url, EFFECTS)
-    shop = Shop(log, **serve_config.direct)
+    shop = Shop(log, **place.direct)
     async with shop.coordinator:
         await shop.accounts.barriers.create()
-    crowd = Crowd(serve_config, log, load)
-    await crowd.run()
-    return await _orders(serve_config, shop.coordinator, crowd), crowd.kills
+    workers = Crowd(place, log, load)
+    await workers.run()
+    return await _orders(place, shop.coordinator, workers), workers.kills
 
 
-async def _orders(place: Place, coordinator: Coordinator, crowd: Crowd) -> list[Order]:
-    effects = read_effects(place.direct)
-    found = []
+async def _orders(harness: Place, coordinator: Coordinator, workers: Crowd) -> list[Order]:
+    effects = read_effects(harness.direct)
+    orders = []
     async with open_journals(coordinator) as sagas:
         after = None
         while True:
@@ -160,14 +159,14 @@ async def _orders(place: Place, coordinator: Coordinator, crowd: Crowd) -> list[
                 entries = await sagas.entries(run)
                 end, slot = end_of(entries), int(name.split("-")[1])
                 began_ms = id_time_ms(TransactionId(run.start.run))
-                found.append(
+                orders.append(
                     Order(
                         name,
                         is_declined(name),
-                        tuple(crowd.told.pop(name, ())),
+                        tuple(workers.told.pop(name, ())),
                         end[0] if end else None,
                         effects.pop(name, Effects.none()),
-                        since_kill_ms(slot, began_ms, entries, crowd.kills),
+                        since_kill_ms(slot, began_ms, entries, workers.kills),
                         end[1] - began_ms if end else 0.0,
                     )
                 )
@@ -175,21 +174,21 @@ async def _orders(place: Place, coordinator: Coordinator, crowd: Crowd) -> list[
             if after is None:
                 break
     lost = [
-        Order(name, is_declined(name), tuple(crowd.told.get(name, ())), None, Effects.none())
-        for name in crowd.told.keys() | effects.keys()
+        Order(name, is_declined(name), tuple(workers.told.get(name, ())), None, Effects.none())
+        for name in workers.told.keys() | effects.keys()
     ]
-    return found + lost
+    return orders + lost
 
 
 def summary(orders: Sequence[Order], kills: Sequence[Kill], seconds: float) -> str:
-    """What there was to be seen, for people."""
-    back = sum(order.state is SagaState.COMPENSATED for order in orders)
+    """Return a readable summary of the run."""
+    compensated = sum(order.state is SagaState.COMPENSATED for order in orders)
     interrupted = sorted(o.since_kill_ms / 1000 for o in orders if o.since_kill_ms is not None)
     others = [order.took_ms / 1000 for order in orders if order.since_kill_ms is None]
     twice = doubled(orders)
     lines = [
         f"{len(orders):,} sagas in {seconds:.0f} s, {len(orders) / seconds:.0f} a second; "
-        f"{back:,} went back",
+        f"{compensated:,} went back",
         f"{len(kills)} kills interrupted {len(interrupted):,} sagas",
     ]
     if interrupted:
@@ -216,15 +215,15 @@ def main() -> int:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
         servers = stack.enter_context(two_servers())
-        place = Place(servers, stack.enter_context(Nursery(folder)), folder)
-        began = time.monotonic()
-        orders, kills = asyncio.run(run(place, load))
-        wrong = check(orders)
+        harness = Place(servers, stack.enter_context(Nursery(folder)), folder)
+        started = time.monotonic()
+        orders, kills = asyncio.run(run(harness, load))
+        violations = check(orders)
         if len(orders) != load.sagas:
-            wrong.append(f"{len(orders)} sagas are there of {load.sagas}")
-        print(summary(orders, kills, time.monotonic() - began))
-        print("\n".join(wrong[:50]) or "Nothing was wrong.")
-        return int(bool(wrong))
+            violations.append(f"{len(orders)} sagas are there of {load.sagas}")
+        print(summary(orders, kills, time.monotonic() - started))
+        print("\n".join(violations[:50]) or "Nothing was wrong.")
+        return int(bool(violations))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The processes of a run: clients, and daemons where there are some."""
+"""The client and daemon processes of a run."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _HEAD_BYTES = 16_384
 
 
 class Slot(ABC):
-    """When its process is killed or ends, the next one takes its place."""
+    """A process that is replaced whenever it exits or is killed."""
 
     kind: str
     has_history = True
@@ -34,7 +34,7 @@ class Slot(ABC):
     def __init__(self, stage: Stage, number: int) -> None:
         self.number = number
         self.lock = asyncio.Lock()
-        """Held by who kills or pauses it."""
+        """Held by a fault while it kills or pauses the process."""
         self.name = ""
         self._stage = stage
         self._count = 0
@@ -72,21 +72,21 @@ class Slot(ABC):
 
     @abstractmethod
     def _command(self) -> Sequence[str]:
-        """A module and its arguments."""
+        """Return the module to run and its arguments."""
 
     @property
     def output(self) -> Path:
-        """What the process logs."""
+        """The log file of the current process."""
         return self._stage.folder / "clients" / f"{self.name}.log"
 
     def signal(self, number: signal.Signals) -> bool:
-        """False if the process has just gone."""
+        """Send a signal. Return False if the process has just exited."""
         process = self._process
         if process is None or process.returncode is not None:
             return False
         self._sent.add(number)
-        # Not by `process.send_signal`: it looks first whether the process has ended, and asyncio
-        # would then never learn how.
+        # `process.send_signal` would reap an exited process, and asyncio would never get its exit
+        # code.
         try:
             os.kill(process.pid, number)
         except ProcessLookupError:
@@ -94,7 +94,7 @@ class Slot(ABC):
         return True
 
     async def end(self, how: signal.Signals, seconds: float = 30.0) -> None:
-        """End it for good, killing it after `seconds`; then its history has no end."""
+        """Stop the process permanently, and kill it if that takes more than `seconds`."""
         self._ends_by = how
         if self._running is None:
             return
@@ -106,7 +106,7 @@ class Slot(ABC):
 
 
 class ClientSlot(Slot):
-    """Of a process with a few clients."""
+    """The slot of a process with several clients."""
 
     kind = "client"
 
@@ -128,15 +128,15 @@ class ClientSlot(Slot):
         return "tests.torture.client", msgspec.json.encode(plan).decode()
 
     def member(self) -> str:
-        """Under which name its coordinator is a member; empty until it is one."""
+        """Return the coordinator's member id, or an empty string until it has opened."""
         with suppress(FileNotFoundError), self.output.open("rb") as output:
-            found = _MEMBER.search(output.read(_HEAD_BYTES))
-            return "" if found is None else found[1].decode()
+            match = _MEMBER.search(output.read(_HEAD_BYTES))
+            return "" if match is None else match[1].decode()
         return ""
 
 
 class DaemonSlot(Slot):
-    """Of a `syncpoint serve`."""
+    """The slot of a `syncpoint serve` process."""
 
     kind = "daemon"
     has_history = False

@@ -1,12 +1,12 @@
-"""Where a run happens: two servers, the networks to them, the log, the client processes.
+"""The environment of a run: two servers, the networks to them, the log and the client processes.
 
     folder/
       options.json   seed and options      faults.jsonl   every fault, with its times
-      history/       a file a process      clients/       what each process logged
-      syncpoint.db   the log, or in etcd   syncpoint.toml the same service for the command line
-      found.json     what was there in the end
+      history/       one file per process  clients/       the log of each process
+      syncpoint.db   the SQLite log        syncpoint.toml the configuration for the CLI
+      found.json     the final state
 
-Only processes that were started here are ever signalled. All of them end with this one.
+Only processes that were started here are ever signalled. All of them exit with this one.
 """
 
 from __future__ import annotations
@@ -51,17 +51,17 @@ IN_SYNC_SECONDS_MAX = 60.0
 
 
 def strangers(number: int) -> tuple[str, str]:
-    """Names of branches that are not ours: one of another log, and one of another program.
+    """Return the gids of two foreign branches: one of another log, one of another program.
 
-    They are prepared in each database before the run, and must be there after it. The other log's
-    clock is ahead, so that a sweep which took the branch for ours would not find it too old.
+    They are prepared before the run and must survive it. The other log's clock is ahead, so that a
+    sweep that mistook the branch for its own would not skip it as too old.
     """
     transaction = id_floor(round(time.time() * 1000) + AHEAD_MS)
     return f"sp:{'f' * 16}:{'a' * 16}:{transaction}:{number:016x}", f"somebody else {number}"
 
 
 class Stage:
-    """Everything is started by `async with`, and stopped at its end."""
+    """An async context manager that starts and stops all servers and processes."""
 
     def __init__(self, options: Options, folder: Path) -> None:
         self.options = options
@@ -88,20 +88,20 @@ class Stage:
 
     @property
     def log(self) -> str:
-        """The log's URL for who works with it, by the network if it is no file."""
+        """The log's URL for clients, through the faulty network unless it is a file."""
         if self.options.store == IN_A_DATABASE:
             return self.networks[0].url(self.log_past_the_network)
         return f"sqlite:///{self.log_path}" if self.replicated is None else self.replicated.url
 
     @property
     def log_past_the_network(self) -> str:
-        """For who only looks."""
+        """The log's URL for the observer, bypassing the faulty network."""
         if self.options.store == IN_A_DATABASE:
             return f"{self.servers[0].url()}?schema=torture"
         return self.log if self.replicated is None else self.replicated.direct
 
     def direct(self, number: int) -> str:
-        """The url of a database, past the network."""
+        """Return a database's URL that bypasses the faulty network."""
         return self.servers[number].url(DATABASES[number])
 
     async def __aenter__(self) -> Stage:
@@ -124,7 +124,7 @@ class Stage:
         for name in ("history", "clients"):
             (self.folder / name).mkdir(parents=True)
         (self.folder / "options.json").write_bytes(msgspec.json.encode(self.options))
-        await asyncio.gather(*(asyncio.to_thread(each.start) for each in self.servers))
+        await asyncio.gather(*(asyncio.to_thread(item.start) for item in self.servers))
         if self.brokers is not None:
             await asyncio.to_thread(self.brokers.start)
             await asyncio.to_thread(self.brokers.create_topic, TOPIC, PARTITIONS)
@@ -209,4 +209,4 @@ class Stage:
 async def _is_out_of_sync(administrator: AIOKafkaAdminClient) -> bool:
     topics = await administrator.describe_topics([TOPIC, TRANSACTION_STATE])
     partitions = [partition for topic in topics for partition in topic["partitions"]]
-    return any(len(each["isr"]) < len(each["replicas"]) for each in partitions)
+    return any(len(item["isr"]) < len(item["replicas"]) for item in partitions)

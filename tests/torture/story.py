@@ -1,4 +1,4 @@
-"""A short run in which everything went right, told as the evidence that it would leave."""
+"""The evidence of a short, correct run, for testing the checker."""
 
 from __future__ import annotations
 

@@ -1,13 +1,12 @@
-"""How long branches stay in doubt after `kill -9` of a coordinator that holds many of them.
+"""Measure how long branches stay in doubt after their coordinator is killed with SIGKILL.
 
     python -m tests.torture.takeover [--store etcd] [--kills 20] [--transactions 100] [--daemons 2]
 
-The log is in three servers of its own, or in one of the databases; there are two PostgreSQL with
-fsync on, and some `syncpoint serve` with the settings that a user gets. A service prepares its
-transactions in both databases, of which the log decides each other one, and is killed; nobody else
-is told. Measured is the time from the kill to the end of the last branch, and to that of the first,
-which tells how long it took to notice. Exit code 1 if something was lost or left, or if the 99th of
-a hundred kills took more than two seconds.
+The log is on three dedicated servers or in one of the databases. Two PostgreSQL servers run with
+fsync on, and several daemons with default settings. A service prepares its transactions in both
+databases, records a decision for half of them, and is killed. The time until the first branch is
+completed shows the detection delay, and the time until the last one the whole takeover. The exit
+code is 1 if anything is lost or left prepared, or if the 99th percentile exceeds two seconds.
 """
 
 from __future__ import annotations
@@ -39,13 +38,13 @@ BAR_SECONDS = 2.0
 DEADLINE_SECONDS = 50.0
 GIVE_UP_SECONDS = 60.0
 SLOTS_EACH = 8
-"""Of a server for each transaction, since all processes share them."""
+"""Prepared-transaction slots of a server, which all processes share."""
 POLL_SECONDS = 0.01
 _PREPARED = "SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()"
 
 
 class Takeover(msgspec.Struct, frozen=True):
-    """After one kill: when the first branch was ended, and when the last, in seconds."""
+    """The seconds from a kill until the first and the last branch were completed."""
 
     first: float
     last: float
@@ -53,51 +52,53 @@ class Takeover(msgspec.Struct, frozen=True):
 
 @contextmanager
 def daemons_on(log: str, place: Place, daemons: int) -> Iterator[None]:
-    """So many daemons, ready."""
+    """Run daemons on the log, and wait until they are ready."""
     config = str(place.config(log, DEADLINE_SECONDS))
     with ExitStack() as stack:
         options = ("--config", config)
         started = [stack.enter_context(daemon(place.folder, *options)) for _ in range(daemons)]
-        for each in started:
-            each.wait_until_ready()
+        for item in started:
+            item.wait_until_ready()
         yield
 
 
-async def kill_one(place: Place, log: str, transactions: int) -> Takeover:
-    """Raises `AssertionError` if not all is ended by the others, or half of a transfer is there."""
+async def kill_one(harness: Place, log: str, transactions: int) -> Takeover:
+    """Kill a coordinator, and assert that the daemons complete all its transfers atomically."""
     name = new_prefix()
-    everybody = [f"{name}-{number}" for number in range(transactions)]
-    place.open_accounts(everybody)
-    crowd = await place.nursery.start(
+    account_ids = [f"{name}-{number}" for number in range(transactions)]
+    harness.open_accounts(account_ids)
+    crowd = await harness.nursery.start(
         Plan(
             role="crowd",
             log=log,
-            many=tuple(everybody),
+            many=tuple(account_ids),
             timeout=DEADLINE_SECONDS,
-            accounts=place.direct["accounts"],
-            ledger=place.direct["ledger"],
+            accounts=harness.direct["accounts"],
+            ledger=harness.direct["ledger"],
         )
     )
     await crowd.until("reached")
     killed = float(crowd.said("reached")[0])
-    first, last = await asyncio.to_thread(_watch, place, 2 * transactions)
-    assert await crowd.ended() == -signal.SIGKILL, place.nursery.errors()
-    assert moved(place, everybody) == ([-AMOUNT, 0], [AMOUNT, 0])
+    first, last = await asyncio.to_thread(_watch, harness, 2 * transactions)
+    assert await crowd.ended() == -signal.SIGKILL, harness.nursery.errors()
+    assert moved(harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
     return Takeover(first - killed, last - killed)
 
 
-def _watch(place: Place, branches: int) -> tuple[float, float]:
-    """When the first of so many branches was gone, and when the last, on the monotonic clock."""
-    give_up = time.monotonic() + GIVE_UP_SECONDS
+def _watch(harness: Place, branches: int) -> tuple[float, float]:
+    """Return the monotonic times at which the first and the last branch were completed."""
+    deadline = time.monotonic() + GIVE_UP_SECONDS
     with ExitStack() as stack:
         sessions = [
             stack.enter_context(psycopg.connect(url, autocommit=True))
-            for url in place.direct.values()
+            for url in harness.direct.values()
         ]
 
         def until_fewer_than(limit: int) -> float:
             while sum(_count(session) for session in sessions) >= limit:
-                assert time.monotonic() < give_up, "it did not come to pass"
+                assert time.monotonic() < deadline, (
+                    "timed out waiting for the branches to be completed"
+                )
                 time.sleep(POLL_SECONDS)
             return time.monotonic()
 
@@ -108,19 +109,19 @@ def _count(session: psycopg.Connection[tuple[int]]) -> int:
     return (session.execute(_PREPARED).fetchone() or (0,))[0]
 
 
-def share(seconds: Sequence[float], of_hundred: int) -> float:
-    """The least time within which so many of a hundred ended."""
-    return sorted(seconds)[math.ceil(len(seconds) * of_hundred / 100) - 1]
+def share(seconds: Sequence[float], percent: int) -> float:
+    """Return a percentile by the nearest-rank method."""
+    return sorted(seconds)[math.ceil(len(seconds) * percent / 100) - 1]
 
 
-async def _measure(place: Place, log: str, kills: int, transactions: int) -> int:
-    found = []
+async def _measure(harness: Place, log: str, kills: int, transactions: int) -> int:
+    takeovers = []
     for number in range(1, kills + 1):
-        found.append(await kill_one(place, log, transactions))
-        latest = found[-1]
+        takeovers.append(await kill_one(harness, log, transactions))
+        latest = takeovers[-1]
         print(f"kill {number}: first {latest.first:.2f} s, last {latest.last:.2f} s", flush=True)
-    last = [each.last for each in found]
-    for name, seconds in (("first", [each.first for each in found]), ("last", last)):
+    last = [item.last for item in takeovers]
+    for name, seconds in (("first", [item.first for item in takeovers]), ("last", last)):
         p50, p99 = share(seconds, 50), share(seconds, 99)
         print(f"{name} branch ended: p50 {p50:.2f} s, p99 {p99:.2f} s, max {max(seconds):.2f} s")
     return int(share(last, 99) > BAR_SECONDS)
@@ -136,12 +137,12 @@ def main() -> int:
     transactions: int = arguments.transactions
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
-        room = {"max_connections": str(transactions + 100)}
-        servers = stack.enter_context(run_two_servers(SLOTS_EACH * transactions, room))
-        place = Place(servers, stack.enter_context(Nursery(folder)), folder)
+        settings = {"max_connections": str(transactions + 100)}
+        servers = stack.enter_context(run_two_servers(SLOTS_EACH * transactions, settings))
+        harness = Place(servers, stack.enter_context(Nursery(folder)), folder)
         log = stack.enter_context(new_logs(arguments.store, servers[0]))()
-        stack.enter_context(daemons_on(log, place, arguments.daemons))
-        return asyncio.run(_measure(place, log, arguments.kills, transactions))
+        stack.enter_context(daemons_on(log, harness, arguments.daemons))
+        return asyncio.run(_measure(harness, log, arguments.kills, transactions))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""That a backlog is drained to its end; `python -m tests.torture.backlog` measures a large one."""
+"""Recovery of a small backlog. `python -m tests.torture.backlog` measures a large one."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""That nothing grows over a few hundred transactions with a topic, and that the check would see it.
+"""Nothing leaks over a few hundred transactions with a topic, and the check would detect a leak.
 
-`python -m tests.torture.leaks` is the same with 20,000, in a process of its own, whose memory is
-then looked at as well: here it is that of all tests before.
+`python -m tests.torture.leaks` runs 20,000 in a dedicated process, and also checks memory.
 """
 
 from __future__ import annotations
@@ -21,28 +20,28 @@ SHORT = {"transactions": TRANSACTIONS, "clients": 8, "chunks": 3}
 @pytest.mark.parametrize("mode", ["prepared", "last_resource"])
 async def test_nothing_grows(mode: str, broker: Brokers, topic: str, database: str) -> None:
     servers = broker.bootstrap_servers
-    looks = await run(database, servers, topic, mode, **SHORT)
-    assert grown(looks, is_alone=False) == [], table(looks)
-    assert looks[-1].remembered is not None
-    assert looks[-1].remembered <= 2 * SHORT["clients"], "ids are used again"
+    samples = await run(database, servers, topic, mode, **SHORT)
+    assert grown(samples, is_alone=False) == [], table(samples)
+    assert samples[-1].remembered is not None
+    assert samples[-1].remembered <= 2 * SHORT["clients"], "ids are used again"
 
 
 async def test_a_branch_that_is_kept_is_seen(
     broker: Brokers, topic: str, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    kept: list[KafkaBranch] = []
+    retained: list[KafkaBranch] = []
     drop = KafkaResourceManager.drop
 
     def drop_and_keep(self: KafkaResourceManager, work: KafkaBranch) -> None:
         drop(self, work)
-        kept.append(work)
+        retained.append(work)
 
     monkeypatch.setattr(KafkaResourceManager, "drop", drop_and_keep)
     servers = broker.bootstrap_servers
-    looks = await run(database, servers, topic, "prepared", **SHORT)
-    assert len(kept) == TRANSACTIONS
-    (said,) = grown(looks, is_alone=False)
-    assert said.startswith("objects from"), table(looks)
+    samples = await run(database, servers, topic, "prepared", **SHORT)
+    assert len(retained) == TRANSACTIONS
+    (message,) = grown(samples, is_alone=False)
+    assert message.startswith("objects from"), table(samples)
 
 
 FIRST = Look(2000, 60.0, 50_000, 18, 12, open=0, prepared=0, remembered=35)

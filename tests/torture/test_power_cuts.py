@@ -1,4 +1,4 @@
-"""A power cut of the log's disk, where this machine can make one; and that losses are noticed."""
+"""A power cut of the log's disk, on machines that support it, and the detection of losses."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ def power(*arguments: str, **environment: str) -> subprocess.CompletedProcess[st
 
 def test_what_was_acknowledged_survives_a_power_cut() -> None:
     finished = power("--cuts", "1", "--controls", "1", "--kind", "ext4")
-    told = finished.stdout + finished.stderr
+    output = finished.stdout + finished.stderr
     if finished.returncode == EXIT_CANNOT:
-        assert CANNOT.fullmatch(finished.stderr), told
+        assert CANNOT.fullmatch(finished.stderr), output
         return
-    assert finished.returncode == 0, f"{told}\nrun it again: make powercuts CUTS=30"
-    assert re.search(r"\| FULL \| 1 \| [1-9]\d+ \| 0 \| 0 \|", finished.stdout), told
-    assert re.search(r"\| OFF \| 1 \| [1-9]\d+ \| 1 \| [1-9]\d* \|", finished.stdout), told
+    assert finished.returncode == 0, f"{output}\nrun it again: make powercuts CUTS=30"
+    assert re.search(r"\| FULL \| 1 \| [1-9]\d+ \| 0 \| 0 \|", finished.stdout), output
+    assert re.search(r"\| OFF \| 1 \| [1-9]\d+ \| 1 \| [1-9]\d* \|", finished.stdout), output
 
 
 def test_a_machine_that_cannot_says_why() -> None:
@@ -83,8 +83,8 @@ class TestComparison:
         integrity: str,
         wrong: str,
     ) -> None:
-        (found,) = compare(answers, Held(decisions, names, integrity))
-        assert wrong in found
+        (violation,) = compare(answers, Held(decisions, names, integrity))
+        assert wrong in violation
 
     def test_two_answers_about_one_id_are_told(self, answers: Answers) -> None:
         answers.add(b"1.5 decision t1 abort\n", before=5.0)

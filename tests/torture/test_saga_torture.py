@@ -1,4 +1,4 @@
-"""The checker of the torture of sagas: it passes what is right, and finds every planted damage."""
+"""The saga torture's checker accepts correct evidence and detects every planted violation."""
 
 from __future__ import annotations
 
@@ -24,14 +24,14 @@ TRANSACTIONAL = {"invoice", "credit", "pay"}
 
 
 def order(*, is_declined: bool = False) -> Order:
-    """One that has gone well."""
+    """Return a correct order."""
     steps = COMPENSATED if is_declined else COMPLETED
-    places = {
-        what: ("accounts", "ledger") if what in TRANSACTIONAL else ("ledger",) for what in steps
+    databases = {
+        step: ("accounts", "ledger") if step in TRANSACTIONAL else ("ledger",) for step in steps
     }
     effects = Effects(
-        Counter((where, what) for what in steps for where in places[what]),
-        {what: {f"key of {what}"} for what in steps},
+        Counter((database, step) for step in steps for database in databases[step]),
+        {step: {f"key of {step}"} for step in steps},
     )
     state = SagaState.COMPENSATED if is_declined else SagaState.COMPLETED
     return Order("order-0-1", is_declined, (state,), state, effects)

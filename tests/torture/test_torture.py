@@ -23,7 +23,7 @@ OPTIONS = Options(
     seed=5, seconds=8.0, clients=9, clients_each=3, interval=(0.3, 0.6), longest=1.2, accounts=60
 )
 
-# The seed draws each of the four kinds once: every death of a broker takes as long as all the rest.
+# This seed picks each of the four faults once; a broker kill takes as long as all the others.
 WITH_A_TOPIC = msgspec.structs.replace(
     OPTIONS, seed=20, seconds=4.0, clients=6, interval=(0.8, 1.2), kafka=True
 )
@@ -31,45 +31,45 @@ REPLICATED = msgspec.structs.replace(OPTIONS, seconds=12.0, clients=6, longest=3
 
 
 def tortured(options: Options, kinds: Sequence[str]) -> tuple[Path, Judgement, str]:
-    """Run it with these kinds of faults: its folder, and what to say if something is missing."""
+    """Run the torture with these faults. Return its directory, its report and a failure message."""
     folder = Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
-    told: list[str] = []
-    asyncio.run(torture(options, folder, told.append, kinds=kinds))
-    judgement = judge(folder)
-    seen = "\n".join((*told, judgement.seen, *map(str, judgement.violations)))
-    again = f"{seen}\ncheck it again: python -m tests.torture check {folder}"
-    assert not judgement.violations, again
-    assert judgement.faults.keys() == set(kinds), again
-    return folder, judgement, again
+    output: list[str] = []
+    asyncio.run(torture(options, folder, output.append, kinds=kinds))
+    report = judge(folder)
+    summary = "\n".join((*output, report.seen, *map(str, report.violations)))
+    message = f"{summary}\ncheck it again: python -m tests.torture check {folder}"
+    assert not report.violations, message
+    assert report.faults.keys() == set(kinds), message
+    return folder, report, message
 
 
 def test_a_short_torture_is_survived() -> None:
-    folder, judgement, again = tortured(OPTIONS, kinds_of(OPTIONS))
-    # It must have happened at all.
-    assert judgement.outcomes["committed"] >= 30, again
-    assert judgement.outcomes["aborted"] >= 10, again
-    assert judgement.outcomes["repeat"] >= 1, again
-    assert judgement.outcomes["cut off"] + judgement.outcomes.get("unknown", 0) >= 3, again
-    assert judgement.recovered_by_sweeps + judgement.recovered_by_command >= 3, again
-    assert judgement.recovered_by_command >= 1, again
-    assert judgement.statuses >= 10, again
-    assert judgement.records >= 30, again
+    folder, report, message = tortured(OPTIONS, kinds_of(OPTIONS))
+    # The run must not be vacuous.
+    assert report.outcomes["committed"] >= 30, message
+    assert report.outcomes["aborted"] >= 10, message
+    assert report.outcomes["repeat"] >= 1, message
+    assert report.outcomes["cut off"] + report.outcomes.get("unknown", 0) >= 3, message
+    assert report.recovered_by_sweeps + report.recovered_by_command >= 3, message
+    assert report.recovered_by_command >= 1, message
+    assert report.statuses >= 10, message
+    assert report.records >= 30, message
     shutil.rmtree(folder)
 
 
 def test_a_short_torture_with_a_topic_is_survived() -> None:
     kinds = ("kill broker", "kill client", "pause client", "kill server")
-    folder, judgement, again = tortured(WITH_A_TOPIC, kinds)
-    assert judgement.sent >= 10, again
-    assert judgement.outcomes["committed"] >= 10, again
-    assert judgement.recovered_by_sweeps + judgement.recovered_by_command >= 1, again
+    folder, report, message = tortured(WITH_A_TOPIC, kinds)
+    assert report.sent >= 10, message
+    assert report.outcomes["committed"] >= 10, message
+    assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
     shutil.rmtree(folder)
 
 
 def test_a_short_torture_of_a_replicated_coordinator_is_survived() -> None:
     kinds = (*cluster_faults.KINDS, "kill client", "kill server")
-    folder, judgement, again = tortured(REPLICATED, kinds)
-    assert judgement.outcomes["committed"] >= 10, again
-    assert judgement.recovered_by_sweeps >= 1, again
-    assert judgement.records >= 10, again
+    folder, report, message = tortured(REPLICATED, kinds)
+    assert report.outcomes["committed"] >= 10, message
+    assert report.recovered_by_sweeps >= 1, message
+    assert report.records >= 10, message
     shutil.rmtree(folder)

@@ -1,4 +1,4 @@
-"""The checker of the torture: it passes what is right, and finds every damage that is planted."""
+"""The torture's checker accepts correct evidence and detects every planted violation."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class TestChecker:
 
 
 class TestHistoryFile:
-    """What a kill explains is no damage; everything else is."""
+    """A line torn by a kill is tolerated, and any other damage is reported."""
 
     @pytest.fixture
     def data(self, tmp_path: Path) -> bytes:

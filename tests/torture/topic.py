@@ -1,4 +1,4 @@
-"""What must hold of the records that a reader of committed ones found. Pure, as the checker is."""
+"""Pure checks of the committed records in the topic."""
 
 from __future__ import annotations
 
@@ -14,49 +14,53 @@ Wrong = tuple[str, str]
 def wrong_records(
     found: Found, invoked: Mapping[str, Invoked], markers: Mapping[str, Sequence[Marker]]
 ) -> Iterator[Wrong]:
-    """Records and rows belong together: of each operation that sends, both are there or neither."""
-    counts = Counter(each.op for each in found.sent)
-    for each in found.sent:
-        if each.op not in invoked:
-            yield "history", f"a record of {each.op} is there, which no history mentions"
+    """Check that each sending operation has both its record and its rows, or neither."""
+    counts = Counter(record.op for record in found.sent)
+    for record in found.sent:
+        if record.op not in invoked:
+            yield "history", f"a record of {record.op} is there, which no history mentions"
             continue
-        yield from _wrong_record(each, invoked[each.op], markers.get(each.op, ()))
+        yield from _wrong_record(record, invoked[record.op], markers.get(record.op, ()))
     for op, count in counts.items():
         if count > 1:
             yield "once", f"the record of {op} is there {count} times"
-    for op, asked in invoked.items():
-        if asked.sends and op in markers and not counts[op]:
+    for op, invocation in invoked.items():
+        if invocation.sends and op in markers and not counts[op]:
             yield "I1", f"{op} is there, but not its record"
     if found.waiting:
         yield "I7", found.waiting
     yield from _wrong_order(found)
 
 
-def _wrong_record(record: Sent, asked: Invoked, rows: Sequence[Marker]) -> Iterator[Wrong]:
+def _wrong_record(record: Sent, invocation: Invoked, rows: Sequence[Marker]) -> Iterator[Wrong]:
     if not rows:
         yield "I1", f"the record of {record.op} is there, and nothing else of it"
-    if not asked.sends:
+    if not invocation.sends:
         yield "once", f"{record.op} sent a record, which nobody asked for"
-    if record.key != key_of(asked):
-        yield "I1", f"the record of {record.op} has the key {record.key}, not {key_of(asked)}"
+    if record.key != key_of(invocation):
+        yield "I1", f"the record of {record.op} has the key {record.key}, not {key_of(invocation)}"
     if rows and record.transaction not in {row.transaction for row in rows}:
         yield "once", f"the record of {record.op} is that of {record.transaction}"
 
 
-def key_of(asked: Invoked) -> str:
-    """The account that it takes from, whose row it has locked before it sends."""
-    return f"{asked.changes[0].database} {asked.changes[0].account}" if asked.changes else ""
+def key_of(invocation: Invoked) -> str:
+    """Return the debited account, whose row is locked before the record is sent."""
+    return (
+        f"{invocation.changes[0].database} {invocation.changes[0].account}"
+        if invocation.changes
+        else ""
+    )
 
 
 def _wrong_order(found: Found) -> Iterator[Wrong]:
-    """An account's row was locked from its change until the vote, and the record was sent between.
+    """Check that each key's records are in the order of its marker rows.
 
-    So the records of a key are in the order in which its row was changed: that of the marker rows.
+    The record is sent while the account's row is locked, so the two orders must match.
     """
     sent: dict[str, list[str]] = defaultdict(list)
-    for each in sorted(found.sent, key=lambda each: (each.partition, each.offset)):
-        sent[each.key].append(each.op)
-    ops = {each.op for each in found.sent}
+    for record in sorted(found.sent, key=lambda record: (record.partition, record.offset)):
+        sent[record.key].append(record.op)
+    ops = {record.op for record in found.sent}
     changed: dict[str, list[str]] = defaultdict(list)
     for row in found.markers:
         if row.change == 0 and row.op in ops:
@@ -64,6 +68,6 @@ def _wrong_order(found: Found) -> Iterator[Wrong]:
     for key, order in changed.items():
         once, twice = list(dict.fromkeys(order)), list(dict.fromkeys(sent[key]))
         if sorted(once) == sorted(twice) and once != twice:
-            place = next(n for n, op in enumerate(once) if op != twice[n])
-            why = f"of {key}, {once[place]} came before {twice[place]}, and its record after"
-            yield "order", why
+            index = next(n for n, op in enumerate(once) if op != twice[n])
+            detail = f"of {key}, {once[index]} came before {twice[index]}, and its record after"
+            yield "order", detail

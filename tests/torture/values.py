@@ -1,7 +1,6 @@
-"""What the torture speaks of: its options, the lines of a history, and what is found at the end.
+"""The values of the torture: its options, the lines of a history, and the final state.
 
-Everything here is an immutable value that can be written to a file and read again, so that a run
-can be checked once more long after its servers are gone.
+All are immutable and serializable, so that a run can be checked again after its servers are gone.
 """
 
 from __future__ import annotations
@@ -15,7 +14,7 @@ from tests.support.clusters import IN_A_DATABASE
 
 DATABASES = ("accounts", "ledger")
 EVENTS = "events"
-"""Kafka, where it takes part."""
+"""The name of the Kafka participant, if there is one."""
 TOPIC = "torture"
 BALANCE = 10_000
 CLUSTER = "torture"
@@ -29,7 +28,7 @@ SETTINGS = Settings(
     scan_timeout=2,
     drain_timeout=5,
 )
-"""Short deadlines and a short memory, so that a run of minutes sees thousands of both."""
+"""Short timeouts and retention, so that a run of minutes exercises both thousands of times."""
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
@@ -46,10 +45,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     longest: float = 15.0
     accounts: int = 200
     kafka: bool = False
-    """A topic takes part."""
+    """Whether transactions also send to a topic."""
     store: str = ""
-    """The log is in three servers of it, and three daemons recover as well; else in a file. With
-    "postgresql" it stands beside the accounts of the first database.
+    """The log's store: three servers with three recovering daemons, or for "postgresql" the first
+    database's server. If empty, the log is a SQLite file.
     """
 
     @property
@@ -62,7 +61,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
-    """What one client process is told. `epoch` is when the run began, on the monotonic clock."""
+    """The configuration of a client process. `epoch` is the run's start on the monotonic clock."""
 
     name: str
     seed: str
@@ -110,10 +109,10 @@ Outcome = Literal["committed", "aborted", "unknown", "repeat", "surprise"]
 
 
 class Told(msgspec.Struct, frozen=True, tag="told", kw_only=True):
-    """What the caller was told, written before anything else was done.
+    """The outcome that the caller saw, written before it does anything else.
 
-    A `repeat` was told that its key had been used by `transaction`, or was given the result `first`
-    which that one had recorded. A `surprise` is an exception that no caller should ever see.
+    A `repeat` learned that `transaction` had used its key, or received the recorded result `first`.
+    A `surprise` is an exception that no caller should ever see.
     """
 
     n: int
@@ -127,7 +126,7 @@ class Told(msgspec.Struct, frozen=True, tag="told", kw_only=True):
 
 
 class Asked(msgspec.Struct, frozen=True, tag="asked", kw_only=True):
-    """A status, or what stood after an abort was asked for: asked at `since`, told at `mono`."""
+    """The status returned by a `status` or `abort` call that ran from `since` to `mono`."""
 
     n: int
     at: float
@@ -150,7 +149,7 @@ Line = Invoked | Told | Asked | Ended
 
 
 class History(msgspec.Struct, frozen=True):
-    """One file: what can be read of it, and what is wrong with it, which a crash cannot explain."""
+    """The readable lines of one file, and any damage that a crash cannot explain."""
 
     name: str
     lines: tuple[Line, ...]
@@ -158,10 +157,10 @@ class History(msgspec.Struct, frozen=True):
 
 
 class Exit(msgspec.Struct, frozen=True):
-    """How a process went.
+    """How a process exited.
 
-    `killed` by us, `ended` when told to, `stopped` before it had begun anything, or by itself. A
-    daemon has no history.
+    `how` is `killed` by the test, `ended` on request, `stopped` before it began any work, or an
+    unexpected exit. A daemon has no history.
     """
 
     name: str
@@ -181,7 +180,7 @@ class Fault(msgspec.Struct, frozen=True):
 
 
 class Marker(msgspec.Struct, frozen=True):
-    """A row that is there in the end. `writer` is the number of the server's own transaction."""
+    """A committed marker row. `writer` is the server's transaction id."""
 
     database: str
     op: str
@@ -194,7 +193,7 @@ class Marker(msgspec.Struct, frozen=True):
 
 
 class Sent(msgspec.Struct, frozen=True):
-    """A record that a reader of committed ones found in the end."""
+    """A committed record in the topic."""
 
     op: str
     key: str
@@ -204,16 +203,16 @@ class Sent(msgspec.Struct, frozen=True):
 
 
 class Named(msgspec.Struct, frozen=True, array_like=True):
-    """A branch that a commit's record names: where, and the server's number for it."""
+    """A branch in a commit record: its database and the server's transaction id."""
 
     database: str
     writer: int
 
 
 class Recorded(msgspec.Struct, frozen=True):
-    """What the log was seen to hold under an id, in the scans from `first` to `last`.
+    """A log record, seen in the scans from `first` to `last`.
 
-    Each is the moments between which such a scan ran, on the monotonic clock.
+    Each scan is a pair of start and end times on the monotonic clock.
     """
 
     transaction: str
@@ -224,7 +223,7 @@ class Recorded(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """What was found when the faults were over and recovery had run."""
+    """The state after the faults have ended and recovery has run."""
 
     log: str
     planted: tuple[str, ...]
@@ -236,18 +235,18 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     """When the last scan of the log began: a record that it did not see was deleted."""
     horizon: str
     longest_gap: float
-    """The most seconds between two scans of the log: short enough, and none was missed."""
+    """The longest time between two scans. If it is short enough, no record was missed."""
     incidents: tuple[str, ...] = ()
     recover_exit: int = 0
     recovered_by_sweeps: int = 0
     recovered_by_command: int = 0
-    """Transactions that were ended for somebody else: meanwhile, and by the last recovery."""
+    """Transactions recovered for other processes: by sweeps, and by the final command."""
     calm_commits: int = 1
-    """Commits that were told after the faults had ended and before the clients were stopped."""
+    """Commits after the faults ended and before the clients were stopped."""
     close_seconds: float = 0.0
     sent: tuple[Sent, ...] = ()
     waiting: str = ""
-    """What of ours is open in the topic still, or makes readers wait."""
+    """The run's open Kafka transactions, and anything else that blocks readers."""
 
 
 class Evidence(msgspec.Struct, frozen=True, kw_only=True):
