@@ -50,18 +50,18 @@ def _parse() -> argparse.Namespace:
 
 
 def run_many(start: int, seeds: int, jobs: int, bug: Bug | None) -> int:
-    """0 when every world was good, 1 when not."""
+    """Run many worlds; return 0 if all pass, and 1 otherwise."""
     blocks = [
         range(at, min(at + _BLOCK, start + seeds)) for at in range(start, start + seeds, _BLOCK)
     ]
     total = Summary(0, Counter(), [])
-    began = time.perf_counter()
+    started = time.perf_counter()
     with multiprocessing.get_context("fork").Pool(jobs) as pool:
         for summary in pool.imap(run_seeds, blocks):
             total = total.plus(summary)
             if len(total.failures) >= FAILURES_SHOWN:
                 break
-    seconds = time.perf_counter() - began
+    seconds = time.perf_counter() - started
     print(f"{total.worlds} worlds in {seconds:.1f} s")
     for name, count in sorted(total.seen.items()):
         print(f"{count:8}  {name}")
@@ -72,7 +72,7 @@ def run_many(start: int, seeds: int, jobs: int, bug: Bug | None) -> int:
 
 
 def replay(options: Options, bug: Bug | None, *, shrinks: bool) -> int:
-    """Print one world; a failing one with as few kinds of faults as it needs."""
+    """Print one world's trace, after shrinking its faults if it fails."""
     violation = violation_of(options)
     if violation is not None and shrinks:
         options = shrink(options, violation.name)
@@ -84,10 +84,10 @@ def replay(options: Options, bug: Bug | None, *, shrinks: bool) -> int:
     return 0 if violation is None else 1
 
 
-def find_bug(bug: Bug, most: int = BUG_SEEDS_MOST) -> tuple[int, str] | None:
-    """The seeds from the first one until the bug is found, and the invariant that found it."""
+def find_bug(bug: Bug, max_seeds: int = BUG_SEEDS_MOST) -> tuple[int, str] | None:
+    """Return the number of seeds needed to detect the bug, and the invariant that did."""
     with planted(bug):
-        seeds = range(bug.first_seed, bug.first_seed + most)
+        seeds = range(bug.first_seed, bug.first_seed + max_seeds)
         summary = run_seeds(seeds, stop_at_failure=True)
     if not summary.failures:
         return None

@@ -1,7 +1,7 @@
-"""Planted bugs: each leaves out one rule of sagas, and the simulation must find it.
+"""Planted bugs: each breaks one rule of sagas, and the simulation must detect it.
 
-What each rule is there for stands in docs/design.md. `python -m tests.saga_simulation --bug-table`
-prints which invariant found which bug how soon.
+docs/design.md explains the rules. `python -m tests.saga_simulation --bug-table` prints which
+invariant detects each bug, and after how many seeds.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ _may_have_happened = next_action._may_have_happened
 
 
 def _moves(instead: Any) -> tuple[Change, ...]:
-    return ((protocol, "next_move", instead),)
+    return ((protocol, "next_action", instead),)
 
 
-# The journal and who writes it.
+# The journal and its writers.
 
 
 def _key_by_caller(self: Any, run: Any, step: Any, operation: Any) -> Any:
@@ -71,9 +71,9 @@ def _never_overtaken(self: Any, entry: Any) -> bool:
     return False
 
 
-def _begin_standing(self: Any, attempt: Any, *, standing: bool) -> None:
-    _begin(self, attempt, standing=standing)
-    self.stands = True
+def _begin_standing(self: Any, attempt: Any, *, durable: bool) -> None:
+    _begin(self, attempt, durable=durable)
+    self.is_durable = True
 
 
 _begin = StepOperation.start_attempt
@@ -81,8 +81,8 @@ _begin = StepOperation.start_attempt
 
 def _tell_at_once(self: Any) -> None:
     _write(self)
-    if self._sent and isinstance(self._sent[-1], SagaFinished):
-        self._do(ReportOutcome(self._sent[-1]))
+    if self._appending and isinstance(self._appending[-1], SagaFinished):
+        self._emit(ReportOutcome(self._appending[-1]))
 
 
 _write = SagaStateMachine._flush
@@ -96,42 +96,42 @@ def _forget_without_horizon(self: Any, run: Any) -> None:
 
 
 def _retry_at_once(step: Any, work: Any) -> NextAction:
-    move = _attempt(step, work)
-    return NextAction.RETRY if move is NextAction.FENCE else move
+    action = _attempt(step, work)
+    return NextAction.RETRY if action is NextAction.FENCE else action
 
 
 def _refused_is_aborted(self: Any, run: Any, step: Any, operation: Any, attempt: Any) -> Any:
-    answer = self.world.register.propose(Proposal(attempt, ABORT))
-    return None if isinstance(answer, BelowHorizon) else answer.record.attachment or None
+    outcome = self.world.register.propose(Proposal(attempt, ABORT))
+    return None if isinstance(outcome, BelowHorizon) else outcome.record.attachment or None
 
 
-def _never_called(self: Any, attempt: Any, *, standing: bool) -> None:
-    _begin(self, attempt, standing=standing)
+def _never_called(self: Any, attempt: Any, *, durable: bool) -> None:
+    _begin(self, attempt, durable=durable)
     self.called = False
 
 
-def _declared_is_definite(course: Any, step: Any) -> bool:
-    return step.declared is None and _may_have_happened(course, step)
+def _declared_is_definite(state: Any, step: Any) -> bool:
+    return step.declared is None and _may_have_happened(state, step)
 
 
-def _closes_nothing(course: Any, step: Any) -> Any:
-    move, answer = _next_move(course, step)
-    if move is NextAction.FENCE and step.undo is None and step.declared is not None:
+def _closes_nothing(state: Any, step: Any) -> Any:
+    action, outcome = _next_move(state, step)
+    if action is NextAction.FENCE and step.compensation is None and step.declared is not None:
         return NextAction.END, step.declared
-    return move, answer
+    return action, outcome
 
 
 def _ends_before_undone(kind: type) -> Any:
-    def instead(course: Any, step: Any) -> Any:
-        move, answer = _next_move(course, step)
+    def instead(state: Any, step: Any) -> Any:
+        action, outcome = _next_move(state, step)
         return (
-            NextAction.END if isinstance(answer, kind) and course.cause is None else move
-        ), answer
+            NextAction.END if isinstance(outcome, kind) and state.cause is None else action
+        ), outcome
 
     return instead
 
 
-def _holds_nothing_back(course: Any, step: Any) -> bool:
+def _holds_nothing_back(state: Any, step: Any) -> bool:
     return False
 
 
@@ -152,14 +152,14 @@ def _close_at_once(self: Any, step: Any, operation: Any, work: Any) -> None:
 _close = SagaStateMachine._fence
 
 
-# Going back.
+# Compensation.
 
 
-def _compensate_without_closing(course: Any, step: Any) -> Any:
-    move, answer = _next_move(course, step)
-    if move is NextAction.FENCE and step.undo is None and course.cause is not None:
+def _compensate_without_closing(state: Any, step: Any) -> Any:
+    action, outcome = _next_move(state, step)
+    if action is NextAction.FENCE and step.compensation is None and state.cause is not None:
         return NextAction.END, None
-    return move, answer
+    return action, outcome
 
 
 def _one_key_for_both(self: Any, run: Any, step: Any, operation: Any) -> Any:
@@ -167,24 +167,28 @@ def _one_key_for_both(self: Any, run: Any, step: Any, operation: Any) -> Any:
 
 
 def _all_at_once(self: Any) -> Any:
-    return [step for step in self.left() if step.undo is None and step.ended_at is not None]
+    return [
+        step
+        for step in self.steps_to_undo()
+        if step.compensation is None and step.ended_at is not None
+    ]
 
 
 def _by_entry(self: Any) -> Any:
     """An end and a start in one entry count as independent."""
-    left = self.left()
-    newest = max((step.place for step in left), default=0)
-    return [s for s in left if s.undo is None and s.ended_at and s.ended_at >= newest - 1]
+    left = self.steps_to_undo()
+    newest = max((step.position for step in left), default=0)
+    return [s for s in left if s.compensation is None and s.ended_at and s.ended_at >= newest - 1]
 
 
-def _refuses_nothing(course: Any, asked: Any, together: Any) -> str:
+def _refuses_nothing(state: Any, command: Any, batch: Any) -> str:
     return ""
 
 
 def _refuses_only(part: str) -> Any:
-    def instead(course: Any, asked: Any, together: Any) -> str:
-        why = _refusal(course, asked, together)
-        return "" if part in why else why
+    def instead(state: Any, command: Any, batch: Any) -> str:
+        reason = _refusal(state, command, batch)
+        return "" if part in reason else reason
 
     return instead
 
@@ -192,8 +196,8 @@ def _refuses_only(part: str) -> Any:
 _refusal = next_action.explain_step_rejection
 
 
-def _pivot_is_exhausted(course: Any, step: Any) -> bool:
-    return 0 < step.started.kind.attempts <= step.work.counted_failures
+def _pivot_is_exhausted(state: Any, step: Any) -> bool:
+    return 0 < step.started.kind.attempts <= step.forward.counted_failures
 
 
 def _cancels_always(self: Any, event: Any) -> None:
@@ -234,7 +238,7 @@ def _skipped_is_compensated(self: Any) -> Any:
 
 
 def _runs_the_function_again(self: Any, event: Any) -> None:
-    """A successor takes no notice of `SagaCompensating`."""
+    """Make a successor ignore `SagaCompensating`."""
     entries = tuple(
         protocol.JournalEntry(
             e.token, e.clock_ms, tuple(x for x in e.events if not isinstance(x, SagaCompensating))
@@ -251,7 +255,7 @@ def _answers_out_of_order(self: Any, event: Any) -> None:
     _opened_before = event.entries
     _opened(self, event)
     history = list(self._history)
-    ends = [n for n, each in enumerate(history) if isinstance(each, StepEnded)]
+    ends = [n for n, item in enumerate(history) if isinstance(item, StepEnded)]
     for first, then in itertools.pairwise(ends):
         if then == first + 1:
             history[first], history[then] = history[then], history[first]
@@ -259,17 +263,17 @@ def _answers_out_of_order(self: Any, event: Any) -> None:
     self._history.extend(history)
 
 
-def _goes_on_though_changed(self: Any, expected: Any, asked: str = "") -> None:
-    """What the journal has next is passed over."""
+def _goes_on_though_changed(self: Any, expected: Any, command: str = "") -> None:
+    """Ignore a divergence from the journal."""
 
 
 # Events.
 
 
-def _sends_always(course: Any, sent: Any) -> InterventionResult:
-    judged = _send(course, sent)
-    is_known = judged.event is None and not judged.is_rejected
-    return InterventionResult(judged.message, sent) if is_known else judged
+def _sends_always(state: Any, sent: Any) -> InterventionResult:
+    result = _send(state, sent)
+    is_known = result.event is None and not result.is_rejected
+    return InterventionResult(result.message, sent) if is_known else result
 
 
 _send = interventions.send
@@ -280,7 +284,9 @@ def _newest_first(self: Any) -> Any:
     if arrival is None:
         return None
     key, sent = arrival
-    return key, [each for each in self.course.unheard.values() if each.name == sent.name][-1]
+    return key, [
+        item for item in self.journal_state.undelivered.values() if item.name == sent.name
+    ][-1]
 
 
 _next_arrival = SagaStateMachine._next_deliverable_event
@@ -299,28 +305,28 @@ BUGS = (
     ),
     Bug(
         "append-to-what-is-gone",
-        "an entry is written only while the start record stands",
+        "an entry is written only while the start record exists",
         ((JournalState, "append", _append_to_what_is_gone),),
     ),
     Bug(
         "one-token-a-member",
-        "each take-over draws a fresh token",
+        "each takeover generates a new token",
         ((Session, "__init__", _one_token_a_member),),
     ),
     Bug(
         "never-overtaken",
-        "who finds another Owner in its place stops",
+        "a worker stops when it finds another owner's entry",
         ((SagaStateMachine, "_is_overtaken_by", _never_overtaken),),
     ),
     Bug(
         "call-before-it-stands",
-        "nothing leaves before its append stands",
-        ((StepOperation, "begin", _begin_standing),),
+        "a step is not called before its start is durable",
+        ((StepOperation, "start_attempt", _begin_standing),),
     ),
     Bug(
         "tell-before-it-stands",
-        "only a standing Done is told",
-        ((SagaStateMachine, "_write", _tell_at_once),),
+        "the outcome is reported only when it is durable",
+        ((SagaStateMachine, "_flush", _tell_at_once),),
     ),
     Bug(
         "rows-without-horizon",
@@ -329,18 +335,18 @@ BUGS = (
     ),
     Bug(
         "retry-at-once",
-        "the next attempt begins after the former's recorded abort",
-        ((next_action, "_attempt", _retry_at_once),),
+        "the next attempt starts after the previous one's abort is recorded",
+        ((next_action, "_next_attempt_action", _retry_at_once),),
     ),
     Bug(
         "refused-is-aborted",
-        "after a refusal below the horizon the claim is read",
+        "after a rejection below the horizon the claim is read",
         ((Database, "decide", _refused_is_aborted),),
     ),
     Bug(
         "successor-trusts-nothing",
-        "what stands as started may have been called",
-        ((StepOperation, "begin", _never_called),),
+        "a step recorded as started may have been called",
+        ((StepOperation, "start_attempt", _never_called),),
     ),
     Bug(
         "declared-is-definite",
@@ -349,7 +355,7 @@ BUGS = (
     ),
     Bug(
         "declared-closes-nothing",
-        "a declared error closes the step before it is recorded",
+        "a declared error fences the step before it is recorded",
         _moves(_closes_nothing),
     ),
     Bug(
@@ -359,28 +365,28 @@ BUGS = (
     ),
     Bug(
         "given-up-is-left",
-        "a step that is given up is undone",
+        "an abandoned step is compensated",
         _moves(_ends_before_undone(StepAbandoned)),
     ),
     Bug(
         "pivot-given-up",
-        "a pivot holds a cancellation back",
-        ((protocol, "holds_cancellation_back", _holds_nothing_back),),
+        "a pivot defers cancellation",
+        ((protocol, "defers_cancellation", _holds_nothing_back),),
         first_seed=580,
     ),
     Bug(
         "done-with-open-steps",
-        "the end needs an end of every step",
-        ((SagaStateMachine, "_done", _done_with_open_steps),),
+        "a saga ends only after all its steps have ended",
+        ((SagaStateMachine, "_final_event", _done_with_open_steps),),
     ),
     Bug(
         "close-at-once",
-        "a step is closed when all that led to it stands",
-        ((SagaStateMachine, "_close", _close_at_once),),
+        "a step is fenced only when all preceding events are durable",
+        ((SagaStateMachine, "_fence", _close_at_once),),
     ),
     Bug(
         "compensate-without-closing",
-        "going back begins with closing",
+        "compensation starts by fencing the step",
         _moves(_compensate_without_closing),
     ),
     Bug(
@@ -391,27 +397,33 @@ BUGS = (
     Bug(
         "all-at-once",
         "compensations run in reverse order of dependency",
-        ((SagaJournalState, "compensable", _all_at_once),),
+        ((SagaJournalState, "take_compensable", _all_at_once),),
     ),
     Bug(
         "order-by-entry",
         "events are ordered within an entry too",
-        ((SagaJournalState, "compensable", _by_entry),),
+        ((SagaJournalState, "take_compensable", _by_entry),),
     ),
     Bug(
         "pivot-in-company",
         "a pivot starts when every other step has ended",
-        ((protocol, "refusal", _refuses_only("is the pivot and cannot")),),
+        ((protocol, "explain_step_rejection", _refuses_only("is the pivot and cannot")),),
     ),
     Bug(
         "beside-the-pivot",
         "nothing starts until the pivot has ended",
-        ((protocol, "refusal", _refuses_only("beside the pivot")),),
+        (
+            (
+                protocol,
+                "explain_step_rejection",
+                _refuses_only("cannot run concurrently with the pivot"),
+            ),
+        ),
     ),
     Bug(
         "uncompensated-before-pivot",
         "before the pivot each step can be undone",
-        ((protocol, "refusal", _refuses_only("has no compensation")),),
+        ((protocol, "explain_step_rejection", _refuses_only("has no compensation")),),
     ),
     Bug(
         "pivot-exhausted",
@@ -421,7 +433,7 @@ BUGS = (
     Bug(
         "cancels-always",
         "a cancellation counts until the pivot starts",
-        ((SagaStateMachine, "_hear", _cancels_always),),
+        ((SagaStateMachine, "_apply_external", _cancels_always),),
     ),
     Bug(
         "late-is-late",
@@ -435,40 +447,40 @@ BUGS = (
     ),
     Bug(
         "skipped-is-compensated",
-        "a skipped compensation is told",
-        ((SagaStateMachine, "_done", _skipped_is_compensated),),
+        "a skipped compensation is reported",
+        ((SagaStateMachine, "_final_event", _skipped_is_compensated),),
         first_seed=520,
     ),
     Bug(
         "runs-the-function-again",
-        "a saga that goes back never runs its function again",
-        ((SagaStateMachine, "_opened", _runs_the_function_again),),
+        "a compensating saga never runs its function again",
+        ((SagaStateMachine, "_on_journal_loaded", _runs_the_function_again),),
         first_seed=255,
     ),
     Bug(
         "answers-out-of-order",
-        "a replay gets its answers in the order of the journal",
-        ((SagaStateMachine, "_opened", _answers_out_of_order),),
+        "a replay receives responses in journal order",
+        ((SagaStateMachine, "_on_journal_loaded", _answers_out_of_order),),
     ),
     Bug(
         "events-without-keys",
-        "of all events with one key one comes",
+        "only one event is delivered for each key",
         ((interventions, "send", _sends_always),),
     ),
     Bug(
         "newest-event-first",
         "events come in the order in which they were sent",
-        ((SagaStateMachine, "_next_arrival", _newest_first),),
+        ((SagaStateMachine, "_next_deliverable_event", _newest_first),),
     ),
     Bug(
         "early-events-are-lost",
         "an event is kept until the saga function asks for it",
-        ((SagaStateMachine, "_hear", _hears_what_it_waits_for),),
+        ((SagaStateMachine, "_apply_external", _hears_what_it_waits_for),),
     ),
     Bug(
         "goes-on-though-changed",
-        "a function that asks for something else is parked",
-        ((SagaStateMachine, "_changed", _goes_on_though_changed),),
+        "a function that diverges from its journal is parked",
+        ((SagaStateMachine, "_park_diverged", _goes_on_though_changed),),
         first_seed=230,
     ),
 )

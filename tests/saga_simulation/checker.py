@@ -1,8 +1,8 @@
-"""What must hold for sagas whatever happens, by the names of docs/design.md section 3.
+"""Saga invariants, named as in docs/design.md section 3.
 
-The world reports what really happened: a step or a compensation took effect, a function was told
-something, a journal got an entry, a caller heard an end. Nothing here looks at a worker. A broken
-property raises `Violation` at the moment it is broken, or when everything has come to rest.
+The world reports what actually happened: effects of steps and compensations, commands of the
+function, journal entries, and reported outcomes. The checker never inspects a worker. It raises
+`Violation` as soon as an invariant breaks, or at the end of the run.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.saga_simulation.plans import Plan, Spec
 
 INVARIANTS = {
     "I3": "irrevocability: an entry is written once, by one owner after the other, the end last",
-    "I4": "truthful acknowledgement: only what stands is told, and the same to everybody",
+    "I4": "truthful acknowledgement: only recorded outcomes are reported, the same to all callers",
     "I6": "completion: after healing every saga ends, or is parked for a cause",
     "I10": "a step is recorded before its effect and once; exactly once or under one key; what "
     "failed or was given up is undone, in reverse order, and nothing after the pivot",
@@ -53,7 +53,7 @@ class Violation(Exception):
 
 
 class Checker:
-    """Watches one run of a saga."""
+    """Checks the invariants for one run of a saga."""
 
     def __init__(self, run: str, plan: Plan) -> None:
         self.run = run
@@ -61,7 +61,7 @@ class Checker:
         self.done: SagaFinished | None = None
         self.is_deleted = False
         self.may_park = False
-        """Something failed past the pivot, which only new code can mend."""
+        """Something failed past the pivot, which only new code can fix."""
         self.effects: dict[StepId, list[float]] = {}
         self.undone: dict[StepId, list[float]] = {}
         self.asked_after: dict[StepId, tuple[StepId, ...]] = {}
@@ -81,10 +81,10 @@ class Checker:
         """The pivot that took effect."""
         return next((s for s in self.effects if self.plan.steps[s].kind.pivot), None)
 
-    # While it goes on.
+    # Checks during the run.
 
     def wrote(self, entry: JournalEntry, asked_after: dict[StepId, tuple[StepId, ...]]) -> None:
-        """An entry stands; its writer's function asked for each step after such results."""
+        """Check a new entry; `asked_after` maps each step to the results that preceded its call."""
         if self.is_deleted:
             self._break("I3", "an entry was written after the run was deleted")
         for event in entry.events:
@@ -94,11 +94,14 @@ class Checker:
                 case StepStarted(step, kind=kind):
                     if step in self._started:
                         self._break("I10", f"step {step} was recorded twice")
-                    beside = self._started - self.answers.keys()
-                    if any(kind.pivot or self.plan.steps[each].kind.pivot for each in beside):
-                        self._break("I10", f"{step} started beside {beside}, one of them a pivot")
+                    running = self._started - self.answers.keys()
+                    if any(kind.pivot or self.plan.steps[other].kind.pivot for other in running):
+                        self._break(
+                            "I10",
+                            f"{step} started concurrently with {running}, one of them a pivot",
+                        )
                     if kind.pivot and self._is_cancelled:
-                        self._break("I4", f"pivot {step} started after a cancellation stood")
+                        self._break("I4", f"pivot {step} started after a cancellation was recorded")
                     self._started.add(step)
                     self.asked_after[step] = asked_after[step]
                 case StepEnded(step):
@@ -124,7 +127,7 @@ class Checker:
     def _check_received(self, sent: SentEventId) -> None:
         if sent in self.received or sent not in self.sent:
             self._break("events", f"{sent} was received twice, or never sent")
-        before = [each for each in self.sent[: self.sent.index(sent)] if each[0] == sent[0]]
+        before = [other for other in self.sent[: self.sent.index(sent)] if other[0] == sent[0]]
         if not set(before) <= self.received:
             self._break("events", f"{sent} was received before {before}")
         self.received.add(sent)
@@ -135,7 +138,7 @@ class Checker:
         return any(self.plan.steps[step].kind.pivot for step in self._started)
 
     def took_effect(self, spec: Spec, operation: OperationKind, now: float) -> None:
-        """A step, or its compensation, has done its work."""
+        """Check an effect of a step or of its compensation."""
         step = StepId(spec.name)
         is_exact = spec.kind.mode is not StepMode.PLAIN
         if step not in self._started:
@@ -157,13 +160,13 @@ class Checker:
 
     def compensates_with(self, spec: Spec, result: bytes | None) -> None:
         if result is None and spec.kind.mode is not StepMode.PLAIN:
-            self._break("I10", f"the compensation of {spec.name} is not told what the step did")
+            self._break("I10", f"the compensation of {spec.name} did not receive the step's result")
 
     def calls_what_is_closed(self, step: StepId) -> None:
         self._break("I6", f"the saga's owner waits for {step}, which can never happen any more")
 
     def asked(self, step: StepId, after: tuple[StepId, ...]) -> None:
-        """A saga function asks for a step at a replay: it has to be as it was."""
+        """Check that a replay requests the step after the same results as before."""
         known = self.asked_after.get(step, after)
         if known != after:
             self._break("order", f"{step} is asked for after {after}, and was after {known}")
@@ -172,13 +175,13 @@ class Checker:
         spec = self.plan.steps[step]
         happened, undone = step in self.effects, step in self.undone
         if happened and not undone and not spec.kind.harmless and step not in self.skipped:
-            self._break("I10", f"the effect of {step} stands {when}")
+            self._break("I10", f"the effect of {step} remains {when}")
 
     def tells(self, done: SagaFinished) -> None:
         if self.done is None or self.done != done:
-            self._break("I4", f"{done.state} was told, but {self.done} stands")
+            self._break("I4", f"{done.state} was reported, but {self.done} is recorded")
 
-    # When everything is at rest.
+    # Checks at the end.
 
     def check_end(self, parked: str) -> None:
         done = self.done
@@ -194,12 +197,12 @@ class Checker:
 
     def _check_completed(self) -> None:
         if self._is_cancelled:
-            self._break("I4", "the saga completed although a cancellation stood in time")
+            self._break("I4", "the saga completed although a cancellation was recorded in time")
         if self.skipped:
             self._break("I4", "the saga completed although a compensation was skipped")
         for step in self._started:
-            answer = self.answers.get(step)
-            if isinstance(answer, StepResult):
+            outcome = self.answers.get(step)
+            if isinstance(outcome, StepResult):
                 if step not in self.effects:
                     self._break("I10", f"{step} has a result and no effect")
                 if step in self.undone:
@@ -209,16 +212,18 @@ class Checker:
 
     def _check_compensated(self, done: SagaFinished) -> None:
         if self.pivot is not None:
-            self._break("I10", f"the saga went back after its pivot {self.pivot}")
-        left = {s for s in self.skipped if s in self.effects and s not in self.undone}
-        if left and (done.state is SagaState.COMPENSATED or left - {s.step for s in done.skipped}):
-            self._break("I4", f"{done.state} was told, but the effect of {left} was left")
+            self._break("I10", f"the saga was compensated after its pivot {self.pivot}")
+        remaining = {s for s in self.skipped if s in self.effects and s not in self.undone}
+        if remaining and (
+            done.state is SagaState.COMPENSATED or remaining - {s.step for s in done.skipped}
+        ):
+            self._break("I4", f"{done.state} was reported, but the effect of {remaining} remains")
         for step in self._started:
             self._check_undone(step, f"in a saga that is {done.state}")
-            for former in self.asked_after.get(step, ()):
-                self._check_order(former, step)
+            for earlier in self.asked_after.get(step, ()):
+                self._check_order(earlier, step)
 
-    def _check_order(self, former: StepId, latter: StepId) -> None:
-        first, then = self.undone.get(latter), self.undone.get(former)
+    def _check_order(self, earlier: StepId, later: StepId) -> None:
+        first, then = self.undone.get(later), self.undone.get(earlier)
         if first and then and then[0] < first[0]:
-            self._break("I10", f"{former} was compensated before {latter}, which came after it")
+            self._break("I10", f"{earlier} was compensated before {later}, which came after it")

@@ -1,7 +1,6 @@
-"""What may go wrong in one world of sagas: drawn from its seed, each kind on in half of them.
+"""The faults of one simulated world, chosen by its seed; each kind is on in half of the worlds.
 
-Switching a kind off afterwards, to make a failing world smaller, leaves all other draws as they
-are.
+Disabling a kind to shrink a failing world leaves all other random choices unchanged.
 """
 
 from __future__ import annotations
@@ -28,36 +27,36 @@ KINDS = (
 
 
 class Options:
-    """The drawn world: its size, and the rate of each kind of fault that is on."""
+    """The size of a world and the rate of each enabled kind of fault."""
 
     __slots__ = ("dropped", "rates", "safety", "salt", "seed", "size", "workers")
 
     def __init__(self, seed: int, *, dropped: tuple[str, ...] = (), salt: int = 0) -> None:
-        draw = Random(f"saga options {seed}")
+        rng = Random(f"saga options {seed}")
         self.seed = seed
         self.salt = salt
         self.dropped = dropped
-        self.workers = draw.choice((2, 2, 3))
-        self.size = draw.choice((1, 2, 2, 3))
-        self.safety = 2.0 + 14.0 * draw.random() ** 2
+        self.workers = rng.choice((2, 2, 3))
+        self.size = rng.choice((1, 2, 2, 3))
+        self.safety = 2.0 + 14.0 * rng.random() ** 2
         self.rates: dict[str, float] = {}
         for kind in KINDS:
-            on, rate = draw.random() < 0.5, draw.random()
+            on, rate = rng.random() < 0.5, rng.random()
             if on and kind not in dropped:
                 self.rates[kind] = rate
 
     @property
     def timeout(self) -> float | None:
-        """How many seconds each saga may take."""
+        """The saga timeout in seconds, if deadlines are enabled."""
         rate = self.rates.get("deadline")
         return None if rate is None else self.safety * rate
 
-    def rate(self, kind: str, most: float) -> float:
-        """A chance up to `most`; nothing when the kind is off."""
-        return most * self.rates.get(kind, 0.0)
+    def rate(self, kind: str, max_rate: float) -> float:
+        """Return a probability up to `max_rate`, or 0 if the kind is disabled."""
+        return max_rate * self.rates.get(kind, 0.0)
 
     def command(self, bug: str = "") -> str:
-        """The line that replays exactly this world."""
+        """Return the command that replays exactly this world."""
         parts = [f"python -m tests.saga_simulation --seed {self.seed}"]
         parts += [f"--bug {bug}"] if bug else []
         parts += [f"--drop {','.join(self.dropped)}"] if self.dropped else []

@@ -1,7 +1,7 @@
-"""A saga function without asyncio: coroutines that run until all wait, then get one answer.
+"""A saga function without asyncio: coroutines run until all wait, then receive one response.
 
-It speaks the same dialogue as the functions of services and is a hundred times faster than an event
-loop. What it can do is what people do: await, gather, groups that cancel, races, timeouts.
+It uses the same commands and responses as real saga functions and is a hundred times faster than an
+event loop. It supports await, gather, task groups, races and timeouts.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class Cancelled(BaseException):
 
 
 class Failure(Exception):
-    """Whatever a step answered that is no result; the text is its kind."""
+    """Any step outcome other than a result; the message is the outcome's type."""
 
 
 class Future:
-    """Something to wait for; `key` names what was asked for it."""
+    """An awaitable; `key` identifies the command that it waits for."""
 
     __slots__ = ("error", "is_done", "key", "value", "waiters")
 
@@ -66,7 +66,7 @@ class Future:
 
 
 class Task(Future):
-    """A coroutine that runs beside others."""
+    """A coroutine that runs concurrently with others."""
 
     __slots__ = ("coroutine", "has_begun", "waits_for")
 
@@ -82,7 +82,7 @@ class Function:
 
     def __init__(self) -> None:
         self.heard: list[StepId] = []
-        """The steps that ended well, in the order in which it got their results."""
+        """The steps that succeeded, in the order in which their results were delivered."""
         self.asked_after: dict[StepId, tuple[StepId, ...]] = {}
         self._futures: dict[StepId, Future] = {}
         self._ready: deque[tuple[Task, BaseException | None]] = deque()
@@ -96,15 +96,16 @@ class Function:
         self.main = self.spawn(main)
         return self._turn()
 
-    def reply(self, key: StepId, answer: CommandResponse) -> ActivationCompleted:
+    def reply(self, key: StepId, response: CommandResponse) -> ActivationCompleted:
         future = self._futures.pop(key)
-        match answer:
+        match response:
             case StepResult(value):
                 self.heard.append(key)
                 self._finish(future, value)
             case VersionResponse(number):
                 self._finish(future, number)
-                self._ready.rotate()  # as if it had never asked
+                # resume first, so that `version()` does not change the task order
+                self._ready.rotate()
                 self._is_held = False
             case TimerElapsed():
                 self._finish(future)
@@ -113,11 +114,11 @@ class Function:
             case StepAbandoned():
                 self._finish(future, error=Cancelled())
             case DeclaredError() | StepFailure() | StepRejected():
-                self._finish(future, error=Failure(type(answer).__name__))
+                self._finish(future, error=Failure(type(response).__name__))
         return self._turn()
 
     def drop(self) -> None:
-        """Forget it where it stands."""
+        """Close all coroutines without finishing them."""
         for task in self._tasks:
             task.coroutine.close()
 
@@ -125,14 +126,14 @@ class Function:
         while self._ready and not self._is_held:
             task, error = self._ready.popleft()
             self._run(task, error)
-        asked, self._asked = tuple(self._asked), []
+        commands, self._asked = tuple(self._asked), []
         main = self.main
         if main is None or not main.is_done:
-            return ActivationCompleted(asked)
+            return ActivationCompleted(commands)
         if main.error is None:
-            return ActivationCompleted(asked, FunctionReturned(main.value))
+            return ActivationCompleted(commands, FunctionReturned(main.value))
         return ActivationCompleted(
-            asked, FunctionRaised(CompensationCause(type(main.error).__name__, str(main.error)))
+            commands, FunctionRaised(CompensationCause(type(main.error).__name__, str(main.error)))
         )
 
     def _run(self, task: Task, error: BaseException | None) -> None:
@@ -162,7 +163,7 @@ class Function:
             else:
                 self._finish(waiter, future)
 
-    # What a plan is written in.
+    # Primitives for plans.
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> Task:
         task = Task(coroutine)
@@ -180,7 +181,7 @@ class Function:
                 self._ready.remove((task, None))
                 task.coroutine.close()
                 self._finish(task, error=Cancelled())
-            return  # else it goes on with what it has just got
+            return  # a started task continues with the response it just received
         if future.key is not None:
             self._asked.append(AbandonCommand(future.key))
             if not future.key.startswith(("sleep", "event")):
@@ -220,19 +221,19 @@ class Function:
         return future
 
     async def first(self, tasks: list[Task]) -> Task:
-        """The first of the tasks that is done; the others go on."""
+        """Return the first task that finishes; the others keep running."""
         for task in tasks:
             if task.is_done:
                 return task
         future = Future()
         for task in tasks:
             task.waiters.append(future)
-        found: Task = await future
-        return found
+        winner: Task = await future
+        return winner
 
     async def gather(self, *coroutines: Coroutine[Any, Any, Any]) -> None:
-        """Like `asyncio.gather`: the first error is raised, and the others go on."""
-        tasks = [self.spawn(each) for each in coroutines]
+        """Like `asyncio.gather`: the first error is raised, and the others keep running."""
+        tasks = [self.spawn(coroutine) for coroutine in coroutines]
         while tasks:
             task = await self.first(tasks)
             tasks.remove(task)
@@ -242,34 +243,34 @@ class Function:
         """Like `asyncio.TaskGroup`: an error cancels the others, and all are waited for."""
         tasks = [self.spawn(each) for each in coroutines]
         raised: BaseException | None = None
-        left = list(tasks)
-        while left:
+        pending = list(tasks)
+        while pending:
             try:
-                task = await self.first(left)
+                task = await self.first(pending)
             except Cancelled as cancelled:
                 raised = raised or cancelled
-                for each in left:
+                for each in pending:
                     self.cancel(each)
                 continue
-            left.remove(task)
+            pending.remove(task)
             if task.error is not None and raised is None:
                 raised = task.error
-                for each in left:
+                for each in pending:
                     self.cancel(each)
         if raised is not None:
             raise raised
 
     async def timeout(self, seconds: float, coroutine: Coroutine[Any, Any, Any]) -> None:
         """Like `asyncio.wait_for`."""
-        task, alarm = self.spawn(coroutine), self.spawn(self.sleep(seconds))
+        task, timer = self.spawn(coroutine), self.spawn(self.sleep(seconds))
         try:
-            done = await self.first([task, alarm])
+            done = await self.first([task, timer])
         except Cancelled:
-            self.cancel(alarm)
+            self.cancel(timer)
             self.cancel(task)
             await self.first([task])
             raise
-        self.cancel(alarm if done is task else task)
+        self.cancel(timer if done is task else task)
         await self.first([task])
         if isinstance(task.error, Cancelled):
             raise Failure("timeout")

@@ -1,8 +1,8 @@
-"""Random saga functions: graphs of steps of all kinds, as people write them.
+"""Random saga functions: graphs of steps of all kinds.
 
-A plan is drawn from its seed once; `main` is the coroutine function that follows it, the same at
-every replay. What a step does when it is called is drawn beforehand too, attempt by attempt, so
-that two worlds with the same seed differ in nothing but their faults.
+A plan is generated once from its seed; `main` is the coroutine function that follows it,
+identically at every replay. The behaviour of each attempt is generated in advance too, so that two
+worlds with the same seed differ only in their faults.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from syncpoint.saga.core.model import StepId, StepMode, StepPolicy
 from tests.saga_simulation.function import Failure, Function
 
 WELL, DECLARES, DECLARES_LATE, FAILS, FAILS_LATE = range(5)
-"""What an attempt does: late is after its effect."""
+"""The behaviour of one attempt; `LATE` means after it has taken effect."""
 
 
 class Behaviour(NamedTuple):
-    """What the attempts of a step do, in turn; the last one for ever.
+    """The behaviour of a step's successive attempts; the last one repeats indefinitely.
 
-    A service that forgets keys does the work of a plain step again, or refuses it the second time.
+    A service that forgets keys repeats the work of a plain step, or rejects the second call.
     """
 
     attempts: tuple[int, ...]
@@ -61,11 +61,11 @@ class Plan:
             if draw.random() < 0.06:
                 parts.append(Node("raise", ("after",)))
         self.events = 0
-        """So often it waits for an event."""
+        """The number of events that the function waits for."""
         self.root = Node("sequence", tuple(self._with_events(parts, draw.random())))
 
     def _with_events(self, parts: list[Node], seed: float) -> Iterator[Node]:
-        """Some wait for events between their parts, a few of them only for so long."""
+        """Insert event waits between the parts of some plans, a few with a timeout."""
         draw = Random(f"events {seed}")
         is_waiting = draw.random() < 0.4
         for part in parts:
@@ -73,21 +73,21 @@ class Plan:
                 self.events += 1
                 event = Node("event", (draw.choice("ab"),))
                 if draw.random() < 0.4:
-                    patience = Node("timeout", (event,), 3.0 * draw.random())
-                    event = Node("catch", (patience, Node("sequence")))
+                    limited = Node("timeout", (event,), 3.0 * draw.random())
+                    event = Node("catch", (limited, Node("sequence")))
                 yield event
             yield part
 
     def _pivot(self) -> Node:
-        """Mostly by itself; in company it is refused, and a timeout is to wait for it."""
+        """Generate the pivot: usually alone, else concurrent (rejected) or under a timeout."""
         pivot = Node("step", (self._spec(pivot=True, past=False),))
-        way = self._draw.random()
-        if way < 0.15:
-            beside = self._node(0, past=False)
-            if way < 0.05:  # it is asked for while the pivot runs
-                beside = Node("sequence", (Node("sleep", (), 0.1 * way), beside))
-            return Node("gather", (pivot, beside) if way < 0.1 else (beside, pivot))
-        return Node("timeout", (pivot,), 0.2 * self._draw.random()) if way < 0.3 else pivot
+        roll = self._draw.random()
+        if roll < 0.15:
+            concurrent = self._node(0, past=False)
+            if roll < 0.05:  # the other step is requested while the pivot runs
+                concurrent = Node("sequence", (Node("sleep", (), 0.1 * roll), concurrent))
+            return Node("gather", (pivot, concurrent) if roll < 0.1 else (concurrent, pivot))
+        return Node("timeout", (pivot,), 0.2 * self._draw.random()) if roll < 0.3 else pivot
 
     def _node(self, depth: int, *, past: bool) -> Node:
         draw = self._draw.random
@@ -115,14 +115,14 @@ class Plan:
 
     def _spec(self, *, pivot: bool, past: bool) -> Spec:
         draw = self._draw
-        manner = draw.choice(tuple(StepMode))
+        mode = draw.choice(tuple(StepMode))
         retriable = not pivot and draw.random() < (0.6 if past else 0.15)
         harmless = not pivot and not retriable and draw.random() < 0.1
-        # Without a compensation before the pivot it is refused; after it most have none.
+        # A step without a compensation is rejected before the pivot; most have none after it.
         lacks_one = draw.random() < (0.9 if past else 0.03)
         compensatable = not (pivot or harmless or lacks_one)
         kind = StepPolicy(
-            manner,
+            mode,
             compensatable=compensatable,
             pivot=pivot,
             retriable=retriable,
@@ -130,15 +130,15 @@ class Plan:
             attempts=0 if retriable else draw.choice((1, 1, 2, 3)),
             compensation_attempts=draw.choice((0, 0, 0, 2)),
         )
-        name = f"{'p' if pivot else 's'}{len(self.steps)}{manner[0]}"
-        ways = [FAILS, FAILS_LATE]
-        if not retriable:  # which declares nothing
-            ways += [DECLARES, DECLARES_LATE] if manner is StepMode.BARRIER else [DECLARES]
-        attempts = [draw.choice(ways) if draw.random() < 0.25 else WELL for _ in range(3)]
+        name = f"{'p' if pivot else 's'}{len(self.steps)}{mode[0]}"
+        behaviours = [FAILS, FAILS_LATE]
+        if not retriable:  # retriable steps declare no errors
+            behaviours += [DECLARES, DECLARES_LATE] if mode is StepMode.BARRIER else [DECLARES]
+        attempts = [draw.choice(behaviours) if draw.random() < 0.25 else WELL for _ in range(3)]
         if attempts[-1] in (FAILS, FAILS_LATE) and (past or retriable or pivot):
             attempts.append(WELL)  # it may be repeated until it succeeds
         undoing = [draw.choice((FAILS, FAILS_LATE)) for _ in range(draw.choice((0, 0, 0, 1, 2, 3)))]
-        forgets = manner is StepMode.PLAIN and not pivot and not past and draw.random() < 0.3
+        forgets = mode is StepMode.PLAIN and not pivot and not past and draw.random() < 0.3
         behaviour = Behaviour(tuple(attempts), (*undoing, WELL), forgets)
         spec = self.steps[StepId(name)] = Spec(name, kind, behaviour)
         return spec
@@ -183,7 +183,7 @@ async def _follow(function: Function, node: Node, code: int) -> None:
         case "event":
             await function.event(parts[0])
         case "version":
-            # Code 1 has never heard of the question.
+            # Version 1 of the code does not call `version()`.
             number = await function.version(str(node.number), code) if code > 1 else 0
             await _follow(function, parts[0 if number < 2 else 1], code)
         case "raise":

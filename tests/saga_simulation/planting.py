@@ -1,4 +1,4 @@
-"""How a bug is planted: functions of the real code, or of the world around it, are replaced."""
+"""Plant a bug by replacing functions of the real code or of the simulation."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from unittest.mock import patch
 from syncpoint.saga.core.protocol import RULES
 
 Change = tuple[Any, str, Any]
-"""A class or a module, the name of a function there, and what stands there instead."""
+"""A class or module, the name of one of its functions, and the replacement."""
 
 
 class Bug(NamedTuple):
@@ -20,16 +20,16 @@ class Bug(NamedTuple):
     rule: str
     changes: tuple[Change, ...]
     first_seed: int = 0
-    """Where the search for it begins."""
+    """The seed at which the search for the bug starts."""
 
 
 @contextmanager
 def planted(bug: Bug | None) -> Iterator[None]:
-    """The code has the bug within the block, also where the table names the function."""
+    """Plant the bug for the duration of the block, including in the `RULES` table."""
     with ExitStack() as stack:
-        for owner, name, instead in bug.changes if bug is not None else ():
+        for owner, name, replacement in bug.changes if bug is not None else ():
             original = getattr(owner, name)
-            stack.enter_context(patch.object(owner, name, instead))
-            table = {pair: instead for pair, rule in RULES.items() if rule is original}
+            stack.enter_context(patch.object(owner, name, replacement))
+            table = {pair: replacement for pair, rule in RULES.items() if rule is original}
             stack.enter_context(patch.dict(RULES, table))
         yield

@@ -1,4 +1,4 @@
-"""Runs worlds of sagas: many without a trace, and a failing one again with it."""
+"""Run many simulated worlds without tracing, and shrink a failing one."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Failure(NamedTuple):
 
 
 class Summary(NamedTuple):
-    """What many worlds came to: what was reached how often, and what broke."""
+    """The coverage counters and failures of many worlds."""
 
     worlds: int
     seen: Counter[str]
@@ -34,7 +34,7 @@ class Summary(NamedTuple):
 
 
 def violation_of(options: Options, trace: list[str] | None = None) -> Violation | None:
-    """Live through one world and return what broke, if anything did."""
+    """Run one world and return the violation, if any."""
     return _live(World(options, trace))
 
 

@@ -1,6 +1,6 @@
-"""Where steps take effect: a database with rows for barrier steps, and services of others.
+"""Simulated targets of steps: a database with barrier rows, and external services.
 
-Each call does what the behaviour of its step says, attempt by attempt.
+Each attempt follows the behaviour that the plan specifies for its step.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ FAILED = StepFailure("ValueError", "a bug")
 
 
 class Unavailable(Exception):
-    """The server did not answer; what it was asked for may have happened or not."""
+    """The server did not respond; the request may or may not have taken effect."""
 
 
 class Attempts:
-    """Counts the attempts of each operation, and tells what the next one does."""
+    """Counts the attempts of each operation and selects the behaviour of the next one."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -47,10 +47,10 @@ class Attempts:
         key = (run, call.started.step, call.operation)
         count = self._counts[key] = self._counts.get(key, -1) + 1
         if call.operation is OperationKind.STEP:
-            ways = spec.behaviour.attempts
+            behaviours = spec.behaviour.attempts
         else:
-            ways = spec.behaviour.compensation
-        return ways[min(count, len(ways) - 1)]
+            behaviours = spec.behaviour.compensation
+        return behaviours[min(count, len(behaviours) - 1)]
 
     def take_effect(self, run: RunId, call: CallStep) -> StepResult:
         spec = self.world.plan.steps[call.started.step]
@@ -59,15 +59,15 @@ class Attempts:
         return StepResult(spec.name.encode())
 
 
-def said(way: int, result: StepResult) -> StepOutcome:
-    """What the caller hears of an attempt that took effect."""
-    if way == FAILS_LATE:
+def said(behaviour: int, result: StepResult) -> StepOutcome:
+    """Return the outcome that the caller sees for an attempt that took effect."""
+    if behaviour == FAILS_LATE:
         return FAILED
-    return DECLARED if way == DECLARES_LATE else result
+    return DECLARED if behaviour == DECLARES_LATE else result
 
 
 class Services(Attempts):
-    """Services of others: they know nothing but keys, and some forget even those."""
+    """External services that deduplicate by idempotency key; some forget their keys."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -81,17 +81,17 @@ class Services(Attempts):
             return known
         if known is not None and isinstance(known, StepResult) and self.world.random() < 0.5:
             return DECLARED if call.operation is OperationKind.STEP else known
-        way = self.next(run, call)
-        if way == FAILS:
+        behaviour = self.next(run, call)
+        if behaviour == FAILS:
             return FAILED
-        if way == DECLARES:
+        if behaviour == DECLARES:
             return self._known.setdefault(key, DECLARED)
         result = self._known[key] = self.take_effect(run, call)
-        return said(way, result)
+        return said(behaviour, result)
 
 
 class Database(Attempts):
-    """A database: the rows of barrier steps, and what global transactions do in it."""
+    """A database with barrier rows and transactional steps."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
@@ -112,11 +112,11 @@ class Database(Attempts):
             self.world.checkers[run].calls_what_is_closed(call.started.step)
         if key in self.rows:
             return self.rows[key] or StepFailure("Closed", "nothing can happen here any more")
-        way = self.next(run, call)
-        if way in (FAILS, DECLARES):
-            return DECLARED if way == DECLARES else FAILED
+        behaviour = self.next(run, call)
+        if behaviour in (FAILS, DECLARES):
+            return DECLARED if behaviour == DECLARES else FAILED
         result = self.rows[key] = self.take_effect(run, call)
-        return said(way, result)
+        return said(behaviour, result)
 
     def close_barrier(self, run: RunId, step: StepId, operation: OperationKind) -> bytes | None:
         key = self.key(run, step, operation)
@@ -126,40 +126,40 @@ class Database(Attempts):
         return None if row is None else row.value
 
     def forget(self, run: RunId) -> None:
-        """First the horizon, then the rows."""
+        """Raise the horizon, then delete the run's rows."""
         self.forgotten.add(run)
         self.rows = {key: row for key, row in self.rows.items() if key[0] != run}
 
-    # Transactional steps: the decision is the fact that they happened.
+    # Transactional steps: they have taken effect exactly if the log holds a commit.
 
     def run_transaction(self, run: RunId, call: CallStep) -> StepOutcome:
-        way = self.next(run, call)
-        if way in (FAILS, DECLARES):
-            return DECLARED if way == DECLARES else FAILED
+        behaviour = self.next(run, call)
+        if behaviour in (FAILS, DECLARES):
+            return DECLARED if behaviour == DECLARES else FAILED
         if call.attempt is None:
             raise ProtocolError(f"{call.started.step} is called before its attempt has a name")
         step = call.started.step
         claim = step_claim(RunId(self.key(run, step, call.operation)[0]), step, call.operation)
         proposal = Proposal(call.attempt, Decision(Verdict.COMMIT), (claim,), step.encode())
-        answer = self.world.register.propose(proposal)
-        if isinstance(answer, BelowHorizon | ClaimHeld):
+        response = self.world.register.propose(proposal)
+        if isinstance(response, BelowHorizon | ClaimHeld):
             raise Unavailable("refused")
-        if answer.record.decision.verdict is Verdict.ABORT:
+        if response.record.decision.verdict is Verdict.ABORT:
             raise Unavailable("somebody else recorded an abort")
-        if answer.created:
+        if response.created:
             self.take_effect(run, call)
-        return said(way, StepResult(answer.record.attachment))
+        return said(behaviour, StepResult(response.record.attachment))
 
     def decide(
         self, run: RunId, step: StepId, operation: OperationKind, attempt: TransactionId
     ) -> bytes | None:
-        """Abort an attempt unless it has committed; its result if it has."""
+        """Abort an attempt unless it has committed; return its result if it has."""
         register = self.world.register
-        answer = register.propose(Proposal(attempt, ABORT))
-        if isinstance(answer, BelowHorizon):
+        response = register.propose(Proposal(attempt, ABORT))
+        if isinstance(response, BelowHorizon):
             claim = step_claim(RunId(self.key(run, step, operation)[0]), step, operation)
             held = register.read_key(claim)
             return held.attachment if held.committed else None
-        assert not isinstance(answer, ClaimHeld)
-        committed = answer.record.decision.verdict is Verdict.COMMIT
-        return answer.record.attachment if committed else None
+        assert not isinstance(response, ClaimHeld)
+        committed = response.record.decision.verdict is Verdict.COMMIT
+        return response.record.attachment if committed else None

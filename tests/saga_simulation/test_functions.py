@@ -1,4 +1,4 @@
-"""Any saga function, answered in any order, does the same again when it is replayed."""
+"""Random saga functions replay identically, whatever the order of the responses."""
 
 from __future__ import annotations
 
@@ -78,20 +78,22 @@ def test_a_process_with_other_hashes_replays_the_same(tmp_path: Path) -> None:
 
 
 def test_the_programs_that_are_drawn_do_a_lot() -> None:
-    seen: Counter[str] = Counter()
+    coverage: Counter[str] = Counter()
 
     @settings(max_examples=150)
     @given(programs(), chances)
-    def look(program: Program, chance: Random) -> None:
+    def check(program: Program, chance: Random) -> None:
         history = live(program, chance)
-        seen[type(history.outcome).__name__] += 1
-        seen["long"] += len(history.turns) > 5
-        seen["parallel"] += any(len(turn.asked) > 2 for turn in history.turns)
-        seen.update({type(each).__name__ for turn in history.turns for each in turn.asked})
+        coverage[type(history.outcome).__name__] += 1
+        coverage["long"] += len(history.turns) > 5
+        coverage["parallel"] += any(len(turn.asked) > 2 for turn in history.turns)
+        coverage.update(
+            {type(command).__name__ for turn in history.turns for command in turn.asked}
+        )
 
-    look()
-    rare = {what: count for what, count in seen.items() if count < 5}
-    assert len(seen) == 7
+    check()
+    rare = {what: count for what, count in coverage.items() if count < 5}
+    assert len(coverage) == 7
     assert not rare
 
 
@@ -106,7 +108,7 @@ def test_a_changed_function_is_found_and_both_are_named() -> None:
         History(perform, arguments(new), sagas.steps, turns)
 
 
-# Planted bugs: a replay that delivers otherwise than it was recorded.
+# Planted bugs: replays that deliver responses differently from the recording.
 
 Deliver = Callable[[FunctionRunner, list[Turn]], Iterator[list[SagaCommand]]]
 
@@ -118,15 +120,15 @@ def two_at_a_time(run: FunctionRunner, turns: list[Turn]) -> Iterator[list[SagaC
 
 
 def in_order_of_their_names(run: FunctionRunner, turns: list[Turn]) -> Iterator[list[SagaCommand]]:
-    left = {turn.key: turn for turn in turns}
-    while left and run.outcome is None:
-        for key in sorted(left):
+    remaining = {turn.key: turn for turn in turns}
+    while remaining and run.outcome is None:
+        for key in sorted(remaining):
             try:
-                asked = run.resume(key, left[key].answer, left[key].clock_ms)
+                commands = run.resume(key, remaining[key].answer, remaining[key].clock_ms)
             except ProtocolError:
                 continue  # not asked for yet
-            del left[key]
-            yield asked
+            del remaining[key]
+            yield commands
             break
         else:
             raise Changed("nobody waits for what is left")
@@ -138,37 +140,37 @@ def one_by_one(run: FunctionRunner, turns: list[Turn]) -> Iterator[list[SagaComm
 
 
 def differs(program: Program, turns: list[Turn], deliver: Deliver) -> bool:
-    """Whether the function asked for anything else, whenever it did, or ended otherwise."""
+    """Return whether the replay issued different commands or had a different outcome."""
     run = FunctionRunner(perform, arguments(program), "run")
-    asked = run.start(BEGAN_MS)
+    commands = run.start(BEGAN_MS)
     try:
         for more in deliver(run, turns):
-            asked += more
+            commands += more
     except (ProtocolError, Changed):
         return True
     finally:
         outcome = run.outcome
         run.drop()
     recorded = History(perform, arguments(program), sagas.steps, turns)
-    return outcome != recorded.outcome or set(recorded.asked) != set(asked)
+    return outcome != recorded.outcome or set(recorded.asked) != set(commands)
 
 
 @pytest.mark.parametrize(
     ("deliver", "at_least"), [(one_by_one, 0), (two_at_a_time, 5), (in_order_of_their_names, 5)]
 )
 def test_a_replay_that_delivers_otherwise_is_found(deliver: Deliver, at_least: int) -> None:
-    found = 0
+    detected = 0
 
     @settings(max_examples=100)
     @given(programs(), chances)
-    def look(program: Program, chance: Random) -> None:
-        nonlocal found
+    def check(program: Program, chance: Random) -> None:
+        nonlocal detected
         turns = live(program, chance).turns
-        found += differs(program, turns, deliver)
+        detected += differs(program, turns, deliver)
 
-    look()
-    assert found >= at_least
-    assert at_least or not found
+    check()
+    assert detected >= at_least
+    assert at_least or not detected
 
 
 def test_what_was_returned_holds_everything_that_was_heard() -> None:

@@ -1,4 +1,4 @@
-"""The protocol core and real saga functions fit: any program ends, wherever its processes die."""
+"""Real saga functions on the protocol core: every program ends, wherever its workers crash."""
 
 from __future__ import annotations
 
@@ -27,19 +27,19 @@ def test_every_saga_ends_whoever_dies(program: Program, chance: Random) -> None:
     one = worker(program, chance)
     done = one.run(crash_rate=0.2)
     assert done is not None, one.parked
-    course = SagaJournalState.from_entries(one.journal)
-    assert all(step.has_ended or step.undone for step in course.steps.values())
+    state = SagaJournalState.from_entries(one.journal)
+    assert all(step.has_ended or step.undone for step in state.steps.values())
     if done.state is SagaState.COMPENSATED:
-        booked = [step for step in course.steps.values() if step.started.name == "booked"]
+        booked = [step for step in state.steps.values() if step.started.name == "booked"]
         assert all(step.undone for step in booked)
 
 
 def test_both_ends_and_crashes_are_covered() -> None:
-    seen: Counter[str] = Counter()
+    coverage: Counter[str] = Counter()
 
     @settings(max_examples=100)
     @given(programs(), chances)
-    def look(program: Program, chance: Random) -> None:
+    def check(program: Program, chance: Random) -> None:
         one = worker(program, chance)
         done = one.run(crash_rate=0.2)
         assert done is not None
@@ -47,10 +47,10 @@ def test_both_ends_and_crashes_are_covered() -> None:
         results = [
             e for e in events if isinstance(e, StepEnded) and isinstance(e.outcome, StepResult)
         ]
-        seen[done.state] += 1
-        seen["several crashes"] += one.crashes > 1
-        seen["several results"] += len(results) > 2
+        coverage[done.state] += 1
+        coverage["several crashes"] += one.crashes > 1
+        coverage["several results"] += len(results) > 2
 
-    look()
-    assert len(seen) == 4
-    assert min(seen.values()) >= 5, seen
+    check()
+    assert len(coverage) == 4
+    assert min(coverage.values()) >= 5, coverage

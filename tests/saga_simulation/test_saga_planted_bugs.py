@@ -1,4 +1,4 @@
-"""Each rule of sagas, left out once, is missed by the simulation."""
+"""The simulation detects each planted bug."""
 
 from __future__ import annotations
 
@@ -12,6 +12,6 @@ from tests.saga_simulation.planting import Bug
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_a_planted_bug_is_found(bug: Bug) -> None:
-    found = find_bug(bug)
-    assert found is not None, f"{bug.name} is not found in {BUG_SEEDS_MOST} seeds: {bug.rule}"
-    assert found[1] in INVARIANTS
+    detection = find_bug(bug)
+    assert detection is not None, f"{bug.name} is not found in {BUG_SEEDS_MOST} seeds: {bug.rule}"
+    assert detection[1] in INVARIANTS

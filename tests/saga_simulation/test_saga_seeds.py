@@ -1,7 +1,7 @@
-"""3,000 simulated worlds of sagas, none of which breaks an invariant, and what they have reached.
+"""3,000 simulated worlds of sagas break no invariant and reach the required coverage.
 
 `SYNCPOINT_SEED` (a number, for instance of a CI run) chooses other worlds; without it they are the
-same in every run. More of them: `make simulate SAGAS=1 SEEDS=100000`.
+same in every run. For more, run `make simulate SAGAS=1 SEEDS=100000`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ FLOORS = {
     "closed a step that had happened": 100,
     "ran short": 100,
 }
-"""What so many worlds must reach at least, or they test nothing."""
+"""The minimum coverage of `SEEDS` worlds, below which the test would prove nothing."""
 
 
 def _run(*arguments: object) -> subprocess.CompletedProcess[str]:

@@ -1,4 +1,4 @@
-"""Workers: processes that run sagas, crash, pause, and take over from each other."""
+"""Simulated workers that run sagas, crash, pause, and take over from each other."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ LOST = Unavailable("no answer came")
 
 
 class Worker:
-    """One process at a time: a crash begins the next one."""
+    """A worker process, which restarts as a new member after each crash."""
 
     def __init__(self, world: World, number: int) -> None:
         self.world = world
@@ -64,7 +64,7 @@ class Worker:
         self._looks: dict[RunId, int] = {}
 
     def begin(self) -> None:
-        """A process starts."""
+        """Start the process."""
         self.is_alive = True
         self.member = MemberId(self.world.token())
         self.sessions = {}
@@ -87,51 +87,51 @@ class Worker:
             self.begin()
 
     def start(self) -> None:
-        """A caller comes with the saga's id."""
+        """Start the saga under its id, as a caller does."""
         if self.is_alive:
             run = self.world.draw_run()
             session = self.sessions[run] = Session(self, run, begins=True)
             session.post(JournalLoaded(()))
 
     def take_what_stands(self) -> None:
-        """The saga had begun already when a caller came with its id."""
-        found = self.world.register.sagas.find(SAGA)
-        if found is not None and found.ended_ms is None and found.start.run not in self.sessions:
-            self.take(found.start.run)
+        """Take over the run that already holds the saga's id."""
+        saga = self.world.register.sagas.find(SAGA)
+        if saga is not None and saga.ended_ms is None and saga.start.run not in self.sessions:
+            self.take(saga.start.run)
 
     def take(self, run: RunId) -> None:
         self.sessions[run] = Session(self, run)
         self.sessions[run].open()
 
     def look(self, member: MemberId) -> None:
-        """Look for sagas whose owner is dead, or has been silent for long."""
+        """Scan for sagas whose owner is dead or has stalled."""
         world = self.world
         if member != self.member or not self.is_alive:
             return
         if world.now < self.awake_at:
             world.at(self.awake_at - world.now, self.look, member)
             return
-        for found in world.register.sagas.page(None, 10).runs:
-            run = found.start.run
+        for saga in world.register.sagas.page(None, 10).runs:
+            run = saga.start.run
             session = self.sessions.get(run)
             if session is not None and not session.has_left:
                 session.look_for_entries()
                 if not world.chance("members-wrong", 0.5):
-                    continue  # else this very process begins a second time
-            looks = self._looks[run] = self._looks.get(run, 0) + 1
-            if not world.is_owner_alive(run) or world.random() < 0.02 * looks:
+                    continue  # otherwise this process takes the saga over from itself
+            scans = self._looks[run] = self._looks.get(run, 0) + 1
+            if not world.is_owner_alive(run) or world.random() < 0.02 * scans:
                 self._looks[run] = 0
                 self.take(run)
         world.at(0.5 + world.random(), self.look, member)
 
 
 class Session:
-    """One worker at one saga: performs the core's actions, feeds the answers back."""
+    """One worker's driver for one saga: performs the core's actions and posts the results."""
 
     def __init__(self, worker: Worker, run: RunId, *, begins: bool = False) -> None:
         self.worker = worker
         self.begins = begins
-        """Its first entry is written together with the start record."""
+        """True if the first entry is written together with the start record."""
         self.world = worker.world
         self.run = run
         self.token = self.world.token()
@@ -156,65 +156,65 @@ class Session:
             self.post(JournalLoaded(entries))
 
     def look_for_entries(self) -> None:
-        """Has a person written something?"""
+        """Poll the journal for entries that an operator has written."""
         if self.core.phase is SagaPhase.NEW:
             return
         number = self.core.next_entry
         self.ask("log", lambda: self.world.entries(self.run, number)[:1], self._found, number)
 
-    def _found(self, found: list[JournalEntry] | Unavailable, number: int) -> None:
-        if isinstance(found, list) and found:
-            self.post(EntryRecorded(number, found[0]))
+    def _found(self, entries: list[JournalEntry] | Unavailable, number: int) -> None:
+        if isinstance(entries, list) and entries:
+            self.post(EntryRecorded(number, entries[0]))
 
     # Messages.
 
     def ask(
         self, server: str, operation: Callable[[], Any], then: Callable[..., None], *more: Any
     ) -> None:
-        """Have a server do something, then hear the answer; `Unavailable` if none comes."""
+        """Run `operation` on a server and pass its response, or `Unavailable`, to `then`."""
         member, world = self.worker.member, self.world
 
         def arrive(*, again: bool) -> None:
             if world.is_down(server):
-                answer: Any = LOST
+                response: Any = LOST
             else:
                 try:
-                    answer = operation()
+                    response = operation()
                 except Unavailable as refused:
-                    answer = refused
+                    response = refused
             if again:
                 return
             if world.chance("duplicate", 0.2):
                 world.at(world.delay() + 2.0 * world.random(), lambda: arrive(again=True))
             if world.chance("lost-answer", 0.2):
-                answer = LOST
-            world.at(world.delay() + (0.3 if answer is LOST else 0.0), hear, answer)
+                response = LOST
+            world.at(world.delay() + (0.3 if response is LOST else 0.0), receive, response)
 
-        def hear(answer: Any) -> None:
+        def receive(response: Any) -> None:
             worker = self.worker
             if worker.member != member or not worker.is_alive or self.has_left:
                 return
             if world.now < worker.awake_at:
-                world.at(worker.awake_at - world.now + 0.001, hear, answer)
+                world.at(worker.awake_at - world.now + 0.001, receive, response)
             elif world.chance("pause", 0.03):
                 worker.awake_at = world.now + 10.0 * world.random()
                 world.say(worker.name, f"sleeps until {worker.awake_at:.3f}")
-                world.at(worker.awake_at - world.now, hear, answer)
+                world.at(worker.awake_at - world.now, receive, response)
             else:
-                then(answer, *more)
+                then(response, *more)
 
         world.at(world.delay(), lambda: arrive(again=False))
 
     def insist(self, server: str, operation: Callable[[], Any], then: Callable[..., None]) -> None:
-        """Ask until an answer comes."""
+        """Repeat the request until a response arrives."""
 
-        def heard(answer: Any) -> None:
-            if isinstance(answer, Unavailable):
+        def on_response(response: Any) -> None:
+            if isinstance(response, Unavailable):
                 self.insist(server, operation, then)
             else:
-                then(answer)
+                then(response)
 
-        self.ask(server, operation, heard)
+        self.ask(server, operation, on_response)
 
     # The loop.
 
@@ -232,8 +232,8 @@ class Session:
                 self._events.appendleft(
                     self._turn(self.function.begin(plan.main(self.function, self.worker.code)))
                 )
-            case ResumeFunction(key, answer):
-                self._events.appendleft(self._turn(self.function.reply(key, answer)))
+            case ResumeFunction(key, response):
+                self._events.appendleft(self._turn(self.function.reply(key, response)))
             case AppendEntry():
                 self._append(action)
             case CallStep():
@@ -252,17 +252,17 @@ class Session:
                 self.world.seen["overtaken"] += not action.parked
                 self.has_left = True
 
-    def _turn(self, turned: ActivationCompleted) -> ActivationCompleted:
+    def _turn(self, activation: ActivationCompleted) -> ActivationCompleted:
         checker = self.world.checker_of(self.run)
-        for asked in turned.commands:
-            if isinstance(asked, StepCommand) and self.core._history:
-                checker.asked(asked.step, self.function.asked_after[asked.step])
-        if isinstance(turned.outcome, FunctionRaised):
+        for command in activation.commands:
+            if isinstance(command, StepCommand) and self.core._history:
+                checker.asked(command.step, self.function.asked_after[command.step])
+        if isinstance(activation.outcome, FunctionRaised):
             checker.may_park = True
-        return turned
+        return activation
 
     def _wait(self, seconds: float, then: Callable[..., None], *more: Any) -> None:
-        """Call after a while, unless the worker has crashed or sleeps by then."""
+        """Call `then` after a delay: never if the worker crashes, and later if it is paused."""
         member = self.worker.member
 
         def awake() -> None:
@@ -286,11 +286,9 @@ class Session:
 
         begins = self.begins and action.number == 0
 
-        def appended(standing: JournalEntry | None) -> None:
-            self.post(
-                JournalPurged() if standing is None else EntryRecorded(action.number, standing)
-            )
-            if standing is None and begins:
+        def appended(stored: JournalEntry | None) -> None:
+            self.post(JournalPurged() if stored is None else EntryRecorded(action.number, stored))
+            if stored is None and begins:
                 self.worker.take_what_stands()
 
         if self.world.chance("crash-at-append", 0.15):
@@ -313,8 +311,8 @@ class Session:
     def _call(self, call: CallStep) -> None:
         key = (call.started.step, call.operation)
         mark = self._calls[key] = object()
-        pause = 0.0 if not call.failures else 0.1 * 2 ** min(call.failures, 5) * self.world.random()
-        self._wait(pause, self._send, call, mark)
+        delay = 0.0 if not call.failures else 0.1 * 2 ** min(call.failures, 5) * self.world.random()
+        self._wait(delay, self._send, call, mark)
 
     def _send(self, call: CallStep, mark: object) -> None:
         if self._calls.get((call.started.step, call.operation)) is not mark:
@@ -333,7 +331,7 @@ class Session:
         }[call.started.kind.mode]
         self.ask(server, work, self._answered, call, mark)
 
-    def _answered(self, answer: StepOutcome | Unavailable, call: CallStep, mark: object) -> None:
+    def _answered(self, response: StepOutcome | Unavailable, call: CallStep, mark: object) -> None:
         key = (call.started.step, call.operation)
         if self._calls.get(key) is not mark:
             return
@@ -343,11 +341,11 @@ class Session:
             self.post(CallDeferred(*key))
             return
         counts = True
-        if isinstance(answer, Unavailable):
-            # A plain function's exception is its own; the others' resources are known to be away.
+        if isinstance(response, Unavailable):
+            # An outage counts as an attempt only for a plain step, which cannot recognize it.
             counts = call.started.kind.mode is StepMode.PLAIN
-            answer = StepFailure("Unavailable", str(answer))
-        self.post(CallCompleted(*key, answer, self.world.clock_ms, counts))
+            response = StepFailure("Unavailable", str(response))
+        self.post(CallCompleted(*key, response, self.world.clock_ms, counts))
 
     def _stop(self, step: StepId) -> None:
         for operation in OperationKind:

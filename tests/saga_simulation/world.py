@@ -1,7 +1,7 @@
-"""One world: the real core of sagas and the real register, simulated everything else, one seed.
+"""One simulated world: the real saga core and log state, with everything else simulated.
 
-First a phase with faults, then everything heals, a person looks after what is parked, and each saga
-must end. The same options give the same history, event by event.
+A phase with faults comes first. Then the faults stop, an operator handles parked sagas, and every
+saga must end. The same options give the same history, event by event.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ from tests.support.saga_telling import tell
 
 EPOCH_MS = 1_760_000_000_000
 CALM_SECONDS = 120.0
-"""How long everything may take after the faults have ended."""
+"""The time allowed for all sagas to end after the faults have stopped."""
 
 
 def _ends(entry: JournalEntry) -> bool:
@@ -50,7 +50,7 @@ def _ends(entry: JournalEntry) -> bool:
 
 
 class World:
-    """Everything that exists between one seed and its verdict."""
+    """The complete state of the simulation for one seed."""
 
     def __init__(self, options: Options, trace: list[str] | None = None) -> None:
         self.options = options
@@ -71,14 +71,14 @@ class World:
         self.owners: dict[RunId, MemberId] = {}
         self.functions: list[Function] = []
         self.seen: Counter[str] = Counter()
-        """What happened how often, of what a run of many worlds must reach."""
+        """Coverage counters for situations that a run of many worlds must reach."""
         self.workers = [Worker(self, number) for number in range(options.workers)]
 
-    def say(self, who: str, what: object) -> None:
-        """A line of the trace; a value is told only where there is one."""
+    def say(self, actor: str, what: object) -> None:
+        """Add a line to the trace; `what` is formatted only if tracing is on."""
         if self.trace is not None:
-            told = what if isinstance(what, str) else tell(what)
-            self.trace.append(f"{self.now:8.3f} {who:8} {told}")
+            text = what if isinstance(what, str) else tell(what)
+            self.trace.append(f"{self.now:8.3f} {actor:8} {text}")
 
     # Time and numbers.
 
@@ -86,12 +86,12 @@ class World:
         self.sequence += 1
         heappush(self.queue, (self.now + delay, self.sequence, call, arguments))
 
-    def chance(self, kind: str, most: float) -> bool:
-        rate = self.options.rate(kind, most)
+    def chance(self, kind: str, max_rate: float) -> bool:
+        rate = self.options.rate(kind, max_rate)
         return rate > 0.0 and not self.healed and self.random() < rate
 
     def delay(self) -> float:
-        """How long a message takes."""
+        """Return a random message latency."""
         if self.chance("slow-wire", 0.15):
             return 8.0 * self.random() ** 2
         return 0.002 + 0.02 * self.random()
@@ -101,7 +101,7 @@ class World:
         return EPOCH_MS + int(1000 * self.now)
 
     def draw(self) -> TransactionId:
-        """A fresh UUIDv7 of this moment."""
+        """Return a new UUIDv7 for the current simulated time."""
         self._drawn += 1
         return TransactionId(f"{id_floor(self.clock_ms)[:24]}{self._drawn:012x}")
 
@@ -117,16 +117,16 @@ class World:
         return run
 
     def checker_of(self, run: RunId) -> Checker:
-        """Of a run that has begun, or may yet."""
+        """Return the checker of a run, whether or not it has started."""
         return self.checkers.get(run) or self._unbegun[run]
 
     def start(
         self, run: RunId, written: bytes, asked_after: dict[StepId, tuple[StepId, ...]]
     ) -> JournalEntry | None:
-        """Start the saga under its id with its first entry; None if another run stands there."""
+        """Start the saga with its first entry; return None if another run holds its id."""
         entry = codec.decode_entry(written, run=run, number=0)
         if run in self.checkers and self.checkers[run].is_deleted:
-            return None  # a message is never as late as an ended saga is kept
+            return None  # messages are never delayed beyond the retention of a finished saga
         ended_ms = self.clock_ms if _ends(entry) else None
         start = SagaStart(SAGA, run, "plan")
         if self.register.sagas.start(start, written, ended_ms=ended_ms).start.run != run:
@@ -139,7 +139,7 @@ class World:
         return entry
 
     def call_until_it_begins(self, calls: int = 0) -> None:
-        """A caller who heard nothing comes again, to another worker."""
+        """Retry the start on another worker until it is recorded."""
         if not self.checkers:
             self.workers[calls % len(self.workers)].start()
             self.at(1.0, self.call_until_it_begins, calls + 1)
@@ -151,18 +151,18 @@ class World:
         written: bytes,
         asked_after: dict[StepId, tuple[StepId, ...]],
     ) -> JournalEntry | None:
-        """Write an entry unless one stands; returns what stands."""
+        """Write an entry unless one exists, and return the stored entry."""
         entry = codec.decode_entry(written, run=run, number=number)
         ended_ms = self.clock_ms if _ends(entry) else None
         sagas = self.register.sagas
         is_new = not sagas.entries(run, number, 1)
-        standing = sagas.append(run, number, written, ended_ms=ended_ms)
-        if standing is None:
+        stored = sagas.append(run, number, written, ended_ms=ended_ms)
+        if stored is None:
             return None
         if is_new:
             self._wrote(run, number, entry)
             self.checkers[run].wrote(entry, asked_after)
-        return codec.decode_entry(standing, run=run, number=number)
+        return codec.decode_entry(stored, run=run, number=number)
 
     def _wrote(self, run: RunId, number: int, entry: JournalEntry) -> None:
         self.say("log", AppendEntry(number, entry.events))
@@ -180,71 +180,71 @@ class World:
 
     def entries(self, run: RunId, first: int = 0) -> list[JournalEntry]:
         read = self.register.sagas.entries(run, first, 1_000_000)
-        return [codec.decode_entry(each, run=run, number=first + n) for n, each in enumerate(read)]
+        return [codec.decode_entry(data, run=run, number=first + n) for n, data in enumerate(read)]
 
-    # People and housekeeping.
+    # Operators and housekeeping.
 
     def person_asks(
-        self, run: RunId, ask: Callable[[SagaJournalState], InterventionResult]
+        self, run: RunId, intervention: Callable[[SagaJournalState], InterventionResult]
     ) -> None:
-        """A person reads the journal, asks for something, and it is written as the next entry."""
-        found = self.register.sagas.find(SAGA)
-        if found is None or found.start.run != run or found.ended_ms is not None:
+        """Evaluate an intervention against the journal and append the resulting event."""
+        saga = self.register.sagas.find(SAGA)
+        if saga is None or saga.start.run != run or saga.ended_ms is not None:
             return
-        event = ask(SagaJournalState.from_entries(self.entries(run))).event
+        event = intervention(SagaJournalState.from_entries(self.entries(run))).event
         if event is not None:
             entry = JournalEntry(self.token(), self.clock_ms, (event,))
             self.append(
-                run, found.entries, codec.encode_entry(entry, run=run, number=found.entries), {}
+                run, saga.entries, codec.encode_entry(entry, run=run, number=saga.entries), {}
             )
 
     def cancel(self) -> None:
-        """A person asks the saga to go back; a deadline does without looking whether it can."""
+        """Cancel as an operator does, or unconditionally as a deadline does."""
         event = CancelRequested("ada", "the customer called")
         for run in list(self.checkers):
             if self.random() < 0.5:
                 self.person_asks(run, lambda _: InterventionResult("too late, perhaps", event))
             else:
                 self.person_asks(
-                    run, lambda each: interventions.cancel(each, event.by, event.reason)
+                    run, lambda state: interventions.cancel(state, event.by, event.reason)
                 )
 
     def send(self, number: int = 0) -> None:
-        """Somebody sends an event; mostly a new one, and at times one that was sent before."""
+        """Send an event: usually a new one, sometimes a duplicate."""
         draw = Random(f"event {self.options.seed} {number}")
         key = number if draw.random() < 0.7 else int(number * draw.random())
         event = EventSent("ab"[key % 2], f"{key}", b"true", "eve")
         for run in list(self.checkers):
-            self.person_asks(run, lambda course: interventions.send(course, event))
+            self.person_asks(run, lambda state: interventions.send(state, event))
         self.at(0.2 + draw.random(), self.send, number + 1)
 
     def look_after_the_parked(self) -> None:
-        """A person resumes what is parked, skips it, or has the saga go back."""
+        """Resume, skip or compensate parked sagas, as an operator would."""
         for run in list(self.checkers):
             self.person_asks(run, self._mend)
         self.at(5.0, self.look_after_the_parked)
 
-    def _mend(self, course: SagaJournalState) -> InterventionResult:
-        parked = [step.id for step in course.steps_to_undo() if step.is_parked]
-        way = self.random()
-        if parked and way < 0.5:
-            return interventions.skip(course, parked[0], "ada", "refunded by hand")
-        if course.parked and way < 0.5:
-            return interventions.compensate(course, "ada", "nobody will mend it")
+    def _mend(self, state: SagaJournalState) -> InterventionResult:
+        parked = [step.id for step in state.steps_to_undo() if step.is_parked]
+        roll = self.random()
+        if parked and roll < 0.5:
+            return interventions.skip(state, parked[0], "ada", "refunded by hand")
+        if state.parked and roll < 0.5:
+            return interventions.compensate(state, "ada", "nobody will mend it")
         if parked:
-            return interventions.resume(course, "ada", "mended")
+            return interventions.resume(state, "ada", "mended")
         return InterventionResult("nothing to do")
 
     def keep_house(self) -> None:
-        """Raise the horizon of the decisions, and forget what has ended long enough ago."""
+        """Raise the log's horizon and purge sagas whose retention has expired."""
         if self.chance("horizon", 0.5):
             self.register.raise_horizon(id_floor(self.clock_ms - int(1000 * self.random())))
             self.register.forget(100, claims_before_ms=self.clock_ms)
         if self.chance("deletion", 1.0):
             before = set(self.checkers)
             self.register.forget_sagas(10, ended_before_ms=self.clock_ms - 200)
-            found = self.register.sagas.find(SAGA)
-            for run in before - ({found.start.run} if found else set()):
+            saga = self.register.sagas.find(SAGA)
+            for run in before - ({saga.start.run} if saga else set()):
                 if not self.checkers[run].is_deleted and self.checkers[run].done is not None:
                     self.say("log", f"{run[-4:]} is forgotten")
                     self.checkers[run].is_deleted = True
@@ -260,7 +260,7 @@ class World:
         self.at(1.0, self.go_down)
 
     def is_owner_alive(self, run: RunId) -> bool:
-        """What the members port says, which may be wrong."""
+        """Return the failure detector's verdict, which may be wrong."""
         if self.chance("members-wrong", 0.3):
             return False
         return any(w.is_alive and w.member == self.owners.get(run) for w in self.workers)
@@ -268,10 +268,10 @@ class World:
     def is_down(self, server: str) -> bool:
         return self.now < self.down_until.get(server, 0.0)
 
-    # From the beginning to the end.
+    # Running the simulation.
 
     def run(self) -> None:
-        """Live through the faults, heal, wait for the end. Raises `Violation`."""
+        """Run the fault phase, heal, and wait for all sagas to end. Raises `Violation`."""
         try:
             self._live()
         finally:

@@ -1,4 +1,4 @@
-"""A service with sagas on a coordinator in memory: orders, and what its steps have done."""
+"""An order service with sagas on an in-memory coordinator, which records its step calls."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from syncpoint.testing import QUICK, Memory
 
 
 class SoldOut(Exception):
-    """A definite answer."""
+    """A declared error: the step certainly had no effect."""
 
 
 @dataclass
@@ -22,7 +22,7 @@ class Order:
 
 
 class Shop:
-    """A service whose steps note what they do in `did`, and stop or fail when they are told."""
+    """A service whose steps record their calls in `did`, block on `held` and raise `failing`."""
 
     def __init__(
         self, log: str = "memory:", service: str | None = None, formerly: Sequence[str] = ()
@@ -38,13 +38,13 @@ class Shop:
         self.keys: dict[str, set[str]] = {}
         self._define()
 
-    async def do(self, what: str) -> None:
-        self.did.append(what)
-        self.keys.setdefault(what, set()).add(self.sagas.idempotency_key())
-        if what in self.held:
-            await self.held[what].wait()
-        if what in self.failing:
-            raise self.failing[what]
+    async def do(self, name: str) -> None:
+        self.did.append(name)
+        self.keys.setdefault(name, set()).add(self.sagas.idempotency_key())
+        if name in self.held:
+            await self.held[name].wait()
+        if name in self.failing:
+            raise self.failing[name]
 
     def _define(self) -> None:
         sagas = self.sagas
@@ -83,7 +83,7 @@ class Shop:
         self.place_order = place_order
 
 
-async def until(holds: Any) -> None:
+async def until(condition: Any) -> None:
     async with asyncio.timeout(60):
-        while not holds():
+        while not condition():
             await asyncio.sleep(0.005)

@@ -1,4 +1,4 @@
-"""A service with two stores in memory, for the tests of `coordinator.testing`."""
+"""A service with two in-memory stores, for the tests of `syncpoint.testing`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from syncpoint.testing import coordinator as make_coordinator
 
 
 class Shop:
-    """Two stores and what a service does with them, on either face."""
+    """Two stores and a transaction on both, with the async and the sync API."""
 
     def __init__(self, ledger: Memory | None = None, *, settings: Settings = QUICK) -> None:
         self.stock, self.ledger = Memory("stock"), ledger or Memory("ledger")
@@ -26,7 +26,7 @@ class Shop:
 
     @property
     def sold(self) -> bool:
-        """Whether both stores have it; fails when only one has."""
+        """True if both stores committed the sale; fails if only one did."""
         done = [self.stock.committed == {"sold": 1}, self.ledger.committed == {"paid": 1}]
         assert len(set(done)) == 1, (self.stock.committed, self.ledger.committed)
         return done[0]

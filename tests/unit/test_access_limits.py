@@ -1,4 +1,4 @@
-"""Who asks too much, who guesses, and under which names the daemon answers."""
+"""Rate limits, login throttling and allowed host names."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from syncpoint.coordinator.server.access.limits import (
 
 
 class Clock:
-    """Stands still until it is told."""
+    """A clock that advances only when the test sets it."""
 
     now = 1_024.0
 

@@ -1,4 +1,4 @@
-"""The daemon behind a proxy, which changes requests on their way."""
+"""The daemon behind a reverse proxy that rewrites requests."""
 
 from __future__ import annotations
 
@@ -44,17 +44,17 @@ async def test_a_login_that_the_proxy_passes_on_is_not_meant_for_the_daemon(
     passed_on: str, tmp_path: Path
 ) -> None:
     house = House(tmp_path)
-    visitor = await house.browser(Role.OPERATOR, Authorization=passed_on, **PAGE)
-    page = await visitor.get("/")
+    client = await house.browser(Role.OPERATOR, Authorization=passed_on, **PAGE)
+    page = await client.get("/")
     assert page.status_code == 200 and "Log out" in page.text
     assert (await house.visitor(Authorization=passed_on).get("/healthz")).status_code == 200
-    stranger = await house.visitor(Authorization=passed_on, **PAGE).get("/")
-    assert stranger.status_code == 303, "who has to log in is not sent there"
+    anonymous = await house.visitor(Authorization=passed_on, **PAGE).get("/")
+    assert anonymous.status_code == 303, "who has to log in is not sent there"
     refused = await house.visitor(Authorization=passed_on).get("/api/v1/overview")
     assert refused.status_code == 401 and "leave out /api/" in refused.json()["next_step"]
     # Browsers send it for pages elsewhere too.
-    answer = await visitor.post("/logout", headers={"Origin": "https://evil.example"})
-    assert answer.status_code == 403 and "another origin" in answer.text
+    response = await client.post("/logout", headers={"Origin": "https://evil.example"})
+    assert response.status_code == 403 and "another origin" in response.text
 
 
 @pytest.mark.parametrize(
@@ -74,9 +74,9 @@ async def test_a_login_that_the_proxy_passes_on_is_not_meant_for_the_daemon(
 async def test_a_host_that_a_proxy_has_changed_keeps_nobody_out(
     hosts: tuple[str, ...], headers: dict[str, str], tmp_path: Path
 ) -> None:
-    entered = await login(House(tmp_path, hosts=hosts), **{**BEHIND, **headers})
-    assert entered.status_code == 200, entered.text
-    assert "Secure" in entered.headers["set-cookie"]
+    login_response = await login(House(tmp_path, hosts=hosts), **{**BEHIND, **headers})
+    assert login_response.status_code == 200, login_response.text
+    assert "Secure" in login_response.headers["set-cookie"]
 
 
 @pytest.mark.parametrize(
@@ -84,8 +84,8 @@ async def test_a_host_that_a_proxy_has_changed_keeps_nobody_out(
     [
         (NAME, {"Origin": "https://sync.example:8443"}, "add 'sync.example:8443' to `hosts`"),
         ((), {"Host": "127.0.0.1:7979"}, "add 'sync.example' to `hosts`"),
-        (NAME, {"Origin": "http://sync.example"}, "let the proxy speak TLS"),
-        ((), {"Host": "127.0.0.1", "Origin": "http://sync.example"}, "let the proxy speak TLS"),
+        (NAME, {"Origin": "http://sync.example"}, "enable TLS on the proxy"),
+        ((), {"Host": "127.0.0.1", "Origin": "http://sync.example"}, "enable TLS on the proxy"),
         (NAME, {"Sec-Fetch-Site": "same-site"}, "from a page of the daemon"),
         (NAME, {"Sec-Fetch-Site": "cross-site"}, "from a page of the daemon"),
         (NAME, {"Origin": "null"}, "from a page of the daemon"),
@@ -96,8 +96,8 @@ async def test_a_login_that_is_refused_says_what_to_change(
 ) -> None:
     refused = await login(House(tmp_path, hosts=hosts), **{**BEHIND, **headers})
     assert refused.status_code == 403 and "set-cookie" not in refused.headers
-    told = refused.text.replace("&#39;", "'")
-    assert "What to do" in told and fix in told
+    text = refused.text.replace("&#39;", "'")
+    assert "What to do" in text and fix in text
 
 
 async def test_metrics_are_closed_to_strangers_whatever_name_the_proxy_asks_for(
@@ -120,7 +120,7 @@ async def test_one_visitor_does_not_use_up_the_requests_of_another(tmp_path: Pat
 
 
 async def test_probes_are_answered_whatever_others_ask(tmp_path: Path) -> None:
-    """Load balancers ask an address, and restart a daemon that says no."""
+    """Load balancers probe by IP address, and restart a daemon whose probe fails."""
     house = House(tmp_path, per_second=0.01)
     statuses = [(await house.visitor().get("/login")).status_code for _ in range(2)]
     assert statuses == [200, 429]
@@ -136,10 +136,12 @@ async def test_a_proxy_that_is_not_named_is_told_of_once(
 ) -> None:
     house = House(tmp_path, per_second=0.01)
     for number, status in enumerate((200, 429, 429)):
-        asked = house.visitor(**{"X-Forwarded-For": f"192.0.2.{number}"})
-        assert (await asked.get("/login")).status_code == status, "a stranger is believed"
-    (told,) = [each for each in caplog.records if getattr(each, "what", "") == "unnamed-proxy"]
-    assert told.levelno == logging.WARNING and "`proxies`" in told.getMessage()
+        client = house.visitor(**{"X-Forwarded-For": f"192.0.2.{number}"})
+        assert (await client.get("/login")).status_code == status, "a stranger is believed"
+    (warning,) = [
+        record for record in caplog.records if getattr(record, "what", "") == "unnamed-proxy"
+    ]
+    assert warning.levelno == logging.WARNING and "`proxies`" in warning.getMessage()
 
 
 @pytest.mark.parametrize(
@@ -174,43 +176,43 @@ def test_for_whom_proxies_ask(headers: list[tuple[str, str]], visitor: str) -> N
 
 
 async def test_everything_below_a_path_leads_below_it(tmp_path: Path) -> None:
-    """With a proxy that takes the path away, and with one that passes it on."""
+    """Covers both a proxy that strips the prefix and one that forwards it."""
     async with Coordinator("memory:", cluster="shop") as coordinator:
         await look_below(House(tmp_path, coordinator, path="/syncpoint", hosts=NAME))
 
 
 async def look_below(house: House) -> None:
-    entered = await login(house, Role.OPERATOR, **BEHIND)
-    assert 'content="0; url=/syncpoint/"' in entered.text
-    cookie = entered.headers["set-cookie"]
+    login_response = await login(house, Role.OPERATOR, **BEHIND)
+    assert 'content="0; url=/syncpoint/"' in login_response.text
+    cookie = login_response.headers["set-cookie"]
     assert cookie.startswith("__Secure-syncpoint-") and "Path=/syncpoint;" in cookie
-    visitor = house.visitor(**BEHIND, **PAGE, Cookie=cookie.partition(";")[0])
+    client = house.visitor(**BEHIND, **PAGE, Cookie=cookie.partition(";")[0])
     for before in ("", "/syncpoint"):
-        stranger = await house.visitor(**PAGE).get(f"{before}/sagas?state=RUNNING")
+        anonymous = await house.visitor(**PAGE).get(f"{before}/sagas?state=RUNNING")
         target = "/syncpoint/login?next=%2Fsagas%3Fstate%3DRUNNING"
-        assert stranger.headers["location"] == target
+        assert anonymous.headers["location"] == target
         pages = [
-            await visitor.get(before + path)
+            await client.get(before + path)
             for path in ("/", "/transactions", "/sagas", "/needs", "/members", "/audit", "/login")
         ]
         form = {"csrf": re.findall(r'name="csrf" value="(\w+)"', pages[0].text)[0], "reason": "it"}
-        pages.append(await visitor.post(f"{before}/transactions/retry", data=form))
-        pages.append(await visitor.get(f"{before}/members/gone"))
+        pages.append(await client.post(f"{before}/transactions/retry", data=form))
+        pages.append(await client.get(f"{before}/members/gone"))
         for page in pages:
             assert page.status_code == (404 if page is pages[-1] else 200)
             links = re.findall(r'\b(?:href|src|action|formaction|hx-get)="([^"]+)"', page.text)
             inside = ("/syncpoint/", "#", "data:")
-            assert links and all(each.startswith(inside) for each in links), links
-        found = await visitor.get(f"{before}/find?id=a")
-        assert found.headers["location"] == "/syncpoint/transactions/a"
-        assert (await visitor.get(f"{before}/static/live.js")).status_code == 200
-        slash = await visitor.get(f"{before}/members/?a=b")
+            assert links and all(link.startswith(inside) for link in links), links
+        redirect = await client.get(f"{before}/find?id=a")
+        assert redirect.headers["location"] == "/syncpoint/transactions/a"
+        assert (await client.get(f"{before}/static/live.js")).status_code == 200
+        slash = await client.get(f"{before}/members/?a=b")
         assert (slash.status_code, slash.headers["location"]) == (307, "/syncpoint/members?a=b")
         program = house.visitor(house.token(Role.READER))
         described = (await program.get(f"{before}/api/v1/openapi.json")).json()
         assert described["servers"] == [{"url": "/syncpoint"}]
-    assert (await visitor.get("/syncpoint")).status_code == 200
-    assert (await visitor.get("/syncpointed")).status_code == 404
+    assert (await client.get("/syncpoint")).status_code == 200
+    assert (await client.get("/syncpointed")).status_code == 404
 
 
 async def test_a_path_that_the_settings_do_not_name_is_told_at_the_login(tmp_path: Path) -> None:
@@ -231,38 +233,38 @@ async def test_a_path_that_the_settings_do_not_name_is_told_at_the_login(tmp_pat
 
 
 async def test_a_slash_at_the_end_leads_nowhere_else(tmp_path: Path) -> None:
-    visitor = House(tmp_path).visitor()
+    client = House(tmp_path).visitor()
     for path in ("/members/", "//evil.example/", "/%5Cevil.example/", "//evil.example//", "///"):
-        answer = await visitor.get(f"http://127.0.0.1:7979{path}")
-        assert answer.status_code == (307 if path in ("/members/", "///") else 404)
-        assert answer.url.join(answer.headers.get("location", "")).host == "127.0.0.1"
+        response = await client.get(f"http://127.0.0.1:7979{path}")
+        assert response.status_code == (307 if path in ("/members/", "///") else 404)
+        assert response.url.join(response.headers.get("location", "")).host == "127.0.0.1"
 
 
 async def test_daemons_under_one_name_do_not_log_each_other_out(tmp_path: Path) -> None:
-    """Browsers send a cookie to all ports of a name."""
+    """Browsers send a cookie to all ports of a host."""
     (tmp_path / "other").mkdir()
     one, other = House(tmp_path), House(tmp_path / "other")
-    beside = House(tmp_path)  # shares the folder, as those of the compose file do
+    replica = House(tmp_path)  # shares the state directory, like the daemons in the compose file
     cookies = httpx.Cookies()
     for house in (one, other, one):
-        visitor = house.visitor()
-        visitor.cookies = cookies
-        entered = await visitor.post("/login", data={"token": house.token(Role.READER)})
-        assert entered.status_code == 200
-        cookies = visitor.cookies
-    for house in (one, other, beside):
-        visitor = house.visitor(**PAGE)
-        visitor.cookies = cookies
-        assert (await visitor.get("/")).status_code == 200, "it has been logged out"
+        client = house.visitor()
+        client.cookies = cookies
+        login_response = await client.post("/login", data={"token": house.token(Role.READER)})
+        assert login_response.status_code == 200
+        cookies = client.cookies
+    for house in (one, other, replica):
+        client = house.visitor(**PAGE)
+        client.cookies = cookies
+        assert (await client.get("/")).status_code == 200, "it has been logged out"
 
 
 async def test_strangers_hear_whether_it_is_ready_and_nothing_else(tmp_path: Path) -> None:
     house = House(tmp_path)
     house.desk.health.obstacle = "canary-2291"
-    stranger = await house.visitor().get("/readyz")
-    assert (stranger.status_code, stranger.json()) == (503, {"ready": False})
-    for visitor in (house.visitor(house.token(Role.READER)), await house.browser()):
-        assert (await visitor.get("/readyz")).json()["problems"] == ["canary-2291"]
+    anonymous = await house.visitor().get("/readyz")
+    assert (anonymous.status_code, anonymous.json()) == (503, {"ready": False})
+    for client in (house.visitor(house.token(Role.READER)), await house.browser()):
+        assert (await client.get("/readyz")).json()["problems"] == ["canary-2291"]
 
 
 @pytest.mark.parametrize(
@@ -287,13 +289,13 @@ async def test_names_are_read_however_they_were_written(
     entry: str, authority: str, tmp_path: Path
 ) -> None:
     assert normalize_authority(entry) == authority
-    told = [
-        each.message for each in check_serve_config(ServerConfig(hosts=(entry,), proxies=("::1",)))
+    messages = [
+        item.message for item in check_serve_config(ServerConfig(hosts=(entry,), proxies=("::1",)))
     ]
-    assert [repr(entry) in each for each in told] == ([] if authority else [True])
+    assert [repr(entry) in item for item in messages] == ([] if authority else [True])
     if authority:
-        answer = await House(tmp_path, hosts=(entry,)).visitor(Host=authority).get("/login")
-        assert answer.status_code == 200
+        response = await House(tmp_path, hosts=(entry,)).visitor(Host=authority).get("/login")
+        assert response.status_code == 200
 
 
 @pytest.mark.parametrize(
@@ -308,7 +310,7 @@ async def test_names_are_read_however_they_were_written(
     ],
 )
 def test_what_is_meant_in_another_way_is_found(place: dict[str, Any], setting: str) -> None:
-    assert [each.subject for each in check_serve_config(ServerConfig(**place))] == (
+    assert [finding.subject for finding in check_serve_config(ServerConfig(**place))] == (
         [setting] if setting else []
     )
 
@@ -317,9 +319,9 @@ def test_what_is_meant_in_another_way_is_found(place: dict[str, Any], setting: s
     ("mode", "user", "is_found"),
     [
         (0o600, 0, False),
-        (0o640, 0, True),  # as a right of a single user shows too
+        (0o640, 0, True),  # a per-user ACL also shows in the group bits
         (0o604, 0, True),
-        (0o440, 1, False),  # root has given it to the group of the daemon
+        (0o440, 1, False),  # owned by root and readable by the daemon's group
         (0o444, 1, True),
     ],
 )
@@ -331,16 +333,16 @@ def test_a_key_that_others_may_read_is_found(
     folder.session_key()
     mounted = folder.path / "key.pem"
     mounted.symlink_to(folder.path / "session.key")
-    place = ServerConfig(key=str(mounted), folder=str(folder.path))
-    assert list(check_serve_config(place)) == [], "a new one is open"
+    config = ServerConfig(key=str(mounted), folder=str(folder.path))
+    assert list(check_serve_config(config)) == [], "a new one is open"
     mounted.chmod(mode)
     monkeypatch.setattr("os.geteuid", lambda: mounted.stat().st_uid + user)
-    found = list(check_serve_config(place))
-    assert [each.subject for each in found] == ["key", "folder"] * is_found
-    for each in found:
-        command = ["sh", "-c", each.fix.split("`")[1]]
-        assert subprocess.run(command, check=False).returncode == 0, each.fix
-    assert list(check_serve_config(place)) == []
+    findings = list(check_serve_config(config))
+    assert [finding.subject for finding in findings] == ["key", "folder"] * is_found
+    for finding in findings:
+        command = ["sh", "-c", finding.fix.split("`")[1]]
+        assert subprocess.run(command, check=False).returncode == 0, finding.fix
+    assert list(check_serve_config(config)) == []
 
 
 @pytest.mark.parametrize(
@@ -348,7 +350,7 @@ def test_a_key_that_others_may_read_is_found(
     [
         ({"proxies": ("nginx",)}, "give the address of the proxy"),
         ({"proxies": ("*",)}, "give the address of the proxy"),
-        ({"proxies": ("0.0.0.0/0",)}, "every visitor could pass for any other"),
+        ({"proxies": ("0.0.0.0/0",)}, "would let any client spoof its address"),
         ({"path": "https://sync.example/syncpoint"}, "give the path alone"),
         ({"path": "/a/../b"}, "give the path alone"),
         ({"path": '/"><script>'}, "give the path alone"),

@@ -1,4 +1,4 @@
-"""What a request must not achieve: by headers, by size, by another page, by an old cookie."""
+"""Request hardening: headers, body size, cross-site requests and stale cookies."""
 
 from __future__ import annotations
 
@@ -51,27 +51,27 @@ def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> House:
 
 
 async def test_a_token_or_a_session_says_who_it_is(house: House) -> None:
-    answer = await house.visitor(house.token(Role.READER)).get("/api/who")
-    assert answer.text == "ann token "
-    visitor = await house.browser()
-    assert (await visitor.get("/who")).text.startswith("ann session ")
-    assert (await visitor.get("/api/who")).status_code == 401, "a cookie counts on the API"
+    response = await house.visitor(house.token(Role.READER)).get("/api/who")
+    assert response.text == "ann token "
+    client = await house.browser()
+    assert (await client.get("/who")).text.startswith("ann session ")
+    assert (await client.get("/api/who")).status_code == 401, "a cookie counts on the API"
 
 
 async def test_who_is_not_in_is_sent_to_log_in_and_comes_back(house: House) -> None:
-    visitor = house.visitor(**PAGE)
-    sent = await visitor.get("/who?a=1&b=/x")
+    client = house.visitor(**PAGE)
+    sent = await client.get("/who?a=1&b=/x")
     assert (sent.status_code, sent.headers["location"]) == (
         303,
         "./login?next=%2Fwho%3Fa%3D1%26b%3D%2Fx",
     )
-    odd = await visitor.get("/who/a%3Fb")
+    odd = await client.get("/who/a%3Fb")
     assert odd.headers["location"] == "../login?next=%2Fwho%2Fa%253Fb"
-    form = await visitor.get(sent.headers["location"])
+    form = await client.get(sent.headers["location"])
     assert 'value="/who?a=1&amp;b=/x"' in form.text
-    given = {"token": house.token(Role.READER), "next": "/who?a=1&b=/x"}
-    entered = await visitor.post("/login", data=given)
-    assert 'content="0; url=./who?a=1&amp;b=/x"' in entered.text
+    fields = {"token": house.token(Role.READER), "next": "/who?a=1&b=/x"}
+    login_response = await client.post("/login", data=fields)
+    assert 'content="0; url=./who?a=1&amp;b=/x"' in login_response.text
     part = await house.visitor(**{"HX-Request": "true", "HX-Current-URL": "http://a/who?x=1"}).get(
         "/who"
     )
@@ -86,13 +86,13 @@ async def test_who_has_to_log_in_for_a_form_comes_back_to_its_page(house: House)
     house.app.router.routes.append(
         route("/who/{id}/change", change, role=Role.OPERATOR, methods=["POST"])
     )
-    visitor = house.visitor(**PAGE)
-    sent = await visitor.post("/who/a%3Fb/change?what=it", data={"reason": "it hangs"})
+    client = house.visitor(**PAGE)
+    sent = await client.post("/who/a%3Fb/change?what=it", data={"reason": "it hangs"})
     assert (sent.status_code, sent.headers["location"]) == (
         303,
         "../../login?next=%2Fwho%2Fa%253Fb",
     )
-    assert (await visitor.post("/change")).headers["location"] == "./login?next=%2F"
+    assert (await client.post("/change")).headers["location"] == "./login?next=%2F"
 
 
 @pytest.mark.parametrize(
@@ -101,10 +101,10 @@ async def test_who_has_to_log_in_for_a_form_comes_back_to_its_page(house: House)
      "/\r\nSet-Cookie: a=b", "", "who", "/\t/evil.example", "/login?once=evil"],
 )  # fmt: skip
 async def test_logging_in_leads_nowhere_else(target: str, house: House) -> None:
-    given = {"token": house.token(Role.READER), "next": target}
-    entered = await house.visitor().post("/login", data=given)
-    assert 'content="0; url=./"' in entered.text and "evil" not in entered.text
-    assert set(entered.headers.get_list("set-cookie")[0].split("; ")) >= {
+    fields = {"token": house.token(Role.READER), "next": target}
+    login_response = await house.visitor().post("/login", data=fields)
+    assert 'content="0; url=./"' in login_response.text and "evil" not in login_response.text
+    assert set(login_response.headers.get_list("set-cookie")[0].split("; ")) >= {
         "HttpOnly",
         "SameSite=strict",
     }
@@ -113,74 +113,74 @@ async def test_logging_in_leads_nowhere_else(target: str, house: House) -> None:
 async def test_a_link_lets_in_once_and_not_for_long(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    link, visitor = house.entrance.create_login_link(TERMINAL), house.visitor()
-    assert (await visitor.head(link)).status_code == 200 and not visitor.cookies
-    assert (await visitor.get(f"{link}x")).status_code == 401
-    answers = await asyncio.gather(visitor.get(link), house.visitor().get(link))
-    assert sorted(each.status_code for each in answers) == [200, 401]
-    told = [(each.by, each.action) for each in house.folder.audit.read().entries]
-    assert told == [("tests", "create token")] * 2, "announced, and done"
+    link, client = house.entrance.create_login_link(TERMINAL), house.visitor()
+    assert (await client.head(link)).status_code == 200 and not client.cookies
+    assert (await client.get(f"{link}x")).status_code == 401
+    responses = await asyncio.gather(client.get(link), house.visitor().get(link))
+    assert sorted(item.status_code for item in responses) == [200, 401]
+    entries = [(item.by, item.action) for item in house.folder.audit.read().entries]
+    assert entries == [("tests", "create token")] * 2, "announced, and done"
     monkeypatch.setattr(authenticator, "LINK_SECONDS", -1.0)
     late = house.entrance.create_login_link(TERMINAL)
     assert (await house.visitor().get(late)).status_code == 401
 
 
 async def test_a_page_elsewhere_cannot_use_the_session_of_a_browser(house: House) -> None:
-    visitor = await house.browser(Role.OPERATOR)
-    token = (await visitor.get("/who")).text.split()[-1]
+    client = await house.browser(Role.OPERATOR)
+    token = (await client.get("/who")).text.split()[-1]
     other = (await (await house.browser(Role.OPERATOR)).get("/who")).text.split()[-1]
-    for given in ({}, {"csrf": ""}, {"csrf": "é"}, {"csrf": other}, {"csrf": token[:-1]}):
-        refused = await visitor.post("/change", data={"what": "it", **given})
-        assert refused.status_code == 403, given
-    assert (await visitor.post("/change", headers={"X-CSRF-Token": other})).status_code == 403
-    done = await visitor.post("/change", data={"what": "it", "csrf": token})
+    for fields in ({}, {"csrf": ""}, {"csrf": "é"}, {"csrf": other}, {"csrf": token[:-1]}):
+        refused = await client.post("/change", data={"what": "it", **fields})
+        assert refused.status_code == 403, fields
+    assert (await client.post("/change", headers={"X-CSRF-Token": other})).status_code == 403
+    done = await client.post("/change", data={"what": "it", "csrf": token})
     assert (done.status_code, done.text) == (200, "changed it")
-    done = await visitor.post("/change", data={"what": "it"}, headers={"X-CSRF-Token": token})
+    done = await client.post("/change", data={"what": "it"}, headers={"X-CSRF-Token": token})
     assert done.text == "changed it"
     for origin in ("http://evil.example", "null", "http://127.0.0.1:80", "http://[evil", ""):
         headers = {"Origin": origin, "X-CSRF-Token": token}
-        assert (await visitor.post("/change", headers=headers)).status_code == 403, origin
-        given = {"token": house.token(Role.READER)}
-        entered = await house.visitor(Origin=origin).post("/login", data=given)
-        assert entered.status_code == 403, "a page elsewhere can log somebody in as another"
+        assert (await client.post("/change", headers=headers)).status_code == 403, origin
+        fields = {"token": house.token(Role.READER)}
+        login_response = await house.visitor(Origin=origin).post("/login", data=fields)
+        assert login_response.status_code == 403, "a page elsewhere can log somebody in as another"
     headers = {"Origin": "http://127.0.0.1:7979", "X-CSRF-Token": token}
-    assert (await visitor.post("/change", headers=headers)).status_code == 200
+    assert (await client.post("/change", headers=headers)).status_code == 200
 
 
 async def test_who_is_in_may_come_in_again_as_somebody_else(house: House) -> None:
-    """A page to log in may have been open since before he was in; it has no session to name."""
-    visitor = await house.browser(Role.READER)
-    again = await visitor.post("/login", data={"token": house.token(Role.OPERATOR, "bob")})
+    """The login page may have been opened before the first login, so it has no CSRF token."""
+    client = await house.browser(Role.READER)
+    again = await client.post("/login", data={"token": house.token(Role.OPERATOR, "bob")})
     assert again.status_code == 200
-    assert (await visitor.get("/who")).text.startswith("bob session ")
+    assert (await client.get("/who")).text.startswith("bob session ")
 
 
 async def test_a_name_of_somebody_else_leads_to_nothing(house: House) -> None:
     token = house.token(Role.ADMIN)
     for host in ("evil.example", "127.0.0.1.evil.example:7979", "", "[evil", "[::1", "a/b?c#d"):
-        answer = await house.visitor(token, Host=host).get("/api/who")
-        assert answer.status_code == 421 and answer.json()["next_step"]
+        response = await house.visitor(token, Host=host).get("/api/who")
+        assert response.status_code == 421 and response.json()["next_step"]
         assert (await house.visitor(Host=host, **PAGE).get("/who")).status_code == 421
     assert (await house.visitor(token, Host="localhost:1").get("/api/who")).status_code == 200
 
 
 async def test_leaving_ends_the_session_also_for_who_has_copied_the_cookie(house: House) -> None:
-    visitor = await house.browser()
+    client = await house.browser()
     thief = house.visitor()
-    thief.cookies.update(visitor.cookies)
+    thief.cookies.update(client.cookies)
     assert (await thief.get("/who")).status_code == 200
-    csrf = (await visitor.get("/who")).text.split()[-1]
-    left = await visitor.post("/logout", data={"csrf": csrf})
+    csrf = (await client.get("/who")).text.split()[-1]
+    left = await client.post("/logout", data={"csrf": csrf})
     assert (left.status_code, left.headers["location"]) == (303, "/login")
-    assert not visitor.cookies and (await thief.get("/who")).status_code == 401
+    assert not client.cookies and (await thief.get("/who")).status_code == 401
 
 
 async def test_a_session_is_over_when_its_token_is(house: House) -> None:
-    visitor = await house.browser()
-    visitor.headers.update(PAGE)
-    assert (await visitor.get("/who")).status_code == 200
+    client = await house.browser()
+    client.headers.update(PAGE)
+    assert (await client.get("/who")).status_code == 200
     house.folder.revoke_token(TERMINAL, "ann")
-    assert (await visitor.get("/who")).headers["location"] == "./login?next=%2Fwho"
+    assert (await client.get("/who")).headers["location"] == "./login?next=%2Fwho"
 
 
 async def test_a_stream_ends_when_its_token_is_revoked(house: House) -> None:
@@ -197,17 +197,17 @@ async def test_a_stream_ends_when_its_token_is_revoked(house: House) -> None:
         return StreamingResponse(numbers())
 
     house.app.router.routes.append(route("/stream", stream, role=Role.READER))
-    answer = await house.visitor(house.token(Role.READER)).get("/stream")
-    assert answer.text == "0 1 2 " and len(sent) < 10
+    response = await house.visitor(house.token(Role.READER)).get("/stream")
+    assert response.text == "0 1 2 " and len(sent) < 10
 
 
 async def test_what_is_too_large_is_not_read_to_its_end(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "MAX_BODY_BYTES", 1_000)
-    visitor = house.visitor(house.token(Role.OPERATOR))
-    assert (await visitor.post("/change", content=b"x" * 1_000)).status_code == 200
-    assert (await visitor.post("/change", content=b"x" * 1_001)).status_code == 413
+    client = house.visitor(house.token(Role.OPERATOR))
+    assert (await client.post("/change", content=b"x" * 1_000)).status_code == 200
+    assert (await client.post("/change", content=b"x" * 1_001)).status_code == 413
     taken = 0
 
     async def endless() -> AsyncIterator[bytes]:
@@ -216,19 +216,19 @@ async def test_what_is_too_large_is_not_read_to_its_end(
             taken += 1
             yield b"x" * 100
 
-    assert (await visitor.post("/change", content=endless())).status_code == 413
+    assert (await client.post("/change", content=endless())).status_code == 413
     assert taken < 1_000
     for length in ("-1", "x", "1e3", "٣"):
         headers = {"Content-Length": length.encode()}
-        answer = await visitor.post("/change", headers=headers)  # type: ignore[arg-type]
-        assert answer.status_code == 413
+        response = await client.post("/change", headers=headers)  # type: ignore[arg-type]
+        assert response.status_code == 413
 
 
 async def test_too_many_requests_are_told_when_to_come_again(tmp_path: Path) -> None:
     house = House(tmp_path, per_second=0.01)
-    visitor = house.visitor(house.token(Role.READER))
-    assert (await visitor.get("/healthz")).status_code == 200
-    refused = await visitor.get("/healthz")
+    client = house.visitor(house.token(Role.READER))
+    assert (await client.get("/healthz")).status_code == 200
+    refused = await client.get("/healthz")
     assert refused.status_code == 429 and 0 < int(refused.headers["retry-after"]) <= 97
     assert (await house.visitor().get("/login")).status_code == 200, "one holds up the others"
     assert (await house.visitor().get("/login")).status_code == 429
@@ -236,9 +236,9 @@ async def test_too_many_requests_are_told_when_to_come_again(tmp_path: Path) -> 
 
 async def test_a_wrong_token_is_answered_after_a_while(tmp_path: Path) -> None:
     wrong = House(tmp_path).visitor("syncpoint_" + "0" * 12 + "_" + "0" * 64)
-    began = time.monotonic()
+    started = time.monotonic()
     assert (await wrong.get("/")).status_code == 401
-    assert time.monotonic() - began >= INITIAL_LOGIN_DELAY
+    assert time.monotonic() - started >= INITIAL_LOGIN_DELAY
 
 
 async def test_what_goes_wrong_here_tells_nothing_of_itself(
@@ -256,8 +256,8 @@ async def test_what_goes_wrong_here_tells_nothing_of_itself(
 
 
 async def test_tokens_that_cannot_be_read_let_nobody_in_and_say_so(house: House) -> None:
-    visitor = house.visitor(house.token(Role.ADMIN))
+    client = house.visitor(house.token(Role.ADMIN))
     house.folder.tokens.path.write_text("{")
-    refused = await visitor.get("/api/who")
+    refused = await client.get("/api/who")
     assert refused.status_code == 500 and "every login is refused" in refused.json()["detail"]
-    assert (await visitor.get("/healthz")).status_code == 200
+    assert (await client.get("/healthz")).status_code == 200

@@ -1,4 +1,4 @@
-"""Every route with every role: who gets through, and that no route is forgotten."""
+"""Authorization of every route for every role."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ OPEN = None
 
 
 def on_both(name: str, role: Role) -> dict[str, Role | None]:
-    """A page, and the same below the path of the API."""
+    """Return the entries for a page and for its API counterpart."""
     return {name: role, name.replace(" ", " /api/v1", 1): role}
 
 
@@ -72,20 +72,20 @@ TABLE: dict[str, Role | None] = {
     **on_both("POST /members/{target}/drain", Role.OPERATOR),
     **on_both("POST /members/{target}/resume", Role.OPERATOR),
 }
-"""Who needs which role for what; each role includes those before it."""
+"""The role that each route requires; a role includes all lower ones."""
 
 
 def declared(routes: Iterable[BaseRoute]) -> dict[str, Role | None]:
-    """What the routes say of themselves; fails for one that does not."""
-    found: dict[str, Role | None] = {}
-    for each in routes:
-        if isinstance(each, GuardedMount):
-            found[f"GET {each.path}/{{path}}"] = each.role
+    """Return the role that each route declares; fail if a route declares none."""
+    roles: dict[str, Role | None] = {}
+    for app_route in routes:
+        if isinstance(app_route, GuardedMount):
+            roles[f"GET {app_route.path}/{{path}}"] = app_route.role
         else:
-            assert isinstance(each, GuardedRoute), f"{each} does not say who may use it"
-            for method in (each.methods or set()) - {"HEAD"}:
-                found[f"{method} {each.path}"] = each.role
-    return found
+            assert isinstance(app_route, GuardedRoute), f"{app_route} declares no role"
+            for method in (app_route.methods or set()) - {"HEAD"}:
+                roles[f"{method} {app_route.path}"] = app_route.role
+    return roles
 
 
 async def reached(request: Request) -> Response:
@@ -94,11 +94,11 @@ async def reached(request: Request) -> Response:
 
 @pytest.fixture
 def house(tmp_path: Path) -> House:
-    """Whose endpoints only tell that somebody has reached them."""
+    """A daemon whose endpoints are stubs that return status 299."""
     house = House(tmp_path, per_second=1e6)
-    for each in house.app.routes:
-        if isinstance(each, GuardedRoute | GuardedMount):
-            each.app = Route("/", reached).app
+    for app_route in house.app.routes:
+        if isinstance(app_route, GuardedRoute | GuardedMount):
+            app_route.app = Route("/", reached).app
     return house
 
 
@@ -107,7 +107,7 @@ def test_the_table_has_every_route_and_no_other(house: House) -> None:
 
 
 def test_a_route_that_says_nothing_is_found(house: House) -> None:
-    with pytest.raises(AssertionError, match="does not say who may use it"):
+    with pytest.raises(AssertionError, match="declares no role"):
         declared([*house.app.routes, Route("/hidden", reached)])
     with pytest.raises(TypeError, match="role"):
         route("/hidden", reached)  # type: ignore[call-arg]
@@ -116,15 +116,15 @@ def test_a_route_that_says_nothing_is_found(house: House) -> None:
 async def test_each_role_gets_where_the_table_says_and_nowhere_else(
     house: House, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who shows a token that is over gets as far as somebody without one."""
-    visitors = {None: house.visitor(), **{r: house.visitor(house.token(r)) for r in Role}}
+    """An expired token gives the same access as no token."""
+    clients = {None: house.visitor(), **{r: house.visitor(house.token(r)) for r in Role}}
     expired = house.visitor(house.token(Role.ADMIN, days=-1))
     monkeypatch.setattr(limits, "INITIAL_LOGIN_DELAY", 0)
     for name, needed in TABLE.items():
         method, _, path = name.partition(" ")
         path = re.sub(r"\{[^}]+\}", "x", path)
-        for role, visitor in [*visitors.items(), (None, expired)]:
-            status = (await visitor.request(method, path)).status_code
+        for role, client in [*clients.items(), (None, expired)]:
+            status = (await client.request(method, path)).status_code
             if needed is None or (role is not None and role.includes(needed)):
                 assert status == 299, f"{role} is kept from {name}"
             else:

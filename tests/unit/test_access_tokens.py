@@ -1,4 +1,4 @@
-"""Tokens: only who has one gets in, and only as long as it stands."""
+"""Access tokens and sessions: validity, revocation and storage."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ ROOT = Principal("root", Role.ADMIN, "terminal")
 
 
 class Clock:
-    """The wall clock of tokens, which stands still until it is told."""
+    """A wall clock for tokens that advances only when the test sets it."""
 
     def __init__(self) -> None:
         self.now_ms = 1_800_000_000_000
@@ -66,22 +66,22 @@ def test_what_is_nearly_a_token_is_none(folder: StateDirectory) -> None:
     token, text = folder.create_token(ROOT, "ann", Role.OPERATOR, 1)
     other, _ = folder.create_token(ROOT, "bob", Role.ADMIN, 1)
     wrong = text[:-1] + ("0" if text[-1] != "0" else "1")
-    for each in (
+    for candidate in (
         "", wrong, text[:-1], text + "0", text + "\n", text.upper(), f" {text}", token.digest,
         text.replace(token.id, other.id), f"syncpoint_{token.id}_{token.digest}",
     ):  # fmt: skip
-        assert folder.tokens.find(each) is None, each
+        assert folder.tokens.find(candidate) is None, candidate
 
 
 def test_no_file_holds_what_lets_somebody_in(folder: StateDirectory) -> None:
     _, text = folder.create_token(ROOT, "ann", Role.OPERATOR, 1)
     secret = text.rpartition("_")[2]
     files = list(folder.path.iterdir())
-    assert {"tokens.json", "audit.jsonl"} <= {each.name for each in files}
-    for each in files:
-        assert secret.encode() not in each.read_bytes()
-        assert bytes.fromhex(secret) not in each.read_bytes()
-        assert each.name == "lock" or each.stat().st_mode & 0o077 == 0
+    assert {"tokens.json", "audit.jsonl"} <= {file.name for file in files}
+    for file in files:
+        assert secret.encode() not in file.read_bytes()
+        assert bytes.fromhex(secret) not in file.read_bytes()
+        assert file.name == "lock" or file.stat().st_mode & 0o077 == 0
 
 
 def test_revoking_counts_at_once_for_everybody_who_has_the_file_open(
@@ -96,8 +96,8 @@ def test_revoking_counts_at_once_for_everybody_who_has_the_file_open(
     assert daemon.tokens.find(text) is None and daemon.tokens.find(same_name) is not None
     assert len(folder.revoke_token(ROOT, "bob")) == 1 and folder.revoke_token(ROOT, "bob") == []
     assert daemon.tokens.find(same_name) is None and daemon.tokens.find(kept_text) == kept
-    told = [(each.by, each.action, each.target) for each in folder.audit.read().entries]
-    assert told[0] == told[1] == ("root", "revoke token", "bob") and len(told) == 12
+    entries = [(entry.by, entry.action, entry.target) for entry in folder.audit.read().entries]
+    assert entries[0] == entries[1] == ("root", "revoke token", "bob") and len(entries) == 12
 
 
 def test_a_session_ends_with_its_token_its_time_or_by_its_owner(
@@ -105,27 +105,27 @@ def test_a_session_ends_with_its_token_its_time_or_by_its_owner(
 ) -> None:
     token, _ = folder.create_token(ROOT, "ann", Role.READER, 1)
     ended = folder.path / "ended"
-    own = SessionManager(folder.session_key(), folder.tokens, ended)
-    cookies = [own.create(token) for _ in range(3)]
+    manager = SessionManager(folder.session_key(), folder.tokens, ended)
+    cookies = [manager.create(token) for _ in range(3)]
     assert len(set(cookies)) == 3
-    first, second, _ = (own.read(each) for each in cookies)
+    first, second, _ = (manager.read(cookie) for cookie in cookies)
     assert first is not None and second is not None and first.csrf != second.csrf
     again = SessionManager(StateDirectory(folder.path).session_key(), folder.tokens, ended)
     assert again.read(cookies[0]) == first, "it does not last over a restart"
     (folder.path / "session.key").write_bytes(b"")
     assert len(folder.session_key()) == KEY_BYTES, "anybody can sign with no key"
     assert SessionManager(b"another key", folder.tokens, ended).read(cookies[0]) is None
-    assert own.read(cookies[0][:-1]) is None and own.read("") is None
+    assert manager.read(cookies[0][:-1]) is None and manager.read("") is None
 
-    own.revoke(first)
-    assert own.read(cookies[0]) is None and own.read(cookies[1]) == second
+    manager.revoke(first)
+    assert manager.read(cookies[0]) is None and manager.read(cookies[1]) == second
     assert again.read(cookies[0]) is None, "its end does not last over a restart"
     monkeypatch.setattr(sessions, "MAX_SESSION_SECONDS", -1)
-    assert own.read(cookies[1]) is None
+    assert manager.read(cookies[1]) is None
     monkeypatch.undo()
-    assert own.read(cookies[1]) == second
+    assert manager.read(cookies[1]) == second
     folder.revoke_token(ROOT, "ann")
-    assert own.read(cookies[1]) is None
+    assert manager.read(cookies[1]) is None
 
 
 def test_who_has_logged_out_is_kept_for_as_long_as_his_cookie_could_count(
@@ -133,20 +133,20 @@ def test_who_has_logged_out_is_kept_for_as_long_as_his_cookie_could_count(
 ) -> None:
     token, _ = folder.create_token(ROOT, "ann", Role.READER, 1)
     ended = folder.path / "ended"
-    own = SessionManager(folder.session_key(), folder.tokens, ended)
-    first, second, third = (own.read(own.create(token)) for _ in range(3))
+    manager = SessionManager(folder.session_key(), folder.tokens, ended)
+    first, second, third = (manager.read(manager.create(token)) for _ in range(3))
     assert first is not None and second is not None and third is not None
-    own.revoke(first)
-    own.revoke(second)
+    manager.revoke(first)
+    manager.revoke(second)
     long_ago = time.time() - sessions.MAX_SESSION_SECONDS - 1
     os.utime(ended / first.id, (long_ago, long_ago))
-    own.revoke(third)
-    assert {each.name for each in ended.iterdir()} == {second.id, third.id}
+    manager.revoke(third)
+    assert {file.name for file in ended.iterdir()} == {second.id, third.id}
 
     shutil.rmtree(ended)
     ended.write_text("no folder")
     with pytest.raises(HTTPProblem, match="you are still logged in"):
-        own.revoke(first)
+        manager.revoke(first)
 
 
 def test_a_folder_or_a_file_that_is_not_right_lets_nobody_in(folder: StateDirectory) -> None:
@@ -157,7 +157,7 @@ def test_a_folder_or_a_file_that_is_not_right_lets_nobody_in(folder: StateDirect
     folder.path.chmod(0o770)
     with pytest.raises(ConfigurationError, match=r"other users may write in .*chmod go-w"):
         folder.create()
-    with pytest.raises(ConfigurationError, match="name another as `folder` of the table"):
+    with pytest.raises(ConfigurationError, match="set another as `folder` of the table"):
         StateDirectory(folder.path / "absent" / "access").create()
 
 
@@ -186,7 +186,7 @@ def test_what_cannot_be_written_is_named_and_leaves_nothing(
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(ConfigurationError, match=r"tokens\.json cannot be written \(No space left"):
         folder.tokens.create("bob", Role.READER, 1)
-    assert [each.name for each in folder.tokens.all()] == ["ann"]
+    assert [token.name for token in folder.tokens.all()] == ["ann"]
     assert sorted(folder.path.iterdir()) == before
 
 
@@ -205,7 +205,7 @@ def test_the_command_gives_a_program_the_token(
     arguments = ("token", "create", "ann", "--role", "operator", "--config", str(config), "--json")
     assert main([*arguments]) == 0
     output, errors = capsys.readouterr()
-    told = json.loads(output)
-    found = StateDirectory(tmp_path / "log.db.access").tokens.find(told["token"])
-    assert found is not None and errors == ""
-    assert (found.id, told["name"], told["role"]) == (told["id"], "ann", "operator")
+    printed = json.loads(output)
+    token = StateDirectory(tmp_path / "log.db.access").tokens.find(printed["token"])
+    assert token is not None and errors == ""
+    assert (token.id, printed["name"], printed["role"]) == (printed["id"], "ann", "operator")

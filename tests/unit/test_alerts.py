@@ -1,4 +1,4 @@
-"""The alerts rest on metrics that exist, and the page says what to do about each."""
+"""The Prometheus alert rules use existing metrics, and each alert is documented."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ RULES = (ROOT / "docker/prometheus/syncpoint.rules.yaml").read_text("utf-8")
 PAGE = (ROOT / "docs/operations.md").read_text("utf-8")
 SUFFIX = re.compile("_(total|count|sum|bucket)$")
 LABELS = {"le", "job", "instance"}
-"""Those that Prometheus adds."""
+"""Labels that Prometheus adds."""
 
 
 def unknown(rules: str) -> set[str]:
-    """Metrics and labels in the expressions that no process shows."""
-    families = {f"{PREFIX}_{each.name}": set(each.labels) for each in FAMILIES}
+    """Return the metrics and labels in the expressions that no process exports."""
+    families = {f"{PREFIX}_{item.name}": set(item.labels) for item in FAMILIES}
     wrong = set()
     for expression in re.findall(r"expr: ((?:.+\n)(?: {10,}.+\n)*)", rules):
-        named = {SUFFIX.sub("", each) for each in re.findall(rf"\b{PREFIX}_\w+", expression)}
-        known = LABELS.union(*(families.get(each, set()) for each in named))
-        grouped = {label for each in re.findall(r"by \(([^)]+)\)", expression)
-                   for label in each.split(", ")}  # fmt: skip
+        named = {SUFFIX.sub("", item) for item in re.findall(rf"\b{PREFIX}_\w+", expression)}
+        known = LABELS.union(*(families.get(item, set()) for item in named))
+        grouped = {label for item in re.findall(r"by \(([^)]+)\)", expression)
+                   for label in item.split(", ")}  # fmt: skip
         chosen = set(re.findall(r"(\w+)=~?\"", expression))
         wrong |= (named - families.keys()) | ((grouped | chosen) - known)
     return wrong
@@ -50,5 +50,5 @@ def test_a_mistake_in_the_rules_is_found(right: str, wrong: str) -> None:
 
 def test_the_page_says_what_to_do_about_each_alert_and_no_other() -> None:
     alerts = re.findall(r"- alert: (\w+)", RULES)
-    told = re.findall(r"^\*\*(Syncpoint\w+)\*\*: .+?\n\n1\. ", PAGE, re.MULTILINE | re.DOTALL)
-    assert len(alerts) >= 8 and sorted(alerts) == sorted(told)
+    documented = re.findall(r"^\*\*(Syncpoint\w+)\*\*: .+?\n\n1\. ", PAGE, re.MULTILINE | re.DOTALL)
+    assert len(alerts) >= 8 and sorted(alerts) == sorted(documented)

@@ -1,4 +1,4 @@
-"""The audit log: on the disk before the action, and no line of it changes unnoticed."""
+"""The audit log: entries are durable before the action, and tampering is detected."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ async def test_an_action_is_announced_before_it_and_its_outcome_told(audit: Audi
         assert (announced.by, announced.role, announced.way) == ("ann", Role.RESOLVER, "token")
         assert announced.outcome == "" and announced.of is None
         outcome.text = "aborted"
-    told, first = audit.read().entries
-    assert (told.outcome, told.of, told.number) == ("aborted", first.number, 2)
+    completed, first = audit.read().entries
+    assert (completed.outcome, completed.of, completed.number) == ("aborted", first.number, 2)
     assert audit.verify().problems == ()
 
 
@@ -51,19 +51,19 @@ async def test_the_outcome_is_told_of_what_failed_or_was_given_up(audit: AuditLo
     with pytest.raises(ZeroDivisionError):
         async with audit.action(ANN, "retry", "t1"):
             raise ZeroDivisionError("a secret")
-    begun = asyncio.Event()
+    started = asyncio.Event()
 
     async def wait() -> None:
         async with audit.action(ANN, "retry", "t2"):
-            begun.set()
+            started.set()
             await asyncio.Event().wait()
 
     task = asyncio.create_task(wait())
-    await begun.wait()
+    await started.wait()
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
-    outcomes = [each.outcome for each in audit.read().entries if each.outcome]
+    outcomes = [entry.outcome for entry in audit.read().entries if entry.outcome]
     assert outcomes == ["failed: CancelledError", "failed: ZeroDivisionError"]
 
 
@@ -89,16 +89,16 @@ async def test_pages_are_newest_first_and_meet_every_line_once(
     monkeypatch.setattr("syncpoint.coordinator.server.audit.READ_BLOCK_SIZE", 1_000)  # some lines
     assert (await audit.page()).entries == ()
     fill(audit, 70)
-    seen, older = [], None
+    numbers, older = [], None
     while True:
         page = await audit.page(older, limit=6)
         assert 0 < len(page.entries) <= 6
-        seen += [each.number for each in page.entries]
-        audit.write(ANN, "retry")  # what is added meanwhile shifts nothing
+        numbers += [entry.number for entry in page.entries]
+        audit.write(ANN, "retry")  # concurrent appends do not shift the pages
         older = page.older
         if older is None:
             break
-    assert seen == list(range(70, 0, -1))
+    assert numbers == list(range(70, 0, -1))
 
 
 def changed(lines: list[bytes]) -> None:
@@ -106,7 +106,7 @@ def changed(lines: list[bytes]) -> None:
 
 
 def recomputed(lines: list[bytes]) -> None:
-    """By somebody who knows how the hash is made, and does it for his line alone."""
+    """Change a line and recompute the hash of that line only."""
     import hashlib
 
     text = lines[3].replace(b"ann", b"bob").partition(b',"hash"')[0]
@@ -152,12 +152,12 @@ def test_planted_damage_is_found(damage: Callable[[list[bytes]], None], audit: A
 
 def test_lines_cut_off_the_end_are_found_by_a_hash_that_was_kept(audit: AuditLog) -> None:
     fill(audit, 8)
-    kept = audit.verify().last
-    assert audit.verify(kept).problems == ()
+    saved_hash = audit.verify().last
+    assert audit.verify(saved_hash).problems == ()
     lines = audit.path.read_bytes().splitlines(keepends=True)
     audit.path.write_bytes(b"".join(lines[:5]))
     assert audit.verify().problems == ()
-    (problem,) = audit.verify(kept).problems
+    (problem,) = audit.verify(saved_hash).problems
     assert "lines were taken away" in problem
 
 
@@ -165,7 +165,7 @@ def test_what_a_crash_has_cut_off_is_no_damage(audit: AuditLog) -> None:
     fill(audit, 3)
     whole = audit.path.read_bytes()
     audit.path.write_bytes(whole + whole[:40])
-    assert [each.number for each in audit.read().entries] == [3, 2, 1]
+    assert [entry.number for entry in audit.read().entries] == [3, 2, 1]
     fill(audit, 1)
     assert (audit.verify().lines, audit.verify().problems) == (4, ())
 
@@ -178,11 +178,11 @@ def test_nothing_is_added_to_a_line_that_was_changed(audit: AuditLog) -> None:
 
 
 def test_who_writes_at_once_shares_one_chain(audit: AuditLog) -> None:
-    """Each opens the file anew, so that the lock is between them as it is between processes."""
+    """Each thread opens the file itself, so the file lock acts as it does between processes."""
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda _: fill(AuditLog(audit.path), 20), range(4)))
-    found = audit.verify()
-    assert (found.lines, found.problems) == (80, ())
+    report = audit.verify()
+    assert (report.lines, report.problems) == (80, ())
 
 
 def test_a_line_is_one_line_and_has_its_limits(audit: AuditLog) -> None:
@@ -221,9 +221,9 @@ def test_a_log_that_belongs_to_somebody_else(
         raise PermissionError(errno.EACCES, "Permission denied")
 
     monkeypatch.setattr(Path, "open", refuse)
-    for ask in (audit.read, audit.verify):
+    for method in (audit.read, audit.verify):
         with pytest.raises(ConfigurationError, match="Permission denied: do this as the daemon"):
-            ask()
+            method()
 
 
 def test_a_log_that_is_not_there(audit: AuditLog) -> None:

@@ -1,4 +1,4 @@
-"""What comes as JSON and is none: each route that takes a body says so."""
+"""Every route that takes a body rejects invalid JSON."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ async def test_every_route_refuses_what_is_no_json(
 ) -> None:
     monkeypatch.setattr(
         limits, "INITIAL_LOGIN_DELAY", 0.0
-    )  # who guesses tokens waits longer and longer
+    )  # failed logins would otherwise be delayed
     place = Place(tmp_path)
     admin = place.visitors[Role.ADMIN]
-    for act in ACTION_ENDPOINTS:
-        path = API + act.path.replace("{target:path}", "x").replace("{target}", "x")
+    for endpoint in ACTION_ENDPOINTS:
+        path = API + endpoint.path.replace("{target:path}", "x").replace("{target}", "x")
         for name, body in NO_JSON.items():
-            answer = await admin.post(path, content=body)
-            assert answer.status_code == 400, f"{name} at {path}: {answer.text}"
-            assert answer.json()["detail"].startswith("the body is no JSON: "), name
+            response = await admin.post(path, content=body)
+            assert response.status_code == 400, f"{name} at {path}: {response.text}"
+            assert response.json()["detail"].startswith("the body is not valid JSON: "), name
         for value in (b"[]", b"null", b"7", b'"text"'):
             assert (await admin.post(path, content=value)).status_code == 400
         for body in NO_JSON.values():

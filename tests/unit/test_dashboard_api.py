@@ -1,4 +1,4 @@
-"""The HTTP API over a coordinator in memory: lists and pages of thousands, actions, bad input."""
+"""The HTTP API on an in-memory coordinator: pagination, actions and invalid input."""
 
 from __future__ import annotations
 
@@ -38,34 +38,34 @@ async def place(tmp_path: Path) -> AsyncIterator[Place]:
 
 
 async def test_pages_have_each_of_thousands_once_while_some_come_and_go(place: Place) -> None:
-    left = [place.leave(place.stock, ago_ms=MANY - each + 5_000) for each in range(MANY)]
+    in_doubt = [place.leave(place.stock, ago_ms=MANY - item + 5_000) for item in range(MANY)]
     both = place.leave(place.stock, place.bins)
     await place.look()
-    found: list[str] = []
+    listed: list[str] = []
     after: str | None = ""
     while after is not None:
         page = (await place.get("/transactions", after=after, limit=500)).json()
-        found += [each["transaction"] for each in page["transactions"]]
+        listed += [item["transaction"] for item in page["transactions"]]
         after = page["after"]
         place.stock.prepared.pop(next(iter(place.stock.prepared)))  # behind the page that was read
         await place.look()
-    assert found == [*left, both]
+    assert listed == [*in_doubt, both]
 
     page = (await place.get("/transactions", participant="bins")).json()
-    assert [each["transaction"] for each in page["transactions"]] == [both]
+    assert [item["transaction"] for item in page["transactions"]] == [both]
     assert page["matching"] == 1 and page["counts"]["in-doubt"] > 1
     for query in ({"older_than": 3600}, {"owner": "e" * 16}, {"state": "needs-person"}):
         assert (await place.get("/transactions", **query)).json()["matching"] == 0
 
 
 async def test_what_has_ended_is_listed_by_outcome_with_the_newest_first(place: Place) -> None:
-    log = place.coordinator.engine().log  # which is new, and refuses what is older
+    log = place.coordinator.engine().log  # a new log rejects transactions older than itself
     committed = []
     for number in range(30):
-        where = place.bins if number % 3 else place.stock
-        transaction = place.leave(where, ago_ms=-1_000 * (number + 1))
-        (branch,) = where.prepared.values()
-        where.prepared.clear()
+        participant = place.bins if number % 3 else place.stock
+        transaction = place.leave(participant, ago_ms=-1_000 * (number + 1))
+        (branch,) = participant.prepared.values()
+        participant.prepared.clear()
         if number % 5 == 0:
             await log.propose(Proposal(transaction, ABORT))
             continue
@@ -73,18 +73,18 @@ async def test_what_has_ended_is_listed_by_outcome_with_the_newest_first(place: 
         await log.finish([CompletionMark(transaction, branch.id)])
         committed.append(transaction)
     await place.look()
-    found: list[str] = []
+    listed: list[str] = []
     after: str | None = ""
     while after is not None:
         page = (await place.get("/transactions", state="committed", after=after, limit=7)).json()
-        found += [each["transaction"] for each in page["transactions"]]
+        listed += [item["transaction"] for item in page["transactions"]]
         after = page["after"]
-    assert found == committed[::-1]
+    assert listed == committed[::-1]
     assert page["transactions"][-1]["owner"] == DEAD and page["matching"] is None
     aborted = (await place.get("/transactions", state="aborted")).json()["transactions"]
-    assert {each["phase"] for each in aborted} == {"aborted"} and len(aborted) == 6
+    assert {item["phase"] for item in aborted} == {"aborted"} and len(aborted) == 6
     some = (await place.get("/transactions", state="finished", participant="stock")).json()
-    assert {each["branches"][0]["participant"] for each in some["transactions"]} == {"stock"}
+    assert {item["branches"][0]["participant"] for item in some["transactions"]} == {"stock"}
     browser = await place.house.browser()
     assert committed[-1] in (await browser.get("/transactions?state=committed")).text
 
@@ -95,8 +95,8 @@ async def test_an_abort_needs_a_reason_and_the_version_that_was_seen(place: Plac
     resolve, version = f"/transactions/{transaction}/resolve", await place.version(transaction)
     body = {"verb": "abort", "reason": "it hangs", "version": version}
 
-    told = (await place.post(resolve, body)).json()
-    assert told["dry_run"] and "abort would be proposed" in told["said"]
+    preview = (await place.post(resolve, body)).json()
+    assert preview["dry_run"] and "abort would be proposed" in preview["said"]
     assert len(place.stock.prepared) == 1, "a dry run changed something"
     for wrong, status in (
         ({"reason": " "}, 400),
@@ -104,8 +104,8 @@ async def test_an_abort_needs_a_reason_and_the_version_that_was_seen(place: Plac
         ({"version": "old"}, 409),
         ({"verb": "x"}, 400),
     ):
-        answer = await place.post(resolve, {**body, "dry_run": False, **wrong})
-        assert answer.status_code == status and answer.json()["next_step"]
+        response = await place.post(resolve, {**body, "dry_run": False, **wrong})
+        assert response.status_code == status and response.json()["next_step"]
     assert len(place.stock.prepared) == 1
     refused = (await place.get("/audit", limit=1)).json()["entries"][0]["outcome"]
     assert refused.startswith("refused: resolve x: a transaction can only be proposed for abort")
@@ -115,38 +115,38 @@ async def test_an_abort_needs_a_reason_and_the_version_that_was_seen(place: Plac
     assert (await place.post(resolve, {**body, "dry_run": False})).status_code == 200
     assert not place.stock.prepared and not place.bins.prepared
     entries = (await place.get("/audit", limit=2)).json()["entries"]
-    assert {(each["by"], each["action"]) for each in entries} == {("ann", "resolve")}
+    assert {(item["by"], item["action"]) for item in entries} == {("ann", "resolve")}
     assert entries[1]["reason"] == "it hangs" and "rolled back" in entries[0]["outcome"]
 
 
 def body_of(body: dict[str, Any], **changed: Any) -> dict[str, Any]:
-    """What the other actions take: without a verb."""
-    return {name: each for name, each in body.items() if name != "verb"} | changed
+    """Return the body for the other actions, which take no `verb`."""
+    return {name: value for name, value in body.items() if name != "verb"} | changed
 
 
 async def test_what_a_dead_member_left_is_ended_in_bulk_as_the_preview_said(place: Place) -> None:
-    left = {place.leave(place.stock) for _ in range(20)}
+    in_doubt = {place.leave(place.stock) for _ in range(20)}
     other = place.leave(place.bins)
     await place.look()
-    asked = {"participant": "stock", "reason": "the host is gone"}
-    preview = (await place.post("/transactions/retry", asked, Role.OPERATOR)).json()
-    assert {each["target"] for each in preview["planned"]} == left
+    body = {"participant": "stock", "reason": "the host is gone"}
+    preview = (await place.post("/transactions/retry", body, Role.OPERATOR)).json()
+    assert {item["target"] for item in preview["planned"]} == in_doubt
     assert (preview["matching"], preview["done"], len(place.stock.prepared)) == (20, 20, 20)
 
-    asked |= {"version": preview["version"], "dry_run": False}
+    body |= {"version": preview["version"], "dry_run": False}
     late = place.leave(place.stock)
     await place.look()
-    assert (await place.post("/transactions/retry", asked)).status_code == 409
+    assert (await place.post("/transactions/retry", body)).status_code == 409
     place.stock.prepared = {
-        gid: each for gid, each in place.stock.prepared.items() if late not in gid
+        gid: item for gid, item in place.stock.prepared.items() if late not in gid
     }
     await place.look()
-    done = (await place.post("/transactions/retry", asked)).json()
+    done = (await place.post("/transactions/retry", body)).json()
     assert (done["done"], done["refused"]) == (20, 0)
     assert not place.stock.prepared and other in next(iter(place.bins.prepared))
     ended, announced = place.house.desk.audit.read().entries[:2]
     assert announced.target == "all with participant=stock" and not announced.outcome
-    assert set(announced.targets) == left == set(ended.targets) and ended.outcome == "20 of 20"
+    assert set(announced.targets) == in_doubt == set(ended.targets) and ended.outcome == "20 of 20"
 
 
 async def test_a_heuristic_ending_is_told_and_acknowledged(place: Place) -> None:
@@ -160,10 +160,10 @@ async def test_a_heuristic_ending_is_told_and_acknowledged(place: Place) -> None
     assert (need["kind"], need["subject"], need["where"]) == (kind, transaction, "stock")
     overview = (await place.get("/overview")).json()
     assert not overview["healthy"] and overview["counts"]["in-doubt"] == 0
-    assert [each["in_doubt"] for each in overview["participants"]] == [0, 0]
-    found = (await place.get(f"/transactions/{transaction}")).json()
-    assert [each["action"] for each in found["options"]] == ["forget"]
-    body = {"reason": "mended", "version": found["version"], "dry_run": False}
+    assert [item["in_doubt"] for item in overview["participants"]] == [0, 0]
+    detail = (await place.get(f"/transactions/{transaction}")).json()
+    assert [item["action"] for item in detail["options"]] == ["forget"]
+    body = {"reason": "mended", "version": detail["version"], "dry_run": False}
     assert (await place.post(f"/transactions/{transaction}/forget", body)).status_code == 200
     await place.look()
     assert (await place.get("/needs")).json()["needs"] == []
@@ -177,11 +177,11 @@ async def test_what_is_away_is_shown_as_away_and_nothing_is_green(place: Place) 
     assert (await place.get("/transactions")).json()["unreachable"] == {}
     place.stock.failures["recover"] = 1_000_000
     await place.look()
-    found = (await place.get("/transactions")).json()
-    assert "does not answer" in found["unreachable"]["stock"]
+    listing = (await place.get("/transactions")).json()
+    assert "does not answer" in listing["unreachable"]["stock"]
     overview = (await place.get("/overview")).json()
     assert not overview["healthy"]
-    assert [each["name"] for each in overview["alerts"]] == ["participant away"]
+    assert [item["name"] for item in overview["alerts"]] == ["participant away"]
 
 
 async def test_who_is_away_or_has_ended_a_branch_is_named_once(
@@ -192,35 +192,35 @@ async def test_who_is_away_or_has_ended_a_branch_is_named_once(
         BranchOutcomeKind.HEURISTIC_COMMIT, "it was typed"
     )
     body = {"reason": "why", "version": await place.version(transaction), "dry_run": False}
-    logger, chronicle = logging.getLogger("syncpoint"), place.house.desk.poller.timelines
-    logger.addHandler(chronicle)
+    logger, timelines = logging.getLogger("syncpoint"), place.house.desk.poller.timelines
+    logger.addHandler(timelines)
     try:
         await place.post(f"/transactions/{transaction}/retry", body)
     finally:
-        logger.removeHandler(chronicle)
-    told = {(each.by, each.text) for each in chronicle.get_events(transaction)}
-    assert ("stock", "ended with a heuristic commit: it was typed") in told
+        logger.removeHandler(timelines)
+    events = {(item.by, item.text) for item in timelines.get_events(transaction)}
+    assert ("stock", "ended with a heuristic commit: it was typed") in events
 
     async def refuse() -> NoReturn:
         raise ConnectionError("bins cannot be reached: refused")
 
     monkeypatch.setattr(place.bins, "recover", refuse)
     await place.look()
-    texts = [each["text"] for each in (await place.get("/overview")).json()["alerts"]]
+    texts = [item["text"] for item in (await place.get("/overview")).json()["alerts"]]
     assert "bins cannot be reached: refused" in texts
 
 
 async def test_pages_are_for_lists_alone_and_go_on_after_an_id(place: Place) -> None:
     for query in ({}, {"state": "committed"}):
-        answer = await place.get("/transactions", after="zzz", **query)
-        assert answer.status_code == 400 and "after" in answer.json()["detail"]
+        response = await place.get("/transactions", after="zzz", **query)
+        assert response.status_code == 400 and "after" in response.json()["detail"]
     for field in ("limit", "after"):
-        answer = await place.post("/transactions/retry", {"reason": "why", field: 1})
-        assert answer.status_code == 400 and f"`{field}`" in answer.json()["detail"]
+        response = await place.post("/transactions/retry", {"reason": "why", field: 1})
+        assert response.status_code == 400 and f"`{field}`" in response.json()["detail"]
 
 
 async def test_answers_may_be_read_in_a_terminal(place: Place) -> None:
-    odd = "\x9b2J\u202e"  # which it would obey
+    odd = "\x9b2J\u202e"  # control characters that a terminal would interpret
     await place.house.folder.audit.record(TERMINAL, "abort", odd)
     audit, missing = await place.get("/audit"), await place.get(f"/members/{odd}")
     assert audit.json()["entries"][0]["target"] == odd and odd in missing.json()["detail"]
@@ -234,9 +234,9 @@ async def test_a_daemon_that_waits_for_its_log_says_so(tmp_path: Path) -> None:
         assert (await place.get(path)).status_code == 200
     assert not (await place.get("/overview")).json()["healthy"]
     for path in (f"/transactions/{id_floor(now_ms())}", "/sagas", "/sagas/x"):
-        answer = await place.get(path)
-        assert (answer.status_code, bool(answer.json()["next_step"])) == (503, True)
-        assert answer.json()["detail"] == "etcd does not answer"
+        response = await place.get(path)
+        assert (response.status_code, bool(response.json()["next_step"])) == (503, True)
+        assert response.json()["detail"] == "etcd does not answer"
 
 
 async def test_a_filter_is_acted_on_from_its_page_after_a_preview(place: Place) -> None:
@@ -248,12 +248,12 @@ async def test_a_filter_is_acted_on_from_its_page_after_a_preview(place: Place) 
     assert "Act on all 3 that match" in page.text and "Abort" not in page.text
     form = {"csrf": hidden(page.text, "csrf"), "participant": "stock", "reason": "it <b>hangs</b>"}
     preview = await browser.post("/transactions/retry", data=form)
-    assert "3 of 3 would be dealt with" in preview.text and "<b>hangs" not in preview.text
-    assert 'href="/transactions?participant=stock">Leave it as it is' in preview.text
+    assert "3 of 3 would be processed" in preview.text and "<b>hangs" not in preview.text
+    assert 'href="/transactions?participant=stock">Back without changes' in preview.text
     assert len(place.stock.prepared) == 3
     fields = {name: hidden(preview.text, name) for name in ("csrf", "version", "dry_run")}
     done = await browser.post("/transactions/retry", data=form | fields)
-    assert "3 of 3 are dealt with" in done.text and not place.stock.prepared
+    assert "3 of 3 were processed" in done.text and not place.stock.prepared
     forged = await browser.post("/transactions/retry", data=form | fields | {"csrf": "x"})
     assert forged.status_code == 403
     (back,) = re.findall(r'href="([^"]+)">Back', forged.text)
@@ -262,6 +262,6 @@ async def test_a_filter_is_acted_on_from_its_page_after_a_preview(place: Place) 
 
 def hidden(page: str, name: str) -> str:
     """The value of a hidden field."""
-    found = re.search(rf'name="{name}" value="([^"]+)"', page)
-    assert found, name
-    return found[1]
+    match = re.search(rf'name="{name}" value="([^"]+)"', page)
+    assert match, name
+    return match[1]

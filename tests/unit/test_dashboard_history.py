@@ -1,4 +1,4 @@
-"""The last hour as the dashboard draws it: counts of members, quantiles, charts."""
+"""The dashboard's time series of the last hour: member counters, quantiles and charts."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def test_an_hour_is_kept_and_time_without_a_look_is_empty() -> None:
     history = TimeSeries()
     history.add({ONE: beat(0)}, 0, NOON_MS)
     history.add({ONE: beat(4)}, 0, NOON_MS + 3 * BUCKET_MS)
-    assert [each.committed for each in history.spans] == [0, 0, 0, 4]
+    assert [span.committed for span in history.spans] == [0, 0, 0, 4]
     history.add({ONE: beat(5)}, 0, NOON_MS + 1000 * BUCKET_MS)
     assert len(history.spans) == BUCKET_COUNT
     assert history.spans[-1].at_ms == NOON_MS + 1000 * BUCKET_MS
     history.add({ONE: beat(6)}, 0, NOON_MS)
-    assert [each.committed for each in history.spans] == [1], "the clock was set back"
+    assert [span.committed for span in history.spans] == [1], "the clock was set back"
 
 
 @pytest.mark.parametrize("part", [0.5, 0.95, 0.99])
@@ -61,10 +61,10 @@ def test_a_quantile_lies_within_its_bounds(part: float) -> None:
     times = Histogram()
     for number in range(1, 1001):
         times.add(number / 1000)
-    found = quantile(times.counts, part)
-    assert found is not None
+    estimate = quantile(times.counts, part)
+    assert estimate is not None
     low = max((bound for bound in BUCKET_BOUNDS if bound < part), default=0.0)
-    assert low <= found <= min(bound for bound in BUCKET_BOUNDS if bound >= part)
+    assert low <= estimate <= min(bound for bound in BUCKET_BOUNDS if bound >= part)
     assert quantile([0] * len(times.counts), part) is None
 
 
@@ -77,10 +77,10 @@ def test_charts_show_as_much_as_there_is() -> None:
     assert chart_minutes(list(history.spans)) == 10
     assert (outcomes.top, outcomes.lines[0].latest, outcomes.is_empty) == ("10", "8", False)
     assert latency.lines[0].latest.endswith("ms") and doubt.is_empty
-    x, told = outcomes.hints[0]
-    assert x + outcomes.step == WIDTH and "8 committed" in told
+    x, hint = outcomes.hints[0]
+    assert x + outcomes.step == WIDTH and "8 committed" in hint
 
 
 def test_durations_have_the_digits_that_they_deserve() -> None:
-    told = [format_duration(each) for each in (None, 0.00025, 0.0123, 0.9, 12.34)]
-    assert told == ["-", "250 µs", "12.3 ms", "900 ms", "12.3 s"]
+    formatted = [format_duration(seconds) for seconds in (None, 0.00025, 0.0123, 0.9, 12.34)]
+    assert formatted == ["-", "250 µs", "12.3 ms", "900 ms", "12.3 s"]

@@ -1,4 +1,4 @@
-"""Whatever is asked, by the OpenAPI document or in spite of it: no 5xx, answers as described."""
+"""Valid and invalid requests cause no 5xx, and responses match the OpenAPI document."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ few = settings(
 
 
 class Asked:
-    """A place with something to see, on an event loop of its own."""
+    """A daemon with sample transactions, on its own event loop."""
 
     def __init__(self, folder: Any) -> None:
         self.runner = asyncio.Runner()
@@ -64,8 +64,8 @@ class Asked:
         await self.place.look()
 
     def request(self, method: str, path: str, **what: Any) -> httpx.Response:
-        visitor = self.place.visitors[Role.ADMIN]
-        return self.runner.run(visitor.request(method, path, **what))
+        client = self.place.visitors[Role.ADMIN]
+        return self.runner.run(client.request(method, path, **what))
 
     def close(self) -> None:
         self.runner.run(self.place.coordinator.close())
@@ -91,29 +91,29 @@ def test_every_answer_is_as_described(
         case.path_parameters["target"] = data.draw(st.sampled_from(asked.targets))
     sent = case.as_transport_kwargs(base_url="http://127.0.0.1:7979")
     body = {"json": sent["json"]} if "json" in sent else {"content": sent.get("data")}
-    answer = asked.request(method, sent["url"], params=sent["params"], **body)
-    case.validate_response(answer, checks=CHECKS)
+    response = asked.request(method, sent["url"], params=sent["params"], **body)
+    case.validate_response(response, checks=CHECKS)
 
 
 def test_an_answer_that_is_not_as_described_is_noticed() -> None:
     case = SCHEMA[f"{API}/overview"]["GET"].Case()
     request = httpx.Request("GET", "http://x")
-    for answer in (
+    for response in (
         httpx.Response(200, json={"cluster": "shop"}, request=request),
         httpx.Response(500, request=request),
     ):
-        answer.elapsed = timedelta()
+        response.elapsed = timedelta()
         with pytest.raises(FailureGroup):
-            case.validate_response(answer, checks=CHECKS)
+            case.validate_response(response, checks=CHECKS)
 
 
 def test_the_document_is_whole(asked: Asked) -> None:
-    answer = asked.request("GET", f"{API}/openapi.json")
-    names = set(REFERENCE.findall(answer.text))
-    assert names and names <= answer.json()["components"]["schemas"].keys()
+    response = asked.request("GET", f"{API}/openapi.json")
+    names = set(REFERENCE.findall(response.text))
+    assert names and names <= response.json()["components"]["schemas"].keys()
     routes = {
-        each.path.replace(":path}", "}")
-        for each in asked.place.house.app.routes
-        if getattr(each, "path", "").startswith(API)
+        route.path.replace(":path}", "}")
+        for route in asked.place.house.app.routes
+        if getattr(route, "path", "").startswith(API)
     }
-    assert routes == {*answer.json()["paths"], f"{API}/openapi.json"}
+    assert routes == {*response.json()["paths"], f"{API}/openapi.json"}

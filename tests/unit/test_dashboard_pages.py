@@ -1,4 +1,4 @@
-"""What the pages of the dashboard say, and what they keep from who only looks on."""
+"""The content of dashboard pages, and its redaction for readers."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ async def test_a_timeline_of_several_days_has_their_dates(tmp_path: Path) -> Non
     await place.look()
     page = await (await place.house.browser()).get(f"/transactions/{transaction}")
     await place.coordinator.close()
-    began = datetime.now(UTC) - timedelta(days=2)
-    assert f">{began:%Y-%m-%d}<" in page.text
+    started = datetime.now(UTC) - timedelta(days=2)
+    assert f">{started:%Y-%m-%d}<" in page.text
 
 
 def test_readers_see_why_a_saga_is_parked_without_the_text_of_the_exception() -> None:
-    told = "the compensation of release failed 3 times, last: OSError: canary: no room"
-    need = AttentionItem(
+    evidence = "the compensation of release failed 3 times, last: OSError: canary: no room"
+    item = AttentionItem(
         kind="a saga is parked",
         subject="order-1",
         where="release",
         since_ms=0,
-        evidence=told,
+        evidence=evidence,
         next="mend it",
         page="/sagas/order-1",
     )
-    shown = redact(AttentionList([need]))
-    assert isinstance(shown, AttentionList)
-    assert shown.needs[0].evidence == "the compensation of release failed 3 times"
+    redacted = redact(AttentionList([item]))
+    assert isinstance(redacted, AttentionList)
+    assert redacted.needs[0].evidence == "the compensation of release failed 3 times"

@@ -1,4 +1,4 @@
-"""Random histories of long running actions, and bugs that they find."""
+"""Random histories of long running actions, and planted bugs that they must detect."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def _virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_every_action_ends_as_it_was_told_whoever_crashes() -> None:
-    wrong = {seed: found for seed in SEEDS if (found := play(seed))}
+    wrong = {seed: problems for seed in SEEDS if (problems := play(seed))}
     assert not wrong
 
 
@@ -38,15 +38,15 @@ def _the_last_order_counts(lra: Any, way: Any, **options: Any) -> Any:
 
 
 def _successors_are_sure(make: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda home, known, *, unsure: make(home, known, unsure=False)
+    return lambda host, state, *, maybe_called: make(host, state, maybe_called=False)
 
 
 @pytest.mark.parametrize(
     ("module", "name", "bug"),
     [
-        (driver, "read_callback", _no_answer_is_done),
-        (manager, "Driver", _successors_are_sure(driver.LRADriver)),
-        (manager.LRAManager, "_care_for", lambda *anything: asyncio.sleep(0)),
+        (driver, "classify_callback", _no_answer_is_done),
+        (manager, "LRADriver", _successors_are_sure(driver.LRADriver)),
+        (manager.LRAManager, "_recover_if_needed", lambda *anything: asyncio.sleep(0)),
         (rules, "begin_nested", lambda lra, nested: []),
     ],
 )

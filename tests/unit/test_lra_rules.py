@@ -1,4 +1,4 @@
-"""Long running actions as values: links, answers, and the whole way to an end."""
+"""The pure LRA model: links, participant responses and state transitions."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_links_in_any_form(text: str, links: Links) -> None:
 
 @pytest.mark.parametrize("text", ["nonsense", "http://a b", '<http://a>; rel="after" and more'])
 def test_what_is_no_link_is_quoted(text: str) -> None:
-    with pytest.raises(ValueError, match="is no link: write <http://host/path>"):
+    with pytest.raises(ValueError, match="is not a link: write <http://host/path>"):
         parse_links(text)
 
 
@@ -155,7 +155,7 @@ def action(*links: Links, parent: str = "") -> LongRunningAction:
 
 
 def play(lra: LongRunningAction, *fails: int) -> tuple[LongRunningAction, list[str]]:
-    """Do all that is to be done; who `fails` can never end. The tasks, each with its number."""
+    """Run all pending callbacks and return their names; the participants in `fails` fail."""
     done = []
     while lra.has_pending_callbacks:
         for number in reversed(range(len(lra.participants))):
@@ -194,9 +194,9 @@ def test_an_action_ends_as_it_was_told(
     lra = lra.apply(rules.end(lra, way))
     assert lra.status == ("Closing" if way is CLOSE else "Cancelling") and not lra.is_finished
     assert not rules.end(lra, CLOSE) and not rules.end(lra, CANCEL), "the first order counts"
-    lra, found = play(lra, *fails)
-    assert lra.status == status and sorted(found) == sorted(done)
-    assert found.index("after 1") > found.index(done[1] if not fails else done[0])
+    lra, callbacks = play(lra, *fails)
+    assert lra.status == status and sorted(callbacks) == sorted(done)
+    assert callbacks.index("after 1") > callbacks.index(done[1] if not fails else done[0])
     assert lra.is_finished is not lra.has_failed
     if lra.has_failed:
         assert lra.apply(rules.acknowledge(lra, "ann")).is_finished
@@ -320,16 +320,21 @@ def test_link_stored_without_encoding_identifies_the_same_participant() -> None:
 
 @pytest.mark.parametrize("seed", range(30))
 def test_tally_agrees_with_participants_in_random_histories(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     lra = action(WHOLE, BELOW, LISTENER, parent="outer").apply([ParticipantJoined(nested="inner")])
     for _ in range(40):
-        number = chance.randrange(4)
+        number = rng.randrange(4)
         events = [
-            ParticipantResponded(number, chance.choice(list(S))), ParticipantResponded(number, S.COMPLETED),
-            ForgetDelivered(number), AfterDelivered(number), ParticipantMoved(number, chance.choice([WHOLE, BELOW])),
-            OutcomeRequested(CLOSE), OutcomeRequested(chance.choice(list(LRAOutcome)), settled=True), ParticipantLeft(number),
-        ]  # fmt: skip
-        lra = lra.apply(chance.choices(events, [4, 8, 3, 3, 2, 3, 1, 1]))
+            ParticipantResponded(number, rng.choice(list(S))),
+            ParticipantResponded(number, S.COMPLETED),
+            ForgetDelivered(number),
+            AfterDelivered(number),
+            ParticipantMoved(number, rng.choice([WHOLE, BELOW])),
+            OutcomeRequested(CLOSE),
+            OutcomeRequested(rng.choice(list(LRAOutcome)), settled=True),
+            ParticipantLeft(number),
+        ]
+        lra = lra.apply(rng.choices(events, [4, 8, 3, 3, 2, 3, 1, 1]))
         assert lra.has_pending_callbacks == any(map(lra.next_callback, range(4)))
         members = [(n, p) for n, p in enumerate(lra.participants) if not p.has_left]
         assert lra.is_ending == bool(lra.way and not all(p.has_ended(lra.way) for _, p in members))

@@ -1,4 +1,4 @@
-"""Metrics as Prometheus reads them: those of the page, no others, and true."""
+"""Prometheus metrics match the documentation and report correct values."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def shop() -> WitnessedShop:
 
 
 def scrape(coordinator: Coordinator) -> dict[str, float]:
-    """Every value by its name and labels, without the prefix."""
+    """Return each sample's value by its name and labels, without the prefix."""
     registry = CollectorRegistry(auto_describe=True)
     registry.register(Metrics(coordinator))
     lines = generate_latest(registry).decode().splitlines()
@@ -39,12 +39,12 @@ def test_the_page_lists_every_metric_with_its_type_and_labels(shop: WitnessedSho
         name: (kind, tuple(re.findall(r"`(\w+)`", labels)))
         for name, kind, labels in ROW.findall(PAGE)
     }
-    there = {}
+    exported = {}
     for family in FAMILIES:
         metric = family.collect(MetricsSnapshot.capture(shop.coordinator))
         suffix = "_total" if metric.type == "counter" else ""
-        there[metric.name + suffix] = metric.type, family.labels
-    assert page == there
+        exported[metric.name + suffix] = metric.type, family.labels
+    assert page == exported
 
 
 async def test_what_a_service_did(shop: WitnessedShop) -> None:
@@ -53,15 +53,15 @@ async def test_what_a_service_did(shop: WitnessedShop) -> None:
     async with shop.coordinator:
         await shop.sell()
         await shop.coordinator.recover()
-        seen = scrape(shop.coordinator)
+        samples = scrape(shop.coordinator)
         from_a_thread = await asyncio.to_thread(scrape, shop.coordinator)
-    assert from_a_thread.keys() == seen.keys()
-    assert seen['transactions_total{outcome="committed"}'] == 1
-    assert seen['phase_seconds_count{phase="committing"}'] == 1
-    assert seen['phase_seconds_bucket{le="+Inf",phase="committing"}'] == 1
-    assert seen['log_seconds_count{work="decide"}'] == 1
-    assert seen['participant_up{participant="stock"}'] == 1
-    assert (seen["in_flight"], seen["members"], seen["gate_inside"]) == (0, 1, 0)
+    assert from_a_thread.keys() == samples.keys()
+    assert samples['transactions_total{outcome="committed"}'] == 1
+    assert samples['phase_seconds_count{phase="committing"}'] == 1
+    assert samples['phase_seconds_bucket{le="+Inf",phase="committing"}'] == 1
+    assert samples['log_seconds_count{work="decide"}'] == 1
+    assert samples['participant_up{participant="stock"}'] == 1
+    assert (samples["in_flight"], samples["members"], samples["gate_inside"]) == (0, 1, 0)
 
 
 async def test_what_is_in_doubt_and_where(shop: WitnessedShop) -> None:
@@ -71,18 +71,20 @@ async def test_what_is_in_doubt_and_where(shop: WitnessedShop) -> None:
     await shop.coordinator.open(sweep=False)
     with unreachable(shop.ledger):
         await shop.coordinator.recover()
-        await shop.coordinator.recover()  # by now it is marked that the other one has ended
+        await (
+            shop.coordinator.recover()
+        )  # the second sweep sees the completion record of the other branch
         await asyncio.sleep(0.01)
-        seen = scrape(shop.coordinator)
-    assert seen['participant_up{participant="ledger"}'] == 0
-    assert seen['in_doubt{participant="ledger"}'] == 1
-    assert seen['in_doubt_oldest_seconds{participant="ledger"}'] >= 0.01
-    assert seen['in_doubt{participant="stock"}'] == 0
-    assert seen['in_doubt_oldest_seconds{participant="stock"}'] == 0
+        samples = scrape(shop.coordinator)
+    assert samples['participant_up{participant="ledger"}'] == 0
+    assert samples['in_doubt{participant="ledger"}'] == 1
+    assert samples['in_doubt_oldest_seconds{participant="ledger"}'] >= 0.01
+    assert samples['in_doubt{participant="stock"}'] == 0
+    assert samples['in_doubt_oldest_seconds{participant="stock"}'] == 0
     await shop.coordinator.recover()
-    seen = scrape(shop.coordinator)
-    assert seen['in_doubt{participant="ledger"}'] == 0
-    assert seen['recovered_total{outcome="committed"}'] == 1
+    samples = scrape(shop.coordinator)
+    assert samples['in_doubt{participant="ledger"}'] == 0
+    assert samples['recovered_total{outcome="committed"}'] == 1
     await shop.coordinator.close()
 
 
@@ -93,6 +95,6 @@ async def test_what_waits_for_a_person(shop: WitnessedShop) -> None:
         await log.report(Incident("b", "stock", BranchOutcomeKind.HEURISTIC_COMMIT, "by hand", 2))
         await log.report(Incident("c", "stock", None, "old", 3))
         await shop.coordinator.recover()
-        seen = scrape(shop.coordinator)
-    assert seen['needs_person{participant="stock",why="quarantined"}'] == 2
-    assert seen['needs_person{participant="stock",why="heuristic commit"}'] == 1
+        samples = scrape(shop.coordinator)
+    assert samples['needs_person{participant="stock",why="quarantined"}'] == 2
+    assert samples['needs_person{participant="stock",why="heuristic commit"}'] == 1

@@ -177,7 +177,7 @@ async def test_failing_codec_stores_nothing_and_saga_resumes_when_it_recovers(tm
             await clinic.treat.with_id("t2").start("private Bo")
         with pytest.raises(TransactionAborted, match="failed to encode"):
             await note()
-        await until_logged(caplog, "does not go on here")
+        await until_logged(caplog, "cannot continue in this process")
         codec.broken = False
         while not clinic.sagas.engine().drivers:
             await asyncio.sleep(0.01)

@@ -1,4 +1,4 @@
-"""A saga's start and its first entry are one write, whose answer may be lost or never come."""
+"""A saga's start record and first entry are one write, whose response may be lost."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from tests.unit.ordering import Order, Shop, until
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    made = Shop()
-    async with made.coordinator:
-        yield made
+    service = Shop()
+    async with service.coordinator:
+        yield service
 
 
 def journal_of(shop: Shop) -> Journal:
@@ -37,9 +37,9 @@ async def test_its_first_step_stands_with_its_start(shop: Shop) -> None:
     start = journal_of(shop).start_saga
 
     async def watched(*args: object, **options: object) -> object:
-        found = await start(*args, **options)  # type: ignore[arg-type]
-        entries.append(found.entries)
-        return found
+        run = await start(*args, **options)  # type: ignore[arg-type]
+        entries.append(run.entries)
+        return run
 
     journal_of(shop).start_saga = watched  # type: ignore[method-assign, assignment]
     await shop.place_order(Order("ada"))
@@ -49,10 +49,10 @@ async def test_its_first_step_stands_with_its_start(shop: Shop) -> None:
 async def test_of_many_callers_with_one_id_one_begins_it(shop: Shop) -> None:
     named = shop.place_order.with_id("order-42")
     handles = await asyncio.gather(*(named.start(Order("ada")) for _ in range(20)))
-    assert {await each.result() for each in handles} == {"receipt for 1.5 kg"}
-    assert len({cast(RunHandle, each)._run for each in handles}) == 1
+    assert {await handle.result() for handle in handles} == {"receipt for 1.5 kg"}
+    assert len({cast(RunHandle, handle)._run for handle in handles}) == 1
     assert shop.did == ["reserve", "charge", "ship"]
-    with pytest.raises(TransactionError, match="is there already"):
+    with pytest.raises(TransactionError, match="already exists"):
         await named.start(Order("bob"))
 
 

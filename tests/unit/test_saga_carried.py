@@ -1,4 +1,4 @@
-"""A declared error is raised as itself, with what it carried, or it says what is missing."""
+"""A declared error is restored with its type and payload, or reports what is missing."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ class Order:
 
 
 class SoldOut(Exception):
-    """Says nothing of what it is made from."""
+    """An exception without annotations for its arguments."""
 
 
 class TooLate(Exception):
@@ -43,7 +43,7 @@ class Declined(Exception):
 
 
 def sent(error: Exception) -> Any:
-    """The exception as the saga function gets it."""
+    """Return the exception as the saga function receives it."""
     declared = DeclaredErrorCodec([type(error)], "reserve()")
     return declared.decode(declared.encode(error))
 
@@ -61,9 +61,11 @@ def sent(error: Exception) -> Any:
     ],
 )
 def test_it_comes_back_as_it_was(error: Exception) -> None:
-    again = sent(error)
-    assert (type(again), again.args, vars(again)) == (type(error), error.args, vars(error))
-    assert [type(each) for each in again.args] == [type(each) for each in error.args]
+    restored = sent(error)
+    assert (type(restored), restored.args, vars(restored)) == (type(error), error.args, vars(error))
+    assert [type(argument) for argument in restored.args] == [
+        type(argument) for argument in error.args
+    ]
 
 
 def test_it_has_its_slots() -> None:
@@ -80,12 +82,12 @@ def test_a_text_is_no_id_because_of_its_annotation() -> None:
 
 def test_of_what_nobody_annotates_only_the_text_is_left() -> None:
     error = SoldOut("apple", Order("42"))
-    again = sent(error)
-    assert (type(again), str(again)) == (SoldOut, str(error))
-    (_, order) = again.args
+    restored = sent(error)
+    assert (type(restored), str(restored)) == (SoldOut, str(error))
+    (_, order) = restored.args
     with pytest.raises(AttributeError, match=r"argument 1 of SoldOut was Order.*: annotate it"):
         _ = order.id
-    assert str(sent(again)) == str(error), "as when the saga function raises it again"
+    assert str(sent(restored)) == str(error), "as when the saga function raises it again"
 
 
 def test_what_json_cannot_write_is_escaped() -> None:
@@ -99,7 +101,7 @@ def test_one_that_is_too_large_keeps_its_text() -> None:
 
 def test_what_older_programs_have_recorded_is_read() -> None:
     data = b'{"error":"TooLate","args":["no"],"fields":{"order":{"id":"a"},"since":"2026-03-01"}}'
-    again = DeclaredErrorCodec([TooLate], "reserve()").decode(data)
-    assert isinstance(again, TooLate)
-    assert (str(again), again.order, again.since) == ("no", Order("a"), date(2026, 3, 1))
+    restored = DeclaredErrorCodec([TooLate], "reserve()").decode(data)
+    assert isinstance(restored, TooLate)
+    assert (str(restored), restored.order, restored.since) == ("no", Order("a"), date(2026, 3, 1))
     assert format_declared_error(data) == "TooLate: no"

@@ -31,9 +31,9 @@ UNDONE = ["reserve", "pack", "unpack", "unship", "release"]
 
 @pytest.fixture
 async def family():
-    made = Family()
-    async with made.coordinator:
-        yield made
+    service = Family()
+    async with service.coordinator:
+        yield service
 
 
 async def cancel(parent):
@@ -160,12 +160,12 @@ async def test_child_that_fails_to_compensate_blocks_parent(family, action):
     assert family.calls == ["reserve", "pack"]
 
     family.unpack_fails = False
-    saga, judge = {
-        "resume child": ("child", lambda course: interventions.resume(course, "ada", "fixed")),
-        "skip in child": ("child", lambda course: interventions.skip(course, "pack", "ada", "-")),
-        "skip in parent": ("order", lambda course: interventions.skip(course, "ship", "ada", "-")),
+    saga, intervention = {
+        "resume child": ("child", lambda state: interventions.resume(state, "ada", "fixed")),
+        "skip in child": ("child", lambda state: interventions.skip(state, "pack", "ada", "-")),
+        "skip in parent": ("order", lambda state: interventions.skip(state, "ship", "ada", "-")),
     }[action]
-    assert (await intervene(family.sagas.engine().journal, saga, judge)).event
+    assert (await intervene(family.sagas.engine().journal, saga, intervention)).event
     await until(lambda: "release" in family.calls and len(family.sagas.engine().drivers) < 2)
     ended = SagaState.COMPENSATED if action == "resume child" else SagaState.FAILED_TO_COMPENSATE
     await family.until_state("order", ended)

@@ -1,4 +1,4 @@
-"""Tests run the clock of sagas."""
+"""The virtual saga clock for tests, and the default retry policy."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ class Office:
 
         @sagas.saga(timeout=30 * 86400)
         async def remind_daily(whom: str, days: int) -> timedelta:
-            began = sagas.now()
+            started = sagas.now()
             for _ in range(days):
                 await asyncio.sleep(86400)
                 await remind(whom, sagas.now())
-            return sagas.now() - began
+            return sagas.now() - started
 
         @sagas.saga
         async def approve(order: str) -> str:
@@ -51,18 +51,18 @@ class Office:
 
         @sagas.saga
         def sleep(days: int) -> float:
-            began = sagas.now()
+            started = sagas.now()
             sagas.sleep(days * 86400)
-            return (sagas.now() - began).total_seconds()
+            return (sagas.now() - started).total_seconds()
 
         self.remind_daily, self.approve, self.sleep = remind_daily, approve, sleep
 
 
 @pytest.fixture(autouse=True)
 def quickly() -> Iterator[None]:
-    began = time.monotonic()
+    started = time.monotonic()
     yield
-    assert time.monotonic() - began < 5
+    assert time.monotonic() - started < 5
 
 
 async def test_a_saga_of_days_ends_at_once() -> None:
@@ -93,7 +93,7 @@ async def test_a_test_looks_at_a_saga_on_its_way() -> None:
             assert len(office.reminded) == 3
             assert await order.result() == 10 * DAY
 
-            first, second = [await office.approve.start(each) for each in ("chair", "table")]
+            first, second = [await office.approve.start(item) for item in ("chair", "table")]
             await clock.advance(2 * DAY - timedelta(seconds=1))
             await office.sagas.send(first.id, "approved", "ada")
             await clock.advance(1)
@@ -117,18 +117,18 @@ def test_a_coordinator_without_sagas_is_told_so() -> None:
         pass
 
 
-# What happens without `attempts`, in the minute that it takes.
+# Default retries without `attempts`, which take about a minute of virtual time.
 
 
 class HTTPStatusError(Exception):
-    """As httpx has it."""
+    """A stand-in for httpx's exception of this name."""
 
     def __init__(self, status: int) -> None:
         self.response = SimpleNamespace(status_code=status)
 
 
 class PaymentFailed(Exception):
-    """A service's own."""
+    """An application's own exception."""
 
 
 NETWORK = [
@@ -146,7 +146,7 @@ OTHERS = [ValueError("no such card"), HTTPStatusError(500), OSError("out of orde
 )
 async def test_a_glitch_of_the_network_undoes_no_order(error: Exception, calls: int) -> None:
     shop = coordinator()
-    sagas, one_place = Sagas(shop), Sagas(shop, attempts=3, backoff=100)
+    sagas, with_defaults = Sagas(shop), Sagas(shop, attempts=3, backoff=100)
     called: list[str] = []
 
     def fail(times: int) -> None:
@@ -161,11 +161,11 @@ async def test_a_glitch_of_the_network_undoes_no_order(error: Exception, calls: 
     async def charge(times: int) -> None:
         fail(times)
 
-    @one_place.step(harmless=True)
+    @with_defaults.step(harmless=True)
     async def ask(times: int) -> None:
         fail(times)
 
-    @one_place.step(harmless=True, attempts=1)
+    @with_defaults.step(harmless=True, attempts=1)
     async def ask_once(times: int) -> None:
         fail(times)
 
@@ -173,7 +173,7 @@ async def test_a_glitch_of_the_network_undoes_no_order(error: Exception, calls: 
     async def buy(times: int) -> None:
         await charge(times)
 
-    @one_place.saga
+    @with_defaults.saga
     async def quote(times: int, once: bool) -> None:
         await (ask_once if once else ask)(times)
 

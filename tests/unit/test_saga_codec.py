@@ -1,4 +1,4 @@
-"""Entries of a saga's journal as bytes: nothing lost, damage seen, later fields ignored."""
+"""Journal entry encoding: round trips, corruption detection and forward compatibility."""
 
 from __future__ import annotations
 
@@ -101,8 +101,8 @@ ENTRY = JournalEntry(WriterToken("ab" * 8), 1_760_000_000_000, EVENTS)
 
 
 def test_every_event_is_here() -> None:
-    kinds = [get_args(each) or (each,) for each in get_args(JournalEvent)]
-    assert {type(event) for event in EVENTS} == {kind for each in kinds for kind in each}
+    kinds = [get_args(member) or (member,) for member in get_args(JournalEvent)]
+    assert {type(event) for event in EVENTS} == {kind for member in kinds for kind in member}
 
 
 def test_what_was_written_is_read() -> None:
@@ -112,9 +112,9 @@ def test_what_was_written_is_read() -> None:
 
 def test_a_changed_bit_is_seen_wherever_it_is() -> None:
     written = codec.encode_entry(ENTRY, run=RUN, number=3)
-    for place in range(len(written)):
+    for offset in range(len(written)):
         changed = bytearray(written)
-        changed[place] ^= 1
+        changed[offset] ^= 1
         with pytest.raises(ValueError, match="entry 3"):
             codec.decode_entry(bytes(changed), run=RUN, number=3)
 
@@ -125,9 +125,11 @@ def test_an_entry_in_another_place_is_damage() -> None:
         codec.decode_entry(written, run=RUN, number=4)
 
 
-def _written_later(events: list[object], remarks: list[object] | None = None) -> bytes:
-    remarks = remarks or []
-    body = msgspec.msgpack.encode([bytes(8), 1, events, [["joined", 1]], remarks, "a later field"])
+def _written_later(events: list[object], optional_events: list[object] | None = None) -> bytes:
+    optional_events = optional_events or []
+    body = msgspec.msgpack.encode(
+        [bytes(8), 1, events, [["joined", 1]], optional_events, "a later field"]
+    )
     return (
         bytes([codec.FORMAT_VERSION]) + codec._checksum(body, f"entry 0 of saga run {RUN}") + body
     )
@@ -141,10 +143,13 @@ def test_fields_of_a_later_version_are_ignored() -> None:
 
 
 def test_a_remark_of_a_later_version_is_passed_over() -> None:
-    remarks: list[object] = [[0, ["invented later", 1]], [2, ["progress", b"7", "a later field"]]]
-    written = _written_later([["owner", "10" * 8]], remarks)
-    found = codec.decode_entry(written, run=RUN, number=0).events
-    assert found == (OwnerChanged(MemberId("10" * 8)), ProgressReported(b"7"))
+    optional_events: list[object] = [
+        [0, ["invented later", 1]],
+        [2, ["progress", b"7", "a later field"]],
+    ]
+    written = _written_later([["owner", "10" * 8]], optional_events)
+    events = codec.decode_entry(written, run=RUN, number=0).events
+    assert events == (OwnerChanged(MemberId("10" * 8)), ProgressReported(b"7"))
 
 
 def test_a_fact_of_a_later_version_is_refused() -> None:

@@ -1,4 +1,4 @@
-"""What is wrong with a step or a saga is told where it is defined, and how to mend it."""
+"""Invalid steps and sagas are rejected at definition time, with the fix in the message."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Reservation:
 
 
 class SoldOut(Exception):
-    """There is no more of it."""
+    """The item is out of stock."""
 
 
 @pytest.fixture
@@ -77,9 +77,9 @@ def test_options_that_do_not_go_together(
 
 
 def test_options_become_the_kind_that_the_journal_keeps(sagas: SagaRegistry) -> None:
-    kind = sagas.step(barrier=Memory("db"), attempts=3, compensation_attempts=9)(reserve).policy
-    assert (kind.mode, kind.resource) == (StepMode.BARRIER, "db")
-    assert (kind.attempts, kind.compensation_attempts, kind.compensatable) == (3, 9, False)
+    policy = sagas.step(barrier=Memory("db"), attempts=3, compensation_attempts=9)(reserve).policy
+    assert (policy.mode, policy.resource) == (StepMode.BARRIER, "db")
+    assert (policy.attempts, policy.compensation_attempts, policy.compensatable) == (3, 9, False)
     assert sagas.step(retriable=True)(reserve).policy.attempts == 0
     assert sagas.step(pivot=True)(reserve).policy.attempts == 0
     assert sagas.step(pivot=True, transactional=True, attempts=2)(reserve).policy.attempts == 2
@@ -303,13 +303,13 @@ def test_names_of_its_own_are_no_calls(sagas: SagaRegistry) -> None:
 def test_what_is_a_step_or_a_saga_already(sagas: SagaRegistry) -> None:
     step, saga = sagas.step(name="one")(reserve), sagas.saga(name="all")(reserve)
     for decorate in (sagas.step, sagas.saga, step.compensation):
-        for each, kind in ((step, "one() is a step"), (saga, "all() is a saga")):
+        for decorated, kind in ((step, "one() is a step"), (saga, "all() is a saga")):
             with pytest.raises(ConfigurationError, match=re.escape(f"{kind} already: decorate")):
-                decorate(each)  # type: ignore[operator]
+                decorate(decorated)  # type: ignore[operator]
 
 
 def test_a_step_is_bound_to_what_the_journal_has(sagas: SagaRegistry) -> None:
-    heard: list[Any] = []
+    results: list[Any] = []
 
     @sagas.step
     def count(order: Order, by: int = 1, *, name: str) -> Reservation:
@@ -317,18 +317,18 @@ def test_a_step_is_bound_to_what_the_journal_has(sagas: SagaRegistry) -> None:
 
     @count.compensation
     def discount(result: Reservation | Unknown, order: Order, by: int = 1, *, name: str) -> None:
-        heard.append(result)
+        results.append(result)
 
     data, _ = count.parameters.encode((Order("1"),), {"name": "x"})
     assert count.bind(data)() == Reservation("1 1 x")
     count.bind_compensation(count.result.encode(Reservation("r")), data)()
     count.bind_compensation(None, data)()
-    assert heard[0] == Reservation("r")
-    assert isinstance(heard[1], Unknown)
+    assert results[0] == Reservation("r")
+    assert isinstance(results[1], Unknown)
 
 
 class Shop:
-    """Its methods are the steps and the saga of one service object."""
+    """A service whose methods are steps and a saga."""
 
     sagas = definitions()
 

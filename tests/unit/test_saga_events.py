@@ -1,4 +1,4 @@
-"""Sagas that wait for what somebody sends them, and what is known of a saga by its id."""
+"""External events for sagas, and access to a saga by its id."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ class Refused(Exception):
 
 
 class Office:
-    """Orders that somebody has to approve; each of these is a process on one log."""
+    """An order approval service; each instance simulates one process on a shared log."""
 
     def __init__(self, log: str, service: str | None = None) -> None:
         self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
@@ -69,24 +69,24 @@ class Office:
 
 @pytest.fixture
 async def office(request: pytest.FixtureRequest) -> AsyncIterator[Office]:
-    made = Office(f"memory:{request.node.name}")
-    async with made.coordinator:
-        yield made
+    service = Office(f"memory:{request.node.name}")
+    async with service.coordinator:
+        yield service
 
 
 async def test_an_event_from_another_process_wakes_a_saga_within_the_second(
     office: Office,
 ) -> None:
-    web = Sagas(Coordinator(office.coordinator.log_url, cluster="web"))  # as it is by default
+    web = Sagas(Coordinator(office.coordinator.log_url, cluster="web"))  # default settings
     async with web._coordinator:
         order = await office.approve.with_id("order-42").start("chair")
-        seen = web.handle("order-42")
-        while not await seen.progress():
+        handle = web.handle("order-42")
+        while not await handle.progress():
             await asyncio.sleep(0)
-        began = time.monotonic()
+        started = time.monotonic()
         await web.send("order-42", "approved", Approval("ada"), key="7")
         assert await order.result() == Approval("ada")
-        assert time.monotonic() - began < 1
+        assert time.monotonic() - started < 1
 
 
 async def test_events_come_once_for_each_key_in_order_and_before_they_are_awaited(
@@ -104,8 +104,8 @@ async def test_events_come_once_for_each_key_in_order_and_before_they_are_awaite
     for key, number in (("a", 1), ("b", 1), ("a", 1), ("b", 1), ("c", 3)):
         await sagas.send("many", "number", number, key=key)
     assert await sagas.handle("many").result() == [1, 1, 3]
-    await sagas.send("many", "number", 3, key="c")  # as webhooks come again
-    with pytest.raises(IdempotencyKeyConflict, match=r"with the key 'c' and another value"):
+    await sagas.send("many", "number", 3, key="c")  # webhooks are redelivered
+    with pytest.raises(IdempotencyKeyConflict, match=r"with the key 'c' and a different value"):
         await sagas.send("many", "number", 4, key="c")
 
 
@@ -122,7 +122,9 @@ async def test_an_event_that_cannot_come_is_answered_clearly(office: Office) -> 
     await office.approve.with_id("order-42").start("chair")
     await sagas.send("order-42", "approved", Approval("ada"))
     await sagas.handle("order-42").result()
-    with pytest.raises(SagaEnded, match="order-42 has ended, COMPLETED: it takes no events"):
+    with pytest.raises(
+        SagaEnded, match="order-42 has ended, COMPLETED: it no longer accepts events"
+    ):
         await sagas.send("order-42", "approved", Approval("ada"))
     with pytest.raises(NoSuchSaga, match="there is no saga order-43"):
         await sagas.send("order-43", "approved", Approval("ada"))
@@ -136,12 +138,15 @@ async def test_what_does_not_fit_is_refused_or_set_aside(office: Office) -> None
     office.may_begin.clear()
     handle = await office.approve.with_id("order-42").start("chair")
     await until(lambda: office.began)
-    await sagas.send("order-42", "approved", "yes")  # nobody can know yet
+    await sagas.send("order-42", "approved", "yes")  # the expected type is not known yet
     office.may_begin.set()
     await until(lambda: any(d.machine.awaits_events for d in sagas.engine().drivers.values()))
     while "waits for event" not in str(await handle.doing()):
         await asyncio.sleep(0)
-    with pytest.raises(TransactionError, match=r"another value: Expected `str`, got `int` .*by"):
+    with pytest.raises(
+        TransactionError,
+        match=r"a different value for event approved: Expected `str`, got `int` .*by",
+    ):
         await sagas.send("order-42", "approved", {"by": 7})
     with pytest.raises(TransactionError, match="cannot be recorded as it is annotated"):
         await sagas.send("order-42", "approved", Approval(7))  # type: ignore[arg-type]
@@ -181,7 +186,7 @@ async def test_steps_transactions_and_saga_functions_send_with_care(office: Offi
     assert await sagas.handle("many").result() == [7]
 
 
-# By the id alone.
+# Access by id.
 
 
 async def test_a_process_without_functions_knows_a_saga_by_its_id(office: Office) -> None:
@@ -215,15 +220,15 @@ async def test_ids_are_a_services_own_for_events_too() -> None:
     log = "memory:events of services"
     billing, stock, web = (Office(log, name) for name in ("billing", "stock", None))
     async with billing.coordinator, stock.coordinator, web.coordinator:
-        for each in (billing, stock):
-            await each.approve.with_id("42").start("chair")
-        for each in (billing, stock):
-            await each.sagas.send("42", "approved", Approval(each.sagas._services.name))
-            assert (await each.sagas.handle("42").result()).by == each.sagas._services.name
+        for office in (billing, stock):
+            await office.approve.with_id("42").start("chair")
+        for office in (billing, stock):
+            await office.sagas.send("42", "approved", Approval(office.sagas._services.name))
+            assert (await office.sagas.handle("42").result()).by == office.sagas._services.name
         assert (await web.sagas.handle("42@stock").result()).by == "stock"
         assert (await stock.sagas.handle("42@billing").result())["by"] == "billing"
         await billing.approve.with_id("43").start("chair")
-        with pytest.raises(NoSuchSaga, match=r"43 is one of service billing, .* 43@billing"):
+        with pytest.raises(NoSuchSaga, match=r"43 belongs to service billing, .* 43@billing"):
             await stock.sagas.handle("43").status()
 
 

@@ -1,4 +1,4 @@
-"""An id runs one saga, also when its journal is long forgotten."""
+"""A saga id runs only once, even after its journal has been purged."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from syncpoint.testing import QUICK
 
 
 class Payments:
-    """Sagas with every way to end."""
+    """Sagas that complete with or without a result, or are compensated."""
 
     def __init__(self, log: str, service: str | None = None) -> None:
         settings = msgspec.structs.replace(QUICK, saga_retention=0.001)
@@ -42,7 +42,7 @@ class Payments:
         self.pay, self.quote = pay, quote
 
     async def forget(self) -> None:
-        """As hours later; only ids are left."""
+        """Purge all journals, leaving only the ids."""
         journal = self.sagas.engine().journal
         while (await journal.sagas(None, 1, unended_only=False)).runs:
             await purge_sagas(self.coordinator, journal, build_tombstone)
@@ -70,9 +70,9 @@ async def test_a_used_id_runs_no_more_when_its_journal_is_forgotten() -> None:
         await handle.result()
         with pytest.raises(TransactionError, match="has ended, COMPLETED, and does not run again"):
             await quote("18")
-        with pytest.raises(SagaCompensated, match="its reason is forgotten"):
+        with pytest.raises(SagaCompensated, match="the cause has been purged"):
             await declined("declined")
-        with pytest.raises(TransactionError, match="with other arguments, which are forgotten"):
+        with pytest.raises(TransactionError, match="with other arguments, which have been purged"):
             await pay("another order")
         with pytest.raises(TransactionError, match=re.escape("has no saga 17 of this call")):
             await handle.cancel("too late")
@@ -87,11 +87,11 @@ async def test_ids_that_are_forgotten_are_a_services_own_too() -> None:
     billing = Payments("memory:used-ids-of-two", "billing")
     stock = Payments("memory:used-ids-of-two", "stock")
     async with billing.coordinator, stock.coordinator:
-        await asyncio.gather(*(each.pay.with_id("17")("17") for each in (billing, stock)))
+        await asyncio.gather(*(service.pay.with_id("17")("17") for service in (billing, stock)))
         await billing.forget()
-        for each in (billing, stock):
-            await each.pay.with_id("17")("17")
-            assert each.charged == ["17"]
+        for service in (billing, stock):
+            await service.pay.with_id("17")("17")
+            assert service.charged == ["17"]
 
 
 async def test_what_an_older_process_has_forgotten_is_refused() -> None:
@@ -100,6 +100,6 @@ async def test_what_an_older_process_has_forgotten_is_refused() -> None:
         await shop.pay.with_id("17")("17")
         journal = shop.sagas.engine().journal
         await journal.forget_sagas(10, ended_before_ms=now_ms() + 1, keep=lambda *_: b"")
-        with pytest.raises(TransactionError, match="is forgotten, also how it ended"):
+        with pytest.raises(TransactionError, match="was purged, including its outcome"):
             await shop.pay.with_id("17")("17")
     assert shop.charged == ["17"]

@@ -1,4 +1,4 @@
-"""Sagas and steps that take too long, go on without end, or begin where they should not."""
+"""Deadlines, step limits, nested starts and resource use of sagas."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ from tests.unit.ordering import Order, Shop, SoldOut, until
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    made = Shop()
-    async with made.coordinator:
-        yield made
+    service = Shop()
+    async with service.coordinator:
+        yield service
 
 
 async def test_a_saga_is_started_in_a_step_by_an_id(shop: Shop) -> None:
@@ -79,7 +79,7 @@ async def test_a_saga_that_never_ends_is_ended(shop: Shop, monkeypatch: pytest.M
         while True:
             await look(name)
 
-    with pytest.raises(SagaCompensated, match=r"look would be one step too many.* can have 5"):
+    with pytest.raises(SagaCompensated, match=r"look would exceed the limit of 5 steps"):
         await watch("ada")
     assert shop.did == ["look"] * 5
 
@@ -107,12 +107,12 @@ async def test_a_saga_whose_function_is_gone_is_told(
 async def test_steps_beside_each_other_cost_as_much_as_in_a_row(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    looked, look = 0, next_action.next_action
+    calls, original = 0, next_action.next_action
 
-    def count(course: SagaJournalState, step: StepState) -> Any:
-        nonlocal looked
-        looked += 1
-        return look(course, step)
+    def count(state: SagaJournalState, step: StepState) -> Any:
+        nonlocal calls
+        calls += 1
+        return original(state, step)
 
     @shop.sagas.step
     async def book(seat: int) -> None: ...
@@ -127,10 +127,10 @@ async def test_steps_beside_each_other_cost_as_much_as_in_a_row(
 
     monkeypatch.setattr(protocol, "next_action", count)
     for seats in (20, 200):
-        looked = 0
+        calls = 0
         with pytest.raises(SagaCompensated):
             await travel(seats)
-        assert looked <= 12 * seats
+        assert calls <= 12 * seats
 
 
 async def test_after_a_restart_what_is_due_goes_on_at_once_and_before_the_sleepers() -> None:
@@ -156,7 +156,7 @@ async def test_after_a_restart_what_is_due_goes_on_at_once_and_before_the_sleepe
     async with coordinator:
         handles = [await nap.with_id(f"nap-{number}").start(number) for number in range(40)]
         drivers = sagas.engine().drivers.values()
-        await until(lambda: all(each.core.is_written for each in drivers))
+        await until(lambda: all(driver.machine.is_written for driver in drivers))
         due = handles[20]._run
         sagas.died(TransactionError("as a process that is killed"))
     coordinator, sagas, _ = service()
@@ -213,15 +213,14 @@ def test_looking_after_very_many_sagas_leaves_time_for_them(took: float, pause: 
 
 
 async def test_nothing_is_kept_of_sagas_that_have_ended(shop: Shop) -> None:
-    def left() -> int:
+    def count_live() -> int:
         gc.collect()
         return sum(
-            type(each) in (SagaDriver, FunctionRunner, SagaJournalState)
-            for each in gc.get_objects()
+            type(obj) in (SagaDriver, FunctionRunner, SagaJournalState) for obj in gc.get_objects()
         )
 
-    before = left()  # of other tests
+    before = count_live()  # of other tests
     await asyncio.gather(*(shop.place_order(Order(f"{number}")) for number in range(50)))
-    await until(lambda: left() <= before)
+    await until(lambda: count_live() <= before)
     engine = shop.sagas.engine()
     assert not engine.drivers and not engine._waiting

@@ -1,4 +1,4 @@
-"""Locks that belong to a saga: until its end, whichever process runs it."""
+"""A saga's locks are held until the saga ends, whichever process runs it."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ async def is_held(coordinator: Coordinator) -> bool:
     try:
         async with coordinator.lock(NAME):
             return False
-    except LockTimeout as refused:
-        return "saga run" in refused.holder
+    except LockTimeout as error:
+        return "saga run" in error.holder
 
 
 def service(coordinator: Coordinator, seen: list[SagaLock]) -> Callable[..., object]:
@@ -98,8 +98,8 @@ async def test_a_step_that_is_called_again_finds_what_the_saga_has() -> None:
         holder = rules.run_to_holder(RunId(engine.generate_id()))
         tickets = set()
         for _ in range(2):
-            wanted = acquire.LockAcquisition(engine, NAME, holder, PERMANENT_TIMEOUT_MS)
-            tickets.add(await wanted.acquire(engine.loop.time()))
+            acquisition = acquire.LockAcquisition(engine, NAME, holder, PERMANENT_TIMEOUT_MS)
+            tickets.add(await acquisition.acquire(engine.loop.time()))
         assert len(tickets) == 1
 
 

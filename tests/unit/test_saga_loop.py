@@ -1,4 +1,4 @@
-"""A saga function's event loop reaches nothing outside, and leaves nothing behind."""
+"""A saga function's event loop allows no I/O and leaks nothing."""
 
 from __future__ import annotations
 
@@ -65,9 +65,9 @@ def test_what_reaches_outside_belongs_in_a_step(
     async def curious() -> None:
         await reach_out()
 
-    told = cause(Played(sagas, curious))
-    assert told.startswith("ConfigurationError: curious() called ")
-    assert "this belongs in a step" in told
+    message = cause(Played(sagas, curious))
+    assert message.startswith("ConfigurationError: curious() called ")
+    assert "this belongs in a step" in message
 
 
 def test_who_waits_for_nothing_is_told() -> None:
@@ -169,7 +169,7 @@ def test_what_is_returned_fits_the_annotation() -> None:
 
 
 def test_a_dropped_run_leaves_quietly() -> None:
-    heard: list[str] = []
+    events: list[str] = []
 
     @sagas.saga
     async def busy() -> None:
@@ -177,9 +177,9 @@ def test_a_dropped_run_leaves_quietly() -> None:
             try:
                 await work("a")
             except Exception:
-                heard.append("an exception")
+                events.append("an exception")
             finally:
-                heard.append("finally")
+                events.append("finally")
                 await work("b")
 
         async with asyncio.timeout(5), asyncio.TaskGroup() as group:
@@ -190,7 +190,7 @@ def test_a_dropped_run_leaves_quietly() -> None:
 
     played = Played(sagas, busy)
     played.run.drop()
-    assert heard == ["finally"] * 3
+    assert events == ["finally"] * 3
     assert not asyncio.all_tasks(played.run)
     run = weakref.ref(played.run)
     del played
@@ -293,8 +293,8 @@ def test_an_ordinary_function_reaches_nothing_either() -> None:
         finally:
             never.close()
 
-    told = cause(Played(sagas, plain))
-    assert "cannot be called from a running event loop" in told
+    message = cause(Played(sagas, plain))
+    assert "cannot be called from a running event loop" in message
 
 
 def test_thousands_run_at_a_time() -> None:
@@ -317,7 +317,9 @@ def test_a_step_needs_a_saga() -> None:
 
 
 def test_what_a_function_may_ask_is_not_for_others() -> None:
-    with pytest.raises(TransactionError, match=r"sagas.now\(\) answers a saga function"):
+    with pytest.raises(
+        TransactionError, match=r"sagas.now\(\) is only available in a saga function"
+    ):
         sagas.now()
 
 
@@ -346,6 +348,6 @@ async def test_a_transaction_belongs_in_a_step(face: str) -> None:
         def direct_blocking() -> None:
             sell_blocking()
 
-        told = cause(Played(sagas, direct if face == "asynchronous" else direct_blocking))
-        assert "uses a transaction outside of a step" in told
+        message = cause(Played(sagas, direct if face == "asynchronous" else direct_blocking))
+        assert "uses a transaction outside of a step" in message
         assert stock.committed == {}

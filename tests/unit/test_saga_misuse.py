@@ -1,4 +1,4 @@
-"""What service authors get wrong costs an exception that helps, and never the saga."""
+"""API misuse raises a helpful exception and never corrupts the saga."""
 
 from __future__ import annotations
 
@@ -15,9 +15,9 @@ from tests.unit.ordering import Order, Shop, SoldOut, until
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    made = Shop()
-    async with made.coordinator:
-        yield made
+    service = Shop()
+    async with service.coordinator:
+        yield service
 
 
 @pytest.mark.parametrize(
@@ -76,9 +76,9 @@ async def test_a_sleep_may_last_for_ever(shop: Shop) -> None:
 async def test_a_saga_that_is_still_to_begin_has_no_status(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         handle = await shop.place_order.start(Order("ada"))
-        for ask in (handle.status, handle.result, lambda: handle.cancel("no")):
+        for method in (handle.status, handle.result, lambda: handle.cancel("no")):
             with pytest.raises(TransactionError, match="when this transaction has committed"):
-                await ask()
+                await method()
 
 
 async def test_who_would_wait_in_a_transaction_starts_nothing(shop: Shop) -> None:
@@ -119,7 +119,9 @@ async def test_a_barrier_needs_a_database_of_the_coordinator() -> None:
     @shop.sagas.step(barrier=shop.stock, harmless=True)
     async def take(name: str) -> None: ...
 
-    with pytest.raises(ConfigurationError, match=r"take\(\): stock is no database with barriers"):
+    with pytest.raises(
+        ConfigurationError, match=r"take\(\): stock is not a database with barriers"
+    ):
         await shop.coordinator.open()
 
 

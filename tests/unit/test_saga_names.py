@@ -1,4 +1,4 @@
-"""The journal knows functions by their names, and never takes one for another."""
+"""The journal identifies functions by name, so names must be unique."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the page on saga functions shows can be run, and does what the page says."""
+"""The examples in the documentation of saga functions run and behave as described."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def run(block: str, names: dict[str, Any]) -> None:
 
 
 def printed(program: str, folder: Path) -> str:
-    """What a program prints that is started in a folder of its own."""
+    """Run a program in `folder` and return its output."""
     file = folder / "first_saga.py"
     file.write_text(program, "utf-8")
     done = subprocess.run(
@@ -64,7 +64,7 @@ def test_a_saga_that_is_started_and_asked_later(tmp_path: Path) -> None:
 
 
 class Hotels:
-    """Books, and does not answer."""
+    """A hotel API whose booking takes effect but loses its response."""
 
     def __init__(self) -> None:
         self.keys: list[str] = []
@@ -104,12 +104,12 @@ async def test_a_step_of_which_nobody_knows_is_undone_by_its_key(tmp_path: Path)
 def test_the_page_has_the_defaults_of_the_options() -> None:
     names: dict[str, Any] = {"Sagas": Sagas, "coordinator": Coordinator("memory:", cluster="page")}
     run(DEFAULTS, names)
-    told = dict(re.findall(r"^\| `(\w+)` \| ([^|]+) \| [A-Z]", TEXT, re.MULTILINE))
+    documented = dict(re.findall(r"^\| `(\w+)` \| ([^|]+) \| [A-Z]", TEXT, re.MULTILINE))
     plain = StepOptions()
-    assert told["attempts"] == str(plain.to_policy(compensatable=True).attempts)
-    assert told["backoff"] == str(plain.backoff)
+    assert documented["attempts"] == str(plain.to_policy(compensatable=True).attempts)
+    assert documented["backoff"] == str(plain.backoff)
     assert plain.timeout is plain.compensation_attempts is None
-    assert set(told) - {"name"} <= set(StepOptions.__struct_fields__)
+    assert set(documented) - {"name"} <= set(StepOptions.__struct_fields__)
 
 
 def test_the_example_with_a_deadline(shown: dict[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""Databases, services and programs belong in steps, by whichever module they are called."""
+"""I/O in a saga function outside a step is detected, whichever module performs it."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from syncpoint.saga.journal.store import intervene
 from tests.unit.ordering import Order, Shop, until
 
 provider = ""
-"""The url of a service that notes what it is sent."""
+"""The URL of a service that records the requests it receives."""
 
 client = httpx.Client()
 session = requests.Session()
@@ -43,7 +43,7 @@ logger = logging.getLogger("tests.reaching")
 
 @pytest.fixture
 def charged() -> Iterator[list[str]]:
-    """What the service was sent."""
+    """The request bodies that the service received."""
     global provider
     heard: list[str] = []
 
@@ -69,7 +69,7 @@ def charged() -> Iterator[list[str]]:
     server.server_close()
 
 
-# Where it is defined.
+# Detection at definition time.
 
 
 def names_a_verb() -> None:
@@ -122,8 +122,8 @@ def imports_a_client() -> None:
     ],
 )
 def test_what_a_saga_function_names_is_refused(function: Callable[..., Any], named: str) -> None:
-    told = rf"^{function.__name__}\(\) uses {named}, which belongs in a step: .*@sagas\.step"
-    with pytest.raises(ConfigurationError, match=told):
+    pattern = rf"^{function.__name__}\(\) uses {named}, which belongs in a step: .*@sagas\.step"
+    with pytest.raises(ConfigurationError, match=pattern):
         Shop().sagas.saga(function)
 
 
@@ -136,7 +136,7 @@ def test_what_does_nothing_outside_may_be_named() -> None:
             return ""
 
 
-# When it runs.
+# Detection at run time.
 
 
 def by_requests() -> None:
@@ -216,11 +216,11 @@ async def test_what_it_does_through_others_parks_it(charged: list[str]) -> None:
     charged.clear()
     async with shop.coordinator:
         for way in WAYS:
-            told = rf"order\(\) called \S+\(\) at {__file__}:\d+ (by_|in_).*@sagas\.step"
-            with pytest.raises(TransactionError, match=told):
+            pattern = rf"order\(\) called \S+\(\) at {__file__}:\d+ (by_|in_).*@sagas\.step"
+            with pytest.raises(TransactionError, match=pattern):
                 await order(way)
             if not iscoroutinefunction(WAYS[way]):
-                with pytest.raises(TransactionError, match=f"plain_{told}"):
+                with pytest.raises(TransactionError, match=f"plain_{pattern}"):
                     await asyncio.to_thread(plain_order, way)
     assert not charged
     assert iscoroutinefunction(httpx.AsyncHTTPTransport.handle_async_request), "as mocks ask"
@@ -283,7 +283,7 @@ async def test_steps_and_handlers_of_logs_are_free(charged: list[str]) -> None:
 
 
 async def test_the_end_of_a_lost_object_is_not_the_sagas(charged: list[str]) -> None:
-    """As a pool ends what a connection has begun that somebody has never given back."""
+    """For example, a pool's finalizer rolls back a leaked connection."""
     shop = Shop()
 
     class Lost:
@@ -305,7 +305,7 @@ async def test_the_end_of_a_lost_object_is_not_the_sagas(charged: list[str]) -> 
 
 @pytest.mark.parametrize("held", ["reserve", "ship"])
 async def test_a_saga_that_is_under_way_is_kept(charged: list[str], held: str) -> None:
-    """Before its pivot or past it: once the function is mended, it goes on where it was."""
+    """Before or after the pivot, the saga resumes where it was once the function is fixed."""
     shop, ways = Shop("memory:under-way-" + held), [lambda: None]
 
     def fetch() -> None:
@@ -335,7 +335,7 @@ async def test_a_saga_that_is_under_way_is_kept(charged: list[str], held: str) -
         await intervene(
             shop.sagas.engine().journal,
             "order-1",
-            lambda course: interventions.resume(course, "eve", "mended"),
+            lambda state: interventions.resume(state, "eve", "mended"),
         )
         assert await handle.result() == "receipt for 1.5 kg"
     assert "release" not in shop.did

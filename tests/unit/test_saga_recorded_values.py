@@ -131,8 +131,8 @@ def test_typed_event_arrives_as_it_was_sent(event_type, value):
     ],
 )
 def test_schema_check_agrees_with_pydantic(value, reason):
-    misfit = schemas.explain_schema_violation(schemas.encode_schema(Approval), value)
-    assert reason in misfit and bool(misfit) == bool(reason)
+    violation = schemas.explain_schema_violation(schemas.encode_schema(Approval), value)
+    assert reason in violation and bool(violation) == bool(reason)
 
 
 async def test_same_saga_id_with_another_secret_is_rejected_without_showing_it(log):
@@ -140,7 +140,7 @@ async def test_same_saga_id_with_another_secret_is_rejected_without_showing_it(l
     async with worker.coordinator:
         for _ in range(2):
             await worker.approve.with_id("s").start(SecretStr("hunter2"))
-        with pytest.raises(TransactionError, match="is there already") as rejected:
+        with pytest.raises(TransactionError, match="already exists") as rejected:
             await worker.approve.with_id("s").start(SecretStr("hunter3"))
     assert "hunter" not in str(rejected.value)
 

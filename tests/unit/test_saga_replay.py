@@ -1,4 +1,4 @@
-"""A saga function gets one answer at a time, and asks in an order that depends on nothing else."""
+"""A saga function receives one response at a time and issues commands in deterministic order."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ sagas = definitions()
 
 
 class SoldOut(Exception):
-    """There is no more of it."""
+    """The item is out of stock."""
 
 
 @sagas.step(errors=(SoldOut,), harmless=True)
@@ -119,10 +119,10 @@ def test_the_first_of_several_is_enough() -> None:
     @sagas.saga
     async def race() -> str:
         tasks = [asyncio.create_task(book(name)) for name in "abcdefgh"]
-        done, left = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-        for each in left:
-            each.cancel()
-        await asyncio.gather(*left, return_exceptions=True)
+        done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        for task in pending:
+            task.cancel()
+        await asyncio.gather(*pending, return_exceptions=True)
         return done.pop().result()
 
     played = Played(sagas, race)
@@ -137,7 +137,7 @@ def test_as_completed_begins_in_the_order_of_its_list() -> None:
     @sagas.saga
     async def all_of_them() -> str:
         names = [chr(97 + number) for number in range(20)]
-        return "".join([await each for each in asyncio.as_completed([book(n) for n in names])])
+        return "".join([await future for future in asyncio.as_completed([book(n) for n in names])])
 
     played = Played(sagas, all_of_them)
     assert played.asked == [f"book({chr(97 + number)})" for number in range(20)]
@@ -264,13 +264,13 @@ def test_events_locks_and_queues() -> None:
 def test_the_clock_is_that_of_the_last_answer() -> None:
     @sagas.saga
     async def slow() -> list[float]:
-        loop, began = asyncio.get_running_loop(), sagas.now().timestamp()
+        loop, started = asyncio.get_running_loop(), sagas.now().timestamp()
         times = [loop.time()]
         await book("a")
         times.append(loop.time())
         await asyncio.sleep(3)
         times.append(sagas.now().timestamp())
-        return [each - began for each in times]
+        return [instant - started for instant in times]
 
     played = Played(sagas, slow)
     played.now_ms += 2000

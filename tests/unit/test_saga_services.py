@@ -1,4 +1,4 @@
-"""Services that share a log keep to their own sagas, whatever names their functions have."""
+"""Services that share a log run only their own sagas, even if function names collide."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.unit.ordering import Order, Shop, until
 
 BOTH = (("orders", "events"), ("payments", "events"))
 CASES = {
-    # A program that is started in another way, or from elsewhere, is one service.
+    # A program started differently, or from another path, is the same service.
     "the same": ("shop.main /srv/shop/main.py", "shop.main /srv/shop/main.py", {}, True),
     "as a script": ("shop.main /srv/shop/main.py", "main /srv/shop/main.py", {}, True),
     "as a module": ("main /v1/shop/main.py", "shop.main /v2/shop/main.py", {}, True),
@@ -43,7 +43,7 @@ CASES = {
     ),
     "moved": ("shop.old /v1/shop/old.py", "shop.new /v2/shop/new.py", {"/v1": b"def place("}, True),
     "moved here": ("old /srv/old.py", "new /srv/new.py", {"/srv/old": b"import new"}, True),
-    # Another program is another service, and so is what may be one.
+    # A different program is a different service, and so is an ambiguous one.
     "scripts": ("pay /srv/pay.py", "ship /srv/ship.py", {"/srv/pay": b"async def place("}, False),
     "named alike": ("pay /srv/pay.py", "ship /srv/ship.py", {"/srv/pay": b"'place'"}, False),
     "folders": ("main /srv/a/main.py", "main /srv/b/main.py", {"/srv/a": b"1", "/srv/b": b"2"}, 0),
@@ -82,7 +82,7 @@ def test_what_is_known_of_programs_tells_them_apart(case: str) -> None:
     theirs, here, files, is_ours = CASES[case]
 
     def text(file: str) -> bytes | None:
-        return next((found for start, found in files.items() if file.startswith(start)), None)
+        return next((content for start, content in files.items() if file.startswith(start)), None)
 
     ours = LocalProgram(service(here), ("place",), text)
     assert (explain_foreign(service(theirs), ours) == "") is bool(is_ours)
@@ -93,22 +93,28 @@ def test_the_folder_of_the_next_release_is_the_same_service(one: str, other: str
     theirs, here = (service(f"main /srv/{folder}/main.py") for folder in (one, other))
     assert explain_foreign(theirs, LocalProgram(here, ("place",), str.encode)) == ""
     theirs = service("main /srv/billing/main.py")
-    assert "its file stands" in explain_foreign(theirs, LocalProgram(here, ("place",), str.encode))
+    assert "its file still exists" in explain_foreign(
+        theirs, LocalProgram(here, ("place",), str.encode)
+    )
 
 
 def test_names_and_participants_decide_before_places() -> None:
-    def why(theirs: ServiceIdentity, here: ServiceIdentity, *formerly: str) -> str:
+    def explain(theirs: ServiceIdentity, here: ServiceIdentity, *formerly: str) -> str:
         return explain_foreign(theirs, LocalProgram(here, ("place",), lambda _: None, formerly))
 
-    one, other = (ServiceIdentity("", "main", "/app/main.py", each) for each in BOTH)
-    assert why(one, other) == "it has other participants: events, orders"
-    assert why(one, other, "/app/main.py") == ""
-    assert why(one, ServiceIdentity("", "main", "/app/main.py", (*BOTH[0], "audit"))) == ""
+    one, other = (
+        ServiceIdentity("", "main", "/app/main.py", participants) for participants in BOTH
+    )
+    assert explain(one, other) == "it has other participants: events, orders"
+    assert explain(one, other, "/app/main.py") == ""
+    assert explain(one, ServiceIdentity("", "main", "/app/main.py", (*BOTH[0], "audit"))) == ""
     billing = ServiceIdentity("billing", "a", "/a.py", BOTH[0])
-    assert why(billing, ServiceIdentity("billing", "b", "/b.py", BOTH[1])) == ""
-    assert why(billing, ServiceIdentity("stock", "a", "/a.py", BOTH[0])) == "it has another name"
-    assert why(billing, ServiceIdentity("stock", "a", "/a.py", BOTH[0]), "billing") == ""
-    assert why(ServiceIdentity("", "a", "/a.py", BOTH[0]), billing) == "", (
+    assert explain(billing, ServiceIdentity("billing", "b", "/b.py", BOTH[1])) == ""
+    assert (
+        explain(billing, ServiceIdentity("stock", "a", "/a.py", BOTH[0])) == "it has another name"
+    )
+    assert explain(billing, ServiceIdentity("stock", "a", "/a.py", BOTH[0]), "billing") == ""
+    assert explain(ServiceIdentity("", "a", "/a.py", BOTH[0]), billing) == "", (
         "it has got its name since"
     )
 
@@ -119,7 +125,7 @@ async def test_named_services_never_meet(
     monkeypatch.setattr(saga_engine, "FOREIGN_WARNING_DELAY", 0)
     log = "memory:two-services"
     billing, stock = Shop(log, "billing"), Shop(log, "stock")
-    billing.held["charge"] = asyncio.Event()  # for ever
+    billing.held["charge"] = asyncio.Event()  # never set
     async with billing.coordinator, stock.coordinator:
         await billing.place_order.with_id("order-42").start(Order("ada"))
         await until(lambda: "charge" in billing.did)
@@ -151,8 +157,8 @@ async def test_what_an_older_process_has_begun_belongs_to_the_service_with_its_f
         body = codec.encode_start(codec.SagaStartRecord(arguments, digest), run=run)
         await engine.journal.start_saga(SagaStart("order-42", run, "place_order", body))
         assert await shop.place_order.with_id("order-42")(Order("ada")) == "receipt for 1.5 kg"
-        found = await engine.journal.find_saga("order-42")
-        assert found is not None and found.start.run == run and get_service(found) is None
+        stored = await engine.journal.find_saga("order-42")
+        assert stored is not None and stored.start.run == run and get_service(stored) is None
 
 
 async def test_an_id_of_another_service_without_a_name_is_refused(

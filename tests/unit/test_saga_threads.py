@@ -1,4 +1,4 @@
-"""Ordinary functions of sagas share so many threads; what is short for a moment harms nobody."""
+"""Sync saga code shares a bounded thread pool, and survives transient resource shortages."""
 
 from __future__ import annotations
 
@@ -31,24 +31,24 @@ def service(log: str = "memory:") -> tuple[Coordinator, Sagas]:
 
 @pytest.fixture
 async def sagas() -> AsyncIterator[Sagas]:
-    coordinator, made = service()
+    coordinator, registry = service()
     async with coordinator:
-        yield made
+        yield registry
 
 
 def threads(name: str) -> int:
-    return sum(each.name.startswith(name) for each in threading.enumerate())
+    return sum(thread.name.startswith(name) for thread in threading.enumerate())
 
 
 async def journal(sagas: Sagas, saga: str) -> list[JournalEntry]:
-    found = await sagas.engine().journal.find_saga(saga)
-    assert found is not None
-    return await read_entries(sagas.engine().journal, found.start.run)
+    run = await sagas.engine().journal.find_saga(saga)
+    assert run is not None
+    return await read_entries(sagas.engine().journal, run.start.run)
 
 
 @contextmanager
 def no_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
-    """The system gives none to sagas in the block; the names of those that were asked for."""
+    """Make saga threads fail to start in the block; yield the names of those attempted."""
     begin, refused = threading.Thread.start, list[str]()
 
     def refuse(thread: threading.Thread) -> None:
@@ -65,27 +65,27 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 async def test_a_wide_saga_runs_few_steps_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("syncpoint.saga.worker.thread_pool.INITIAL_STALL_TIMEOUT", 600.0)
     coordinator, sagas = service()
-    at_work, most, counting = 0, 0, threading.Lock()
+    active, peak, counting = 0, 0, threading.Lock()
 
     @sagas.step(harmless=True)
     def ask(number: int) -> int:
-        nonlocal at_work, most
+        nonlocal active, peak
         with counting:
-            at_work += 1
-            most = max(most, at_work)
+            active += 1
+            peak = max(peak, active)
         time.sleep(0.001)
         with counting:
-            at_work -= 1
+            active -= 1
         return number
 
     @sagas.saga
     async def wide(count: int) -> int:
-        asked: list[Any] = [ask(each) for each in range(count)]
-        return sum(await asyncio.gather(*asked))
+        calls: list[Any] = [ask(index) for index in range(count)]
+        return sum(await asyncio.gather(*calls))
 
     async with coordinator:
         assert await wide(60) == sum(range(60))
-    assert 1 < most <= FEW.saga_threads
+    assert 1 < peak <= FEW.saga_threads
 
 
 async def test_steps_that_wait_for_other_steps_do_not_stop_each_other(sagas: Sagas) -> None:
@@ -98,8 +98,8 @@ async def test_steps_that_wait_for_other_steps_do_not_stop_each_other(sagas: Sag
 
     @sagas.saga
     async def meeting(count: int) -> int:
-        asked: list[Any] = [meet(each) for each in range(count)]
-        return len(await asyncio.gather(*asked))
+        calls: list[Any] = [meet(item) for item in range(count)]
+        return len(await asyncio.gather(*calls))
 
     assert await meeting(both.parties) == both.parties
 
@@ -116,19 +116,19 @@ async def test_ordinary_sagas_beyond_the_threads_go_on_all_the_same() -> None:
     @sagas.saga
     def nap(number: int) -> tuple[list[int], bool]:
         drawn = sagas.uuid()
-        found = reserve(number)
-        found.append(-number)
+        result = reserve(number)
+        result.append(-number)
         began = sagas.now()
         sagas.sleep(3600)
-        found += reserve(number + 100)
-        return found, sagas.now() > began and drawn != sagas.uuid()
+        result += reserve(number + 100)
+        return result, sagas.now() > began and drawn != sagas.uuid()
 
     with saga_clock(coordinator) as clock:
         async with coordinator:
             handles = [await asyncio.to_thread(nap.start, number) for number in range(12)]
             await until(lambda: len(did) == 12 and threads(OF_SAGAS[1]) <= FEW.saga_threads)
             await clock.advance(3600)
-            ended = await asyncio.gather(*[asyncio.to_thread(each.result) for each in handles])
+            ended = await asyncio.gather(*[asyncio.to_thread(handle.result) for handle in handles])
     assert ended == [([number, -number, number + 100], True) for number in range(12)]
     assert sorted(did) == [*range(12), *range(100, 112)], "no step is called again"
 
@@ -163,7 +163,7 @@ async def test_a_saga_that_is_taken_over_waits_for_a_thread(
         await until(lambda: before.engine().drivers)
         [driver] = before.engine().drivers.values()
         await until(
-            lambda: any(each.has_ended for each in driver.machine.journal_state.steps.values())
+            lambda: any(item.has_ended for item in driver.machine.journal_state.steps.values())
         )
     nap = define(after)
     with no_threads(monkeypatch) as refused:
@@ -172,7 +172,7 @@ async def test_a_saga_that_is_taken_over_waits_for_a_thread(
     handle = await asyncio.to_thread(nap.with_id("nap").start, 21)
     assert await asyncio.to_thread(handle.result) == 42
     entries = await journal(after, "nap")
-    assert not [event for each in entries for event in each.events if isinstance(event, SagaParked)]
+    assert not [event for item in entries for event in item.events if isinstance(event, SagaParked)]
     assert undone == []
     await second.close()
 
@@ -205,11 +205,11 @@ SHORT = [
 async def test_what_is_short_for_a_moment_is_no_failure(
     sagas: Sagas, error: Exception, transactional: bool
 ) -> None:
-    left = {"book": 2, "cancel": 2}
+    remaining = {"book": 2, "cancel": 2}
 
     def use(what: str) -> None:
-        left[what] -= 1
-        if left[what] >= 0:
+        remaining[what] -= 1
+        if remaining[what] >= 0:
             try:
                 raise error
             except Exception as cause:
@@ -231,10 +231,10 @@ async def test_what_is_short_for_a_moment_is_no_failure(
 
     with pytest.raises(SagaCompensated, match="no hotel"):
         await travel.with_id("trip")(3)
-    events = [event for each in await journal(sagas, "trip") for event in each.events]
-    assert not [each for each in events if isinstance(each, AttemptFailed | SagaParked)]
-    assert len([each for each in events if isinstance(each, AttemptRetried)]) == 4 * transactional
-    assert left == {"book": -1, "cancel": -1}
+    events = [event for item in await journal(sagas, "trip") for event in item.events]
+    assert not [item for item in events if isinstance(item, AttemptFailed | SagaParked)]
+    assert len([item for item in events if isinstance(item, AttemptRetried)]) == 4 * transactional
+    assert remaining == {"book": -1, "cancel": -1}
 
 
 async def test_what_stays_short_counts_in_the_end(
@@ -258,7 +258,7 @@ async def test_what_stays_short_counts_in_the_end(
 
 
 async def test_a_saga_function_may_run_short(sagas: Sagas) -> None:
-    left = 2
+    remaining = 2
 
     @sagas.step(harmless=True)
     async def ask(number: int) -> int:
@@ -266,12 +266,12 @@ async def test_a_saga_function_may_run_short(sagas: Sagas) -> None:
 
     @sagas.saga
     async def think(number: int) -> int:
-        nonlocal left
-        found = await ask(number)
-        left -= 1
-        if left >= 0:
+        nonlocal remaining
+        result = await ask(number)
+        remaining -= 1
+        if remaining >= 0:
             raise MemoryError
-        return found + await ask(number)
+        return result + await ask(number)
 
     assert await think(4) == 8
 

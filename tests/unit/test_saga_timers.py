@@ -161,8 +161,8 @@ async def test_event_sent_during_an_outage_is_judged_by_its_recorded_time(wait, 
     deploys = Deploys()
     await deploys.run(body, timeout=timeout)
     await deploys.send("accepted", after=sent_after)
-    course = await deploys.run(body, after=DAY, timeout=timeout)
-    assert course.state is (SagaState.COMPLETED if calls else SagaState.COMPENSATED)
+    journal_state = await deploys.run(body, after=DAY, timeout=timeout)
+    assert journal_state.state is (SagaState.COMPLETED if calls else SagaState.COMPENSATED)
     assert deploys.calls == calls
 
 

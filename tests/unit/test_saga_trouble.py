@@ -1,4 +1,4 @@
-"""What steps and sagas do that nobody has asked for, and what their callers hear of it."""
+"""Unexpected behaviour of steps and sagas, and how it is reported to callers."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from tests.unit.ordering import Order, Shop, until
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    made = Shop()
-    async with made.coordinator:
-        yield made
+    service = Shop()
+    async with service.coordinator:
+        yield service
 
 
 async def test_whatever_a_step_raises_is_an_answer(shop: Shop) -> None:
     @shop.sagas.step(harmless=True)
     async def ask_price(name: str) -> int:
-        pytest.fail("nobody should ask")  # raises what is no Exception
+        pytest.fail("nobody should ask")  # raises a BaseException
 
     @shop.sagas.saga
     async def quote(name: str) -> int:
@@ -39,11 +39,11 @@ async def test_whatever_a_step_raises_is_an_answer(shop: Shop) -> None:
 
 @pytest.mark.parametrize("timeout", [None, 0.05])
 async def test_a_thread_ends_before_its_step_is_undone(shop: Shop, timeout: float | None) -> None:
-    did, may_go_on, sagas = [], threading.Event(), shop.sagas
+    did, proceed, sagas = [], threading.Event(), shop.sagas
 
     @sagas.step
     def book(name: str) -> None:
-        may_go_on.wait(10)
+        proceed.wait(10)
         did.append("booked")
 
     @book.compensation
@@ -67,8 +67,8 @@ async def test_a_thread_ends_before_its_step_is_undone(shop: Shop, timeout: floa
     await until(
         lambda: any(isinstance(step.forward.in_flight, CancelOperation) for step in steps.values())
     )
-    await asyncio.sleep(0.05)  # in which it would be undone if nobody waited for the thread
-    may_go_on.set()
+    await asyncio.sleep(0.05)  # time for a premature compensation, if the thread were not awaited
+    proceed.set()
     with pytest.raises(SagaCompensated):
         await handle.result()
     assert did == ["booked", "undone"]
@@ -99,9 +99,9 @@ async def test_the_log_says_where_a_step_failed(
     shop.failing["reserve"] = KeyError("price")
     with caplog.at_level(logging.DEBUG, "syncpoint.sagas"), pytest.raises(SagaCompensated):
         await shop.place_order(Order("ada"))
-    places = {vars(each)["what"]: vars(each).get("place", "") for each in caplog.records}
-    assert "ordering.py" in places["failed"] and places["failed"].endswith(" do")
-    assert "ordering.py" in places["raised"] and places["raised"].endswith(" perform")
+    locations = {vars(record)["what"]: vars(record).get("place", "") for record in caplog.records}
+    assert "ordering.py" in locations["failed"] and locations["failed"].endswith(" do")
+    assert "ordering.py" in locations["raised"] and locations["raised"].endswith(" call_step")
     assert "price" not in caplog.text
 
 
@@ -114,7 +114,7 @@ async def test_one_who_starts_again_in_a_transaction_finds_the_saga(shop: Shop) 
 
     assert [await order(2), await order(2)] == ["receipt for 3.0 kg"] * 2
     assert shop.did == ["reserve", "charge", "ship"]
-    with pytest.raises(TransactionError, match=r"order-42 is there already, as place_order with"):
+    with pytest.raises(TransactionError, match=r"order-42 already exists as place_order with"):
         await order(3)
 
 
@@ -142,7 +142,7 @@ async def test_a_parked_saga_that_is_sent_back_is_waited_for() -> None:
         await named.start("ada")
         engine = sagas.engine()
         await until(
-            lambda: any(each.machine.journal_state.steps for each in engine.drivers.values())
+            lambda: any(driver.machine.journal_state.steps for driver in engine.drivers.values())
         )
     version = 2
     async with coordinator:
@@ -178,7 +178,7 @@ async def test_an_exception_at_replay_is_told() -> None:
         await quote.with_id("one").start("ada")
         engine = sagas.engine()
         await until(
-            lambda: any(each.machine.journal_state.steps for each in engine.drivers.values())
+            lambda: any(driver.machine.journal_state.steps for driver in engine.drivers.values())
         )
     is_new = True
     async with coordinator:
@@ -211,11 +211,11 @@ async def test_a_saga_that_finds_the_log_full_has_not_begun(
         return None
 
     def full(*start: object, **options: object) -> asyncio.Future[object]:
-        answer = asyncio.get_running_loop().create_future()
+        future = asyncio.get_running_loop().create_future()
         error = LogFull("make space")
         error.nothing_written = True
-        answer.set_exception(error)
-        return answer
+        future.set_exception(error)
+        return future
 
     monkeypatch.setattr(shop.sagas.engine().journal, "start_saga", full)
     with pytest.raises(LogFull, match="the saga has not begun: make space"):

@@ -1,4 +1,4 @@
-"""Arguments and results come back as they were, in whichever process, or are refused at once."""
+"""Arguments and results round-trip across processes, or are rejected immediately."""
 
 from __future__ import annotations
 
@@ -105,8 +105,8 @@ ORDER = Order(
 )
 def test_what_can_be_recorded_comes_back(kind: Any, value: object) -> None:
     recorded = RecordedValueCodec(kind, "the value")
-    again = recorded.decode(recorded.encode(value))
-    assert (type(again), again) == (type(value), value)
+    restored = recorded.decode(recorded.encode(value))
+    assert (type(restored), restored) == (type(value), value)
 
 
 @pytest.mark.parametrize("kind", [asyncio.Event, list[Item | Order], str | bytes])
@@ -275,19 +275,23 @@ def test_a_declared_error_comes_back_with_what_it_carries(kind: type[SoldOut]) -
     declared = DeclaredErrorCodec([SoldOut], "reserve()")
     error = kind("apple", Decimal("0.5"))
     error.add_note("for bob")
-    again = declared.decode(declared.encode(error))
-    assert (type(again), str(again)) == (kind, "apple is sold out")
-    assert isinstance(again, SoldOut)
-    assert (again.sku, again.left, again.__notes__) == ("apple", Decimal("0.5"), ["for bob"])
+    restored = declared.decode(declared.encode(error))
+    assert (type(restored), str(restored)) == (kind, "apple is sold out")
+    assert isinstance(restored, SoldOut)
+    assert (restored.sku, restored.left, restored.__notes__) == (
+        "apple",
+        Decimal("0.5"),
+        ["for bob"],
+    )
 
 
 def test_an_error_that_cannot_be_made_again_keeps_its_name_and_text() -> None:
     declared = DeclaredErrorCodec([pydantic.ValidationError], "reserve()")
     with pytest.raises(pydantic.ValidationError) as raised:
         Address.model_validate({})
-    again = declared.decode(declared.encode(raised.value))
-    assert isinstance(again, StepFailed) and again.error == "ValidationError"
-    assert "Field required" in again.message
+    restored = declared.decode(declared.encode(raised.value))
+    assert isinstance(restored, StepFailed) and restored.error == "ValidationError"
+    assert "Field required" in restored.message
 
 
 def test_an_error_that_is_declared_no_more_keeps_its_name() -> None:
@@ -320,7 +324,7 @@ class Mute(Exception):
 
 
 def test_every_exception_has_a_text() -> None:
-    assert safe_str(Mute()) == "its text cannot be told: RuntimeError('no')"
+    assert safe_str(Mute()) == "str() failed: RuntimeError('no')"
     assert len(safe_str(ValueError("x" * 10_000))) == 2000
 
 

@@ -1,4 +1,4 @@
-"""Sagas as a service has them, on a coordinator in memory."""
+"""The public saga API on an in-memory coordinator."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from tests.unit.ordering import Order, Shop, SoldOut, until
 
 @pytest.fixture
 async def shop() -> AsyncIterator[Shop]:
-    made = Shop()
-    async with made.coordinator:
-        yield made
+    service = Shop()
+    async with service.coordinator:
+        yield service
 
 
 async def test_a_saga_runs_to_its_end(shop: Shop) -> None:
@@ -80,7 +80,7 @@ async def test_an_id_names_one_saga(shop: Shop) -> None:
     assert await first.result() == await second.result()
     assert shop.did == ["reserve", "charge", "ship"]
     assert await second.status() is SagaState.COMPLETED
-    with pytest.raises(TransactionError, match="is there already") as raised:
+    with pytest.raises(TransactionError, match="already exists") as raised:
         await named.start(Order("bob"))
     assert "ada" in str(raised.value) and "bob" in str(raised.value)
 
@@ -115,7 +115,7 @@ async def test_a_step_that_is_cancelled_before_it_has_begun_ends_too(shop: Shop)
     @shop.sagas.saga
     async def ask_two() -> tuple[str, bool]:
         second = asyncio.create_task(ask("bob"))
-        first = await ask("ada")  # whose answer comes at once, before the other step's task runs
+        first = await ask("ada")  # returns immediately, before the other step's task runs
         second.cancel()
         await asyncio.wait([second])
         return first, second.cancelled()
@@ -217,7 +217,7 @@ async def test_a_living_owner_that_is_silent_is_taken_over(
     monkeypatch.setattr(saga_engine, "INITIAL_TAKEOVER_TIMEOUT", 0.1)
     first, second = Shop("memory:silent"), Shop("memory:silent")
     second.stock.store = first.stock.store
-    first.held["reserve"] = asyncio.Event()  # for ever
+    first.held["reserve"] = asyncio.Event()  # never set
     async with first.coordinator:
         handle = await first.place_order.start(Order("ada"))
         await until(lambda: first.did)
@@ -231,10 +231,10 @@ async def test_a_living_owner_that_is_silent_is_taken_over(
 async def test_who_begins_a_saga_while_others_look_around_is_not_dead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    busy, looking = Shop("memory:joining"), Shop("memory:joining")
+    busy, scanner = Shop("memory:joining"), Shop("memory:joining")
     busy.held["reserve"] = asyncio.Event()
-    async with looking.coordinator:
-        engine = looking.sagas.engine()
+    async with scanner.coordinator:
+        engine = scanner.sagas.engine()
         for task in engine._background:
             task.cancel()
         read = engine.journal.sagas
@@ -246,7 +246,7 @@ async def test_who_begins_a_saga_while_others_look_around_is_not_dead(
             return await read(after, limit)
 
         monkeypatch.setattr(engine.journal, "sagas", join_first)
-        engine._alive = {MemberId("dead")}  # so that owners are looked at in the first round
+        engine._alive = {MemberId("dead")}  # makes the first scan check the owners
         try:
             await engine._scan()
             assert not engine.drivers
@@ -268,7 +268,7 @@ async def test_who_lacks_a_step_leaves_the_saga_to_others() -> None:
         await until(lambda: engine._blocked)
         assert not engine.drivers
         named = other.place_order.with_id("order-42")
-        with pytest.raises(TransactionError, match=r"does not go on .* has no step reserve"):
+        with pytest.raises(TransactionError, match=r"cannot continue .* has no step reserve"):
             await named(Order("ada"))
     shop.held.clear()
     async with shop.coordinator:
@@ -317,7 +317,7 @@ async def test_who_waits_for_a_parked_saga_is_told(shop: Shop) -> None:
             await handle.result()
     room["window"] = 4
     await intervene(
-        sagas.engine().journal, "trip", lambda course: interventions.resume(course, "eve", "mended")
+        sagas.engine().journal, "trip", lambda state: interventions.resume(state, "eve", "mended")
     )
     assert await handle.result() == 4
 
@@ -342,9 +342,9 @@ def test_ordinary_functions_run_sagas_too() -> None:
 
 
 async def test_keys_and_barriers_belong_to_steps(shop: Shop) -> None:
-    for verb in (shop.sagas.idempotency_key, shop.sagas.step_key):
+    for method in (shop.sagas.idempotency_key, shop.sagas.step_key):
         with pytest.raises(TransactionError, match="belongs to a step"):
-            verb()
+            method()
     with pytest.raises(TransactionError, match="belongs to a step"):
         shop.sagas.barrier(None)
 

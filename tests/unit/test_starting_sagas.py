@@ -18,7 +18,7 @@ _numbers = count()
 
 
 def start(saga: str = "order-42") -> SagaStart:
-    """Another run each time."""
+    """Return a start record with a new run id."""
     run = RunId(f"0199f3c2-7a10-7cc2-98a4-{next(_numbers):012x}")
     return SagaStart(saga, run, "place_order", b"arguments")
 
@@ -43,14 +43,14 @@ async def shop(stock: Memory) -> AsyncIterator[Coordinator]:
 
 @pytest.mark.parametrize("writes", [0, 1])
 async def test_it_begins_with_the_commit(shop: Coordinator, stock: Memory, writes: int) -> None:
-    """Where one phase, or no record at all, would have done otherwise."""
-    begun = start()
+    """Both cases would otherwise commit in one phase or without a log record."""
+    record = start()
     async with shop.transaction() as transaction:
         for number in range(writes):
             await stock.put("apples", number)
-        assert transaction.start_saga(begun) is begun
+        assert transaction.start_saga(record) is record
         assert await journal_of(shop).find_saga("order-42") is None
-    assert await journal_of(shop).find_saga("order-42") == SagaRun(begun)
+    assert await journal_of(shop).find_saga("order-42") == SagaRun(record)
 
 
 async def test_nothing_begins_with_an_abort(shop: Coordinator, stock: Memory) -> None:
@@ -68,7 +68,7 @@ async def test_nothing_begins_with_an_abort(shop: Coordinator, stock: Memory) ->
 async def test_of_two_with_one_id_the_first_counts(shop: Coordinator) -> None:
     first, second, other = start(), start(), start("order-43")
     async with shop.transaction() as transaction:
-        assert [transaction.start_saga(each) for each in (first, second, other)] == [
+        assert [transaction.start_saga(record) for record in (first, second, other)] == [
             first,
             first,
             other,
@@ -90,13 +90,13 @@ async def test_an_id_that_was_taken_meanwhile_aborts_it(shop: Coordinator, stock
 async def test_a_lost_answer_of_the_log_is_asked_for_again(
     shop: Coordinator, stock: Memory
 ) -> None:
-    begun = start()
+    record = start()
     with lose_answer(shop, "propose"):
         async with shop.transaction() as transaction:
             await stock.put("apples", 1)
-            transaction.start_saga(begun)
+            transaction.start_saga(record)
     assert stock.committed == {"apples": 1}
-    assert await journal_of(shop).find_saga("order-42") == SagaRun(begun)
+    assert await journal_of(shop).find_saga("order-42") == SagaRun(record)
 
 
 async def test_what_is_over_starts_nothing(shop: Coordinator) -> None:
@@ -107,11 +107,11 @@ async def test_what_is_over_starts_nothing(shop: Coordinator) -> None:
 
 
 async def test_a_synchronous_transaction_starts_sagas_too(shop: Coordinator) -> None:
-    begun = start()
+    record = start()
 
     def work() -> None:
         with shop.blocking.transaction() as transaction:
-            transaction.start_saga(begun)
+            transaction.start_saga(record)
 
     await asyncio.to_thread(work)
-    assert await journal_of(shop).find_saga("order-42") == SagaRun(begun)
+    assert await journal_of(shop).find_saga("order-42") == SagaRun(record)

@@ -1,4 +1,4 @@
-"""Steps that are transactions: an operation happens once at most, whoever tries it and dies."""
+"""Transactional steps commit at most once, across workers and crashes."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ LATER_THAN_ALL = 1 << 47
 
 
 class Worker:
-    """One process of several on one log and one store."""
+    """One of several processes that share a log and a store."""
 
     def __init__(self, name: str, store: MemoryStore) -> None:
         self.stock = Memory("stock", store)
@@ -50,17 +50,17 @@ async def workers(request: pytest.FixtureRequest) -> AsyncIterator[tuple[Worker,
     store = MemoryStore()
     both = Worker(request.node.name, store), Worker(request.node.name, store)
     async with AsyncExitStack() as stack:
-        for each in both:
-            await stack.enter_async_context(each.coordinator)
+        for worker in both:
+            await stack.enter_async_context(worker.coordinator)
         yield both
 
 
 async def forget_everything(worker: Worker) -> None:
-    """All that is finished, as if days had gone by."""
+    """Purge all finished transactions, as if their retention had expired."""
     log = worker.coordinator.engine().log
     for record in (await log.scan(None, 10)).records:
         await log.finish(
-            [CompletionMark(record.transaction, each.id) for each in record.decision.branches]
+            [CompletionMark(record.transaction, branch.id) for branch in record.decision.branches]
         )
     await log.raise_horizon(id_floor(LATER_THAN_ALL))
     await log.forget(10, claims_before_ms=LATER_THAN_ALL)
@@ -75,7 +75,7 @@ async def test_it_happens_once_with_its_result(workers: tuple[Worker, Worker]) -
     assert not caught.value.retryable
     happened = CommittedAttempt(first, b"by one")
     for worker in workers:
-        assert [await worker.book.decide(each) for each in (first, second)] == [happened] * 2
+        assert [await worker.book.decide(attempt) for attempt in (first, second)] == [happened] * 2
     assert one.stock.committed == {"booked": "by one"}
 
 
@@ -117,13 +117,13 @@ async def test_an_unknown_outcome_is_found_out(
         cut = lose_answer(one.coordinator, "propose", times=1_000)
     else:
         cut = unreachable(one.coordinator)
-    with cut:  # the way of the other one to the log is its own
+    with cut:  # the other worker has its own connection to the log
         with pytest.raises(OutcomeUnknown):
             async with one.book.attempt(attempt, timeout=0.3) as transaction:
                 await one.stock.put("booked", "by one")
                 transaction.attach(b"by one")
-        found = await other.book.decide(attempt)
-    assert found == (CommittedAttempt(attempt, b"by one") if stands else None)
+        outcome = await other.book.decide(attempt)
+    assert outcome == (CommittedAttempt(attempt, b"by one") if stands else None)
 
 
 async def test_the_claim_tells_when_the_record_is_gone(workers: tuple[Worker, Worker]) -> None:
@@ -138,7 +138,7 @@ async def test_the_claim_tells_when_the_record_is_gone(workers: tuple[Worker, Wo
 
 
 async def test_what_the_log_refuses_never_happens(workers: tuple[Worker, Worker]) -> None:
-    """It slept with all votes in hand until the log had forgotten transactions of its age."""
+    """The attempt stalls before its decision until the log's horizon has passed it."""
     one, other = workers
     attempt = one.book.new_attempt_id()
     with pytest.raises(OutcomeUnknown):
@@ -197,8 +197,8 @@ async def test_a_last_resource_is_waited_for(
     done, _ = await asyncio.wait({deciding}, timeout=0.05)
     assert not done, "nobody knows yet"
     await engine.log.record_answer(attempt, answer)
-    found = await deciding
-    assert found == (CommittedAttempt(attempt, b"by one") if answer is Verdict.COMMIT else None)
+    outcome = await deciding
+    assert outcome == (CommittedAttempt(attempt, b"by one") if answer is Verdict.COMMIT else None)
 
 
 async def test_what_it_calls_joins_and_it_joins_nothing(workers: tuple[Worker, Worker]) -> None:

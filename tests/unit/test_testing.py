@@ -1,4 +1,4 @@
-"""The switches of `coordinator.testing` strike where they should, and `rolled_back` rolls back."""
+"""Fault injection and `rolled_back` in `syncpoint.testing`."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def shop() -> Iterator[Shop]:
     shop.coordinator.blocking.close()
 
 
-# Switches.
+# Fault injection.
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ async def test_a_switch_for_what_is_not_there_is_refused_at_once(shop: Shop) -> 
 
 
 class Slotted:
-    """Nothing can stand in front of its methods."""
+    """A participant whose methods cannot be patched."""
 
     __slots__ = ()
     name = "slotted"

@@ -28,7 +28,7 @@ def shop() -> Iterator[Shop]:
 
 
 class CommitsByItself(Memory):
-    """A planted bug: when asked to roll back it has committed already, as a person might have."""
+    """A planted bug: it commits before the rollback arrives, as an operator might."""
 
     async def rollback(self, branch: Branch) -> BranchOutcome:
         if branch.id in self.store.prepared:
@@ -64,9 +64,9 @@ class NeverEnds(Memory):
 async def check_finds(broken: Memory, message: str, *, refused: bool = False) -> None:
     shop = Shop(broken)
     async with shop.coordinator as coordinator:
-        with suppress(TransactionAborted, HeuristicOutcome), ExitStack() as switches:
+        with suppress(TransactionAborted, HeuristicOutcome), ExitStack() as faults:
             if refused:
-                switches.enter_context(refuse(shop.stock))
+                faults.enter_context(refuse(shop.stock))
             await shop.sell()
         with pytest.raises(AssertionError) as raised:
             await assert_atomic(coordinator, within=0.2)
@@ -90,12 +90,12 @@ async def test_planted_never_ends() -> None:
 
 
 async def test_a_transaction_that_still_runs_is_named(shop: Shop) -> None:
-    go_on = asyncio.Event()
+    proceed = asyncio.Event()
 
     async def sell_slowly() -> None:
         async with shop.coordinator.transaction():
             await shop.stock.put("sold", 1)
-            await go_on.wait()
+            await proceed.wait()
 
     async with shop.coordinator as coordinator, asyncio.TaskGroup() as tasks:
         tasks.create_task(sell_slowly())
@@ -103,7 +103,7 @@ async def test_a_transaction_that_still_runs_is_named(shop: Shop) -> None:
             await asyncio.sleep(0)
         with pytest.raises(AssertionError, match="still runs"):
             await assert_atomic(coordinator, within=0.05)
-        go_on.set()
+        proceed.set()
 
 
 async def test_an_unreachable_participant_is_named(shop: Shop) -> None:

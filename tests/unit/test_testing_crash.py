@@ -1,4 +1,4 @@
-"""`crash_at` stops a coordinator dead at a named point, and what is left is recovered."""
+"""`crash_at` kills a coordinator at a named point, and its transactions are recovered."""
 
 from __future__ import annotations
 
@@ -90,16 +90,16 @@ async def test_two_coordinators_crash_in_one_block(shop: Shop) -> None:
 
 
 async def test_everybody_else_stops_too() -> None:
-    """One works and one waits at the gate: neither commits, neither waits for its deadline."""
+    """One transaction runs and one waits for a slot: neither commits or waits for its deadline."""
     shop = Shop(settings=Settings(timeout=60))
     stock, coordinator = shop.stock, shop.coordinator
-    inside, go_on = asyncio.Event(), asyncio.Event()
+    inside, proceed = asyncio.Event(), asyncio.Event()
 
     async def works() -> None:
         async with coordinator.transaction():
             await stock.put("works", 1)
             inside.set()
-            await go_on.wait()
+            await proceed.wait()
 
     async def waits() -> None:
         async with coordinator.transaction():
@@ -118,7 +118,7 @@ async def test_everybody_else_stops_too() -> None:
             tasks = [asyncio.create_task(body()) for body in (works, crashes, waits)]
             while not crash.happened:
                 await asyncio.sleep(0)
-            go_on.set()
+            proceed.set()
             ends = await asyncio.gather(*tasks, return_exceptions=True)
     assert [type(end) for end in ends] == [Crashed, Crashed, Crashed]
     assert stock.committed == {}

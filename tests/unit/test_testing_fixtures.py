@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PLUGINS = ("syncpoint.testing.fixtures", "coordinator.testing.fixtures")
-"""The second is its former name."""
+"""The second is the legacy name."""
 SUITE = """
 import asyncio
 from syncpoint.coordinator.model import FINISHED

@@ -1,4 +1,4 @@
-"""A call without `await` never runs, and neither its saga nor its transaction ends well."""
+"""A call without `await` never runs, so its saga or transaction must not succeed."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def collected() -> Iterator[None]:
-    """What was forgotten here is thrown away here, and not in a later test."""
+    """Collect unawaited coroutines now, so that they do not warn in a later test."""
     yield
     gc.collect()
 
 
 async def nothing() -> None:
-    """What somebody calls, and perhaps forgets to await."""
+    """Do nothing; tests call this with or without `await`."""
 
 
 async def give_up(calls: list[Coroutine[Any, Any, None]]) -> None:
-    """As where a few run at once, and the time is up before the others have their turn."""
+    """Cancel the calls before they start, as a timeout does to work queued behind a limit."""
 
     async def take_turn(call: Coroutine[Any, Any, None]) -> None:
         await asyncio.sleep(60)
@@ -56,7 +56,7 @@ async def give_up(calls: list[Coroutine[Any, Any, None]]) -> None:
 
 
 class Orders:
-    """Each saga forgets something; `did` is what happened."""
+    """A service for sagas that omit an `await`; `did` records the steps that ran."""
 
     def __init__(self, log: str = "memory:") -> None:
         self.stock = Memory("stock")
@@ -86,14 +86,14 @@ class Orders:
     async def do(self, what: str) -> None:
         self.did.append(what)
         if what == self.held:
-            await asyncio.Event().wait()  # for ever
+            await asyncio.Event().wait()  # blocks indefinitely
 
 
 @pytest.fixture
 async def orders() -> AsyncIterator[Orders]:
-    made = Orders()
-    async with made.coordinator:
-        yield made
+    service = Orders()
+    async with service.coordinator:
+        yield service
 
 
 async def test_a_saga_that_forgets_a_step_never_reaches_its_pivot(orders: Orders) -> None:
@@ -187,7 +187,7 @@ async def test_past_the_pivot_a_person_is_asked(orders: Orders) -> None:
 async def test_a_journal_of_before_is_gone_on_with(
     held: str, told: str, did: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Such a call never left a trace in it: so it is written here by a function without one."""
+    """An unawaited call leaves no journal entry, so a function without one writes the journal."""
     monkeypatch.setattr(saga_engine, "INITIAL_TAKEOVER_TIMEOUT", 0.1)
     forgets = False
 
@@ -275,7 +275,7 @@ async def test_a_step_that_forgets_half_of_its_work_has_not_happened(orders: Ord
             await calls(step)("o1")
     assert did == ["undone"]
     assert orders.stock.committed == {}
-    with pytest.raises(TransactionError, match="parked, pivot would be repeated for ever"):
+    with pytest.raises(TransactionError, match="parked, pivot would be retried indefinitely"):
         await calls(pivot)("o1")
 
 
@@ -286,7 +286,7 @@ async def test_a_transaction_notices_what_runs_only_after_it(orders: Orders) -> 
             await stock.put("a", 1)
             kept = stock.put("b", 1)
     kept.close()
-    with pytest.raises(ZeroDivisionError):  # which says more
+    with pytest.raises(ZeroDivisionError):  # the original exception is more informative
         async with transaction():
             stock.put("a", 1)
             raise ZeroDivisionError
@@ -297,7 +297,7 @@ async def test_what_is_no_mistake_commits(orders: Orders) -> None:
     stock = orders.stock
 
     async def cycle() -> None:
-        """Thrown away when garbage is collected, wherever that is."""
+        """Stay unawaited in a reference cycle until the garbage collector runs."""
 
     own: list[Any] = [cycle()]
     own.append(own)
@@ -305,9 +305,9 @@ async def test_what_is_no_mistake_commits(orders: Orders) -> None:
         stock.put("b", 1).close()
         never = asyncio.create_task(stock.put("b", 1))
         never.cancel()
-        await asyncio.gather(*(stock.put(f"a{each}", each) for each in range(100)))
+        await asyncio.gather(*(stock.put(f"a{index}", index) for index in range(100)))
         await asyncio.wait_for(asyncio.create_task(stock.put("a", 1)), 5)
-        await give_up([stock.put("c", each) for each in range(3)])
+        await give_up([stock.put("c", index) for index in range(3)])
         after = nothing()
         del own
         gc.collect()

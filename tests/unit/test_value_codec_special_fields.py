@@ -46,7 +46,7 @@ async def test_saga_id_with_other_fields_set_is_rejected(first, other):
     async with coordinator:
         for _ in range(2):
             await update.with_id("s")(first)
-        with pytest.raises(TransactionError, match="is there already"):
+        with pytest.raises(TransactionError, match="already exists"):
             await update.with_id("s")(other)
 
 

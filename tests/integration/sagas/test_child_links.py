@@ -63,12 +63,15 @@ async def test_links_are_shown_both_ways_as_text(journals, tmp_path, capsys):
         assert f"parent        {PARENT} (order, COMPLETED" in await show(journals, capsys, CHILD)
 
         house = House(tmp_path, coordinator, per_second=1e6)
-        visitor = house.visitor(house.token(Role.OPERATOR))
+        client = house.visitor(house.token(Role.OPERATOR))
         for saga, shown, other in ((PARENT, parent, CHILD), (CHILD, child, PARENT)):
             path = f"/sagas/{quote(saga, safe='')}"
-            answer = (await visitor.get(f"/api/v1{path}")).json()
-            assert (answer["parent"], answer["children"]) == (shown["parent"], shown["children"])
-            page = (await visitor.get(path)).text
+            response = (await client.get(f"/api/v1{path}")).json()
+            assert (response["parent"], response["children"]) == (
+                shown["parent"],
+                shown["children"],
+            )
+            page = (await client.get(path)).text
             assert f'href="/sagas/{quote(other, safe="")}"' in page
             assert other not in page
 

@@ -1,4 +1,4 @@
-"""Ended sagas are forgotten after their retention, in the log and behind barriers."""
+"""Finished sagas are purged from the log and the barrier tables after their retention."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def test_what_has_ended_long_ago_is_forgotten_everywhere(
         await accounts.barriers.create()
         old, long, late = [
             RunId(id_floor(now_ms() - days * DAY_MS)) for days in (5, 4, 3)
-        ]  # `long` still goes on
+        ]  # `long` is still running
         await begin(journal, accounts, [old, long, late])
         for run in (old, late):
             await journal.append(run, 0, b"done", ended_ms=now_ms() - 2 * DAY_MS)
@@ -48,7 +48,7 @@ async def test_what_has_ended_long_ago_is_forgotten_everywhere(
         await journal.append(long, 0, b"done", ended_ms=now_ms() - DAY_MS - 1)
         assert await purge_sagas(coordinator, journal) == SagaPurgeResult(1, {})
         assert rows(database) == []
-        with pytest.raises(TransactionError, match="forgotten"):
+        with pytest.raises(TransactionError, match="have been purged"):
             await accounts.barriers.close(BarrierRow(late, "book", "step"))
 
 
@@ -67,8 +67,8 @@ async def test_many_go_in_steps_and_a_database_that_is_away_is_named(
             await journal.append(run, 0, b"done", ended_ms=now_ms() - 2 * DAY_MS)
         query(database, f"ALTER TABLE {TABLE} RENAME TO away")
         query(database, f"CREATE VIEW {TABLE} AS SELECT * FROM away WHERE 1 / 0 = 1")
-        found = await purge_sagas(coordinator, journal)
-        assert found.sagas == len(runs) and list(found.errors) == ["accounts"]
+        result = await purge_sagas(coordinator, journal)
+        assert result.sagas == len(runs) and list(result.errors) == ["accounts"]
         query(database, f"DROP VIEW {TABLE}")
         query(database, f"ALTER TABLE away RENAME TO {TABLE}")
         assert await purge_sagas(coordinator, journal) == SagaPurgeResult(0, {})
@@ -76,12 +76,12 @@ async def test_many_go_in_steps_and_a_database_that_is_away_is_named(
 
 
 async def begin(journal: Journal, accounts: PostgreSQL, runs: Sequence[RunId]) -> None:
-    """Sagas of which one step each was closed."""
+    """Start sagas, and fence one step of each."""
     for run in runs:
         await journal.start_saga(SagaStart(run, run, "place_order"))
         await accounts.barriers.close(BarrierRow(run, "book", "step"))
 
 
 def rows(url: str) -> list[str]:
-    found = query(url, f"SELECT run::text FROM {TABLE} WHERE operation <> '' ORDER BY run")
-    return [str(run) for (run,) in found]
+    records = query(url, f"SELECT run::text FROM {TABLE} WHERE operation <> '' ORDER BY run")
+    return [str(run) for (run,) in records]

@@ -1,4 +1,4 @@
-"""`syncpoint sagas`: what people see of sagas, and what they may say, on a real log."""
+"""`syncpoint sagas`: inspection and interventions on a real log."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def journals(tmp_path: Path) -> JournalFile:
 
 
 class Told:
-    """Runs `syncpoint sagas` and keeps what it said."""
+    """Runs `syncpoint sagas` and captures its output."""
 
     def __init__(self, journals: JournalFile, capsys: pytest.CaptureFixture[str]) -> None:
         self._journals = journals
@@ -94,10 +94,11 @@ def test_nothing_to_show(sagas: Told, journals: JournalFile) -> None:
     assert "no saga order-42" in sagas.errors and sagas.output == ""
     for command in (("show", "order-42"), ("cancel", "order-42", "--reason", "ticket 17")):
         assert sagas(*command, "--json") == 5
-        told = json.loads(sagas.output)
-        assert (told["saga"], told["exit_code"]) == ("order-42", 5) and "never started" in told[
-            "why"
-        ]
+        output = json.loads(sagas.output)
+        assert (output["saga"], output["exit_code"]) == (
+            "order-42",
+            5,
+        ) and "never started" in output["why"]
 
 
 def test_a_running_saga(sagas: Told, journals: JournalFile) -> None:
@@ -126,7 +127,7 @@ def test_an_id_fakes_no_line_and_moves_nothing(sagas: Told, journals: JournalFil
     assert escape_text(sagas.output.replace("\n", "")) == sagas.output.replace("\n", "")
     assert sagas("show", odd) == 0
     assert f" {shown}\n" in sagas.output and r"OSError: no answer\u009b1A" in sagas.output
-    (line, *_) = [each for each in sagas.output.splitlines() if "sagas resume" in each]
+    (line, *_) = [item for item in sagas.output.splitlines() if "sagas resume" in item]
     typed = line.partition("syncpoint sagas ")[2].replace("TEXT", "x")
     command = ["bash", "-c", f"printf '%s|' {typed}"]
     assert subprocess.run(command, capture_output=True, check=True).stdout.decode() == (
@@ -164,15 +165,20 @@ def test_lists_by_state(sagas: Told, journals: JournalFile) -> None:
     journals.write("three", started("reserve"), SagaParked("the saga function has changed"))
 
     def ids(*arguments: str) -> list[str]:
-        return [each["saga"] for each in sagas.json("list", *arguments)["sagas"]]
+        return [item["saga"] for item in sagas.json("list", *arguments)["sagas"]]
 
     assert ids() == ["one", "three"]
     assert ids("--all") == ["one", "two", "three"]
     assert ids("--state", "completed") == ["two"]
     assert sagas("list", "--state", "COMPLETED") == 0, "as it is shown"
     assert "owner" not in sagas.output.replace("state, owner", "")
-    back = (SagaCompensating(CompensationCause("E", "e")), CompensationStarted(RESERVE, b'"r-1"'))
-    journals.write("four", (started("reserve"), ended()), back, SagaParked("it failed", RESERVE))
+    compensating = (
+        SagaCompensating(CompensationCause("E", "e")),
+        CompensationStarted(RESERVE, b'"r-1"'),
+    )
+    journals.write(
+        "four", (started("reserve"), ended()), compensating, SagaParked("it failed", RESERVE)
+    )
     journals.write("five", started("reserve"), SagaFinished(SagaState.FAILED_TO_COMPENSATE))
     assert ids("--state", "parked") == ["three", "four"]
     assert ids("--state", "failed-to-compensate") == ["four", "five"]
@@ -195,32 +201,32 @@ def test_what_a_saga_waits_for_and_what_was_sent(sagas: Told, journals: JournalF
     assert sagas("list") == 0 and "packed" in sagas.output
 
     assert sagas("send", "order-42", "approved", "{'by': 'ada'}") == 2
-    assert "begins as JSON and is none" in sagas.errors and "between single quotes" in sagas.errors
+    assert "looks like JSON but is invalid" in sagas.errors and "with single quotes" in sagas.errors
     for value in ('{"by": "ada"}', ' {"by":"ada"} '):
         assert sagas("send", "order-42", "approved", value, "--key", "7") == 0
-    assert "has got this event approved already" in sagas.output
+    assert "has already received this event approved" in sagas.output
     assert sagas("send", "order-42", "approved", "no", "--key", "7") == 4
-    assert "another value" in sagas.errors
+    assert "a different value" in sagas.errors
     assert sagas("send", "order-42", "remark", "come early") == 0
     assert sagas("send", "order-44", "approved") == 5
     assert sagas("show", "order-42") == 0
     for part in ("now           waits for event approved until 2030", "progress      packed"):
         assert part in sagas.output
-    assert '{"by": "ada"}, by' in sagas.output and "not asked for yet" in sagas.output
+    assert '{"by": "ada"}, by' in sagas.output and "not yet received" in sagas.output
     events = sagas.json("show", "order-42")["events"]
-    assert [each["value"] for each in events] == [{"by": "ada"}, "come early"]
+    assert [item["value"] for item in events] == [{"by": "ada"}, "come early"]
     journals.write(
         "order-45", started("reserve"), ended(), SagaFinished(SagaState.COMPLETED, b"null")
     )
     assert sagas("send", "order-45", "approved") == 4
-    assert "order-45 has ended, COMPLETED: it takes no events" in sagas.errors
+    assert "order-45 has ended, COMPLETED: it no longer accepts events" in sagas.errors
 
 
 def test_a_saga_that_takes_too_long_past_its_pivot(sagas: Told, journals: JournalFile) -> None:
     late = CancelRequested(DEADLINE, "it took longer than 60 s")
     journals.write("order-42", started("charge", pivot=True), ended(CHARGE), late)
     assert sagas("show", "order-42") == 0
-    assert "too late      cancel, by deadline" in sagas.output
+    assert "timed out     cancel, by deadline" in sagas.output
     assert "it took longer than 60 s" in sagas.output
 
 
@@ -240,10 +246,10 @@ def test_the_timeline_of_one(sagas: Told, journals: JournalFile) -> None:
         (CompensationEnded(RESERVE), SagaFinished(SagaState.COMPENSATED)),
     )
     assert sagas("show", "order-42") == 0
-    told = " ".join(sagas.output.split())
+    output = " ".join(sagas.output.split())
     for part in (
         "state COMPENSATED after",
-        "went back for KeyError: 'no funds'",
+        "undo reason KeyError: 'no funds'",
         'reserve(order="42") succeeded in',
         "attempt 1 failed at",
         'returned "r-1"',
@@ -251,7 +257,7 @@ def test_the_timeline_of_one(sagas: Told, journals: JournalFile) -> None:
         'charge(order="42") refused in',
         "KeyError: no funds",
     ):
-        assert part in told
+        assert part in output
     shown = sagas.json("show", "order-42")
     assert shown["state"] == "COMPENSATED"
     reserve, charge = shown["steps"]
@@ -263,8 +269,11 @@ def test_the_timeline_of_one(sagas: Told, journals: JournalFile) -> None:
 
 
 def test_a_step_that_is_undone_does_not_run(sagas: Told, journals: JournalFile) -> None:
-    back = (SagaCompensating(CompensationCause("E", "e")), CompensationStarted(RESERVE, None))
-    journals.write("order-42", started("reserve"), back)
+    compensating = (
+        SagaCompensating(CompensationCause("E", "e")),
+        CompensationStarted(RESERVE, None),
+    )
+    journals.write("order-42", started("reserve"), compensating)
     (view,) = sagas.json("list")["sagas"]
     assert view["doing"] == ["undo reserve"]
     (step,) = sagas.json("show", "order-42")["steps"]
@@ -274,24 +283,29 @@ def test_a_step_that_is_undone_does_not_run(sagas: Told, journals: JournalFile) 
 def test_cancelling(sagas: Told, journals: JournalFile) -> None:
     journals.write("order-42", started("reserve"))
     assert sagas("cancel", "order-42", "--reason", "the customer\ncalled") == 0
-    assert sagas.output == "Saga order-42 is asked to go back.\n"
-    asked = journals.events("order-42")[-1]
-    assert isinstance(asked, CancelRequested)
-    assert asked.reason == "the customer called" and "@" in asked.by
+    assert sagas.output == "Saga order-42 has been asked to cancel.\n"
+    event = journals.events("order-42")[-1]
+    assert isinstance(event, CancelRequested)
+    assert event.reason == "the customer called" and "@" in event.by
     assert sagas("show", "order-42") == 0
-    assert f"cancel, by {asked.by} at" in sagas.output
+    assert f"cancel, by {event.by} at" in sagas.output
 
 
 @pytest.mark.parametrize(
     ("events", "verb", "code", "why"),
     [
-        ([started("pay", pivot=True)], "cancel", 4, "has begun its pivot, pay"),
-        ([started("pay", pivot=True), SagaParked("a bug")], "compensate", 4, "has begun its pivot"),
+        ([started("pay", pivot=True)], "cancel", 4, "has started its pivot, pay"),
+        (
+            [started("pay", pivot=True), SagaParked("a bug")],
+            "compensate",
+            4,
+            "has started its pivot",
+        ),
         ([SagaFinished(SagaState.COMPLETED, b"1")], "cancel", 4, "has ended: COMPLETED"),
         ([SagaFinished(SagaState.COMPENSATED)], "cancel", 0, "has ended: COMPENSATED"),
-        ([SagaCompensating(CompensationCause("E", "e"))], "cancel", 0, "is going back already"),
+        ([SagaCompensating(CompensationCause("E", "e"))], "cancel", 0, "is already compensating"),
         ([SagaParked("it has changed")], "cancel", 4, "is parked (it has changed)"),
-        ([started("reserve")], "compensate", 4, "is not parked: `cancel` asks"),
+        ([started("reserve")], "compensate", 4, "is not parked: use `cancel` instead"),
         ([started("reserve")], "resume", 0, "is not parked: there is nothing"),
     ],
 )
@@ -318,9 +332,9 @@ def test_a_parked_saga(sagas: Told, journals: JournalFile) -> None:
     assert sagas.json("show", "order-42")["parked"] == ""
     journals.write("order-43", started("reserve"), SagaParked("the saga function has changed"))
     assert sagas.json("compensate", "order-43", "--reason", "too old")["recorded"] is True
-    asked = journals.events("order-43")[-1]
-    assert isinstance(asked, SagaCompensating)
-    assert asked.cause.message.endswith(": too old")
+    event = journals.events("order-43")[-1]
+    assert isinstance(event, SagaCompensating)
+    assert event.cause.message.endswith(": too old")
 
 
 def test_what_is_to_be_typed_names_any_saga(sagas: Told, journals: JournalFile) -> None:

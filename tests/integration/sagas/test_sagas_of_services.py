@@ -1,6 +1,6 @@
-"""Two services call their file `main.py`, and their functions alike: each does its own sagas.
+"""Two services with the same file and function names each run only their own sagas.
 
-Real processes, since a service without a name is known by how and where it was started.
+Uses real processes, because an unnamed service is identified by its command line and path.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ PROGRAM = """
 import asyncio, logging, sys
 from syncpoint import Coordinator, Settings
 from syncpoint import Sagas
-from syncpoint.saga import engine
+from syncpoint.saga.worker import engine
 
-engine.FOREIGN_SECONDS = 0
+engine.FOREIGN_WARNING_DELAY = 0
 log, doing = sys.argv[1:]
 sagas = Sagas(Coordinator(log, cluster="shop", settings=Settings(sweep_interval=0.1)))
 done = asyncio.Event()
@@ -40,7 +40,7 @@ async def refund(order: str) -> None:
     await send(order)
 
 
-class Told(logging.Handler):
+class PrintHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         print(record.getMessage(), flush=True)
         done.set()
@@ -50,7 +50,7 @@ async def main() -> None:
     async with sagas._coordinator:
         if doing == "begin":
             await refund.with_id("order-42")("42")
-        logging.getLogger("syncpoint.sagas").addHandler(Told())
+        logging.getLogger("syncpoint.sagas").addHandler(PrintHandler())
         async with asyncio.timeout(60):
             await done.wait()
 
@@ -76,8 +76,8 @@ def test_each_service_goes_on_with_its_own(tmp_path: Path) -> None:
     ]
     first.kill()
     first.communicate()
-    told, _ = program("stock/releases/1", "wait").communicate(timeout=60)
-    assert "waits for its own service, main (" in told
-    assert "stock/releases/1 sends" not in told
-    told, _ = program("billing/releases/2", "wait").communicate(timeout=60)
-    assert told == "billing/releases/2 sends\n"
+    output, _ = program("stock/releases/1", "wait").communicate(timeout=60)
+    assert "waits for its own service, main (" in output
+    assert "stock/releases/1 sends" not in output
+    output, _ = program("billing/releases/2", "wait").communicate(timeout=60)
+    assert output == "billing/releases/2 sends\n"

@@ -1,4 +1,4 @@
-"""`syncpoint worker` goes on with the sagas of killed processes, and hears what people say."""
+"""`syncpoint worker` resumes the sagas of killed processes and applies interventions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SECONDS_MAX = 60
 
 
 class Service:
-    """The folder of a service, and the command line on its log."""
+    """A service's directory, and the CLI on its log."""
 
     def __init__(self, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.folder = folder
@@ -44,27 +44,27 @@ class Service:
         return (self.folder / "done").read_text().split()
 
     def say(self, verb: str, *arguments: str) -> str:
-        """What `syncpoint sagas` tells, which must go well."""
+        """Run `syncpoint sagas`, assert that it succeeds, and return its output."""
         code = main(["sagas", verb, *arguments, "--config", str(self.config)])
         output, errors = self._capsys.readouterr()
         assert code == 0, errors
         return output
 
     def show(self, saga: str) -> dict[str, Any]:
-        shown: dict[str, Any] = json.loads(self.say("show", saga, "--json"))
-        return shown
+        view: dict[str, Any] = json.loads(self.say("show", saga, "--json"))
+        return view
 
-    def until(self, saga: str, holds: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
-        """Wait until it holds for what `show` tells."""
-        ends = time.monotonic() + SECONDS_MAX
-        while not holds(shown := self.show(saga)):
-            assert time.monotonic() < ends, shown
+    def until(self, saga: str, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+        """Wait until the output of `show` satisfies the condition."""
+        deadline = time.monotonic() + SECONDS_MAX
+        while not condition(view := self.show(saga)):
+            assert time.monotonic() < deadline, view
             time.sleep(0.05)
-        return shown
+        return view
 
     @contextmanager
     def worker(self) -> Iterator[subprocess.Popen[str]]:
-        """A worker that is open; it is stopped at the end, and must end well."""
+        """Run a worker for the duration of the block, and assert that it exits cleanly."""
         process = subprocess.Popen(
             [sys.executable, "-m", "syncpoint", "worker", "--app", APP],
             cwd=ROOT,
@@ -94,22 +94,22 @@ def service(
 
 
 def start_and_kill(service: Service, saga: str, step: str, seconds: float = 0) -> None:
-    """A process begins the saga, and is killed in that step."""
+    """Start the saga in a process that is killed in `step`."""
     service.put("stuck", step)
     kill_at("tests.support.saga_service", saga, str(seconds))
     service.put("stuck", "")
 
 
-def has_ended(shown: dict[str, Any]) -> bool:
-    return shown["ended_ms"] is not None
+def has_ended(view: dict[str, Any]) -> bool:
+    return view["ended_ms"] is not None
 
 
 @pytest.mark.parametrize("step", ["reserve", "charge", "ship"])
 def test_a_worker_goes_on_where_a_process_was_killed(service: Service, step: str) -> None:
     start_and_kill(service, "order-1", step)
     with service.worker():
-        shown = service.until("order-1", has_ended)
-    assert (shown["state"], shown["result"], shown["owners"]) == ("COMPLETED", "receipt", 2)
+        view = service.until("order-1", has_ended)
+    assert (view["state"], view["result"], view["owners"]) == ("COMPLETED", "receipt", 2)
     assert service.done == ["reserve", "charge", "ship"], "no step is repeated that had ended"
 
 
@@ -127,7 +127,7 @@ def test_another_worker_takes_over_from_a_killed_one(service: Service) -> None:
     start_and_kill(service, "order-1", "reserve")
     service.put("stuck", "charge")
     with service.worker() as first:
-        service.until("order-1", lambda shown: len(shown["steps"]) == 2)
+        service.until("order-1", lambda view: len(view["steps"]) == 2)
         first.kill()
         first.wait()
     service.put("stuck", "")
@@ -138,11 +138,11 @@ def test_another_worker_takes_over_from_a_killed_one(service: Service) -> None:
 def test_a_sleeping_saga_is_cancelled(service: Service) -> None:
     start_and_kill(service, "order-1", "reserve", seconds=86_400)
     with service.worker():
-        service.until("order-1", lambda shown: shown["steps"][0]["state"] == "succeeded")
+        service.until("order-1", lambda view: view["steps"][0]["state"] == "succeeded")
         service.say("cancel", "order-1", "--reason", "no longer wanted")
-        shown = service.until("order-1", has_ended)
-    assert shown["state"] == "COMPENSATED"
-    assert shown["cause"].endswith(": no longer wanted")
+        view = service.until("order-1", has_ended)
+    assert view["state"] == "COMPENSATED"
+    assert view["cause"].endswith(": no longer wanted")
     assert service.done == ["reserve", "release"]
 
 
@@ -150,9 +150,9 @@ def test_a_changed_function_is_parked_until_a_person_decides(service: Service) -
     start_and_kill(service, "order-1", "charge")
     service.put("code", "2")
     with service.worker():
-        shown = service.until("order-1", lambda shown: shown["parked"])
-        assert "the saga function has changed" in shown["parked"]
-        assert "weigh" in shown["parked"] and "charge" in shown["parked"]
+        view = service.until("order-1", lambda view: view["parked"])
+        assert "the saga function has changed" in view["parked"]
+        assert "weigh" in view["parked"] and "charge" in view["parked"]
     service.put("code", "")
     service.say("resume", "order-1", "--reason", "the old code is back")
     with service.worker():
@@ -163,24 +163,24 @@ def test_a_compensation_that_cannot_work_is_skipped(service: Service) -> None:
     service.put("failing", "release")
     start_and_kill(service, "order-1", "reserve", seconds=86_400)
     with service.worker():
-        service.until("order-1", lambda shown: shown["steps"][0]["state"] == "succeeded")
+        service.until("order-1", lambda view: view["steps"][0]["state"] == "succeeded")
         service.say("cancel", "order-1", "--reason", "no longer wanted")
         service.until(
-            "order-1", lambda shown: (shown["steps"][0]["compensation"] or {}).get("failures")
+            "order-1", lambda view: (view["steps"][0]["compensation"] or {}).get("failures")
         )
         service.say("skip", "order-1", "reserve", "--reason", "by hand")
-        shown = service.until("order-1", has_ended)
-    assert shown["state"] == "FAILED_TO_COMPENSATE"
-    assert shown["said"][-1]["reason"] == "by hand"
+        view = service.until("order-1", has_ended)
+    assert view["state"] == "FAILED_TO_COMPENSATE"
+    assert view["said"][-1]["reason"] == "by hand"
 
 
 def test_a_parked_saga_goes_back_by_its_journal(service: Service) -> None:
     start_and_kill(service, "order-1", "reserve", seconds=86_400)
     with service.worker():
-        service.until("order-1", lambda shown: shown["steps"][0]["state"] == "succeeded")
+        service.until("order-1", lambda view: view["steps"][0]["state"] == "succeeded")
     service.put("code", "3")
     with service.worker():
-        service.until("order-1", lambda shown: shown["parked"])
+        service.until("order-1", lambda view: view["parked"])
         service.say("compensate", "order-1", "--reason", "too old")
         assert service.until("order-1", has_ended)["state"] == "COMPENSATED"
     assert service.done == ["reserve", "release"]
