@@ -71,13 +71,13 @@ def main() -> int:
             return run(with_kafka, cases, arguments.rounds)
 
 
-def run(place: Place, cases: list[Case], rounds: int, batch_size: int = AT_ONCE) -> int:
+def run(harness: Place, cases: list[Case], rounds: int, batch_size: int = AT_ONCE) -> int:
     """Run the cases, printing each failure and then a summary table. Return the exit code."""
     started = time.monotonic()
     failed: Counter[tuple[Way, Fault]] = Counter()
     failures = 0
     for number in range(rounds):
-        for batch in _batches(place, cases, batch_size):
+        for batch in _batches(harness, cases, batch_size):
             result = asyncio.run(batch.run())
             failures += len(result.wrong)
             group = [item.case for item in batch.all]

@@ -133,18 +133,18 @@ class Crowd:
                 self.kills.append(Kill(slot, process.said("open")[0], time.time() * 1000))
 
 
-async def run(place: Place, load: Load) -> tuple[list[Order], list[Kill]]:
+async def run(harness: Place, load: Load) -> tuple[list[Order], list[Kill]]:
     """Run the workload, and return the final orders and the kills."""
-    log = f"sqlite:///{place.folder}/sagas-{load.seed}.db"
-    for url in place.direct.values():
+    log = f"sqlite:///{harness.folder}/sagas-{load.seed}.db"
+    for url in harness.direct.values():
         query(url, "DROP TABLE IF EXISTS effect")
         query(url, EFFECTS)
-    shop = Shop(log, **place.direct)
+    shop = Shop(log, **harness.direct)
     async with shop.coordinator:
         await shop.accounts.barriers.create()
-    workers = Crowd(place, log, load)
+    workers = Crowd(harness, log, load)
     await workers.run()
-    return await _orders(place, shop.coordinator, workers), workers.kills
+    return await _orders(harness, shop.coordinator, workers), workers.kills
 
 
 async def _orders(harness: Place, coordinator: Coordinator, workers: Crowd) -> list[Order]:
