@@ -55,7 +55,7 @@ class CheckedClock:
         if self._offsets and self._monotonic() - self._refreshed_at < REFRESH_SECONDS:
             return
         sources = [source for source in participants if isinstance(source, ClockSource)]
-        url = getattr(log, "place", None)
+        url = getattr(log, "location", None)
         if url is None and not sources:
             return
         started = self._refreshed_at = self._monotonic()
