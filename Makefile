@@ -7,19 +7,19 @@ INSTALLED := .venv/.installed
 ON_15 := $(foreach each,answers checks postgres_faults barrier* session_failures coordinator \
 	gate_on_servers,$(wildcard tests/integration/postgres/test_$(each).py))
 
-# In the order of the folders: the quickest tests are the last, so that all workers end together.
+# Keep the directory order: the fastest tests come last, so that all workers finish together.
 PYTEST = $(BIN)/python -m pytest -q -n $(PARALLEL) --dist loadfile --no-loadscope-reorder
 
 INSTALL_CHROMIUM := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends \
 	-o DPkg::Lock::Timeout=300 -o Acquire::Retries=5 chromium
 
-# Images often set it, and each of the hundreds of processes would compile all modules again.
+# Container images often set it, which makes every test subprocess recompile all modules.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .PHONY: help setup constraints chromium servers test test-latest test-oldest quick stalls pythons demo demo-cluster demo-services bench log-speed log-scale exhaustive simulate ballots crash torture partitions torture-sagas torture-lras tck powercuts leaks check clean
 
-help:  ## show this
+help:  ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' Makefile
 
 setup: $(INSTALLED)  ## create .venv and install everything that development needs
@@ -49,8 +49,8 @@ constraints:  ## pin the newest allowed dependency versions in constraints.txt
 	@test -x $(BIN)/python || $(MAKE) --no-print-directory setup
 	@$(BIN)/python -m tests.dependencies refresh
 
-# For the tests of the daemon's pages. It is installed where that is possible, and otherwise asked
-# for before the tests begin. SYNCPOINT_CHROMIUM names a program that stands elsewhere.
+# The dashboard tests need Chromium. Install it if possible, or fail before the tests start.
+# SYNCPOINT_CHROMIUM selects another executable.
 chromium:
 	@for each in $(or $(SYNCPOINT_CHROMIUM),chromium chromium-browser google-chrome); do \
 	    command -v $$each >/dev/null && exit 0; \
@@ -64,14 +64,14 @@ chromium:
 	    "or name the program: SYNCPOINT_CHROMIUM=/path/to/it make test" >&2; \
 	exit 1
 
-# What tests start, downloaded or built once: a test would run out of time meanwhile.
+# Download or build the test servers in advance, since doing so inside a test would time it out.
 servers: setup
 	@$(BIN)/python -m tests.support.programs
 
 test: setup chromium servers  ## run all tests, some of PostgreSQL's on 15 too; the last line is the summary
-	@echo "What depends most on the server, on PostgreSQL 15"
+	@echo "Version-sensitive tests on PostgreSQL 15"
 	@SYNCPOINT_TEST_POSTGRESQL=15 $(PYTEST) $(ON_15)
-	@echo "Everything, on 18"
+	@echo "All tests on PostgreSQL 18"
 	@$(PYTEST)
 
 test-latest: servers  ## run the driver-facing tests, or TESTS, on the newest allowed dependencies
@@ -83,10 +83,10 @@ test-oldest: servers  ## run the driver-facing tests, or TESTS, on the lowest al
 quick: setup  ## run the tests that need no server, in seconds
 	@$(BIN)/python -m pytest -q tests/unit tests/protocol
 
-stalls: setup  ## TESTS=tests/unit: run them while the machine seems to stand still now and then
+stalls: setup  ## TESTS=tests/unit: run tests under simulated machine stalls
 	@$(BIN)/python -m tests.stalls $(TESTS)
 
-pythons: setup  ## PYTHONS=3.11,3.15 TESTS=tests/unit: run them on every version of Python, or on these
+pythons: setup  ## PYTHONS=3.11,3.15 TESTS=tests/unit: run tests on all or the given Python versions
 	@$(BIN)/python -m tests.pythons $(or $(PYTHONS),all) $(TESTS)
 
 demo: setup  ## watch a crash between two commits, and the recovery
@@ -95,30 +95,30 @@ demo: setup  ## watch a crash between two commits, and the recovery
 demo-cluster: setup  ## watch coordinators, etcd's leader and a service being killed under load
 	@$(BIN)/syncpoint demo --cluster
 
-demo-services: setup  ## KILLS=12 KAFKA=1 ETCD=1: a shop of three services, and all of it is killed
+demo-services: setup  ## KILLS=12 KAFKA=1 ETCD=1: run a shop of three services under random kills
 	@$(BIN)/python -m tests.shop --kills $(or $(KILLS),12) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(KAFKA),--kafka) $(if $(ETCD),--etcd)
 
-bench: setup  ## measure against the hand-written loop on the same servers
+bench: setup  ## benchmark against hand-written 2PC on the same servers
 	@$(BIN)/syncpoint bench
 
-log-speed: setup  ## LOGS=postgresql,etcd: measure all decision logs beside each other, or these
+log-speed: setup  ## LOGS=postgresql,etcd: benchmark all or the given decision logs
 	@$(BIN)/python -m tests.log_speed $(if $(LOGS),--logs $(LOGS))
 
 log-scale: setup  ## LOGS=consul,etcd: measure the periodic jobs at 10,000 and 100,000 sagas and keys
 	@$(BIN)/python -m tests.log_scale $(if $(LOGS),--logs $(LOGS))
 
-exhaustive: setup  ## search every state of the real core within larger bounds
+exhaustive: setup  ## model-check the protocol core with larger bounds
 	@$(BIN)/python -m tests.exhaustive
 
-simulate: setup  ## SEED=7 replays one simulated history, SEEDS=1000 runs that many; SAGAS=1: of sagas
+simulate: setup  ## SEED=7 replays one simulated history, SEEDS=1000 runs that many; SAGAS=1 simulates sagas
 	@$(BIN)/python -m tests.$(if $(SAGAS),saga_)simulation $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000))
 
-ballots: setup  ## HISTORIES=100000: databases agree on the log, whatever is lost; SUITES=1: real ones too
+ballots: setup  ## HISTORIES=100000: simulate the Paxos log under faults; SUITES=1 adds real databases
 	@$(BIN)/python -m tests.ballots --histories $(or $(HISTORIES),100000) $(if $(SUITES),--suites) \
 	    $(if $(RULES),--rules)
 
-crash: setup  ## KAFKA=1 STORE=paxos: meet every fault at every effect boundary on real servers
+crash: setup  ## KAFKA=1 STORE=paxos: inject every fault at every effect boundary on real servers
 	@$(BIN)/python -m tests.crash --all $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE))
 
 torture: setup  ## MINUTES=3 SEED=7 KAFKA=1 STORE=etcd: kills, pauses, cuts; SETUP=separate|participant|paxos: failovers
@@ -130,20 +130,20 @@ partitions: setup  ## LOG=paxos MINUTES=2 PLANTED=1: drop packets between networ
 	@$(BIN)/python -m tests.partitions --minutes $(or $(MINUTES),2) $(if $(LOG),--log $(LOG)) \
 	    $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
 
-torture-sagas: setup  ## SAGAS=10000 KILLS=200: all end, whoever is killed; effects are counted
+torture-sagas: setup  ## SAGAS=10000 KILLS=200: check that sagas finish under random kills, and count their effects
 	@$(BIN)/python -m tests.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200)
 
-torture-lras: setup  ## ACTIONS=1000 KILLS=30: all close or cancel everywhere, whatever is killed
+torture-lras: setup  ## ACTIONS=1000 KILLS=30: check that LRAs close or cancel consistently under random kills
 	@$(BIN)/python -m tests.torture.lras --actions $(or $(ACTIONS),1000) --kills $(or $(KILLS),30)
 
 tck: setup  ## TESTS=TckTests KILL_EVERY=4: the test suite of MicroProfile LRA; needs Java 17 and Maven
 	@$(BIN)/python -m tests.tck $(if $(TESTS),--tests $(TESTS)) \
 	    $(if $(KILL_EVERY),--kill-every $(KILL_EVERY))
 
-powercuts: setup  ## CUTS=30: the log's disk loses power; needs root and loop devices
+powercuts: setup  ## CUTS=30: simulate power loss on the log's disk; needs root and loop devices
 	@$(BIN)/python -m tests.torture.power --cuts $(or $(CUTS),30)
 
-leaks: setup  ## TRANSACTIONS=20000: nothing grows over so many transactions with a topic
+leaks: setup  ## TRANSACTIONS=20000: check for resource leaks in transactions with Kafka
 	@$(BIN)/python -m tests.torture.leaks --transactions $(or $(TRANSACTIONS),20000)
 
 check: setup  ## lint, format, types and layers

@@ -1,7 +1,4 @@
-"""The tools that read the whole program, each as one test; for mypy see `tests/typing`.
-
-They run as they are run by hand (`make check`), and print what they found when they fail.
-"""
+"""Run the whole-program checks of `make check` as tests. For mypy, see `tests/typing`."""
 
 from __future__ import annotations
 
@@ -9,8 +6,8 @@ from tests.support.tools import run_tool
 
 
 def test_imports_point_one_way() -> None:
-    told = run_tool("lint-imports", "--no-cache")
-    assert "KEPT" in told, "no contract was looked at"
+    result = run_tool("lint-imports", "--no-cache")
+    assert "KEPT" in result, "no contract was looked at"
 
 
 def test_lint_is_clean() -> None:

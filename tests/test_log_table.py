@@ -1,4 +1,4 @@
-"""Every guarantee in the table of events in docs/log.md is held by a test."""
+"""Every guarantee in the table of events in docs/log.md is covered by a test."""
 
 from __future__ import annotations
 

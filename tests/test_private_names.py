@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.test_tidy import PACKAGES, name_of, python_files, tree_of
+from tests.test_tidy import PACKAGES, parse_file, python_files, relative_path
 
 LIBRARIES = {
     "asyncio": "coordinator/runtime/asyncio_compat.py",
@@ -56,8 +56,8 @@ def scan(tree):
 @cache
 def scanned_modules():
     exempt = set(LIBRARIES.values())
-    paths = (path for path in python_files(*PACKAGES) if name_of(path) not in exempt)
-    return {name_of(path): scan(tree_of(path)) for path in paths}
+    paths = (path for path in python_files(*PACKAGES) if relative_path(path) not in exempt)
+    return {relative_path(path): scan(parse_file(path)) for path in paths}
 
 
 @cache

@@ -1,7 +1,7 @@
-"""The worker of the how-tos over a broker of files, whose children can be made to die.
+"""The example Celery worker on a filesystem broker, with children that can be made to crash.
 
-A child that finds the file `die` removes it and kills itself when its transaction has committed,
-before anybody has heard of the success. So the message comes again.
+A child that finds the file `die` removes it and kills itself after its transaction commits but
+before it reports success, so the message is redelivered.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ app.conf.update(
 
 
 class Whole(filesystem.Channel):  # type: ignore[misc]
-    """Messages appear whole: the transport's own lets a worker read one that is being written."""
+    """Publishes messages atomically. The default channel lets a worker read a partial file."""
 
     def _put(self, queue: str, payload: object, **_: Any) -> None:
         name = f"{time.monotonic_ns():020}_{uuid4()}.{queue}.msg"

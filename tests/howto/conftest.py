@@ -1,4 +1,4 @@
-"""What the how-tos have in common: two databases with their tables, and a log."""
+"""Shared fixture of the how-to tests: two databases with their tables, and a log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.howto.serving import Shop, database_of
 
 @pytest.fixture
 def shop(postgres_servers: tuple[EmbeddedServer, EmbeddedServer], tmp_path: Path) -> Iterator[Shop]:
-    """A shop that nobody uses yet; after the test nothing of it may be in doubt."""
+    """Yield an unused shop, and check afterwards that nothing is in doubt."""
     accounts, ledger = (database_of(server.start()) for server in postgres_servers)
     shop = Shop(accounts, ledger, tmp_path)
     yield shop

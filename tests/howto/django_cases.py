@@ -1,7 +1,7 @@
-"""What Django's own transactions do around and inside a global one: run as a program.
+"""A program that tests Django's transactions around and inside a global transaction.
 
-Django is configured once in a process, so the tests run this file in one of its own. It prints the
-name of each case that passed.
+Django can be configured only once per process, so the tests run this file as a subprocess. It
+prints the name of each case that passed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Account = app.Account
 
 
 def pay(balance: int) -> None:
-    """Leave so much in the account, on Django's connection, and book the rest in the ledger."""
+    """Set the account's balance on Django's connection, and book the difference in the ledger."""
     app.accounts.blocking.enlist(connection.connection)
     Account.objects.filter(id="a1").update(balance=balance)
     conn = app.ledger.blocking.connection()
@@ -31,7 +31,7 @@ run = app.coordinator.transactional(pay)
 
 
 def balances() -> tuple[int, int]:
-    """What is in the account, and what was booked, once everything is over."""
+    """Return the final account balance and the booked amount."""
     with app.coordinator.blocking.transaction():
         conn = app.ledger.blocking.connection()
         [booked] = conn.execute("SELECT coalesce(sum(amount), 0) FROM entry").fetchone()

@@ -1,4 +1,4 @@
-"""The page of how-tos, taken apart: what it shows of which file, and the commands it gives."""
+"""Parse the how-to page into its sections, snippets and commands."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ def sections() -> dict[str, str]:
 
 
 def blocks(text: str, language: str) -> list[str]:
-    return [block for found, block in BLOCK.findall(text) if found == language]
+    return [block for matches, block in BLOCK.findall(text) if matches == language]
 
 
 def snippets(text: str) -> list[tuple[str, str]]:
-    """Each snippet of Python with the file that its first line names."""
-    found = []
+    """Return each Python snippet with the file that its first line names."""
+    matches = []
     for block in blocks(text, "python"):
         first, _, rest = block.partition("\n")
         assert re.fullmatch(r"# \S+\.py", first), f"a snippet names no file: {first!r}"
-        found.append((first[2:], rest.strip("\n") + "\n"))
-    return found
+        matches.append((first[2:], rest.strip("\n") + "\n"))
+    return matches
 
 
 def snippet(file: str) -> str:

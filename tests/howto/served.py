@@ -1,6 +1,6 @@
-"""The services of the how-tos, whose answers also tell which process gave them.
+"""The example services, wrapped so that each response names the process that sent it.
 
-What the coordinator tells its log of messages, such as what a sweep has recovered, is printed.
+The coordinator's log records, such as those about recovery, are printed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Real servers for the how-tos: processes on a socket of loopback, stopped by their id."""
+"""Run the example servers as processes on loopback sockets, and stop them by pid."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 SECONDS_MAX = 90.0
 STOP_SECONDS_MAX = 90.0
-"""A worker of gunicorn that boots does not hear that it is to stop, and is killed after 30 s."""
+"""A booting gunicorn worker misses the stop signal, and is killed after 30 s."""
 BALANCE = 10_000
 DATABASE = "shop"
 COMMANDS = {
@@ -38,7 +38,7 @@ COMMANDS = {
     "asgi": "uvicorn --lifespan on django_app:asgi",
     "celery": "celery --app celery_app worker --pool prefork --concurrency 2",
 }
-"""What the page gives to run; every one is run by a test."""
+"""The commands on the page. A test runs each of them."""
 ACCOUNTS = f"""
 DROP TABLE IF EXISTS account;
 CREATE TABLE account (id text PRIMARY KEY, balance integer NOT NULL CHECK (balance >= 0));
@@ -51,7 +51,7 @@ CREATE TABLE entry (request text, account text, amount integer);
 
 
 class Shop:
-    """Two databases with the tables of the how-tos, and a log beside them."""
+    """Two databases with the example tables, and a decision log."""
 
     def __init__(self, accounts_url: str, ledger_url: str, folder: Path) -> None:
         self.urls = (accounts_url, ledger_url)
@@ -74,7 +74,7 @@ class Shop:
         return {str(request): int(str(count)) for request, count in rows}
 
     def check(self) -> None:
-        """Nothing is left prepared, and no money was made or lost."""
+        """Assert that nothing is left prepared and that the total of the money is unchanged."""
         wait_until(lambda: [gids(url) for url in self.urls] == [[], []], "something stays prepared")
         [(here,)] = query(self.urls[0], "SELECT sum(balance) FROM account")
         [(there,)] = query(self.urls[1], "SELECT coalesce(sum(amount), 0) FROM entry")
@@ -89,14 +89,14 @@ def database_of(server: EmbeddedServer) -> str:
 
 
 def command(name: str, instead_of: str = "", other: str = "") -> list[str]:
-    """The words of a command of the page; `other` is what tests put around the named one."""
+    """Return the arguments of a command on the page; `other` is the tests' wrapper module."""
     words = shlex.split(COMMANDS[name])
     assert not instead_of or instead_of in words
-    return [other if instead_of and each == instead_of else each for each in words]
+    return [other if instead_of and item == instead_of else item for item in words]
 
 
 def load(name: str, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """An example as a module, read anew for the databases of this test."""
+    """Import an example afresh, so that it uses this test's databases."""
     for variable, value in shop.environment.items():
         monkeypatch.setenv(variable, value)
     spec = importlib.util.spec_from_file_location(name, EXAMPLES / f"{name}.py")
@@ -108,7 +108,7 @@ def load(name: str, shop: Shop, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 
 class Server:
-    """A server process and its children; `url` is where it answers."""
+    """A server process and its children, listening at `url`."""
 
     def __init__(self, process: subprocess.Popen[bytes], url: str, output: Path) -> None:
         self.process = process
@@ -119,7 +119,7 @@ class Server:
         return self._output.read_text(errors="replace")
 
     def post(self, path: str, key: str | None = None, **order: object) -> httpx.Response:
-        """A request; before the server is up the kernel lets it wait."""
+        """Send a request. The kernel queues it until the server is up."""
         headers = {} if key is None else {"Idempotency-Key": key}
         return httpx.post(
             self.url + path, json=order, headers=headers, timeout=SECONDS_MAX, trust_env=False
@@ -162,10 +162,10 @@ def running(
     descriptors: Sequence[int] = (),
     graceful: bool = True,
 ) -> Iterator[tuple[subprocess.Popen[bytes], Path]]:
-    """A program of this virtual environment, from now until the end of the block.
+    """Run a program of this virtual environment for the duration of the block.
 
-    Yields it with the file of what it prints. At the end it is asked to stop, which must succeed,
-    or killed.
+    Yield the process and its output file. On exit it is asked to stop, which must succeed, or
+    killed.
     """
     output = shop.folder / f"{command[0]}.out"
     with output.open("wb") as file:
@@ -190,7 +190,7 @@ def running(
 
 
 def empty(url: str, tables: str) -> None:
-    """End whatever an earlier test left in the database, and make its tables anew."""
+    """Roll back whatever an earlier test left in the database, and recreate its tables."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(
             "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity "
@@ -229,10 +229,10 @@ def kill_all(process: subprocess.Popen[bytes]) -> None:
 
 def children_of(process_id: int) -> list[int]:
     try:
-        told = Path(f"/proc/{process_id}/task/{process_id}/children").read_text()
+        output = Path(f"/proc/{process_id}/task/{process_id}/children").read_text()
     except FileNotFoundError:
         return []
-    return [int(each) for each in told.split()]
+    return [int(item) for item in output.split()]
 
 
 def wait_until(condition: Callable[[], object], complaint: str) -> None:

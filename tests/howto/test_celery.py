@@ -50,7 +50,7 @@ class Worker:
         )  # fmt: skip
 
     def wait_for(self, *expected: str) -> None:
-        """Until the worker's output has each text as often as it is named."""
+        """Wait until each text occurs in the worker's output as often as it is given."""
         wait_until(
             lambda: all(
                 self.output.read_text().count(text) >= expected.count(text) for text in expected
@@ -79,11 +79,11 @@ def test_a_task_that_comes_again_commits_once(worker: Worker) -> None:
     worker.wait_for("signal 9 (SIGKILL)", "[order 1] succeeded in")
     worker.send(*[("order 1", "a1", 30)] * 2, *((f"order {n}", f"a{n}", n) for n in range(2, 8)))
     worker.wait_for(*["succeeded in"] * 9)
-    told = re.findall(
+    output = re.findall(
         r"ForkPoolWorker-\d\] Task .*\[(order \d)\] succeeded in \S+: (\d+)",
         worker.output.read_text(),
     )
-    assert sorted(told) == [("order 1", str(BALANCE - 30))] * 3 + [
+    assert sorted(output) == [("order 1", str(BALANCE - 30))] * 3 + [
         (f"order {n}", str(BALANCE - n)) for n in range(2, 8)
     ]
     assert shop.entries() == {f"order {n}": 1 for n in range(1, 8)}

@@ -23,7 +23,7 @@ def check_transfers(server: Server, shop: Shop) -> None:
                 range(8),
             )
         )
-    assert [(each.status_code, each.text) for each in answers] == [
+    assert [(item.status_code, item.text) for item in answers] == [
         (200, f'{{"balance": {BALANCE - n}}}') for n in range(8)
     ]
     repeated = server.post("/transfers", "k1", source="a1", target="b", amount=1)
@@ -46,8 +46,8 @@ def test_asgi_with_synchronous_and_asynchronous_views(shop: Shop) -> None:
     with serving(shop, command("asgi"), socket_option="--fd={}") as server:
         check_transfers(server, shop)
         for _ in range(2):
-            answer = server.post("/deposits", "d1", source="b", target="a1", amount=1)
-            assert answer.status_code == 200, answer.text
+            response = server.post("/deposits", "d1", source="b", target="a1", amount=1)
+            assert response.status_code == 200, response.text
     assert shop.balance("a1") == BALANCE
     assert shop.entries()["d1"] == 1
 

@@ -1,4 +1,4 @@
-"""What the documentation and the examples show runs: every snippet, on real servers."""
+"""Run the documentation's snippets and the examples on real servers."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ async def decisions_in(url: str) -> list[Verdict]:
     await log.open()
     try:
         page = await log.scan(None, 10, unfinished_only=False)
-        return [each.decision.verdict for each in page.records if isinstance(each, DecisionRecord)]
+        return [item.decision.verdict for item in page.records if isinstance(item, DecisionRecord)]
     finally:
         await log.close()
 
@@ -94,7 +94,7 @@ def run_pytest(where: Path, environment: Mapping[str, str], *arguments: str) -> 
 
 
 def files_of(page: Path) -> dict[str, str]:
-    """The snippets of a page of documentation, put together by the file that each names."""
+    """Return a page's snippets, joined by the file that each one names."""
     files: dict[str, str] = {}
     for language, text in SNIPPET.findall(page.read_text()):
         named = re.match(r"# (\S+\.py)\n", text)
@@ -110,25 +110,25 @@ def test_every_snippet_of_the_page_about_tests_runs(
     files = files_of(ROOT / "docs" / "testing.md")
     for name, text in files.items():
         (tmp_path / name).write_text(text)
-    told = run_pytest(
+    output = run_pytest(
         tmp_path, environment, "-c", os.devnull, "--rootdir", ".",
         "-o", "asyncio_mode=auto", "-o", "asyncio_default_fixture_loop_scope=function",
     )  # fmt: skip
-    passed = re.search(r"(\d+) passed", told)
-    assert passed, told
+    passed = re.search(r"(\d+) passed", output)
+    assert passed, output
     assert int(passed[1]) >= sum(text.count("def test_") for text in files.values()) > 10
     assert [gids(url) for url in environment.values()] == [[], []]
 
 
 def test_the_example_of_locks_loses_a_sale_only_without_the_token() -> None:
-    told = subprocess.run(
+    output = subprocess.run(
         [sys.executable, ROOT / "examples/locks.py"], capture_output=True, text=True, check=True
     ).stdout
-    assert "Without the token 9 are left" in told
-    assert "With the token 8 are left" in told
+    assert "Without the token 9 are left" in output
+    assert "With the token 8 are left" in output
 
 
 def test_the_tests_of_the_example_pass(environment: dict[str, str]) -> None:
-    told = run_pytest(ROOT, environment, "examples/test_transfer.py")
-    assert re.search(r"\b[1-9]\d* passed", told), told
+    output = run_pytest(ROOT, environment, "examples/test_transfer.py")
+    assert re.search(r"\b[1-9]\d* passed", output), output
     assert [gids(url) for url in environment.values()] == [[], []]

@@ -1,7 +1,7 @@
-"""The FastAPI service of the how-tos: its lifespan, its sessions, and what clients are answered.
+"""The FastAPI example: its lifespan, sessions and responses.
 
-It runs on the loop of each test, so that switches can make a database fail; `test_workers` runs it
-under uvicorn.
+It runs on each test's event loop, so that faults can be injected. `test_workers` runs it under
+uvicorn.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.howto.serving import BALANCE, Shop, load
 
 @pytest.fixture
 def example(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """The service, read anew for the databases of this test."""
+    """Import the service afresh, so that it uses this test's databases."""
     return load("fastapi_app", shop, monkeypatch)
 
 
@@ -48,7 +48,7 @@ async def test_a_session_of_a_dependency_takes_part(client: httpx.AsyncClient, s
     answers = await asyncio.gather(
         *(post(client, "/transfers", f"k{n}", f"a{n}", "bob", n) for n in range(8))
     )
-    assert [(each.status_code, each.json()) for each in answers] == [
+    assert [(item.status_code, item.json()) for item in answers] == [
         (200, {"balance": BALANCE - n}) for n in range(8)
     ]
     assert shop.entries() == {f"k{n}": 1 for n in range(8)}
@@ -59,7 +59,7 @@ async def test_a_repeat_gets_the_first_answer(client: httpx.AsyncClient, shop: S
     answers += await asyncio.gather(
         *(post(client, "/transfers", "k", "a1", "bob", 30) for _ in range(3))
     )
-    assert {(each.status_code, each.text) for each in answers} == {(200, '{"balance":9970}')}
+    assert {(item.status_code, item.text) for item in answers} == {(200, '{"balance":9970}')}
     another = await post(client, "/transfers", "k", "a2", "bob", 500)
     assert another.status_code == 422 and "a1" not in another.text
     assert shop.balance("a1") == BALANCE - 30 and shop.entries() == {"k": 1}
@@ -73,7 +73,7 @@ async def test_an_ordinary_endpoint_works_in_a_thread(
     answers = await asyncio.gather(
         *(post(client, "/deposits", f"k{n}", "bob", f"a{n}", n) for n in range(8))
     )
-    assert [each.status_code for each in answers] == [200] * 8
+    assert [item.status_code for item in answers] == [200] * 8
     repeated = await post(client, "/deposits", "k3", "bob", "a3", 3)
     assert repeated.status_code == 200 and repeated.json()["outcome"] == "committed"
     assert shop.balance("a3") == BALANCE + 3
@@ -83,22 +83,22 @@ async def test_an_ordinary_endpoint_works_in_a_thread(
 async def test_an_exception_of_the_endpoint_rolls_back(
     client: httpx.AsyncClient, shop: Shop
 ) -> None:
-    answer = await post(client, "/transfers", "k", "nobody", "bob", 1)
-    assert (answer.status_code, answer.json()) == (404, {"detail": "no such account"})
+    response = await post(client, "/transfers", "k", "nobody", "bob", 1)
+    assert (response.status_code, response.json()) == (404, {"detail": "no such account"})
     assert shop.entries() == {}
-    answer = await post(client, "/transfers", "k", "a1", "bob", 1)
-    assert answer.status_code == 200 and shop.entries() == {"k": 1}
+    response = await post(client, "/transfers", "k", "a1", "bob", 1)
+    assert response.status_code == 200 and shop.entries() == {"k": 1}
 
 
 async def test_what_is_worth_another_try_is_503(
     client: httpx.AsyncClient, example: ModuleType, shop: Shop
 ) -> None:
     with refuse(example.ledger, "too many locks", retryable=True, times=3):
-        answer = await post(client, "/transfers", "k", "a1", "bob", 1)
-    assert answer.status_code == 503 and answer.headers["Retry-After"] == "1", answer.text
+        response = await post(client, "/transfers", "k", "a1", "bob", 1)
+    assert response.status_code == 503 and response.headers["Retry-After"] == "1", response.text
     with unreachable(example.coordinator):
-        answer = await post(client, "/transfers", "k", "a1", "bob", 1)
-    assert answer.status_code == 503 and answer.headers["Retry-After"] == "1", answer.text
+        response = await post(client, "/transfers", "k", "a1", "bob", 1)
+    assert response.status_code == 503 and response.headers["Retry-After"] == "1", response.text
     again = await post(client, "/transfers", "k", "a1", "bob", 1)
     assert again.status_code == 200 and shop.entries() == {"k": 1}
 
@@ -109,8 +109,8 @@ async def test_a_session_can_be_enlisted_once_more(
     stubborn = example.coordinator.transactional(timeout=5, attempts=2)
     example.app.post("/stubborn")(stubborn(example.transfer.__wrapped__))
     with refuse(example.ledger, "too many locks", retryable=True):
-        answer = await post(client, "/stubborn", "k", "a1", "bob", 1)
-    assert answer.status_code == 200, answer.text
+        response = await post(client, "/stubborn", "k", "a1", "bob", 1)
+    assert response.status_code == 200, response.text
     assert shop.balance("a1") == BALANCE - 1 and shop.entries() == {"k": 1}
 
 
@@ -118,9 +118,9 @@ async def test_what_is_not_worth_another_try_is_409(
     client: httpx.AsyncClient, example: ModuleType, shop: Shop
 ) -> None:
     with refuse(example.ledger, "a deferred constraint"):
-        answer = await post(client, "/transfers", "k", "a1", "bob", 1)
-    assert answer.status_code == 409 and "a deferred constraint" in answer.json()["error"]
-    assert "Retry-After" not in answer.headers
+        response = await post(client, "/transfers", "k", "a1", "bob", 1)
+    assert response.status_code == 409 and "a deferred constraint" in response.json()["error"]
+    assert "Retry-After" not in response.headers
     assert shop.balance("a1") == BALANCE and shop.entries() == {}
 
 
@@ -132,10 +132,10 @@ async def test_an_unknown_outcome_is_202_and_can_be_asked_for(
     )
     example.app.post("/hurried")(hurried(example.transfer.__wrapped__))
     with lose_answer(example.coordinator, "propose", times=100):
-        answer = await post(client, "/hurried", "k", "a1", "bob", 1)
-    assert answer.status_code == 202, answer.text
-    where = answer.headers["Location"]
-    assert where == f"/transactions/{answer.json()['transaction']}"
+        response = await post(client, "/hurried", "k", "a1", "bob", 1)
+    assert response.status_code == 202, response.text
+    where = response.headers["Location"]
+    assert where == f"/transactions/{response.json()['transaction']}"
     while (told := await client.get(where)).json() == {"status": "undecided"}:
         await asyncio.sleep(0.01)
     assert told.json() == {"status": "committed"}

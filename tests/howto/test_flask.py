@@ -18,15 +18,15 @@ BIND = "--bind=fd://{}"
 
 
 def transfers(server: Server, count: int) -> None:
-    """So many at a time, each from an account of its own."""
+    """Send concurrent transfers, each from its own account."""
     with ThreadPoolExecutor(count) as threads:
         answers = threads.map(
             lambda n: server.post("/transfers", f"k{n}", source=f"a{n}", target="bob", amount=n),
             range(count),
         )
-        for number, answer in enumerate(answers):
-            assert answer.status_code == 200, answer.text
-            assert answer.json() == {"balance": BALANCE - number}
+        for number, response in enumerate(answers):
+            assert response.status_code == 200, response.text
+            assert response.json() == {"balance": BALANCE - number}
 
 
 def test_transfers_of_many_threads_and_workers(shop: Shop) -> None:
@@ -52,18 +52,18 @@ def test_outcomes_as_answers(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Non
 
     with example.coordinator.blocking:
         with refuse(example.ledger, "too many locks", retryable=True):
-            answer = post()
-        assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
+            response = post()
+        assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
         with unreachable(example.coordinator):
-            answer = post()
-        assert (answer.status_code, answer.headers["Retry-After"]) == (503, "1")
+            response = post()
+        assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
         with refuse(example.ledger, "a deferred constraint"):
-            answer = post()
-        assert (answer.status_code, answer.json) == (409, {"error": "a deferred constraint"})
+            response = post()
+        assert (response.status_code, response.json) == (409, {"error": "a deferred constraint"})
         with lose_answer(example.coordinator, "propose", times=100):
-            answer = post()
-        assert answer.status_code == 202
-        where = answer.headers["Location"]
+            response = post()
+        assert response.status_code == 202
+        where = response.headers["Location"]
         wait_until(lambda: client.get(where).json == {"status": "committed"}, "it stays unknown")
         assert client.get("/transactions/nonsense").status_code == 404
         wait_until(lambda: shop.entries() == {"k": 1}, "the commit never came")

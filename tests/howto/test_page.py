@@ -1,4 +1,4 @@
-"""The page of how-tos shows what is in the examples, and gives the commands that the tests run."""
+"""The how-to page matches the examples and the commands that the tests run."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ CONFIGURATION = "gunicorn.conf.py"  # run by test_flask
 
 
 def test_every_snippet_is_in_the_file_that_it_names() -> None:
-    found = page.snippets(page.PAGE.read_text())
-    assert {file for file, _ in found} == EXAMPLE_FILES | {CONFIGURATION}
-    for file, text in found:
+    snippets = page.snippets(page.PAGE.read_text())
+    assert {file for file, _ in snippets} == EXAMPLE_FILES | {CONFIGURATION}
+    for file, text in snippets:
         if file != CONFIGURATION:
             assert f"\n\n{text}" in (EXAMPLES / file).read_text(), f"{file} does not hold:\n{text}"
 

@@ -1,4 +1,4 @@
-"""The page about services shows what is in the shop of the examples."""
+"""The services page matches the shop example."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ SHOP = page.PAGE.parents[1] / "examples" / "shop"
 
 
 def test_every_snippet_is_in_the_file_that_it_names() -> None:
-    found = page.snippets(PAGE.read_text())
-    assert {file for file, _ in found} == {"orders.py", "payments.py", "stock.py"}
-    for file, text in found:
+    snippets = page.snippets(PAGE.read_text())
+    assert {file for file, _ in snippets} == {"orders.py", "payments.py", "stock.py"}
+    for file, text in snippets:
         assert f"\n{text}" in (SHOP / file).read_text(), f"{file} does not hold:\n{text}"

@@ -1,4 +1,4 @@
-"""The snippets of the page about transactional functions can be defined as they stand there."""
+"""The snippets on the transactions page can be executed as written."""
 
 from __future__ import annotations
 

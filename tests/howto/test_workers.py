@@ -1,8 +1,7 @@
-"""Several workers on one SQLite log, one of which is killed under load, again and again.
+"""Several workers share one SQLite log while one of them is repeatedly killed under load.
 
-The moment of each kill is a seeded choice among the answers of the victim, so that it is at work.
-Each key is sent by two clients at a time. A client that was cut off asks again with the same key;
-some give up.
+Each kill follows a seeded choice of the victim's responses, so that the victim is busy. Two clients
+send each key concurrently. A disconnected client retries with the same key, or sometimes gives up.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ UVICORN = command("fastapi", "fastapi_app:app", "tests.howto.served:fastapi")
 GUNICORN = command("flask", "flask_app:app", "tests.howto.served:flask")
 CLIENTS = 8
 CALM = 40
-"""Answers between the start, or a kill, and the next kill, at most."""
+"""Maximum number of responses before the next kill."""
 KILLS_MAX = 8
 RECOVERED = ": recovered: "
 SWEEP_SECONDS = 3.0
 
 
 class Load:
-    """Clients that send transfers until they are told to stop, and what they were answered."""
+    """Clients that send transfers until stopped, and the responses they received."""
 
     def __init__(self, server: Server) -> None:
         self.committed: set[str] = set()
@@ -79,17 +78,17 @@ class Load:
 
     def _is_answered(self, client: httpx.Client, key: str, order: dict[str, object]) -> bool:
         try:
-            answer = client.post("/transfers", json=order, headers={"Idempotency-Key": key})
+            response = client.post("/transfers", json=order, headers={"Idempotency-Key": key})
         except httpx.TransportError:
             with self._lock:
                 self.cut_off += 1
             return False
-        assert answer.status_code in (200, 503), answer.text
+        assert response.status_code in (200, 503), response.text
         with self._lock:
-            self.workers.append(int(answer.headers[WORKER]))
-            if answer.status_code == 200:
+            self.workers.append(int(response.headers[WORKER]))
+            if response.status_code == 200:
                 self.committed.add(key)
-        return answer.status_code == 200
+        return response.status_code == 200
 
     def stop(self) -> None:
         self._stop.set()
@@ -104,11 +103,11 @@ class Load:
 
 
 def kill_one(load: Load, killed: set[int], choice: random.Random) -> None:
-    """Kill the worker that gave the last answer, after some number of answers by both."""
+    """Wait for some responses from both workers, then kill the one that responded last."""
     seen = len(load.workers)
 
     def living() -> list[int]:
-        return [each for each in load.workers[seen:] if each not in killed]
+        return [item for item in load.workers[seen:] if item not in killed]
 
     load.wait_until(lambda: len(set(living())) == 2, "one worker answers everything")
     load.wait_for(len(load.workers) + choice.randrange(CALM))
@@ -118,7 +117,7 @@ def kill_one(load: Load, killed: set[int], choice: random.Random) -> None:
 
 
 def was_swept(server: Server) -> bool:
-    """Whether a sweep has found something to finish, which it does within seconds if at all."""
+    """Return whether a sweep recovered anything, which takes seconds at most."""
     give_up = time.monotonic() + SWEEP_SECONDS
     while RECOVERED not in server.output():
         if time.monotonic() > give_up:
@@ -150,7 +149,7 @@ def test_a_killed_worker_leaves_nothing_behind(
             finally:
                 load.stop()
         assert load.failure is None, load.failure
-        # The server goes on: it is its sweeps that clean up.
+        # The server keeps running, and its sweeps do the recovery.
         wait_until(lambda: [gids(url) for url in shop.urls] == [[], []], "something stays prepared")
         entries = shop.entries()
         assert load.cut_off > 0, "no kill hit a request"

@@ -1,4 +1,4 @@
-"""Some tests of elsewhere once more, on the loop that uvicorn takes where it is installed."""
+"""Rerun selected tests on uvloop, which uvicorn uses if it is installed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Functions without an event loop, beside one."""
+"""The synchronous API on uvloop."""
 
 from __future__ import annotations
 

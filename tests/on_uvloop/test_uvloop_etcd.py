@@ -1,4 +1,4 @@
-"""The client of etcd."""
+"""The etcd client on uvloop."""
 
 from __future__ import annotations
 

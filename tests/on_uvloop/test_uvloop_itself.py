@@ -1,4 +1,4 @@
-"""These tests run where they should."""
+"""The tests in this directory really run on uvloop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The decision logs: what a client does with its connections, and not what the log decides."""
+"""The connection handling of the decision logs on uvloop."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from tests.conformance.test_log import place  # noqa: F401
     "name",
     [
         "racing_proposals_agree",
-        "a_scan_goes_by_pages_in_the_order_of_ids",
-        "a_cancelled_caller_loses_nothing",
-        "closing_finishes_what_was_accepted",
-        "closing_twice_is_harmless_and_closed_is_unavailable",
+        "scan_is_paginated_in_id_order",
+        "cancelled_proposal_is_still_written",
+        "close_finishes_accepted_writes",
+        "close_is_idempotent_and_rejects_later_calls",
         "reopening_keeps_everything",
     ],
 )

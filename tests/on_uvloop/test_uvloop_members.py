@@ -1,4 +1,4 @@
-"""Who lives in a cluster."""
+"""The membership conformance suite on uvloop."""
 
 from __future__ import annotations
 

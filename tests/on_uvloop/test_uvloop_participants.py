@@ -1,4 +1,4 @@
-"""The promises of every participant."""
+"""The participant conformance suite on uvloop."""
 
 from __future__ import annotations
 

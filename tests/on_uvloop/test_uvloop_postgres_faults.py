@@ -1,4 +1,4 @@
-"""PostgreSQL that is killed, cut off and silent."""
+"""PostgreSQL crashes, disconnects and hangs on uvloop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sagas."""
+"""Sagas on uvloop."""
 
 from __future__ import annotations
 

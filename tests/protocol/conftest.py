@@ -1,4 +1,4 @@
-"""Lets a reader refresh the recorded transcripts: `pytest tests/protocol --rewrite`."""
+"""The `--rewrite` option, which regenerates the transcripts and the generated pages."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite",
         action="store_true",
-        help="write what the core says now into the transcripts and docs/protocol.md; commit only "
-        "changes that you understand",
+        help="regenerate the transcripts, docs/protocol.md and docs/reference.md; review the diff",
     )
 
 

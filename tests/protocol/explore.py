@@ -1,7 +1,7 @@
-"""Every state of the core that events can lead to, and every event tried in it.
+"""Explore every reachable state of the transaction state machine, trying every event in each.
 
-Breadth first from each kind of beginning, with events that make sense and events that do not. The
-result is computed once and read by `test_rules` and by the generated `docs/protocol.md`.
+The search is breadth-first from each initial state, with valid and invalid events. The result is
+computed once and used by `test_rules` and the generated `docs/protocol.md`.
 """
 
 from __future__ import annotations
@@ -105,12 +105,12 @@ EVENTS: tuple[Event, ...] = (
 
 @dataclass
 class Step:
-    """One event in one state: what it was before, and what came of it."""
+    """One transition: an event, the states before and after it, and the resulting actions."""
 
     before: TransactionStateMachine
     event: Event
     after: TransactionStateMachine
-    actions: list[Action] | None  # None: refused
+    actions: list[Action] | None  # None if the event was rejected
     error: BaseException | None = None
 
     def __str__(self) -> str:
@@ -125,16 +125,16 @@ def _copy(transaction: TransactionStateMachine) -> TransactionStateMachine:
 
 
 def _fingerprint(transaction: TransactionStateMachine) -> str:
-    """The state without what nothing depends on."""
+    """Return the parts of the state that affect behaviour."""
     state = state_of(transaction)
-    for told in ("reason", "retryable", "_heuristic", "_attachment"):
-        del state[told]
+    for description in ("reason", "retryable", "_heuristic", "_attachment"):
+        del state[description]
     return repr(state)
 
 
 def _explore() -> Iterator[Step]:
     frontier = _starts()
-    seen = {_fingerprint(start) for start in frontier}
+    visited = {_fingerprint(start) for start in frontier}
     for _ in range(DEPTH):
         reached = []
         for before in frontier:
@@ -144,8 +144,8 @@ def _explore() -> Iterator[Step]:
                 if step.actions is None:
                     continue
                 fingerprint = _fingerprint(step.after)
-                if fingerprint not in seen and len(seen) < STATES_MAX:
-                    seen.add(fingerprint)
+                if fingerprint not in visited and len(visited) < STATES_MAX:
+                    visited.add(fingerprint)
                     reached.append(step.after)
         frontier = reached
 

@@ -1,4 +1,4 @@
-"""Writes `docs/reference.md` from the public names, their signatures and their docstrings."""
+"""Generate `docs/reference.md` from the public names, their signatures and their docstrings."""
 
 from __future__ import annotations
 
@@ -17,12 +17,13 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator import participant
+from syncpoint.coordinator.config import FORMER_SETTING_NAMES, Settings
 from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.handles import Handle
 
 INTRODUCTION = """\
-# Reference of the public names
+# API reference
 
 Generated from the docstrings by `tests/protocol/reference.py`; refresh it with
 `pytest tests/protocol --rewrite`.
@@ -30,9 +31,12 @@ Generated from the docstrings by `tests/protocol/reference.py`; refresh it with
 The guides show how these names work together: [transactions](transactions.md),
 [sagas](saga-functions.md), [long running actions](lra.md), [Kafka](kafka.md),
 [services](services.md) and [testing](testing.md). [Settings](settings.md) and
-[commands](commands.md) have pages of their own. `async def` marks what is awaited. Methods that
-only Syncpoint itself calls are left out.
+[commands](commands.md) have their own pages. `async def` marks functions whose result must be
+awaited. Methods that only Syncpoint itself calls are omitted.
 """
+
+SECTION = re.compile(r"^(Args|Attributes|Returns|Yields|Raises):\n((?: {4}.*\n?)+)", re.MULTILINE)
+"""A section of a Google-style docstring: its title and its indented body."""
 
 MODULES = (
     "syncpoint",
@@ -44,14 +48,14 @@ MODULES = (
 )
 
 RETURNED = {
-    "step": ("What `@sagas.step` makes", StepFunction, ("compensation",)),
-    "saga": ("What `@sagas.saga` makes", SagaFunction, ("start", "with_id", "detached")),
+    "step": ("What `@sagas.step` returns", StepFunction, ("compensation",)),
+    "saga": ("What `@sagas.saga` returns", SagaFunction, ("start", "with_id", "detached")),
     "handle": ("What `start()` returns", Handle, ("id", "result", "status", "cancel")),
 }
-"""Public by what returns them: a heading, the class, and what a program uses of it."""
+"""Classes that are public because the API returns them: heading, class and public members."""
 
 MADE_BY_SYNCPOINT = {"GlobalTransaction", "Lock", "Crash", "Fault"}
-"""Classes whose constructor no program calls."""
+"""Classes that applications never instantiate."""
 
 INTERNAL = {
     "Coordinator": {"engine", "options", "lock_times", "refuse_lock"},
@@ -73,7 +77,7 @@ INTERNAL = {
     "Transport": {"handle_async_request", "aclose"},
     "BlockingTransport": {"handle_request", "close"},
 }
-"""Without an underscore, since other modules of Syncpoint use them."""
+"""Internal members that have no leading underscore because other modules use them."""
 
 PORT = {
     name
@@ -82,77 +86,99 @@ PORT = {
     for name in vars(port)
     if not name.startswith("_") and name != "name"
 }
-"""What the coordinator calls of a participant."""
+"""The participant methods that only the coordinator calls."""
 
 
 def document() -> str:
-    """The whole text of the page, as it must be."""
+    """Return the text of the page."""
     parts = [INTRODUCTION]
     for name in MODULES:
         module = importlib.import_module(name)
-        parts.append(f"## `{name}`\n\n{inspect.getdoc(module)}\n")
-        parts += [_entry(each, getattr(module, each)) for each in _names(module)]
+        parts.append(f"## `{name}`\n\n{_doc(module)}\n")
+        parts += _entries(module)
         if name == "syncpoint":
-            parts += [_returned(*each) for each in RETURNED.values()]
+            parts += [_returned(*entry) for entry in RETURNED.values()]
     return "\n".join(parts)
 
 
 def _names(module: Any) -> list[str]:
-    # `syncpoint.testing` has all of `coordinator.testing`, and no `__all__` of its own.
-    public = [each for each in vars(module) if not each.startswith("_") and each != "annotations"]
+    # `syncpoint.testing` re-exports `coordinator.testing` and has no `__all__` of its own.
+    public = [name for name in vars(module) if not name.startswith("_") and name != "annotations"]
     return getattr(module, "__all__", public)
+
+
+def _entries(module: Any) -> Iterator[str]:
+    """Yield one entry per exported object, with its aliases listed under the heading."""
+    exported = {name: getattr(module, name) for name in _names(module)}
+    # Renamed exceptions keep their old `__name__`, because saga journals store it.
+    aliases = {
+        name: value.__qualname__
+        for name, value in exported.items()
+        if getattr(value, "__qualname__", name) != name
+        and exported.get(value.__qualname__) is value
+    }
+    for name, value in exported.items():
+        if name not in aliases:
+            names = ", ".join(f"`{alias}`" for alias in aliases if aliases[alias] == name)
+            note = f"Alias: {names}.\n\n" if names else ""
+            yield f"### {name}\n\n{note}{_entry(name, value)}"
 
 
 def _entry(name: str, value: Any) -> str:
     if isinstance(value, enum.EnumMeta):
-        members = ", ".join(f"`{each.name}`" for each in value)
-        return f"### {name}\n\n{_doc(value)}\n\nMembers: {members}.\n"
+        members = ", ".join(f"`{member.name}`" for member in value)
+        return f"{_doc(value)}\n\nMembers: {members}.\n"
     if isinstance(value, type):
-        return "\n".join([f"### {name}\n", _class(name, value)])
+        return _class(name, value)
     if inspect.isfunction(value):
-        return f"### {name}\n\n{_callable(name, value)}\n"
-    return f"### {name}\n\n{_constant_doc(name, value)}\n"
+        return f"{_callable(name, value)}\n"
+    return f"{_constant_doc(name, value)}\n"
 
 
 def _class(name: str, cls: type) -> str:
-    base = next(each for each in cls.__mro__[1:])
+    base = cls.__mro__[1]
     if issubclass(cls, BaseException):
-        told = [f"{each}: {kind}" for each, kind in _kept_arguments(cls)]
-        head = _code(f"class {name}({base.__name__})", *told)
+        fields = [f"{field}: {kind}" for field, kind in _kept_arguments(cls)]
+        head = _code(f"class {name}({base.__name__})", *fields)
     elif name in MADE_BY_SYNCPOINT:
         head = ""
     elif issubclass(cls, msgspec.Struct):
         head = _code(f"{name}(*, ...)")
     else:
         head = _code(_signature(name, cls))
-    items = [_attribute(*each) for each in _attributes(name, cls)]
+    attributes = _settings() if cls is Settings else _attributes(name, cls)
+    items = [_attribute(*attribute) for attribute in attributes]
     members = dict(_members(name, cls))
     return _laid_out([head, _doc(cls)], items, members)
 
 
 def _laid_out(head: list[str], items: list[str], members: dict[str, Any]) -> str:
-    """Attributes and properties as a list, then the methods."""
-    shown = {name: isinstance(value, property) for name, value in members.items()}
-    items = items + [_property(name, members[name]) for name in shown if shown[name]]
-    methods = [_method(name, members[name]) for name in shown if not shown[name]]
-    return "\n\n".join(part for part in (*head, "\n".join(items), *methods) if part) + "\n"
+    """Format attributes and properties as a list, followed by the methods."""
+    is_property = {name: isinstance(value, property) for name, value in members.items()}
+    items = items + [_property(name, members[name]) for name in is_property if is_property[name]]
+    methods = [_method(name, members[name]) for name in is_property if not is_property[name]]
+    # The label keeps the list apart from a preceding `Raises` list.
+    attributes = "\n".join(["**Attributes:**", "", *items]) if items else ""
+    if attributes and "**Attributes:**" in head[-1]:
+        attributes = attributes.replace("Attributes", "Other attributes", 1)
+    return "\n\n".join(part for part in (*head, attributes, *methods) if part) + "\n"
 
 
 def _returned(title: str, cls: type, names: tuple[str, ...]) -> str:
-    found = dict(inspect.getmembers_static(cls))
-    return _laid_out([f"### {title}"], [], {each: found[each] for each in names})
+    members = dict(inspect.getmembers_static(cls))
+    return _laid_out([f"### {title}"], [], {name: members[name] for name in names})
 
 
 def _members(name: str, cls: type) -> Iterator[tuple[str, Any]]:
-    """Public methods and properties, in the order in which they are written."""
+    """Yield the public methods and properties in source order."""
     hidden = INTERNAL.get(name, set())
     if hasattr(cls, "recover") and hasattr(cls, "prepare"):
         hidden = hidden | PORT
-    ours = [each for each in cls.__mro__ if each.__module__.startswith("syncpoint.")]
-    for each in () if issubclass(cls, BaseException) else ours:
-        for member, value in vars(each).items():
-            is_shown = not member.startswith("_") and member not in hidden
-            if is_shown and _is_method(value) and _doc(value):
+    ours = [base for base in cls.__mro__ if base.__module__.startswith("syncpoint.")]
+    for base in () if issubclass(cls, BaseException) else ours:
+        for member, value in vars(base).items():
+            is_public = not member.startswith("_") and member not in hidden
+            if is_public and _is_method(value) and _doc(value):
                 yield member, value
 
 
@@ -161,7 +187,9 @@ def _is_method(value: Any) -> bool:
 
 
 def _property(name: str, value: Any) -> str:
-    return _attribute(name, f": {inspect.signature(value.fget).return_annotation}", _doc(value))
+    # A property is one list item, so its sections are folded into the paragraph.
+    doc = _doc(value).replace("\n- ", " ")
+    return _attribute(name, f": {inspect.signature(value.fget).return_annotation}", doc)
 
 
 def _method(name: str, value: Any) -> str:
@@ -175,18 +203,18 @@ def _method(name: str, value: Any) -> str:
 def _callable(
     name: str, function: Any, *, is_method: bool = False, mark: tuple[str, ...] = ()
 ) -> str:
-    shown = _signature(name, function, is_method=is_method)
-    return f"{_code(*mark, shown)}\n\n{_doc(function)}"
+    signature = _signature(name, function, is_method=is_method)
+    return f"{_code(*mark, signature)}\n\n{_doc(function)}"
 
 
 # Signatures.
 
 
 def _signature(name: str, function: Any, *, is_method: bool = False) -> str:
-    """As `def` shows it, on one line or with a line for each parameter."""
+    """Format a signature on one line, or with one line per parameter if it is too long."""
     signature = inspect.signature(function)
     parameters = list(signature.parameters.values())[1 if is_method else 0 :]
-    shown = _shown(parameters)
+    formatted = _shown(parameters)
     returned = "" if isinstance(function, type) else str(signature.return_annotation)
     if hasattr(function, "__wrapped__"):  # by `contextmanager`
         returned = returned.replace("Iterator[", "ContextManager[")
@@ -195,26 +223,29 @@ def _signature(name: str, function: Any, *, is_method: bool = False) -> str:
     returned = awaited[1] if awaited else returned
     start = "" if isinstance(function, type) else "async def " if is_awaited else "def "
     end = f") -> {returned}" if returned else ")"
-    line = f"{start}{name}({', '.join(shown)}{end}"
+    line = f"{start}{name}({', '.join(formatted)}{end}"
     if len(line) <= 96:
         return line
-    return "\n".join([f"{start}{name}(", *(f"    {each}," for each in shown), end])
+    return "\n".join([f"{start}{name}(", *(f"    {parameter}," for parameter in formatted), end])
 
 
 def _shown(parameters: list[inspect.Parameter]) -> list[str]:
-    shown, is_named, is_placed = [], False, False
-    for each in parameters:
-        if is_placed and each.kind is not each.POSITIONAL_ONLY:
-            shown.append("/")
-        is_placed = each.kind is each.POSITIONAL_ONLY
-        if each.kind is each.KEYWORD_ONLY and not is_named:
-            shown.append("*")
-        is_named = is_named or each.kind in (each.KEYWORD_ONLY, each.VAR_POSITIONAL)
-        star = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
-        kind = str(each.annotation).replace("config.", "")
-        default = "" if each.default is each.empty else f" = {_value(each.default)}"
-        shown.append(f"{star}{each.name}: {kind}{default}")
-    return [*shown, "/"] if is_placed else shown
+    formatted, is_keyword_only, is_positional_only = [], False, False
+    for parameter in parameters:
+        if is_positional_only and parameter.kind is not parameter.POSITIONAL_ONLY:
+            formatted.append("/")
+        is_positional_only = parameter.kind is parameter.POSITIONAL_ONLY
+        if parameter.kind is parameter.KEYWORD_ONLY and not is_keyword_only:
+            formatted.append("*")
+        is_keyword_only = is_keyword_only or parameter.kind in (
+            parameter.KEYWORD_ONLY,
+            parameter.VAR_POSITIONAL,
+        )
+        star = {parameter.VAR_POSITIONAL: "*", parameter.VAR_KEYWORD: "**"}.get(parameter.kind, "")
+        kind = str(parameter.annotation).replace("config.", "")
+        default = "" if parameter.default is parameter.empty else f" = {_value(parameter.default)}"
+        formatted.append(f"{star}{parameter.name}: {kind}{default}")
+    return [*formatted, "/"] if is_positional_only else formatted
 
 
 def _value(value: Any) -> str:
@@ -234,7 +265,17 @@ def _value(value: Any) -> str:
 
 
 def _doc(value: Any) -> str:
-    return inspect.getdoc(value) or ""
+    return SECTION.sub(_format_section, inspect.getdoc(value) or "").rstrip()
+
+
+def _format_section(section: re.Match[str]) -> str:
+    """Convert a docstring section to Markdown, which would otherwise join its lines."""
+    title, body = section[1], textwrap.dedent(section[2]).strip()
+    if title in ("Returns", "Yields"):
+        return _wrap(f"**{title}:** {body}", indent="") + "\n"
+    items = (item.partition(":") for item in re.split(r"\n(?=\S)", body))
+    lines = [_attribute(name, "", text) for name, _, text in items]
+    return "\n".join([f"**{title}:**", "", *lines, ""])
 
 
 def _code(*lines: str) -> str:
@@ -242,34 +283,50 @@ def _code(*lines: str) -> str:
 
 
 def _attribute(name: str, kind: str, doc: str) -> str:
-    """An item of a list."""
-    text = f"- `{name}{kind}`: {' '.join(doc.split())}"
+    """Format a name and its description as a list item."""
+    return _wrap(f"- `{name}{kind}`: {doc}", indent="  ")
+
+
+def _wrap(text: str, indent: str) -> str:
     return textwrap.fill(
-        text, 100, subsequent_indent="  ", break_on_hyphens=False, break_long_words=False
+        " ".join(text.split()),
+        100,
+        subsequent_indent=indent,
+        break_on_hyphens=False,
+        break_long_words=False,
     )
 
 
 def _attributes(name: str, cls: type) -> Iterator[tuple[str, str, str]]:
-    """Attributes with a text behind them, of the class and of its instances."""
+    """Yield the class and instance attributes that have a docstring."""
     tree = ast.parse(textwrap.dedent(inspect.getsource(cls))).body[0]
     assert isinstance(tree, ast.ClassDef)
     constructors = [
-        each for each in tree.body if isinstance(each, ast.FunctionDef) and each.name == "__init__"
+        node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name == "__init__"
     ]
-    for body in (tree.body, *(each.body for each in constructors)):
+    for body in (tree.body, *(node.body for node in constructors)):
         for target, kind, doc in _documented(body):
             if not target.startswith("_") and target not in INTERNAL.get(name, set()):
                 yield target, kind, doc
 
 
+def _settings() -> Iterator[tuple[str, str, str]]:
+    """Yield each setting once, under its standard name and with its effective default."""
+    for name, _, doc in _attributes("Settings", Settings):
+        if name not in FORMER_SETTING_NAMES.values():
+            alias = FORMER_SETTING_NAMES.get(name)
+            text = f"{doc} Alias: `{alias}`." if alias else doc
+            yield name, f" = {_value(getattr(Settings(), name))}", text
+
+
 def _documented(body: list[ast.stmt]) -> Iterator[tuple[str, str, str]]:
-    """The name, the default, and the text of each assignment that has one."""
-    for each, after in pairwise(body):
-        match each, after:
+    """Yield the name, default and docstring of each documented assignment."""
+    for statement, after in pairwise(body):
+        match statement, after:
             case (
                 ast.AnnAssign(target=ast.Name(id=name), value=ast.expr() as value),
                 ast.Expr(ast.Constant(str(doc))),
-            ) if not name.startswith("_"):
+            ) if not name.startswith("_") and not isinstance(value, ast.Name):
                 yield name, f" = {_value(ast.literal_eval(value))}", doc
             case (
                 ast.Assign(targets=[ast.Name(id=name) | ast.Attribute(attr=name)])
@@ -280,19 +337,21 @@ def _documented(body: list[ast.stmt]) -> Iterator[tuple[str, str, str]]:
 
 
 def _kept_arguments(cls: type) -> Iterator[tuple[str, str]]:
-    """The arguments of an exception that it keeps under the same name, with their types."""
+    """Yield the name and type of each exception argument that is stored as an attribute."""
     if "__init__" in vars(cls):
-        kept = re.findall(r"self\.(\w+) = \1\n", inspect.getsource(cls))
-        for each in inspect.signature(cls).parameters.values():
-            if each.name in kept:
-                yield each.name, str(each.annotation)
+        stored = re.findall(r"self\.(\w+) = \1\n", inspect.getsource(cls))
+        for parameter in inspect.signature(cls).parameters.values():
+            if parameter.name in stored:
+                yield parameter.name, str(parameter.annotation)
 
 
 def _constant_doc(name: str, value: Any) -> str:
-    for module in [each for key, each in sorted(sys.modules.items()) if key[:10] == "syncpoint."]:
+    for module in [
+        loaded for key, loaded in sorted(sys.modules.items()) if key[:10] == "syncpoint."
+    ]:
         if vars(module).get(name) is value and name in (texts := _module_texts(module)):
             return texts[name]
-    raise LookupError(f"{name} has no text behind it")
+    raise LookupError(f"{name} has no docstring")
 
 
 @cache

@@ -1,29 +1,29 @@
-"""The small language of the transcripts in `testdata/sagas`, and the runner that plays them.
+"""The command language of the transcripts in `testdata/sagas`, and their runner.
 
-As in `tests.protocol.script`: a command stands behind `>`, the core's answer indented below, and
-all else is prose. The word before `>` says whose step it is: each owner has a core of its own, and
-they share one journal, in which `ada>` writes too, who is a person.
+As in `tests.protocol.script`, a command follows `>`, the response is indented below it, and other
+lines are prose. The word before `>` names the actor. Each owner has its own state machine, and all
+share one journal, to which the operator `ada` also writes.
 
-    open [SECONDS]                  take the saga up, behind all entries that stand; its timeout
-    asks STEP[/KIND...] ...         the function's turn; nothing for one that only waits. KIND:
+    open [SECONDS]                  load the saga from its journal; SECONDS is its timeout
+    asks STEP[/KIND...] ...         an activation; no STEP if the function only waits. KIND:
                                     barrier transactional compensatable pivot retriable harmless
                                     parks-after-2 twice
-    sleeps NAME SECONDS             its turn, too; so are the following three
+    sleeps NAME SECONDS             also an activation, as are the next four
     awaits NAME EVENT
     abandons NAME ...
     returns VALUE
     raises ERROR
-    writes                          the append stands, and the answer is lost
-    stands                          the append stands, or what stood in its place is read
-    finds                           read the next entry, though nothing is being appended
+    writes                          the append succeeds, but its response is lost
+    stands                          the append succeeds, or the conflicting entry is read
+    finds                           read the next entry, with no append in progress
     answer [undo] STEP returns VALUE | raises ERROR [outage|final] | declares ERROR
     answer [undo] STEP stops
     closed [undo] STEP VALUE|never
     child STEP ID starts | starts with step | ends
     due NAME
     gone
-    cancel REASON | resume REASON | skip STEP REASON      of a person
-    send EVENT KEY VALUE                                  of anybody
+    cancel REASON | resume REASON | skip STEP REASON      by an operator
+    send EVENT KEY VALUE                                  by any client
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ FLAGS = ("compensatable", "pivot", "retriable", "harmless")
 
 
 class SagaScript:
-    """Plays one transcript: `play` returns it with the answers the core gives today."""
+    """Runs one transcript. `play` returns it with the state machine's current responses."""
 
     def __init__(self) -> None:
         self._journal: list[JournalEntry] = []
@@ -128,7 +128,7 @@ class SagaScript:
         return [str(saga.phase), *map(tell, actions)]
 
     def _write(self, who: str) -> EntryRecorded:
-        """What stands where this owner appends, which is his entry if he comes first."""
+        """Return the entry at this owner's append position: its own, unless another came first."""
         append = self._appends[who]
         if append.number == len(self._journal):
             events = self._sagas[who].journal_state.assign_attempt_ids(append.events, self._draw)
@@ -208,7 +208,7 @@ def _said(who: str, verb: str, rest: list[str]) -> JournalEvent:
 def _turn(verb: str, rest: list[str]) -> tuple[tuple[SagaCommand, ...], FunctionOutcome | None]:
     match verb, rest:
         case "asks", steps:
-            return tuple(_asked(each) for each in steps if each != "nothing"), None
+            return tuple(_asked(item) for item in steps if item != "nothing"), None
         case "sleeps", [name, seconds]:
             return (TimerCommand(StepId(name), float(seconds)),), None
         case "awaits", [key, name]:

@@ -1,14 +1,13 @@
-"""The small language of the transcripts in `testdata`, and the runner that plays them.
+"""The command language of the transcripts in `testdata`, and their runner.
 
-A transcript is prose, commands and what the core answered. A command stands behind `>`, its answer
-indented below; all other lines are prose and are kept. Where several coordinators meet, the word
-before `>` says whose step it is:
+A command follows `>`, and the state machine's response is indented below it. All other lines are
+prose and are preserved. With several coordinators, the word before `>` names the actor:
 
     recovery> stands abort
         rolling back, aborted
         Rollback accounts
 
-The commands, one for each event; brackets mark what may be left out:
+There is one command per event; brackets mark optional parts:
 
     begin [handed] [claiming KEY]
     recover [NAME ...]
@@ -24,7 +23,7 @@ The commands, one for each event; brackets mark what may be left out:
     stands delegated [NAME ...] to NAME [answered commit|abort] [ended NAME ...]
     refused
     held KEY
-    started SAGA                             by somebody else, who has the id
+    started SAGA                             another transaction has taken the saga id
     lost LOCK
     full
     answer commit|abort [REASON]
@@ -72,7 +71,7 @@ _INDENT = "    "
 
 
 class Script:
-    """Plays one transcript: `play` returns it with the answers the core gives today."""
+    """Runs one transcript. `play` returns it with the state machine's current responses."""
 
     def __init__(self) -> None:
         self._transactions: dict[str, TransactionStateMachine] = {}
@@ -109,7 +108,7 @@ class Script:
     def _begin(self, verb: str, rest: list[str]) -> TransactionStateMachine:
         if verb == "recover":
             found = [branch(name) for name in rest]
-            self._names |= {each.id: each.participant for each in found}
+            self._names |= {item.id: item.participant for item in found}
             return TransactionStateMachine.in_doubt(ID, found)
         claims: tuple[Claim, ...] = ()
         if "claiming" in rest:
@@ -184,7 +183,7 @@ class Script:
             else:
                 parts[part].append(word)
         named = tuple(branch(name) for name in parts["named"])
-        self._names |= {each.id: each.participant for each in named}
+        self._names |= {item.id: item.participant for item in named}
         last = branch(parts["to"][0]) if parts["to"] else None
         answer = Verdict(parts["answered"][0]) if parts["answered"] else None
         ended = frozenset(branch(name).id for name in parts["ended"])

@@ -1,4 +1,4 @@
-"""Writes `docs/protocol.md` from the table `RULES`: the document cannot say anything else."""
+"""Generate `docs/protocol.md` from the `RULES` table, so that the page always matches the code."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from tests.protocol.explore import Step, steps
 INTRODUCTION = """\
 # The protocol
 
-How one transaction is decided: every phase, and the events and actions that lead on from it. The
-[glossary](glossary.md) explains the words, the [design](design.md#3-the-protocol-core) gives the
-reasons, and `tests/protocol/testdata` tells the same as stories.
+The phases of a transaction, and the events and actions that lead from one to the next. The
+[glossary](glossary.md) defines the terms, the [design](design.md#3-the-protocol-core) gives the
+reasons, and `tests/protocol/testdata` has example transcripts.
 
-`Transaction.step(event)` looks the pair of phase and event up in one table, changes the phase, and
-returns the actions that are now to be performed. The answer to an action is the next event. A pair
-that is absent below is refused with `ProtocolError` and changes nothing.
+`TransactionStateMachine.step(event)` looks up the pair of phase and event in one table, changes the
+phase, and returns the actions to perform. The result of an action is the next event. A pair that is
+not listed below raises `ProtocolError` and changes nothing.
 
-Four things to read off it:
+The table shows four properties:
 
-* `Commit` leaves only after `Decided` or `Resolved`: the log has answered. The one exception is a
-  transaction that wrote nothing and whose id is private.
+* `Commit` is issued only after `Decided` or `Resolved`, that is, after the log has responded. The
+  only exception is a transaction that wrote nothing and whose id is private.
 * While a commit is proposed, an `AbortRequested` yields at most another `Decide`.
-* Recovery enters at `in doubt` with `AbortRequested`, and takes the same way from there.
-* `ended` may be left again: a vote that comes after its rollback reopens it for one more rollback.
+* Recovery enters at `in doubt` with `AbortRequested`, and follows the same rules from there.
+* `ended` is not final: a vote that arrives after its rollback reopens it for one more rollback.
 
 This page is generated from `RULES` in `coordinator/protocol.py`. `pytest tests/protocol --rewrite`
 refreshes it.
@@ -34,16 +34,16 @@ refreshes it.
 
 
 def document() -> str:
-    """The whole text of the document, as it must be."""
+    """Return the text of the page."""
     return "\n".join([INTRODUCTION, _diagram(), _table()])
 
 
 def _transitions() -> dict[tuple[Phase, Phase], set[str]]:
-    found: dict[tuple[Phase, Phase], set[str]] = defaultdict(set)
+    transitions: dict[tuple[Phase, Phase], set[str]] = defaultdict(set)
     for step in steps():
         if step.actions is not None and step.before.phase is not step.after.phase:
-            found[step.before.phase, step.after.phase].add(type(step.event).__name__)
-    return found
+            transitions[step.before.phase, step.after.phase].add(type(step.event).__name__)
+    return transitions
 
 
 def _diagram() -> str:

@@ -1,4 +1,4 @@
-"""Each test pins a sentence of the design of the core; the docstring is the sentence."""
+"""Design rules of the transaction state machine. Each test's docstring states one rule."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_an_abort_while_a_commit_is_proposed() -> None:
 
 
 def test_an_abort_is_proposed_once() -> None:
-    """Decide means: propose until the log answers. A second wish adds nothing to the first."""
+    """Decide means: propose until the log responds. A second abort request adds nothing."""
     transaction = proposed(A)
     steps(transaction, AbortRequested("first"))
     assert transaction.step(AbortRequested("second")) == []
@@ -60,19 +60,19 @@ def test_an_abort_is_proposed_once() -> None:
 
 
 def test_delegated_is_a_value_of_the_register() -> None:
-    """The last resource is a third value of the register, never a note beside it."""
+    """Delegation is a third value of the register, not separate metadata."""
     transaction = preparing(A, K)
     steps(transaction, Voted(K.id, PREPARED))
     assert transaction.step(Voted(A.id, PREPARED)) == [Decide(delegated(A))]
 
 
 def test_delegated_stands_before_the_last_resource_is_asked() -> None:
-    """Delegated stands before EndTxn(commit) is sent."""
+    """The delegation is recorded before EndTxn(commit) is sent."""
     assert proposed(A, K).step(Decided(delegated(A))) == [AskLastResource(K, commit=True)]
 
 
 def test_the_answer_stands_before_others_are_touched() -> None:
-    """The answer is written beside the record before any other branch is touched."""
+    """The last resource's result is recorded before any other branch is completed."""
     transaction = proposed(A, K)
     steps(transaction, Decided(delegated(A)))
     assert transaction.step(ResourceDecided(Verdict.COMMIT)) == [RecordAnswer(Verdict.COMMIT)]
@@ -80,21 +80,21 @@ def test_the_answer_stands_before_others_are_touched() -> None:
 
 
 def test_the_answer_that_stands_counts() -> None:
-    """The first answer stands: everybody obeys what the log returns, not what they heard."""
+    """The first recorded result wins: coordinators apply it, not the response they received."""
     transaction = proposed(A, K)
     steps(transaction, Decided(delegated(A)), ResourceDecided(Verdict.ABORT))
     assert transaction.step(Resolved(Verdict.COMMIT)) == [Commit(A)]
 
 
 def test_a_stranger_asks_the_last_resource_for_abort() -> None:
-    """Once delegated stands everybody asks; only who proposed it asks for commit."""
+    """After a delegation, only its proposer asks the last resource to commit."""
     recovery = TransactionStateMachine.in_doubt(ID, [A])
     steps(recovery, AbortRequested())
     assert recovery.step(Decided(delegated(A))) == [AskLastResource(K, commit=False)]
 
 
 def test_a_last_resource_that_answered_is_not_rolled_back() -> None:
-    """Where the answer would be erased, an id is not ended again: it has ended by its answer."""
+    """A last resource with a result is not completed again, which could erase that result."""
     transaction = proposed(A, K)
     steps(
         transaction, Decided(delegated(A)), ResourceDecided(Verdict.ABORT, "fenced", retryable=True)
@@ -104,7 +104,7 @@ def test_a_last_resource_that_answered_is_not_rolled_back() -> None:
 
 
 def test_a_late_vote_of_the_last_resource_changes_nothing() -> None:
-    """What may commit is never touched: the last resource's own commit was the decision."""
+    """A last resource that may commit is not touched, since its commit is the decision."""
     transaction = preparing(A, K, handed=True)
     steps(transaction, Voted(A.id, PREPARED), AbortRequested(), Decided(delegated(A)))
     steps(transaction, ResourceDecided(Verdict.COMMIT), Resolved(Verdict.COMMIT))
@@ -120,7 +120,7 @@ def test_a_read_only_branch_ends_after_the_decision() -> None:
 
 
 def test_one_phase() -> None:
-    """One phase for a single local branch that is not prepared, when the id never left."""
+    """A single unprepared local branch commits in one phase if the id is private."""
     transaction = TransactionStateMachine(ID)
     steps(transaction, Enlisted(A, one_phase=True))
     assert transaction.step(CommitRequested()) == [CommitOnePhase(A)]
@@ -219,7 +219,7 @@ def test_a_commit_covers_exactly_what_it_names() -> None:
 
 
 def test_the_record_carries_what_a_stranger_needs() -> None:
-    """A commit names its branches with what each needs to be finished by a stranger."""
+    """A commit record lists its branches with the tokens that another process needs."""
     transaction = preparing(A)
     with_token = Branch(A.xid, A.participant, b"xid8 7711")
     vote = Vote(VoteKind.PREPARED, token=b"xid8 7711")

@@ -1,4 +1,4 @@
-"""Each test pins a sentence of the design on what the log says; the docstring is the sentence."""
+"""Design rules for handling the log's responses. Each test's docstring states one rule."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ KEY = Claim("key", "order-7")
 
 
 def test_absent_is_not_permission() -> None:
-    """Recovery must record abort, then obey whatever stands."""
+    """Recovery must propose abort, then apply the recorded decision."""
     recovery = TransactionStateMachine.in_doubt(ID, [A])
     with pytest.raises(ProtocolError):
         recovery.step(Finished(A.id))
@@ -62,7 +62,7 @@ def test_absent_is_not_permission() -> None:
 
 
 def test_refused_is_not_abort() -> None:
-    """Everybody else says unknown and touches nothing."""
+    """A coordinator that may have committed reports unknown and touches no branch."""
     for transaction in (proposed(A), TransactionStateMachine.in_doubt(ID, [A])):
         steps(transaction, AbortRequested())
         assert transaction.step(ProposalRejected()) == []
@@ -70,7 +70,7 @@ def test_refused_is_not_abort() -> None:
 
 
 def test_handed_votes_make_refused_unknown() -> None:
-    """Only who never proposed commit and never handed the votes on says aborted."""
+    """Only a coordinator that neither proposed commit nor handed on the votes reports aborted."""
     transaction = preparing(A, handed=True)
     assert transaction.step(AbortRequested()) == [Decide(ABORT)]
     assert transaction.step(ProposalRejected()) == []
@@ -78,7 +78,7 @@ def test_handed_votes_make_refused_unknown() -> None:
 
 
 def test_an_own_session_that_only_read_ends_also_when_unknown() -> None:
-    """What may be prepared is left alone; what wrote nothing has no reason to stay open."""
+    """A branch that may be prepared is left alone; a read-only one need not stay open."""
     transaction = preparing(A, B)
     steps(transaction, Voted(A.id, PREPARED), Voted(B.id, READ_ONLY))
     assert transaction.step(ProposalRejected()) == [Rollback(B)]
@@ -88,14 +88,14 @@ def test_an_own_session_that_only_read_ends_also_when_unknown() -> None:
 
 
 def test_an_unknown_outcome_touches_nothing_of_handed_branches() -> None:
-    """Everybody else says unknown and touches nothing: another daemon may be committing them."""
+    """Handed branches are left alone, since another daemon may be committing them."""
     transaction = TransactionStateMachine(ID, votes_shared=True)
     steps(transaction, Enlisted(A, PREPARED), Enlisted(B, READ_ONLY), CommitRequested())
     assert transaction.step(ProposalRejected()) == []
 
 
 def test_an_unknown_outcome_touches_nothing_that_recovery_found() -> None:
-    """Who recovers has prepared nothing itself: somebody else may be committing it."""
+    """Recovery did not prepare the branches, so another process may be committing them."""
     transaction = TransactionStateMachine.in_doubt(ID, [A])
     steps(transaction, AbortRequested(), Voted(A.id, READ_ONLY))
     assert transaction.step(ProposalRejected()) == []
@@ -109,7 +109,7 @@ def test_an_abort_needs_no_record() -> None:
 
 
 def test_an_unrecorded_abort_is_not_followed_by_a_commit() -> None:
-    """Nobody can commit then, so a commit that stands nevertheless is a bug and is refused."""
+    """No process can commit after such an abort, so a recorded commit is a bug."""
     for standing in (commit(A), delegated(A)):
         transaction = preparing(A)
         steps(transaction, AbortRequested())
@@ -118,14 +118,14 @@ def test_an_unrecorded_abort_is_not_followed_by_a_commit() -> None:
 
 
 def test_an_abort_under_a_key_is_recorded() -> None:
-    """The next attempt starts only when the former's abort stands recorded."""
+    """The next attempt starts only after the previous attempt's abort is recorded."""
     transaction = TransactionStateMachine(ID, claims=(KEY,))
     steps(transaction, Enlisted(A))
     assert Decide(ABORT) in transaction.step(AbortRequested())
 
 
 def test_a_claim_that_stands_refuses_the_commit() -> None:
-    """A proposal is refused when a claim stands; it is not thereby aborted."""
+    """A claim conflict rejects the proposal, but does not by itself abort the transaction."""
     transaction = TransactionStateMachine(ID, claims=(KEY,))
     assert steps(transaction, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED)) == [
         Decide(commit(A), (KEY,))
@@ -135,7 +135,7 @@ def test_a_claim_that_stands_refuses_the_commit() -> None:
 
 
 def test_ones_own_claim_is_not_somebody_elses() -> None:
-    """A claim that names us says that we committed: abort is not proposed on top of that."""
+    """A claim that names this transaction means it committed, so abort is not proposed."""
     transaction = TransactionStateMachine(ID, claims=(KEY,))
     steps(transaction, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED))
     with pytest.raises(ProtocolError):
@@ -149,7 +149,7 @@ def test_an_attachment_is_decided_with_the_outcome() -> None:
     assert transaction.step(Voted(A.id, PREPARED)) == [Decide(commit(A), (), b"result")]
 
 
-# How branches end, and what the caller is told.
+# Branch outcomes, and the outcome reported to the caller.
 
 
 def test_a_prepare_that_lands_after_its_rollback() -> None:
@@ -163,7 +163,7 @@ def test_a_prepare_that_lands_after_its_rollback() -> None:
 
 
 def test_the_end_waits_for_the_second_rollback() -> None:
-    """Ended means that nothing is left: the answer to a rollback that came too early is not it."""
+    """The response to a rollback that overtook its PREPARE does not end the transaction."""
     transaction = preparing(A)
     steps(transaction, AbortRequested(), Voted(A.id, PREPARED))
     phases = []
@@ -189,7 +189,7 @@ def test_only_named_branches_are_marked() -> None:
 
 
 def test_a_heuristic_ending_never_counts_as_acknowledged() -> None:
-    """What cannot end safely is shown to a person with the evidence."""
+    """A branch that cannot complete safely is reported to an operator with the evidence."""
     transaction = proposed(A)
     steps(transaction, Decided(commit(A)))
     ending = BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "pg_xact_status says aborted")
@@ -199,7 +199,7 @@ def test_a_heuristic_ending_never_counts_as_acknowledged() -> None:
 
 
 def test_an_aborted_transaction_has_a_reason() -> None:
-    """Errors say what to do next: an abort by somebody else says so, and may be run again."""
+    """An abort by another process is reported as such, and is retryable."""
     transaction = proposed(A)
     steps(transaction, Decided(ABORT))
     assert transaction.reason
@@ -207,7 +207,7 @@ def test_an_aborted_transaction_has_a_reason() -> None:
 
 
 def test_a_commit_has_no_reason_to_give() -> None:
-    """An abort that was wanted and came too late leaves nothing behind in a commit."""
+    """An abort request that came too late leaves no reason on a committed transaction."""
     transaction = proposed(A)
     steps(transaction, AbortRequested("the deadline", retryable=True), Decided(commit(A)))
     assert (transaction.reason, transaction.retryable) == ("", False)
@@ -215,7 +215,7 @@ def test_a_commit_has_no_reason_to_give() -> None:
 
 @pytest.mark.parametrize("verdict_of", [ResourceDecided, Resolved])
 def test_a_last_resource_answers_commit_or_abort(verdict_of: type) -> None:
-    """The register holds one of three values, an answer one of two."""
+    """The register holds one of three values; a last resource's result is one of two."""
     transaction = proposed(A, K)
     steps(transaction, Decided(delegated(A)))
     if verdict_of is Resolved:
@@ -225,7 +225,7 @@ def test_a_last_resource_answers_commit_or_abort(verdict_of: type) -> None:
 
 
 def test_an_answer_beside_the_record_is_taken_at_once() -> None:
-    """Any replica may drive any transaction: what another one has resolved need not be asked."""
+    """A result that another replica recorded is used without asking the last resource again."""
     transaction = proposed(A, K)
     steps(transaction, AbortRequested(), Decided(delegated(A)))
     assert transaction.step(Decided(delegated(A), answer=Verdict.COMMIT)) == [Commit(A)]
@@ -233,7 +233,7 @@ def test_an_answer_beside_the_record_is_taken_at_once() -> None:
 
 
 def test_an_answer_that_contradicts_the_outcome_is_refused() -> None:
-    """I3: the register changes once, and its answer once."""
+    """I3: the register and the last resource's result are each written once."""
     transaction = proposed(A, K)
     steps(
         transaction,

@@ -132,7 +132,7 @@ def test_several_leaders_are_safe() -> None:
 
 
 def test_a_new_leader_proposes_abort() -> None:
-    """A leader that does not know what was chosen proposes aborted, and learns what stands."""
+    """A leader that does not know what was chosen proposes abort, and learns the decision."""
     recovery = TransactionStateMachine.in_doubt(ID, [A])
     assert recovery.step(AbortRequested()) == [Decide(ABORT)]
     assert recovery.outcome is None

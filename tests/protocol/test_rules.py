@@ -1,7 +1,7 @@
-"""The table as a whole: total by absence, without dead rules, and safe from every state.
+"""Properties of the whole rule table: unlisted pairs are rejected, and every rule is reachable.
 
-What must hold here holds in every state that `explore` has reached, by events that make sense and
-by events that do not: whatever the ports do.
+The safety properties are checked in every state that `explore` reaches, with valid and invalid
+events, so they hold however the log and the participants behave.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ EVENT_TYPES = get_args(Event)
 
 
 def failing(wrong: Iterator[Step]) -> str:
-    """The first steps that break a rule, for a message that can be read."""
+    """Return the first steps that violate a property, for a readable failure message."""
     return "\n".join(str(step) for step, _ in zip(wrong, range(5), strict=False))
 
 
@@ -94,7 +94,7 @@ def test_a_decided_outcome_never_changes() -> None:
 
 
 def _permits_commit(step: Step) -> bool:
-    """True where the event says that a commit stands, or nobody needs a record of it."""
+    """Return whether the event reports a recorded commit, or the commit needs no record."""
     match step.event:
         case Decided(decision, _, answer):
             return Verdict.COMMIT in (decision.verdict, answer)

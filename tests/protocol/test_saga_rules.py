@@ -1,4 +1,4 @@
-"""The table of sagas as a whole: total by absence, and a refused event changes nothing."""
+"""Properties of the saga rule table: an unlisted pair is rejected and changes nothing."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ EVENTS: tuple[SagaInput, ...] = (
 
 
 def _sagas() -> dict[SagaPhase, SagaStateMachine]:
-    """One saga in each phase, as the stories leave them."""
+    """Return one saga in each phase, as the transcripts leave them."""
     found: dict[SagaPhase, SagaStateMachine] = {}
 
     class Collecting(SagaScript):
@@ -69,13 +69,13 @@ def _sagas() -> dict[SagaPhase, SagaStateMachine]:
 
 
 def _state(value: Any) -> Any:
-    """All that a saga holds, as text."""
+    """Return a saga's whole state as text."""
     if isinstance(value, msgspec.Struct):
         return repr(value)
     if isinstance(value, dict):
-        return {str(key): _state(each) for key, each in value.items()}
+        return {str(key): _state(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set) or type(value).__name__ == "deque":
-        return [_state(each) for each in value]
+        return [_state(item) for item in value]
     held = getattr(value, "__dict__", None) or {
         name: getattr(value, name) for name in getattr(type(value), "__slots__", ())
     }

@@ -1,8 +1,7 @@
-"""Plays every story of sagas in `testdata/sagas` and compares it with what was recorded.
+"""Run every transcript in `testdata/sagas` and compare the output with the recorded one.
 
-After a change of the core, `pytest tests/protocol --rewrite` writes the new answers. Some rules
-cost nothing but time or a person's patience when they are left out, which no simulated world
-notices: the stories do.
+`pytest tests/protocol --rewrite` records the current output. Breaking some rules only costs time or
+an operator's effort, which the simulation cannot detect but the transcripts do.
 """
 
 from __future__ import annotations
@@ -28,17 +27,17 @@ def test_story(story: Path, rewrite: bool) -> None:
     if rewrite:
         story.write_text(played, "utf-8")
         return
-    assert played == recorded, f"{story.name} no longer tells what the core does (see --rewrite)"
+    assert played == recorded, f"{story.name} differs from the current output (see --rewrite)"
     assert recorded.startswith("# ")
 
 
 def _counts_always(self: Any, event: Any) -> None:
     _failed(self, event)
-    self.work(event.step, event.operation).counted_failures += not event.counts
+    self.touch_operation(event.step, event.operation).counted_failures += not event.counts
 
 
 def _waits_for_all(self: Any) -> Any:
-    return [] if any(step.is_parked for step in self.left()) else _compensable(self)
+    return [] if any(step.is_parked for step in self.steps_to_undo()) else _compensable(self)
 
 
 _failed, _compensable = SagaJournalState._apply_failure, SagaJournalState.take_compensable
@@ -52,17 +51,17 @@ BUGS = {
     "outage": Bug(
         "outage-counts",
         "an outage uses up no attempt",
-        ((SagaJournalState, "_failed", _counts_always),),
+        ((SagaJournalState, "_apply_failure", _counts_always),),
     ),
     "parked_compensation": Bug(
         "parked-holds-all",
         "a parked compensation holds up only what it depends on",
-        ((SagaJournalState, "compensable", _waits_for_all),),
+        ((SagaJournalState, "take_compensable", _waits_for_all),),
     ),
     "held_back": Bug(
         "retriable-given-up",
         "a retriable step holds a cancellation back",
-        ((protocol, "holds_cancellation_back", lambda course, step: False),),
+        ((protocol, "defers_cancellation", lambda course, step: False),),
     ),
 }
 

@@ -1,7 +1,7 @@
-"""Plays every story in `testdata` and compares it with what was recorded.
+"""Run every transcript in `testdata` and compare the output with the recorded one.
 
-After a change of the core, `pytest tests/protocol --rewrite` writes the new answers; read the
-difference like a story, and commit only changes that you understand.
+`pytest tests/protocol --rewrite` records the current output. Review the diff, and commit only
+changes that you understand.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def test_story(story: Path, rewrite: bool) -> None:
     if rewrite:
         story.write_text(played, "utf-8")
         return
-    assert played == recorded, f"{story.name} no longer tells what the core does (see --rewrite)"
+    assert played == recorded, f"{story.name} differs from the current output (see --rewrite)"
 
 
 def test_each_story_has_a_title() -> None:

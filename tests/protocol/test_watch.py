@@ -1,4 +1,4 @@
-"""Each test pins a sentence about what a sweep acts on, and when."""
+"""Rules for which branches a sweep recovers, and when."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ def judged(
     left: float | None = None,
     record: DecisionRecord | None = None,
 ) -> list[TransactionId]:
-    """One round that sees branch A; `beats` None: its member is dead. What is then driven."""
+    """Run one round that observes branch A, and return the branches to recover.
+
+    `beats` is None if the branch's member is dead.
+    """
     flights = [] if left is None else [InFlightTransaction(ID, left, "preparing")]
     alive: dict[MemberId, Heartbeat] = {}
     if beats is not None:
@@ -38,7 +41,7 @@ def judged(
 
 
 def test_it_acts_on_what_it_saw_twice() -> None:
-    """It acts on what it saw twice, even where nothing speaks for waiting."""
+    """A branch must be observed twice, even if there is no other reason to wait."""
     watch = InDoubtTracker(0.0)
     assert judged(watch, 0.0) == []
     assert judged(watch, 0.1) == [ID]
@@ -52,12 +55,12 @@ def test_what_was_gone_in_between_was_not_seen_twice() -> None:
 
 
 def test_what_a_dead_member_left_is_acted_on_at_once() -> None:
-    """A dead member is acted on at once."""
+    """A dead member's branch is recovered without waiting for its deadline."""
     assert judged(InDoubtTracker(TIMEOUT_MAX), 0.0, beats=None) == [ID]
 
 
 def test_a_standing_record_is_acted_on_at_once() -> None:
-    """A standing record is acted on at once: at the second sight, however long its member may."""
+    """A recorded decision is applied at the second observation, whatever the deadline."""
     for record in (DecisionRecord(ID, commit(A)), DecisionRecord(ID, ABORT)):
         watch = InDoubtTracker(TIMEOUT_MAX)
         assert judged(watch, 0.0, left=5.0, record=record) == []
@@ -65,7 +68,7 @@ def test_a_standing_record_is_acted_on_at_once() -> None:
 
 
 def test_it_is_live_until_its_deadline_by_the_own_clock_from_first_sight() -> None:
-    """Within its deadline by the sweeper's own monotonic clock from its first sight."""
+    """The deadline runs on the sweeper's monotonic clock, from the first observation."""
     watch = InDoubtTracker(TIMEOUT_MAX)
     assert judged(watch, 100.0, left=5.0) == []
     assert judged(watch, 104.9, left=5.0) == []  # whatever the member says now
@@ -80,7 +83,7 @@ def test_what_is_never_published_is_live_for_the_longest_deadline() -> None:
 
 
 def test_three_beats_without_it_say_that_its_member_has_ended_it() -> None:
-    """A member that beats and no longer lists a transaction has ended it."""
+    """A member whose heartbeats no longer list a transaction has ended it."""
     watch = InDoubtTracker(TIMEOUT_MAX)
     assert judged(watch, 0.0, beats=4) == []
     assert judged(watch, 0.2, beats=6) == []
@@ -95,7 +98,7 @@ def test_what_this_process_drives_is_left_alone() -> None:
 
 
 def test_a_copy_of_a_database_has_the_branch_as_well() -> None:
-    """The same branch in two places is driven in one of them at a time."""
+    """A branch that exists in two databases is recovered in one of them at a time."""
     copied = Branch(A.xid, "a copy")
     watch = InDoubtTracker(TIMEOUT_MAX)
     (case,) = watch.select_cases(now=0.0, alive={}, seen=[A, copied], records={}, driven_here=())

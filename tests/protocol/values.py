@@ -1,4 +1,4 @@
-"""Short names for the values that the protocol tests are written in."""
+"""Constants and helpers shared by the protocol tests."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ ABORTED = Vote(VoteKind.ABORTED, reason="duplicate key", retryable=False)
 
 
 def branch(name: str, *, transaction: TransactionId = ID) -> Branch:
-    """The branch of that name: a name always stands for the same branch id."""
+    """Return the branch called `name`. The same name always gives the same branch id."""
     digits = name.encode().hex().rjust(16, "0")[-16:]
     return Branch(
         Xid(LogId("10" * 8), MemberId("20" * 8), transaction, BranchId(digits)), participant=name
@@ -62,12 +62,12 @@ A, B, K = branch("A"), branch("B"), branch("K")
 
 
 def start(saga: str) -> SagaStart:
-    """The start of a saga of that id: always the same one."""
+    """Return a deterministic start record for a saga id."""
     return SagaStart(saga, RunId(OTHER_ID), "place_order", b"")
 
 
 def lock(name: str) -> HeldLock:
-    """A lock of that name, with always the same ticket."""
+    """Return a lock with a deterministic ticket."""
     return HeldLock(name, OTHER_ID)
 
 
@@ -80,7 +80,7 @@ def delegated(*branches: Branch, to: Branch = K) -> Decision:
 
 
 def steps(transaction: TransactionStateMachine, *events: Event) -> list[Action]:
-    """Takes the events in turn and returns the actions of the last one."""
+    """Apply the events in order and return the actions of the last one."""
     actions: list[Action] = []
     for event in events:
         actions = transaction.step(event)
@@ -90,7 +90,7 @@ def steps(transaction: TransactionStateMachine, *events: Event) -> list[Action]:
 def preparing(*branches: Branch, handed: bool = False) -> TransactionStateMachine:
     """A transaction whose branches have been asked to prepare."""
     transaction = TransactionStateMachine(ID, votes_shared=handed)
-    steps(transaction, *(Enlisted(each, last_resource=each == K) for each in branches))
+    steps(transaction, *(Enlisted(item, last_resource=item == K) for item in branches))
     steps(transaction, CommitRequested())
     return transaction
 
@@ -98,12 +98,12 @@ def preparing(*branches: Branch, handed: bool = False) -> TransactionStateMachin
 def proposed(*branches: Branch) -> TransactionStateMachine:
     """A transaction whose commit, or delegation, has been proposed."""
     transaction = preparing(*branches)
-    steps(transaction, *(Voted(each.id, PREPARED) for each in branches))
+    steps(transaction, *(Voted(item.id, PREPARED) for item in branches))
     return transaction
 
 
 def state_of(transaction: TransactionStateMachine) -> dict[str, object]:
-    """All that a transaction holds, copied, so that a later change cannot hide in it."""
+    """Return a deep snapshot of a transaction's state, for comparison after a later step."""
     held: dict[str, object] = {}
     for slot in TransactionStateMachine.__slots__:
         value = getattr(transaction, slot)
@@ -112,7 +112,7 @@ def state_of(transaction: TransactionStateMachine) -> dict[str, object]:
 
 
 def describe_decision(decision: Decision) -> str:
-    named = " ".join(each.participant for each in decision.branches)
+    named = " ".join(item.participant for item in decision.branches)
     words = [str(decision.verdict), named]
     if decision.last_resource is not None:
         words.append(f"to {decision.last_resource.participant}")
@@ -120,7 +120,7 @@ def describe_decision(decision: Decision) -> str:
 
 
 def describe(action: Action, names: dict[BranchId, str]) -> str:
-    """One action as a reader would say it."""
+    """Format an action for a transcript."""
     match action:
         case Decide(decision, claims, attachment, sagas, locks):
             held = f", claiming {' '.join(claim.key for claim in claims)}" if claims else ""
@@ -141,11 +141,11 @@ def describe(action: Action, names: dict[BranchId, str]) -> str:
 
 
 def tell(event: Event) -> str:
-    """One event as a reader would say it."""
+    """Format an event for a transcript."""
     match event:
         case Enlisted(enlisted, vote):
-            told = f" {vote.kind}" if vote is not None else ""
-            return f"Enlisted {enlisted.participant}{told}"
+            text = f" {vote.kind}" if vote is not None else ""
+            return f"Enlisted {enlisted.participant}{text}"
         case Voted(branch_id, vote):
             return f"Voted {_name(branch_id)} {vote.kind}"
         case Finished(branch_id, ending):
@@ -163,5 +163,5 @@ def _name(branch_id: BranchId) -> str:
 
 
 def kinds(actions: Sequence[Action]) -> list[str]:
-    """The actions as sorted text: their order means nothing."""
+    """Return the actions as sorted text, since their order is irrelevant."""
     return sorted(describe(action, {}) for action in actions)
