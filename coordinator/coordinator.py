@@ -99,6 +99,7 @@ class Coordinator:
         self.blocking = BlockingCoordinator(self)
         """The same API for synchronous callers."""
         self.companions: list[CoordinatorExtension] = []
+        """Extensions, such as `Sagas`, that open and close with this coordinator."""
         self.measures = CoordinatorStats()
         """Counters and timings. `coordinator.metrics` exports them to Prometheus."""
         self._watchdog: LoopWatchdog | None = None

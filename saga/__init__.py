@@ -1,4 +1,9 @@
-"""Sagas: long transactions whose steps are compensated when one of them fails."""
+"""Sagas: long transactions whose steps are compensated when one of them fails.
+
+A *run* is one execution of a saga, and its *journal* is its history in the decision log. The
+*pivot* is the step after which nothing is compensated. A saga is *parked* if it has stopped and
+waits for an operator. For *barriers*, see `coordinator.barrier`.
+"""
 
 from __future__ import annotations
 

@@ -166,6 +166,7 @@ def _is_foreign(recorded: ServiceIdentity, services: Sequence[Sagas], function: 
 def _explain_unclaimed(
     sagas: Sagas, function: str, recorded: ServiceIdentity | None, state: SagaJournalState
 ) -> str:
+    """Return why no worker of `sagas` would take the saga, or an empty string."""
     saga = sagas.functions[function]
     if recorded is not None:
         current = sagas.services.identity_for(saga)

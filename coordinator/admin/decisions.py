@@ -90,6 +90,7 @@ def format_decision(decision: Word) -> str:
 
 
 def _describe_action(decision: Word) -> str:
+    """Describe a decision in a few words, such as "roll back branch 7f3a"."""
     xid = Xid.parse(decision.subject)
     about = "" if xid is None else f" branch {xid.branch}"
     verb = {None: "acknowledge", Verdict.COMMIT: "commit"}.get(decision.verdict, "roll back")

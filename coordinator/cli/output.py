@@ -1,10 +1,10 @@
 """Console output of commands: results on stdout, progress and errors on stderr.
 
-A terminal gets colours and progress bars; a file or CI log gets plain lines.
+A terminal gets colors and progress bars; a file or CI log gets plain lines.
 
 Every string is treated as one line of untrusted text and is escaped. Print a `GroupMembership` of
 strings for
-several lines, and a `Text` for colours.
+several lines, and a `Text` for colors.
 """
 
 from __future__ import annotations

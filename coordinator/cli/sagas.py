@@ -1,6 +1,9 @@
 """The `syncpoint sagas` command group: inspect sagas and intervene in them.
 
 Only the log is opened, so databases and services may be down.
+
+A saga is *parked* if it has stopped and waits for an operator. Its *pivot* is the step after which
+nothing is compensated.
 """
 
 from __future__ import annotations

@@ -117,6 +117,7 @@ class ActionExecutor:
         self, context: DriverContext, core: TransactionStateMachine, retry_policy: RetryMode
     ) -> None:
         self.core = core
+        """The transaction's state machine."""
         self.retry_policy = retry_policy
         self.abandoned_reasons: list[str] = []
         """Why actions were given up: retries are disabled, or a commit's outcome is unknowable."""

@@ -1,4 +1,8 @@
-"""Report a participant that is on a new timeline, and the commits that it lost on the way."""
+"""Report a participant that is on a new timeline, and the commits that it has lost.
+
+PostgreSQL starts a new timeline when a standby is promoted or a backup is restored to a point in
+time.
+"""
 
 from __future__ import annotations
 

@@ -224,6 +224,7 @@ class Lock:
     # Entering and leaving the block.
 
     def _begin(self, owner: object) -> None:
+        """Check that `owner`, a task or thread, may enter the block, and reserve this object."""
         self.coordinator.refuse_lock()
         if self._owner is not None and self._process == fork.number:
             raise TransactionError(
@@ -245,6 +246,7 @@ class Lock:
         self._owner, self._process = owner, fork.number
 
     def _enter(self) -> None:
+        """Add the acquired lock to `current_locks`."""
         self._context_token = _current_locks.set((*_current_locks.get(), self))
 
     def _leave(self) -> bool:

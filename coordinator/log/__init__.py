@@ -10,6 +10,11 @@
 
 Membership is stored in the directory `<file>.members` for SQLite, in the process for a memory log,
 and in the log's own store otherwise.
+
+The *horizon* is the point in time before which finished records may have been purged. Transaction
+ids begin with a timestamp, and an id below the horizon can get no new record. A *claim* reserves a
+key, such as an idempotency key, for one transaction. A decision is *delegated* if the commit of a
+last resource determines the outcome.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 All safety depends on one primitive: *write a record unless one exists, and return the stored
 record*. The first writer wins, and every process follows its decision. `propose` compares the
-horizon, the claims and the register and writes them in one atomic step.
+horizon, the claims and the register and writes them in one atomic step. The package docstring,
+`coordinator.log`, defines the horizon and claims.
 
 Every implementation guarantees the following, and `tests/conformance` checks it:
 
@@ -172,7 +173,7 @@ class KeyState(msgspec.Struct, frozen=True):
 
 
 class UndecodableRecord(msgspec.Struct, frozen=True):
-    """A record that cannot be decoded. It parks its own transaction and affects no other.
+    """A record that cannot be decoded. It blocks its own transaction and affects no other.
 
     It never counts as absent and is never deleted. `propose` and `read` raise `RecordUnreadable`
     for its id.

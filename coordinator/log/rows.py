@@ -1,7 +1,7 @@
 """Conversion between records and the rows that persistent logs store.
 
 A request that cannot be stored is the caller's `ProtocolError`. A stored row that cannot be decoded
-raises `ValueError`, so that the log can park that one transaction.
+raises `ValueError`, so that only that one transaction is blocked.
 """
 
 from __future__ import annotations

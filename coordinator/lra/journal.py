@@ -184,7 +184,7 @@ Decide = Callable[[LongRunningAction], Sequence[LRAEvent]]
 async def select_journal(journal: Journal, saga: str) -> Journal:
     """Return the journal through which to append to a saga or an action.
 
-    Daemons read actions without the payload codec, so an encoded entry would strand the action.
+    Daemons read actions without the payload codec, so they could not read an encoded entry.
     """
     run = await journal.find_saga(saga)
     is_plain = run is not None and is_lra(run.start)

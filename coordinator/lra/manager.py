@@ -202,6 +202,8 @@ class LRAManager:
         await asyncio.gather(*waiting)
 
     async def _wake_remote_owner(self, state: LRAJournalState) -> None:
+        """Make the owning daemon retry now, by appending an entry that changes nothing."""
+
         def repeat(lra: LongRunningAction) -> list[LRAEvent]:
             return [OwnerAssigned(lra.owner)] if lra.has_pending_callbacks else []
 

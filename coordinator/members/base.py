@@ -70,7 +70,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
         in_flight: The transactions that it is driving.
         sweeps: The participants whose in-doubt branches its recovery sweep resolves.
         tally: Its cumulative counters.
-        obeys: The drain order in effect for it; see `coordinator.engine.engine`.
+        obeys: The drain order in effect for it; see `DrainOrder`.
         orders: The drain orders that it sends to other members.
         working: The number of its unfinished transactions of any age. For display only, like
             `host`, `process` and `is_daemon`.

@@ -223,7 +223,7 @@ class KVMembership:
             await store.close()
 
     def _prompt_wait(self) -> float:
-        """Return the remaining part of the wait after joining that the default timeout needs."""
+        """Return the seconds left until twice the default failure timeout after joining."""
         return max(
             self._joined_at + 2 * MIN_FAILURE_TIMEOUT - asyncio.get_running_loop().time(), 0.0
         )
@@ -267,7 +267,7 @@ class KVMembership:
         if self._key(member) not in self._last_heartbeats:
             alive = await self._watch(store, detector, seconds=MIN_FAILURE_TIMEOUT)
             if self._key(member) not in self._last_heartbeats:
-                # Its clock is unknown. The slowest one that is known errs in the holder's favour.
+                # Its clock is unknown. The slowest one that is known errs in the holder's favor.
                 fresh = {self._member_id(pair) for pair in detector.confirmed}
                 clocks = [alive[name].clock_ms for name in fresh if name in alive]
                 clock_ms = min([int(time.time() * 1000), *filter(None, clocks)])
@@ -318,7 +318,7 @@ class KVMembership:
     async def _watch(
         self, store: KeyValueStore, detector: FailureDetector, seconds: float | None = None
     ) -> dict[MemberId, Heartbeat]:
-        """Return the live members; wait up to `seconds` for new ones to prove that they live."""
+        """Return the live members; wait up to `seconds` for a write by each unconfirmed one."""
         clock = asyncio.get_running_loop().time
         started = polled_at = clock()
         while True:

@@ -61,7 +61,7 @@ class ChunkedStore(OptimisticStore):
         await self._retry(self._request_seconds, lambda seconds: self._delete_parts(names, seconds))
 
     async def read_part_names(self, gets: Sequence[Get]) -> dict[bytes, tuple[str, ...]]:
-        """Return the names of the parts of each key found, and possibly of neighbouring keys."""
+        """Return the names of the parts of each key found, and possibly of neighboring keys."""
         access = collect_access_set(KVTransaction(then=tuple(gets)))
         stored = await self._retry(
             self._request_seconds, lambda seconds: self._read_snapshot(access, seconds)

@@ -1,6 +1,6 @@
 """Helpers for testing a service: in-memory coordinators, fault injection and assertions.
 
-    lose_answer, refuse, unreachable   make a participant or the log fail at a named call
+    lose_response, refuse, unreachable make a participant or the log fail at a named call
     crash_at                           crash the coordinator at a named point
     assert_atomic                      check that every transaction completed atomically
     rolled_back                        run a whole test in a transaction that is rolled back

@@ -1,7 +1,8 @@
-"""Take apart and rebuild classes with fields, without running their constructors or validators.
+"""Read the fields of dataclass-like objects, and rebuild them without running validators.
 
 Covers dataclasses, msgspec structs, attrs classes, named tuples and pydantic models. pydantic is
-optional, so its classes are recognized by their attributes.
+optional, so its classes are recognized by their attributes. No constructor runs, except that of a
+msgspec struct.
 """
 
 from __future__ import annotations

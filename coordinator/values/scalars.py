@@ -1,4 +1,4 @@
-"""Convert values without parts to JSON and back: numbers, times, UUIDs, paths, addresses, URLs."""
+"""Convert scalar values to JSON and back: numbers, times, UUIDs, paths, addresses, URLs."""
 
 from __future__ import annotations
 
@@ -38,6 +38,7 @@ def is_scalar(cls: type) -> bool:
 
 
 def _is_text(cls: type) -> bool:
+    """Return whether instances of `cls` are stored as their `str()`."""
     is_url = is_from_pydantic(cls) and hasattr(cls, "unicode_string")
     return is_url or issubclass(cls, _TEXT_CLASSES)
 

@@ -116,6 +116,7 @@ class _BufferedASGIResponse:
         self, handler: CallHandler, transaction: CalleeTransaction, call: str, send: Send
     ) -> None:
         self.is_released = False
+        """True once the call has ended, after which messages are no longer buffered."""
         self.timer: asyncio.Timeout | None = None
         """The handler's deadline. It does not apply to background work after the response."""
         self._is_ended = False

@@ -240,7 +240,9 @@ class Kafka:
     # Participant interface.
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
-        """Find the outbox database among the coordinator's participants. See `Meets`.
+        """Find the outbox database among the coordinator's participants.
+
+        See `DependentParticipant`.
 
         Args:
             participants: The coordinator's participants, by name.

@@ -237,7 +237,7 @@ class KafkaResourceManager:
             del self._prepared_at[next(iter(self._prepared_at))]
 
     def is_recent(self, branch: BranchId) -> bool:
-        """Return whether the branch voted here too recently for retention to delete records."""
+        """Return whether the branch voted here so recently that Kafka still has its records."""
         prepared_at = self._prepared_at.get(branch)
         return prepared_at is not None and self.loop.time() - prepared_at < RECENT_SECONDS
 

@@ -48,7 +48,8 @@ class ActionDescription(msgspec.Struct):
 class LRAClient:
     """Client for the configured coordinators. It sends no request to any other URL.
 
-    The steps raise `ActionRefused` if the coordinator rejects a request or does not respond.
+    Methods that return `RequestSteps` do no I/O: pass the generator to `run` or `run_blocking`.
+    These raise `ActionRefused` if the coordinator rejects a request or does not respond.
     """
 
     def __init__(self, url: str, token: str, others: Mapping[str, str], ca: str) -> None:
@@ -209,7 +210,7 @@ class LRAClient:
 
 
 def is_daemon_id(action: str) -> bool:
-    """Return whether a daemon may read this as one of its ids, which are UUIDs."""
+    """Return whether the last segment of an LRA id contains a UUID, as a daemon's ids do."""
     return bool(_DAEMON_UID.search(_split_id(action)[1]))
 
 
@@ -238,6 +239,7 @@ def _read_status(response: httpx.Response) -> str:
 
 
 def _is_untrusted(error: httpx.HTTPError) -> bool:
+    """Return whether the server's TLS certificate failed verification."""
     return "CERTIFICATE_VERIFY_FAILED" in str(error)
 
 

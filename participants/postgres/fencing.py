@@ -162,6 +162,7 @@ class PostgresFences:
         held: Sequence[HeldLock],
         rows: int,
     ) -> None:
+        """Record a passed check, or raise `LockLost` if fewer `rows` than names were written."""
         if rows != len(held):
             names = ", ".join(repr(held_lock.name) for held_lock in held)
             lost = lock.lose(held[0].name, f"{self._name} has seen a later holder of {names}")

@@ -1,4 +1,4 @@
-"""Console output of the demo, readable on any terminal, in a CI log and without colour."""
+"""Console output of the demo, readable on any terminal, in a CI log and without color."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ async def check_contents(
         for pair in metadata_page.pairs
     }
     incidents += pending_promotions(metadata)
-    # Foreign keys sort after all ids.
+    # Keys that are not ids sort after all ids.
     ids = [layout.pending.name(pair.key) for pair in pending.pairs]
     oldest = unpack_transaction(ids[0]) if ids and is_id(ids[0]) else None
     return LogId(known.id), [

@@ -192,7 +192,7 @@ async def entries(store: LogStore, run: RunId, first: int, limit: int) -> Sequen
     if limit < 1:
         return ()
     get = Get(entry_key(id, first, store.layout), key_range.key(successor(id)), limit)
-    if store.limits.emulates_ranges:  # the entries may be the rest of an interrupted purge
+    if store.limits.emulates_ranges:  # the entries may be left from an interrupted purge
         states = Get(store.layout.active_runs.key(id)), Get(store.layout.ended.key(id))
         result, going, has_ended = await store.read(get, *states)
         if not going.pairs and not has_ended.pairs:
@@ -242,7 +242,7 @@ async def oldest(store: LogStore) -> RunId | None:
     """Return the oldest run, including runs that wait for a last resource's outcome."""
     runs = store.layout.runs
     (result,) = await store.read(Get(*runs, limit=1, keys_only=True))
-    names = [runs.name(pair.key) for pair in result.pairs]  # foreign keys sort after all ids
+    names = [runs.name(pair.key) for pair in result.pairs]  # other keys sort after all ids
     return _run_id(names[0]) if names and is_id(names[0]) else None
 
 

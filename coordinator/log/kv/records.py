@@ -246,7 +246,7 @@ async def forget(store: LogStore, horizon: bytes, limit: int) -> int:
 
 
 def _is_finished(store: LogStore, id: bytes, record: KeyValue) -> bool:
-    """Return whether a record may be deleted. Undecodable records and foreign keys may not."""
+    """Return whether a record may be deleted. Undecodable records and unknown keys may not."""
     if not is_id(id):
         return False
     decoded_record = _try_decode(store, id, record, None)

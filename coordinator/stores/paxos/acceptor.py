@@ -186,7 +186,7 @@ class Acceptor:
     def _throttle_notes(self, request: Any) -> Any:
         """Strip a request's notes so that they are sent at most twice a second.
 
-        That is often enough, because any backup is older.
+        Notes reveal a restore from a backup, and any backup is older than half a second.
         """
         now = asyncio.get_running_loop().time()
         if now - self._notes_sent_at < NOTE_INTERVAL_SECONDS:
@@ -311,6 +311,7 @@ class Acceptor:
 
 
 _PRIMARY_ROW = -3
+"""Marks the row of `AcceptorSQL.read` that holds the primary's last slot."""
 
 
 def _request_timeout(message: str) -> float:

@@ -144,6 +144,7 @@ class PlainStepsCase(SagaCase):
         await self.debit(step, account)
 
     def _define(self) -> Callable[[int], Awaitable[None]]:
+        """Register the steps and the saga, and return the saga function."""
         steps = []
         for number in range(STEPS):
 
