@@ -15,7 +15,14 @@ from transfer import Bank, create_tables, make_bank, tables
 
 from syncpoint import OutcomeUnknown, TransactionAborted
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.testing import assert_atomic, crash_at, lose_answer, refuse, rolled_back, unreachable
+from syncpoint.testing import (
+    assert_atomic,
+    crash_at,
+    lose_response,
+    rolled_back,
+    unreachable,
+    vote_no,
+)
 
 BEFORE = [("alice", 100)], []
 AFTER = [("alice", 70)], [("bob", 30)]
@@ -59,14 +66,14 @@ async def test_what_the_statements_do_without_keeping_it(bank: Bank) -> None:
 
 async def test_a_ledger_that_refuses_leaves_the_account_as_it_was(bank: Bank) -> None:
     async with bank.coordinator:
-        with refuse(bank.ledger, "the disk is full"), pytest.raises(TransactionAborted):
+        with vote_no(bank.ledger, "the disk is full"), pytest.raises(TransactionAborted):
             await bank.transfer("alice", "bob", 30)
         assert await tables(bank) == BEFORE
 
 
 async def test_a_lost_answer_does_not_move_money_twice(bank: Bank) -> None:
     async with bank.coordinator:
-        with lose_answer(bank.ledger, "commit", times=2):
+        with lose_response(bank.ledger, "commit", times=2):
             await bank.transfer("alice", "bob", 30)
         assert await tables(bank) == AFTER
 

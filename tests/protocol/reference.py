@@ -54,6 +54,9 @@ RETURNED = {
 }
 """Classes that are public because the API returns them: heading, class and public members."""
 
+OTHER_ALIASES = {"QUICK": "FAST_SETTINGS", "AnswerLost": "ResponseLost"}
+"""Aliases that `__qualname__` does not reveal, with their standard names."""
+
 MADE_BY_SYNCPOINT = {"GlobalTransaction", "Lock", "Crash", "Fault"}
 """Classes that applications never instantiate."""
 
@@ -117,6 +120,8 @@ def _entries(module: Any) -> Iterator[str]:
         if getattr(value, "__qualname__", name) != name
         and exported.get(value.__qualname__) is value
     }
+    aliases = {old: new for old, new in aliases.items() if old not in OTHER_ALIASES.values()}
+    aliases |= {old: new for old, new in OTHER_ALIASES.items() if old in exported}
     for name, value in exported.items():
         if name not in aliases:
             names = ", ".join(f"`{alias}`" for alias in aliases if aliases[alias] == name)
