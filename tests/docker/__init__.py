@@ -1,1 +1,1 @@
-"""What needs a Docker engine: `pytest -m docker`, beside the suite that starts servers itself."""
+"""Tests that need a Docker engine. Run them with `pytest -m docker`."""

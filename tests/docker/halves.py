@@ -1,4 +1,4 @@
-"""Half a transfer left behind by a killed service, between databases that run in containers."""
+"""Leave a half-committed transfer between databases in containers by killing a service."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ INSERT INTO account VALUES (1, 100);
 
 
 def write_config(path: Path, log: str, cluster: str, urls: Mapping[str, str]) -> Path:
-    """The file of a service that works with these databases."""
+    """Write the configuration file of a service that uses these databases."""
     lines = [f'cluster = "{cluster}"', f'log = "{log}"']
     for name, url in urls.items():
         lines += [f"[participants.{name}]", 'kind = "postgresql"', f'url = "{url}"']
@@ -34,7 +34,7 @@ def create_accounts(urls: Mapping[str, str]) -> None:
 
 
 def leave_half(config: Path, amount: int) -> None:
-    """Kill a service when the first database has committed, and the second has not been told."""
+    """Kill a service after the first database has committed and before the second does."""
     kill_at(
         "syncpoint._demo.apps.transfer",
         str(config),

@@ -1,4 +1,4 @@
-"""`docker/compose.yaml` as it is delivered: it starts, and its coordinators finish what is left."""
+"""The shipped `docker/compose.yaml` starts, and its coordinators recover a killed service."""
 
 from __future__ import annotations
 
@@ -27,34 +27,36 @@ SECONDS_MAX = 60.0
 
 
 def compose(*arguments: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         ["docker", "compose", "--file", str(FILE), *arguments],
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr[-2000:]
+    assert result.returncode == 0, result.stderr[-2000:]
 
 
 @pytest.fixture(scope="module")
 def running() -> Iterator[None]:
-    """All of it; what runs already is used, and ended with its data all the same."""
+    """Start the stack, reusing running containers, and remove it with its volumes afterwards."""
     compose("up", "--detach", "--wait")
     yield
     compose("down", "--volumes")
 
 
 def wait_until(condition: Callable[[], object], what: str) -> None:
-    give_up = time.monotonic() + SECONDS_MAX
+    deadline = time.monotonic() + SECONDS_MAX
     while not condition():
-        assert time.monotonic() < give_up, f"{what}: not within {SECONDS_MAX:g} s"
+        assert time.monotonic() < deadline, f"{what}: not within {SECONDS_MAX:g} s"
         time.sleep(0.1)
 
 
 def is_ready(port: int) -> bool:
-    """Whether a coordinator says so, over TLS with the certificate that it made itself."""
-    trusting = ssl._create_unverified_context()
+    """Query a coordinator's readiness over TLS, accepting its self-signed certificate."""
+    context = ssl._create_unverified_context()
     try:
-        with urllib.request.urlopen(f"https://127.0.0.1:{port}/readyz", context=trusting) as answer:
-            return bool(json.load(answer)["ready"])
+        with urllib.request.urlopen(
+            f"https://127.0.0.1:{port}/readyz", context=context
+        ) as response:
+            return bool(json.load(response)["ready"])
     except OSError:
         return False
 

@@ -1,4 +1,4 @@
-"""Databases of testcontainers, as the tests of a service would start them."""
+"""Recovery on databases started by testcontainers, as a service's own tests would start them."""
 
 from __future__ import annotations
 

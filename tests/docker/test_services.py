@@ -1,4 +1,4 @@
-"""`docker/services.yaml` as it is delivered: two services, two databases, the log in one."""
+"""The shipped `docker/services.yaml`: two services and two databases, with the log in one."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ FILE = Path(__file__).parents[2] / "docker" / "services.yaml"
 
 
 def compose(*arguments: str) -> None:
-    done = subprocess.run(
+    result = subprocess.run(
         ["docker", "compose", "--file", str(FILE), *arguments],
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert done.returncode == 0, done.stderr[-2000:]
+    assert result.returncode == 0, result.stderr[-2000:]
 
 
 @pytest.fixture(scope="module")
@@ -34,13 +34,13 @@ def transfer(port: int, key: str) -> dict[str, int]:
     body = json.dumps({"source": "alice", "target": "bob", "amount": 30}).encode()
     headers = {"Content-Type": "application/json", "Idempotency-Key": key}
     url = f"http://127.0.0.1:{port}/transfers"
-    with urllib.request.urlopen(urllib.request.Request(url, body, headers)) as answer:
-        return json.load(answer)
+    with urllib.request.urlopen(urllib.request.Request(url, body, headers)) as response:
+        return json.load(response)
 
 
 @pytest.mark.usefixtures("running")
 def test_both_services_share_their_decisions() -> None:
     assert transfer(8001, "a") == {"balance": 70}
-    assert transfer(8002, "a") == {"balance": 70}  # the first answer, from the other one's log
+    assert transfer(8002, "a") == {"balance": 70}  # the first result, read from the shared log
     compose("kill", "first")
     assert transfer(8002, "b") == {"balance": 40}

@@ -1,4 +1,4 @@
-"""The versions that programs of users run on, installed once in a test process."""
+"""Fixtures that install each Syncpoint version once per test process."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def second(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 def present(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source as it is now."""
+    """The current source."""
     return build_present(tmp_path_factory.mktemp("present"))
 
 

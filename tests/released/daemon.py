@@ -1,4 +1,4 @@
-"""`syncpoint serve` of any version on the shop of 0.1.0, for who has a token of that time."""
+"""Run `syncpoint serve` of any version on the 0.1.0 shop data, with a token created by 0.1.0."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PATHS = """
 
 
 class Visitor:
-    """Somebody with the token that 0.1.0 has made."""
+    """An HTTP client with the token that 0.1.0 created."""
 
     def __init__(self, url: str, token: str) -> None:
         self.url = url
@@ -31,7 +31,7 @@ class Visitor:
         return httpx.get(self.url + path, headers=self.headers, trust_env=False, timeout=60)
 
     def surface(self) -> dict[str, Any]:
-        """Its API, the names of its measurements, and how it answers at other addresses."""
+        """Return the OpenAPI document, the metric names and the status codes of other paths."""
         lines = self.get("/metrics").text.splitlines()
         return {
             "api": self.get("/api/v1/openapi.json").json(),
@@ -42,7 +42,7 @@ class Visitor:
 
 @contextmanager
 def daemon(version: Path, shop: Path) -> Iterator[Visitor]:
-    """Run it during the block."""
+    """Run the daemon during the block."""
     token = json.loads((shop / "ids.json").read_text())["token"]
     process = subprocess.Popen(
         command(*ARGUMENTS, "--log-format", "json"),
@@ -52,8 +52,10 @@ def daemon(version: Path, shop: Path) -> Iterator[Visitor]:
     )
     try:
         assert process.stderr is not None
-        said = (json.loads(line) for line in process.stderr)
-        yield Visitor(next(each["url"] for each in said if each.get("what") == "listening"), token)
+        records = (json.loads(line) for line in process.stderr)
+        yield Visitor(
+            next(record["url"] for record in records if record.get("what") == "listening"), token
+        )
     finally:
         process.terminate()
         process.communicate()

@@ -31,7 +31,7 @@ def keep_source(commit: str, target: Path) -> None:
 
 
 def keep_data(target: Path) -> None:
-    """A shop's folder as processes of that version have left it when they were killed."""
+    """Archive the shop directory that killed processes of 0.1.0 leave behind."""
     with tempfile.TemporaryDirectory() as name:
         version, shop = Path(name, "version"), Path(name, "shop")
         shop.mkdir()
@@ -40,11 +40,11 @@ def keep_data(target: Path) -> None:
 
 
 def pack(folder: Path, target: Path, left_out: Sequence[str] = ("\0",)) -> None:
-    """The same files give the same archive."""
+    """Write a reproducible archive of a directory."""
     with tarfile.open(target, "w:xz", preset=9) as archive:
-        for each in sorted(folder.rglob("*")):
-            if not each.name.endswith(tuple(left_out)):
-                archive.add(each, each.relative_to(folder), recursive=False, filter=_plain)
+        for path in sorted(folder.rglob("*")):
+            if not path.name.endswith(tuple(left_out)):
+                archive.add(path, path.relative_to(folder), recursive=False, filter=_plain)
 
 
 def _plain(entry: tarfile.TarInfo) -> tarfile.TarInfo:

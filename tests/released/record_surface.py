@@ -41,9 +41,9 @@ def observe_json(version: Path, folder: Path) -> dict[str, Any]:
 
 def observe_daemon(version: Path, folder: Path) -> dict[str, Any]:
     """Return the OpenAPI document, the scraped metric names and the status of other routes."""
-    with daemon(version, unpack_data(folder)) as visitor:
-        surface = visitor.surface()
-        statuses = {path: visitor.get(path).status_code for path in MORE_PATHS.split()}
+    with daemon(version, unpack_data(folder)) as client:
+        surface = client.surface()
+        statuses = {path: client.get(path).status_code for path in MORE_PATHS.split()}
     surface["paths"] |= {path: status for path, status in statuses.items() if status != 404}
     return {"daemon": surface}
 

@@ -136,13 +136,13 @@ def _defined_names(node: ast.stmt) -> list[str]:
     return []
 
 
-def resolve(places: Iterable[str]) -> dict[str, Any]:
+def resolve(paths: Iterable[str]) -> dict[str, Any]:
     """Import each `module:name`, omitting those that do not exist."""
     objects = {}
-    for place in places:
-        module, _, name = place.partition(":")
+    for path in paths:
+        module, _, name = path.partition(":")
         try:
-            objects[place] = getattr(importlib.import_module(module), name)
+            objects[path] = getattr(importlib.import_module(module), name)
         except (ImportError, AttributeError):
             continue
     return objects
@@ -150,16 +150,16 @@ def resolve(places: Iterable[str]) -> dict[str, Any]:
 
 def describe_names(objects: dict[str, Any]) -> dict[str, Any]:
     """Describe each object once; further paths to a class or function refer to the first."""
-    first_place: dict[int, str] = {}
+    first_path: dict[int, str] = {}
     descriptions: dict[str, Any] = {}
-    for place, value in objects.items():
-        if id(value) in first_place:
-            descriptions[place] = f"same as {first_place[id(value)]}"
+    for path, value in objects.items():
+        if id(value) in first_path:
+            descriptions[path] = f"same as {first_path[id(value)]}"
             continue
-        description = descriptions[place] = describe(value)
+        description = descriptions[path] = describe(value)
         if description != VALUE:
-            first_place[id(value)] = place
-        if place.partition(":")[2] in NOT_CONSTRUCTED:
+            first_path[id(value)] = path
+        if path.partition(":")[2] in NOT_CONSTRUCTED:
             description.pop("call", None)
     return descriptions
 
@@ -201,23 +201,25 @@ def _instance_attributes(cls: type) -> Iterator[str]:
 
 
 def parameters(function: Any) -> str:
-    """As in its definition, without annotations, and `...` for a default that is no plain value."""
+    """Return the signature without annotations, with `...` for each default that is not plain."""
     try:
         signature = inspect.signature(function)
     except (TypeError, ValueError):
         return "(*args, **kwargs)"
-    shown = [
-        each.replace(
+    stripped = [
+        parameter.replace(
             annotation=inspect.Parameter.empty,
-            default=each.default if each.default is each.empty else _Shown(each.default),
+            default=parameter.default
+            if parameter.default is parameter.empty
+            else _Shown(parameter.default),
         )
-        for each in signature.parameters.values()
+        for parameter in signature.parameters.values()
     ]
-    return str(signature.replace(parameters=shown, return_annotation=signature.empty))
+    return str(signature.replace(parameters=stripped, return_annotation=signature.empty))
 
 
 class _Shown:
-    """A default value as text that says the same in every process."""
+    """A default value whose `repr` is the same in every process."""
 
     def __init__(self, value: object) -> None:
         self._value = value

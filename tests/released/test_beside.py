@@ -1,4 +1,4 @@
-"""Processes of 0.1.0 and of today share a log while services are upgraded one after the other."""
+"""Processes of 0.1.0 and of the present code share a log during a rolling upgrade."""
 
 from __future__ import annotations
 
@@ -117,25 +117,25 @@ def test_an_earlier_process_keeps_what_it_does_not_know(first: Path, tmp_path: P
     path = tmp_path / "log.db"
 
     async def write() -> None:
-        place = Place(lambda: SQLiteLog(path))
-        log = await place.open()
+        harness = Place(lambda: SQLiteLog(path))
+        log = await harness.open()
         await log.remember("accounts", "its past")
-        transaction = place.draw()
-        (branch,) = place.commit(transaction, "accounts").branches
-        named = (Branch(branch.xid, "accounts", PostgresBranchToken(5, 7, 1, 9).encode()),)
-        await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, named)))
-        await place.close()
+        transaction = harness.draw()
+        (branch,) = harness.commit(transaction, "accounts").branches
+        branches = (Branch(branch.xid, "accounts", PostgresBranchToken(5, 7, 1, 9).encode()),)
+        await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, branches)))
+        await harness.close()
 
     async def read() -> object:
         log = SQLiteLog(path)
         await log.open()
-        found = await log.remembered()
+        metadata = await log.remembered()
         await log.close()
-        return found
+        return metadata
 
     asyncio.run(write())
-    told = run(first, "-c", EARLIER, path, cwd=tmp_path)
-    assert told.strip() == "Token(xid8=5, system_identifier=7, timeline=1)"
+    output = run(first, "-c", EARLIER, path, cwd=tmp_path)
+    assert output.strip() == "Token(xid8=5, system_identifier=7, timeline=1)"
     assert asyncio.run(read()) == {"accounts": "its past"}
 
 
@@ -148,15 +148,15 @@ async def test_an_earlier_process_shows_an_action_and_can_have_it_cancelled(
     def syncpoint(*arguments: str) -> str:
         return run(first, "-m", "coordinator", "sagas", *arguments, cwd=tmp_path)
 
-    async with coordinating(tmp_path, f"sqlite:///{tmp_path}/log.db") as today:
-        actions = [await today.begin(), await today.begin()]
-        assert await today.close_action(actions[0]) == "Closed"
-        told = json.loads(await asyncio.to_thread(syncpoint, "list", "--all", "--json"))
-        found = [(each["function"], each["state"], each["parked"]) for each in told["sagas"]]
-        assert found == [("LRA shop", "COMPLETED", ""), ("LRA shop", "RUNNING", "")]
+    async with coordinating(tmp_path, f"sqlite:///{tmp_path}/log.db") as lras:
+        actions = [await lras.begin(), await lras.begin()]
+        assert await lras.close_action(actions[0]) == "Closed"
+        output = json.loads(await asyncio.to_thread(syncpoint, "list", "--all", "--json"))
+        rows = [(saga["function"], saga["state"], saga["parked"]) for saga in output["sagas"]]
+        assert rows == [("LRA shop", "COMPLETED", ""), ("LRA shop", "RUNNING", "")]
         run_id = actions[1].rpartition("/")[2]
         await asyncio.to_thread(syncpoint, "cancel", run_id, "--reason", "sold out")
-        while await today.status(actions[1]) != "Cancelled":
+        while await lras.status(actions[1]) != "Cancelled":
             await asyncio.sleep(0.02)
 
 
@@ -180,8 +180,8 @@ async def test_an_earlier_process_leaves_locks_alone(first: Path, tmp_path: Path
     url = f"sqlite:///{tmp_path}/log.db"
     async with Coordinator(url, cluster="shop") as coordinator:
         async with coordinator.lock("stock/17") as lock:
-            told = await asyncio.to_thread(run, first, "-c", BESIDE_LOCKS, url, cwd=tmp_path)
-            assert told.strip() == "done"
+            output = await asyncio.to_thread(run, first, "-c", BESIDE_LOCKS, url, cwd=tmp_path)
+            assert output.strip() == "done"
             token = lock.token
             async with coordinator.transaction():
                 """It is recorded, since the lock is held."""

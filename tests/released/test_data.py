@@ -1,4 +1,4 @@
-"""What 0.1.0 has stored is gone on with today: all in doubt ends, keys answer, sagas wake up."""
+"""The present code continues from data of 0.1.0: in-doubt transactions, keys and sagas."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.etcd import new_prefix
 
 
 class Shop:
-    """The folder that processes of 0.1.0 have left, and the command line of today on it."""
+    """The directory that processes of 0.1.0 left, and one version's command line on it."""
 
     def __init__(self, version: Path, folder: Path, log: str = "") -> None:
         self.version = version
@@ -26,8 +26,8 @@ class Shop:
 
     @property
     def ids(self) -> dict[str, str]:
-        found: dict[str, str] = json.loads((self.folder / "ids.json").read_text())
-        return found
+        ids: dict[str, str] = json.loads((self.folder / "ids.json").read_text())
+        return ids
 
     def say(self, *arguments: str, code: int = 0) -> str:
         command = ("-m", "coordinator", *arguments, "--app", "shop:coordinator")
@@ -37,13 +37,13 @@ class Shop:
         return json.loads(self.say(*arguments, "--json"))
 
     def finish(self) -> None:
-        """Whatever is in doubt ends, by what the log says; then people end what needs them."""
+        """Recover in-doubt transactions from the log, then resolve those that need an operator."""
         assert self.json("sagas", "show", "sleeping")["state"] == "RUNNING"
         self.say("sagas", "resume", "parked", "--reason", "the code is mended")
         run(self.version, FIRST / "finish.py", cwd=self.folder, variables=self.variables)
         ids = self.ids
-        needs_person = {each["transaction"] for each in self.json("list")["transactions"]}
-        assert needs_person == {ids["quarantined"], ids["broken"]}
+        needs_attention = {row["transaction"] for row in self.json("list")["transactions"]}
+        assert needs_attention == {ids["quarantined"], ids["broken"]}
         for branch in self.json("show", ids["quarantined"])["branches"]:
             order = ("--branch", branch["branch"], "rollback", "--reason", "nothing was sent")
             self.say("resolve", ids["quarantined"], *order)
@@ -79,7 +79,7 @@ def test_shop_of_0_2_0_is_finished(second: Path, present: Path, tmp_path: Path) 
 
 def test_tokens_and_the_audit_log(shop: Shop, first: Path) -> None:
     audited = shop.json("audit", "list")
-    assert [each["action"] for each in audited] == ["revoke token"] * 2 + ["create token"] * 4
+    assert [row["action"] for row in audited] == ["revoke token"] * 2 + ["create token"] * 4
     arguments = ("-m", "coordinator", "serve", "--port", "0", "--app", "shop:coordinator")
     daemon = subprocess.Popen(
         command(*arguments, "--log-format", "json"),
@@ -90,23 +90,23 @@ def test_tokens_and_the_audit_log(shop: Shop, first: Path) -> None:
     with daemon:
         try:
             assert daemon.stderr is not None
-            said = (json.loads(line) for line in daemon.stderr)
-            url = next(each["url"] for each in said if each.get("what") == "listening")
+            records = (json.loads(line) for line in daemon.stderr)
+            url = next(row["url"] for row in records if row.get("what") == "listening")
             headers = {"Authorization": f"Bearer {shop.ids['token']}"}
-            answer = httpx.get(f"{url}/api/v1/overview", headers=headers, trust_env=False)
-            assert answer.status_code == 200, answer.text
+            response = httpx.get(f"{url}/api/v1/overview", headers=headers, trust_env=False)
+            assert response.status_code == 200, response.text
         finally:
             daemon.terminate()
             daemon.communicate()
     shop.say("token", "create", "eve", "--role", "reader")
     shop.say("audit", "verify", "--last", audited[0]["hash"])
-    assert [each["name"] for each in shop.json("token", "list")] == ["ann", "eve"]
+    assert [row["name"] for row in shop.json("token", "list")] == ["ann", "eve"]
 
     (file,) = shop.folder.glob("*.access/audit.jsonl")
     ann = Principal("ann", Role.RESOLVER, "token")
     AuditLog(file).write(ann, "abort-many", "all", "the host is gone", targets=["t1", "t2"])
-    former = Shop(first, shop.folder)
-    former.say("token", "revoke", "eve")
-    assert former.json("audit", "list")[2]["action"] == "abort-many"
-    former.say("audit", "verify")
+    old_shop = Shop(first, shop.folder)
+    old_shop.say("token", "revoke", "eve")
+    assert old_shop.json("audit", "list")[2]["action"] == "abort-many"
+    old_shop.say("audit", "verify")
     shop.say("audit", "verify")

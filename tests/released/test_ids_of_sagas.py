@@ -1,4 +1,4 @@
-"""A log that today's code has opened is one of 0.1.0's too; ids that it forgets stay used."""
+"""0.1.0 can use a log that the present code opened, and saga ids that it purges stay used."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def test_an_id_that_an_older_process_forgets_runs_no_more(
     program.write_text(PROGRAM)
     assert run(present, program, "17", cwd=tmp_path) == "charged\n"
     assert run(first, program, "18", "forget", cwd=tmp_path) == "charged\n2\n"
-    told = run(present, program, "17", cwd=tmp_path)
-    assert "does not run again" in told and "charged" not in told
-    told = run(first, program, "17", cwd=tmp_path)
-    assert "start it again under the same id" in told and "charged" not in told
+    output = run(present, program, "17", cwd=tmp_path)
+    assert "does not run again" in output and "charged" not in output
+    output = run(first, program, "17", cwd=tmp_path)
+    assert "start it again under the same id" in output and "charged" not in output

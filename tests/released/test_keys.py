@@ -1,4 +1,4 @@
-"""Old and new processes share a log while a service is upgraded: each answers the other's keys."""
+"""Old and new processes on one log honour each other's idempotency keys."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One import name: what it gives, and that an application may have the former ones for itself."""
+"""The legacy import names, and applications that have their own modules of those names."""
 
 from __future__ import annotations
 
@@ -122,18 +122,18 @@ def test_an_application_is_installed_into_the_same_folder(present: Path, tmp_pat
 
 def test_type_checkers_know_the_former_names(present: Path, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(TYPED)
-    told = run(
+    output = run(
         present,
         *("-m", "mypy", "--strict", "--follow-imports=silent", "program.py"),
         cwd=tmp_path,
         variables={"MYPYPATH": str(present), "NO_COLOR": "1"},
     )
-    assert [line.rpartition(" ")[2] for line in told.splitlines()[:2]] == ['"str"', '"bool"']
+    assert [line.rpartition(" ")[2] for line in output.splitlines()[:2]] == ['"str"', '"bool"']
 
 
 def test_former_names_give_the_same_objects(present: Path, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(BOTH)
-    for installed in (present, ROOT):  # as `pip install` and `pip install -e` have it
+    for installed in (present, ROOT):  # a regular and an editable installation
         run(installed, tmp_path / "program.py", cwd=tmp_path)
     assert run(present, "-m", "coordinator", "--version", cwd=tmp_path) == run(
         present, "-m", "syncpoint", "--version", cwd=tmp_path

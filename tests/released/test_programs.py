@@ -1,4 +1,4 @@
-"""Programs written for 0.1.0 run today, unchanged; they say themselves what must hold."""
+"""Programs written for 0.1.0 run unchanged on the present code; each asserts its own results."""
 
 from __future__ import annotations
 

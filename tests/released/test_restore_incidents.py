@@ -30,13 +30,13 @@ def test_release_0_2_0_respects_a_recorded_restore(second, postgres_server, tmp_
     url = new_log(postgres_server)
 
     async def record():
-        place = Place(lambda: open_log(url)[0])
-        log = await place.open()
-        undecided = place.draw()
+        harness = Place(lambda: open_log(url)[0])
+        log = await harness.open()
+        undecided = harness.draw()
         timeline = advance_timeline(None, 2, promotion_incident("accounts", "promoted", 1))
         await log.remember(timeline_key("accounts"), timeline)
         await log._record_rollback(StoreRolledBack("it went back"))
-        await place.close()
+        await harness.close()
         return undecided
 
     undecided = asyncio.run(record())

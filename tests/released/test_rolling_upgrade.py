@@ -31,7 +31,7 @@ class Town:
 
     @contextmanager
     def process(self, version: Path, name: str) -> Iterator[subprocess.Popen[str]]:
-        """One that works; killed at the end of the block at the latest."""
+        """Start a worker, and kill it at the end of the block if it still runs."""
         with (self.folder / f"{name}.txt").open("w") as output:
             process = subprocess.Popen(
                 command(FIRST / "programs/moving.py", name),
@@ -48,21 +48,21 @@ class Town:
                 process.communicate()
 
     def told(self, name: str) -> list[str]:
-        """What it has been told is done."""
+        """Return the operations that the process has seen succeed."""
         return (self.folder / f"{name}.txt").read_text().splitlines()
 
     def wait_for(self, *names: str) -> None:
-        """Each of them does ten transfers more."""
+        """Wait until each process has done ten more transfers."""
         counts = {name: len(self.told(name)) + 10 for name in names}
         until(lambda: all(len(self.told(name)) >= counts[name] for name in names))
 
     def kill(self, name: str, process: subprocess.Popen[str]) -> None:
-        """It dies with a decision in the log, and others end the branches that it leaves."""
+        """Kill a process after it logs a decision, and wait until others resolve its branches."""
         (self.folder / f"die {name}").touch()
         assert process.wait(SECONDS_MAX) == -signal.SIGKILL
-        left = set(self.prepared())
-        assert left, "it died between its decision and its commits"
-        until(lambda: not left & set(self.prepared()))
+        in_doubt = set(self.prepared())
+        assert in_doubt, "it died between its decision and its commits"
+        until(lambda: not in_doubt & set(self.prepared()))
 
     def prepared(self) -> list[str]:
         return [gid for url in self.urls for gid in gids(url)]
@@ -73,7 +73,7 @@ class Town:
         return json.loads(run(version, *line, cwd=self.folder, variables=self.variables))
 
     def booked(self) -> list[dict[Any, Any]]:
-        """What stands in each database, by name."""
+        """Return the bookings of each database, by name."""
         return [{row[0]: row[1] for row in query(url, "TABLE booking")} for url in self.urls]
 
 
@@ -109,7 +109,9 @@ def test_both_versions_work_on_one_log(
         until(lambda: town.say(present, "list")["transactions"] == [])
     accounts, ledger = town.booked()
     assert sum(accounts.values()) == sum(ledger.values()) and not town.prepared()
-    told = {line for name in ("old", "new", "old again", "new again") for line in town.told(name)}
-    assert told - {"stopped"} <= ledger.keys()
+    confirmed = {
+        line for name in ("old", "new", "old again", "new again") for line in town.told(name)
+    }
+    assert confirmed - {"stopped"} <= ledger.keys()
     orders = [name for name in ledger if name.startswith("order ")]
     assert orders and {ledger[name] for name in orders} == {10}

@@ -116,10 +116,10 @@ def test_planted_breaks_of_each_kind_are_reported(second: Path, tmp_path: Path) 
     assert [expected for *_, expected in PLANTED if expected not in reports] == []
 
 
-def incompatibilities(former: Any, present: Any, path: str = "") -> Iterator[str]:
+def incompatibilities(old: Any, present: Any, path: str = "") -> Iterator[str]:
     """Yield everything that was removed or restricted. Additions are compatible."""
-    if isinstance(former, dict) and isinstance(present, dict):
-        for key, value in former.items():
+    if isinstance(old, dict) and isinstance(present, dict):
+        for key, value in old.items():
             if key in OPENAPI_PROSE and isinstance(value, str) and path.startswith("daemon api"):
                 continue
             where = f"{path} {key}".strip()
@@ -127,49 +127,56 @@ def incompatibilities(former: Any, present: Any, path: str = "") -> Iterator[str
                 yield from incompatibilities(value, present[key], where)
             else:
                 yield f"{where} is gone"
-    elif isinstance(former, list) and isinstance(present, list):
-        for value in former:
+    elif isinstance(old, list) and isinstance(present, list):
+        for value in old:
             if all(any(incompatibilities(value, item)) for item in present):
                 yield f"{path} has no {json.dumps(value):.200} any more"
-    elif all(isinstance(text, str) and text.startswith("(") for text in (former, present)):
-        yield from (f"{path}{present} {reason}" for reason in refusals(former, present))
-    elif former != present and not (former == "a value, needed" and "a value" in str(present)):
-        yield f"{path} was {former}, and is {present}"
+    elif all(isinstance(text, str) and text.startswith("(") for text in (old, present)):
+        yield from (f"{path}{present} {reason}" for reason in refusals(old, present))
+    elif old != present and not (old == "a value, needed" and "a value" in str(present)):
+        yield f"{path} was {old}, and is {present}"
 
 
-def refusals(former: str, present: str) -> Iterator[str]:
+def refusals(old: str, present: str) -> Iterator[str]:
     """Yield the reasons why a call that fits the former signature may not fit the present one."""
-    known, new = parameters(former), parameters(present)
-    positional = [each for each in new.values() if each.kind <= each.POSITIONAL_OR_KEYWORD]
-    kinds = {each.kind for each in new.values()}
-    for number, each in enumerate(known.values()):
-        here = new.get(each.name)
-        if each.kind in OPEN:
-            if each.kind not in kinds:
-                yield f"takes no {each} any more"
-        elif each.kind <= each.POSITIONAL_OR_KEYWORD and (
-            positional[number : number + 1] != [here] and each.VAR_POSITIONAL not in kinds
+    known, new = parameters(old), parameters(present)
+    positional = [
+        parameter for parameter in new.values() if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD
+    ]
+    kinds = {parameter.kind for parameter in new.values()}
+    for number, parameter in enumerate(known.values()):
+        counterpart = new.get(parameter.name)
+        if parameter.kind in OPEN:
+            if parameter.kind not in kinds:
+                yield f"takes no {parameter} any more"
+        elif parameter.kind <= parameter.POSITIONAL_OR_KEYWORD and (
+            positional[number : number + 1] != [counterpart]
+            and parameter.VAR_POSITIONAL not in kinds
         ):
-            yield f"has no {each.name} at its place"
-        elif here is None and each.VAR_KEYWORD not in kinds:
-            yield f"has no {each.name}"
-        elif here is not None and each.default not in (each.empty, ..., here.default):
-            yield f"had {each}"
-    for name, here in new.items():
-        was_needed = name in known and known[name].default is here.empty
-        can_be_left_out = here.default is not here.empty or here.kind in OPEN
+            yield f"has no {parameter.name} at its place"
+        elif counterpart is None and parameter.VAR_KEYWORD not in kinds:
+            yield f"has no {parameter.name}"
+        elif counterpart is not None and parameter.default not in (
+            parameter.empty,
+            ...,
+            counterpart.default,
+        ):
+            yield f"had {parameter}"
+    for name, counterpart in new.items():
+        was_needed = name in known and known[name].default is counterpart.empty
+        can_be_left_out = counterpart.default is not counterpart.empty or counterpart.kind in OPEN
         if not (was_needed or can_be_left_out):
             yield f"needs {name}"
 
 
 def parameters(signature: str) -> dict[str, inspect.Parameter]:
-    made = eval(f"lambda {signature[1:-1]}: 0")
-    return dict(inspect.signature(made).parameters)
+    function = eval(f"lambda {signature[1:-1]}: 0")
+    return dict(inspect.signature(function).parameters)
 
 
 def test_comparison_accepts_only_compatible_changes() -> None:
-    def broken(former: object, present: object) -> bool:
-        return bool(list(incompatibilities({"it": former}, {"it": present})))
+    def broken(old: object, present: object) -> bool:
+        return bool(list(incompatibilities({"it": old}, {"it": present})))
 
     call = "(self, a, b=1, *, c=None)"
     for fine in (call, "(self, a, b=1, d=2, *, c=None, e=3)", "(self, a, b=1, c=None)"):

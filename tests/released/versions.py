@@ -1,12 +1,11 @@
-"""Syncpoint as users install it, in a folder each: as it was released, and as it is here now.
+"""Install Syncpoint versions into separate directories: each release, and the current source.
 
-A program that runs on one of them finds that version alone, whatever is installed or checked out
-beside it. How the source is laid out makes no difference here.
+A program that runs on one of them imports only that version, whatever else is installed or checked
+out. The layout of the source does not matter.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -15,14 +14,13 @@ import tarfile
 import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
 
 from tests.released.dependencies import install_dependencies
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 FIRST = HERE / "0.1.0"
-"""What users of 0.1.0 have: programs, data, and all names that they could use."""
+"""The recorded source, programs and data of release 0.1.0."""
 SECOND = HERE / "0.2.0"
 """The recorded source, programs and data of release 0.2.0."""
 COMMITS = {FIRST: "76ae34e", SECOND: "2b4df4d"}
@@ -46,14 +44,14 @@ def unpack_first(folder: Path) -> Path:
 
 
 def unpack_data(folder: Path) -> Path:
-    """What 0.1.0 has left behind in a shop's folder, in this one; `syncpoint.db` is its log."""
+    """Extract the shop data of 0.1.0 into `folder`; its log is `syncpoint.db`."""
     with tarfile.open(FIRST / "data.tar.xz") as archive:
         archive.extractall(folder, filter="data")
     return folder
 
 
 def build_present(folder: Path, source: Path = ROOT) -> Path:
-    """What `pip install` would install from the source as it is now, in this folder."""
+    """Install a wheel of the current source into `folder`, as `pip install` would."""
     command = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory"]
     built = subprocess.run([*command, str(folder)], cwd=source, capture_output=True, text=True)
     assert built.returncode == 0, f"`make setup` installs hatchling: {built.stderr}"
@@ -92,7 +90,7 @@ def run(
     programs: Path = FIRST,
 ) -> str:
     """Run Python on an installed version, check its exit code and return its standard output."""
-    ended = subprocess.run(
+    result = subprocess.run(
         command(*arguments),
         cwd=cwd,
         env=environment(version, programs, **(variables or {})),
@@ -100,23 +98,16 @@ def run(
         text=True,
         timeout=SECONDS_MAX,
     )
-    assert ended.returncode in codes, (
-        f"{arguments} ended with {ended.returncode}\n{ended.stdout}\n{ended.stderr}"
+    assert result.returncode in codes, (
+        f"{arguments} ended with {result.returncode}\n{result.stdout}\n{result.stderr}"
     )
-    return ended.stdout
+    return result.stdout
 
 
 STUCK = "reserve reserving,charge charging,ship shipping,put back compensating"
 
 
 def leave(first: Path, shop: Path, **variables: str) -> None:
-    """Have processes of 0.1.0 work in a shop's folder, and be killed in the middle of it."""
+    """Run the shop's processes on an installed release, and kill them halfway."""
     variables |= {"SHOP": str(shop), "SHOP_STUCK": STUCK}
     run(first, FIRST / "leave.py", cwd=shop, variables=variables)
-
-
-def look_at(version: Path, folder: Path, recorded: Path | None = None) -> dict[str, Any]:
-    """What `surface.py` tells of a version."""
-    known = () if recorded is None else (recorded,)
-    found: dict[str, Any] = json.loads(run(version, HERE / "surface.py", *known, cwd=folder))
-    return found

@@ -1,4 +1,4 @@
-"""Steps and sagas with the types that they must have. Never run: mypy and pyright read it."""
+"""Correct uses of sagas, with their expected types. Only mypy and pyright read this file."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Order:
 
 
 class SoldOut(Exception):
-    """There is no more of it."""
+    """The item is out of stock."""
 
 
 stock = Memory("stock")
@@ -27,7 +27,7 @@ sagas = Sagas(Coordinator("memory:", cluster="shop", participants=[stock]))
 
 
 def services() -> None:
-    # Steps keep their parameters and what they return; compensations get the result first.
+    # Steps keep their parameters and return types; compensations receive the result first.
 
     @sagas.step(errors=(SoldOut,), attempts=3, backoff=0.1, timeout=10)
     async def reserve(order: Order, count: int = 1) -> str:

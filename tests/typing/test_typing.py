@@ -1,6 +1,6 @@
-"""The source has its types, and users keep theirs: mypy and pyright agree on decorated functions.
+"""mypy accepts the source, and mypy and pyright agree on the types of decorated functions.
 
-One module, so that mypy reads everything once.
+The tests share one module so that mypy reads everything once.
 """
 
 from __future__ import annotations
@@ -21,27 +21,29 @@ PATHS = [str(HERE / name) for name in FILES]
 
 
 def mypy() -> dict[tuple[str, int], str]:
-    """The errors by file and line."""
-    told = run_tool("mypy", "--no-pretty", *PATHS, codes=(1,))
-    found = re.findall(r"^(\S+):(\d+): error: (.*)$", told, re.MULTILINE)
-    assert found, told
-    return {(Path(file).name, int(line)): message for file, line, message in found}
+    """Return mypy's errors by file and line."""
+    output = run_tool("mypy", "--no-pretty", *PATHS, codes=(1,))
+    errors = re.findall(r"^(\S+):(\d+): error: (.*)$", output, re.MULTILINE)
+    assert errors, output
+    return {(Path(file).name, int(line)): message for file, line, message in errors}
 
 
 def pyright() -> dict[tuple[str, int], str]:
-    """The errors by file and line."""
+    """Return pyright's errors by file and line."""
     options = ("--outputjson", "--pythonpath", sys.executable)
-    told = json.loads(run_tool("pyright", *options, *PATHS, codes=(1,)))
-    assert told["summary"]["filesAnalyzed"] == len(FILES), told["summary"]
+    output = json.loads(run_tool("pyright", *options, *PATHS, codes=(1,)))
+    assert output["summary"]["filesAnalyzed"] == len(FILES), output["summary"]
     return {
-        (Path(each["file"]).name, each["range"]["start"]["line"] + 1): each["message"]
-        for each in told["generalDiagnostics"]
-        if each["severity"] == "error"
+        (Path(diagnostic["file"]).name, diagnostic["range"]["start"]["line"] + 1): diagnostic[
+            "message"
+        ]
+        for diagnostic in output["generalDiagnostics"]
+        if diagnostic["severity"] == "error"
     }
 
 
 def marked() -> set[tuple[str, int]]:
-    """The lines that are wrong."""
+    """Return the lines that are marked as mistakes."""
     return {
         (name, number)
         for name in FILES
@@ -58,7 +60,7 @@ def test_the_source_has_its_types() -> None:
 def test_uses_are_right_and_mistakes_are_found(
     check: Callable[[], dict[tuple[str, int], str]],
 ) -> None:
-    found, wrong = check(), marked()
-    assert {where: found[where] for where in found.keys() - wrong} == {}
-    assert wrong - found.keys() == set(), "these mistakes were not found"
-    assert len(wrong) > 40
+    errors, expected = check(), marked()
+    assert {location: errors[location] for location in errors.keys() - expected} == {}
+    assert expected - errors.keys() == set(), "these mistakes were not found"
+    assert len(expected) > 40

@@ -1,4 +1,4 @@
-"""Ordinary uses with the types that they must have. Never run: mypy and pyright read it."""
+"""Correct uses of transactions, with their expected types. Only mypy and pyright read this file."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Order:
     id: str
 
 
-# Functions keep their parameters, their names and what they return.
+# Functions keep their parameters, names and return types.
 
 
 @coordinator.transactional
@@ -136,7 +136,7 @@ class Repository(Generic[T]):
 
 class Callback(Protocol):
     def __call__(self, name: str) -> int:
-        """A callable by its shape."""
+        """A structurally typed callable."""
         ...
 
 
@@ -167,7 +167,7 @@ async def methods(service: Service, repository: Repository[Order], callback: Cal
     assert_type(coordinator.transactional(lambda: len("a"))(), int)
 
 
-# Blocks and questions, on both faces.
+# Transaction blocks and queries, in the async and the sync API.
 
 
 async def blocks() -> None:
@@ -199,11 +199,11 @@ async def leases(engine: sqlalchemy.Engine, session: AsyncSession) -> None:
     assert_type(connection, psycopg.AsyncConnection[Any])
     cursor = await connection.execute("SELECT 1")
     assert_type(cursor, psycopg.AsyncCursor[Any])
-    async with accounts.connection() as leased:
-        assert_type(leased, psycopg.AsyncConnection[Any])
+    async with accounts.connection() as managed:
+        assert_type(managed, psycopg.AsyncConnection[Any])
     assert_type(await accounts.session(), AsyncSession)
-    async with accounts.session() as leased_session:
-        assert_type(leased_session, AsyncSession)
+    async with accounts.session() as managed_session:
+        assert_type(managed_session, AsyncSession)
     await accounts.enlist(session)
     PostgreSQL("ledger", engine)
     assert_type(accounts.name, str)
@@ -213,8 +213,8 @@ def blocking_leases(session: Session) -> None:
     connection = accounts.blocking.connection()
     assert_type(connection, psycopg.Connection[Any])
     assert_type(connection.execute("SELECT 1"), psycopg.Cursor[Any])
-    with accounts.blocking.connection() as leased:
-        assert_type(leased, psycopg.Connection[Any])
+    with accounts.blocking.connection() as managed:
+        assert_type(managed, psycopg.Connection[Any])
     assert_type(accounts.blocking.session(), Session)
     accounts.blocking.enlist(session)
 

@@ -1,4 +1,4 @@
-"""Commands about what a log holds, where the configuration names one that is not there."""
+"""Commands that read the decision log, when the configured log does not exist."""
 
 from __future__ import annotations
 
@@ -24,11 +24,13 @@ ID, WHY = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11", ("--reason", "ticket 17")
 def test_it_is_told_and_none_is_made(
     command: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """An empty one would say that nothing is in doubt, whatever the databases hold."""
+    """An empty log would report that nothing is in doubt, whatever the databases hold."""
     config = tmp_path / "syncpoint.toml"
     config.write_text('cluster = "shop"\nlog = "sqlite:///mistyped.db"\n')
     assert main([*command, "--config", str(config)]) == 2
     output, errors = capsys.readouterr()
-    said = f"syncpoint: there is no decision log at {tmp_path}/mistyped.db, which the setting `log`"
-    assert output == "" and errors.startswith(said) and errors.count("\n") == 1
+    expected = (
+        f"syncpoint: there is no decision log at {tmp_path}/mistyped.db, which the setting `log`"
+    )
+    assert output == "" and errors.startswith(expected) and errors.count("\n") == 1
     assert os.listdir(tmp_path) == ["syncpoint.toml"]

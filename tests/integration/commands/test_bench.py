@@ -1,7 +1,7 @@
-"""`syncpoint bench` as a user runs it, with measurements so short that they mean nothing.
+"""`syncpoint bench` end to end, with very short measurements.
 
-No figure of speed is asserted: only what is there, what was counted, and that nothing is believed
-when money was lost.
+No speed is asserted. The tests check the output, the counters, and that results are rejected when
+money was lost.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ def bench(*arguments: str) -> int:
 
 @pytest.fixture
 def on_servers_of_tests(databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Servers that run already, to save the seconds that it takes to start some."""
+    """Use servers that are already running, to save startup time."""
     monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: databases)
 
 
@@ -77,7 +77,7 @@ def test_json_has_an_object_a_line_for_every_case_of_every_part(
     ]
     for line in lines:
         assert {"case", "clients", "per_second", "p50_ms", "p99_ms"} <= line.keys()
-        assert "PostgreSQL" in line["machine"] and "an fsync" in line["machine"]
+        assert "PostgreSQL" in line["machine"] and "ms per fsync" in line["machine"]
     *rows, bars = lines
     for row in rows:
         assert row["per_second"] > 0 and 0 < row["p50_ms"] <= row["p99_ms"]
@@ -122,7 +122,7 @@ def test_tables_have_what_was_asked_for_and_the_bars(
     output, errors = capsys.readouterr()
     assert errors == ""
     assert all(len(line) <= 100 and line == line.rstrip() for line in output.splitlines())
-    # With two clients the bound bounds nothing: the loop without one stands in.
+    # With two clients the limit has no effect, so the unbounded loop replaces it.
     rows = re.findall(r"^ (\S+) +\d", output, re.M)
     assert rows == ["by-hand-unbounded", "syncpoint-sqlite"]
     assert "The decision log alone" not in output and "long been in use" not in output
@@ -135,7 +135,7 @@ def test_the_log_alone_needs_no_server(
     assert bench("--only", "log") == 0
     output = capsys.readouterr().out
     assert re.findall(r"^ (\d+) ", output, re.M) == ["1", "16", "64", "256"]
-    assert re.search(r"fsyncs a decision, 64 proposers +≤ 0.05 +[0-9.]+ +(not )?met", output)
+    assert re.search(r"fsyncs per decision, 64 proposers +≤ 0.05 +[0-9.]+ +(not )?met", output)
 
 
 @pytest.mark.parametrize(
@@ -185,7 +185,7 @@ def test_a_wrong_option_is_one_line_and_starts_nothing(
 
 
 class Interrupting(SingleDatabaseBaseline):
-    """The person presses Ctrl-C in the third transfer of the second measurement."""
+    """Sends SIGINT during the third transfer of the second measurement."""
 
     def __init__(self, opened: Callable[[], int]) -> None:
         super().__init__(None)
@@ -204,10 +204,10 @@ class Interrupting(SingleDatabaseBaseline):
 
 @pytest.fixture
 def heeds_ctrl_c() -> Iterator[None]:
-    """Whoever starts the tests in the background may have had it ignored."""
-    former = signal.signal(signal.SIGINT, signal.default_int_handler)
+    """Restore the default SIGINT handler, which a background run may have set to ignore."""
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
-    signal.signal(signal.SIGINT, former)
+    signal.signal(signal.SIGINT, previous)
 
 
 @pytest.mark.usefixtures("heeds_ctrl_c")
@@ -226,7 +226,7 @@ def test_ctrl_c_tells_what_was_measured_until_then(
     only = ("--only", "one-database,best-effort", "--clients", "2", "--rounds", "3")
     assert bench(*only, "--json") == 130
     output, errors = capsys.readouterr()
-    # The order turns: in the second round the interrupting one comes first.
+    # The order rotates, so the interrupting case comes first in the second round.
     assert [(row["case"], row["rounds"]) for row in map(json.loads, output.splitlines())] == [
         ("best-effort", 1),
         ("one-database", 1),
@@ -235,11 +235,11 @@ def test_ctrl_c_tells_what_was_measured_until_then(
     assert stopped == ["the servers"]
 
 
-# Nothing is believed when money was lost.
+# Results are rejected when money was lost.
 
 
 class Planted(BenchCase):
-    """A case that is wrong in its second transfer, or never."""
+    """A case with the given fault in its second transfer, or with none."""
 
     def __init__(self, wrong: str) -> None:
         self._wrong = wrong
@@ -276,9 +276,9 @@ class Planted(BenchCase):
     "wrong", ["loses", "wins", "does nothing", "moves back", "in doubt", "raises"]
 )
 def test_a_case_that_is_wrong_once_is_found(wrong: str, databases: BenchDatabases) -> None:
-    said = "the cable was pulled" if wrong == "raises" else "the numbers mean nothing"
+    expected = "the cable was pulled" if wrong == "raises" else "the results are invalid"
     try:
-        with pytest.raises(TransactionError, match=said):
+        with pytest.raises(TransactionError, match=expected):
             measure(Planted(wrong), databases, 1, SECONDS)
     finally:
         if wrong == "in doubt":
@@ -299,9 +299,9 @@ def test_a_case_that_is_wrong_once_is_found(wrong: str, databases: BenchDatabase
     ids=lambda case: type(case).__name__,
 )
 def test_a_case_that_is_right_is_believed(case: BenchCase, databases: BenchDatabases) -> None:
-    found = measure(case, databases, 4, SECONDS)
-    assert found.per_second > 0
-    assert found.servers_cpu_ms is None or found.servers_cpu_ms > 0
+    measurement = measure(case, databases, 4, SECONDS)
+    assert measurement.per_second > 0
+    assert measurement.servers_cpu_ms is None or measurement.servers_cpu_ms > 0
 
 
 def test_several_coordinators_are_measured_on_one_log(
@@ -309,16 +309,16 @@ def test_several_coordinators_are_measured_on_one_log(
 ) -> None:
     assert bench("--json", "--only", "processes") == 0
     rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert [row["case"] for row in rows] == [f"processes-{each}-file" for each in (1, 2, 4)]
+    assert [row["case"] for row in rows] == [f"processes-{count}-file" for count in (1, 2, 4)]
     assert rows[0]["ratio_to_baseline"] == 1
     for row in rows:
         assert row["baseline"] == "processes-1-file" and row["per_second"] > 0
 
 
 def test_a_process_of_its_own_that_fails_is_told_in_one_line(databases: BenchDatabases) -> None:
-    order = MeasurementRequest(
+    request = MeasurementRequest(
         databases, clients=1, seconds=SECONDS, log="sqlite:////nowhere/log.db"
     )
     with pytest.raises(TransactionError, match="there is no directory /nowhere") as caught:
-        measure_in_child(order)
+        measure_in_child(request)
     assert "\n" not in str(caught.value)

@@ -1,4 +1,4 @@
-"""What the benchmark counts of a log, and the old log that it makes, against the real thing."""
+"""The benchmark's log counters and prefilled log, checked against real SQLite behaviour."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ class CountingFile(apsw.VFSFile):
 
 
 class CountingFiles(apsw.VFS):
-    """SQLite's own way to its files, that counts every fsync of them."""
+    """A wrapper of SQLite's default VFS that counts every fsync."""
 
     def __init__(self) -> None:
         super().__init__("counting", BASE, makedefault=True)
@@ -50,7 +50,7 @@ class CountingFiles(apsw.VFS):
 
 @pytest.fixture
 def real_fsyncs() -> Iterator[None]:
-    """Every database opened in this test is counted."""
+    """Count the fsyncs of every database opened in the test."""
     files = CountingFiles()
     CountingFile.synced = 0
     yield
@@ -64,52 +64,55 @@ def drawn() -> TransactionId:
 async def test_fsyncs_are_those_that_sqlite_makes(tmp_path: Path, real_fsyncs: None) -> None:
     log = SQLiteLog(tmp_path / "log.db")
     commits = CommitFactory((await log.open()).id)
-    watch = LogUsageCounter(log)
-    before, synced = watch.usage(), CountingFile.synced
+    counter = LogUsageCounter(log)
+    before, synced = counter.usage(), CountingFile.synced
     page = bytes(150_000)
     for number in range(1, 61):
-        # Large, so that the write-ahead log begins anew some times; and many share a write.
+        # Large attachments force several WAL checkpoints, and proposals share writes.
         ids = [drawn() for _ in range(1 + number % 8)]
-        proposals = [Proposal(each, commits.create_decision(each), attachment=page) for each in ids]
+        proposals = [
+            Proposal(transaction, commits.create_decision(transaction), attachment=page)
+            for transaction in ids
+        ]
         await asyncio.gather(*(log.propose(proposal) for proposal in proposals))
-    used, synced = watch.usage().since(before), CountingFile.synced - synced
+    used, synced = counter.usage().since(before), CountingFile.synced - synced
     await log.close()
     assert used.checkpoints >= 6, "not enough was written for this test to show anything"
     assert used.decisions > 2 * used.writes
-    assert abs(used.fsyncs - synced) <= 3  # one checkpoint's may lie across the end
+    assert abs(used.fsyncs - synced) <= 3  # a checkpoint may overlap the end
 
 
 async def test_lazy_writes_are_counted_apart_and_others_are_not(tmp_path: Path) -> None:
     log = SQLiteLog(tmp_path / "log.db")
     commits = CommitFactory((await log.open()).id)
     await log.propose(Proposal(first := drawn(), commits.create_decision(first)))
-    watch = LogUsageCounter(log)
-    before = watch.usage()
+    counter = LogUsageCounter(log)
+    before = counter.usage()
     for _ in range(3):
         transaction = drawn()
         decision = commits.create_decision(transaction)
         await log.propose(Proposal(transaction, decision))
         await log.finish([CompletionMark(transaction, branch.id) for branch in decision.branches])
-    honest = watch.usage().since(before)
-    assert honest == LogUsage(decisions=3, writes=6, lazy_calls=3, lazy_ended=3, checkpoints=0)
-    assert (honest.decision_writes, honest.fsyncs) == (3, 6)
-    # A second write that the transaction waits for: it cannot pass for a lazy one.
+    usage = counter.usage().since(before)
+    assert usage == LogUsage(decisions=3, writes=6, lazy_calls=3, lazy_ended=3, checkpoints=0)
+    assert (usage.decision_writes, usage.fsyncs) == (3, 6)
+    # A second write that the transaction waits for must not count as lazy.
     attempt = KeyAttempt(drawn(), 1000, MemberId("a" * 16))
     await log.name_attempt(Claim("key", "order"), attempt, None)
-    assert watch.usage().since(before).decision_writes == 4
+    assert counter.usage().since(before).decision_writes == 4
     await log.close()
 
 
 async def test_housekeeping_metadata_is_not_a_decision_write(tmp_path: Path) -> None:
     log = SQLiteLog(tmp_path / "log.db")
     await log.open()
-    watch = LogUsageCounter(log)
-    before = watch.usage()
+    counter = LogUsageCounter(log)
+    before = counter.usage()
     await log.remember("accounts", "history")
     await log.exchange(timeline_key("accounts"), "1", None)
-    assert watch.usage().since(before).decision_writes == 0
+    assert counter.usage().since(before).decision_writes == 0
     await log.exchange("events/0", "branch", None)
-    assert watch.usage().since(before).decision_writes == 1
+    assert counter.usage().since(before).decision_writes == 1
     await log.close()
 
 
@@ -120,7 +123,7 @@ def test_shared_writes_count_once() -> None:
 
 
 def test_a_lazy_write_across_the_beginning_or_the_end_is_not_taken_for_another() -> None:
-    # One was under way at the beginning and one at the end; both wrote in between.
+    # One was in progress at the start and one at the end; both wrote in between.
     begin = LogUsage(decisions=10, writes=12, lazy_calls=3, lazy_ended=2, checkpoints=0)
     end = LogUsage(decisions=20, writes=24, lazy_calls=4, lazy_ended=3, checkpoints=0)
     assert end.since(begin).decision_writes == 10
@@ -135,18 +138,18 @@ def rows(path: Path) -> list[tuple[object, ...]]:
 
 
 async def test_an_old_log_has_the_rows_that_propose_and_finish_leave(tmp_path: Path) -> None:
-    made, real = tmp_path / "made.db", tmp_path / "real.db"
-    assert list(await asyncio.to_thread(lambda: list(prefill_log(made, 50))))[-1] == 50
-    before = rows(made)
-    log = SQLiteLog(made)
+    prefilled, real = tmp_path / "made.db", tmp_path / "real.db"
+    assert list(await asyncio.to_thread(lambda: list(prefill_log(prefilled, 50))))[-1] == 50
+    before = rows(prefilled)
+    log = SQLiteLog(prefilled)
     identity = await log.open()
-    records = [each async for each in scan_all_records(log, unfinished_only=False)]
-    unfinished = [each async for each in scan_all_records(log)]
+    records = [stored async for stored in scan_all_records(log, unfinished_only=False)]
+    unfinished = [stored async for stored in scan_all_records(log)]
     await log.close()
     assert len(records) == 50 and unfinished == []
-    ages = [identity.created_ms - id_time_ms(each.transaction) for each in records]
+    ages = [identity.created_ms - id_time_ms(stored.transaction) for stored in records]
     assert all(younger <= older for older, younger in pairwise(ages)) and max(ages) <= 0
-    # The same decisions, proposed and finished in another log that takes the first one's place.
+    # Propose and finish the same decisions in a second log with the same identity.
     log = SQLiteLog(real)
     await log.open()
     await log.close()
@@ -182,7 +185,7 @@ async def test_the_sweep_forgets_of_an_old_log_what_is_older_than_the_retention(
     settings = Settings(retention=retention)
     coordinator = Coordinator(f"sqlite:///{path}", cluster="old", settings=settings)
     await coordinator.open(sweep=False)
-    # as the first transaction does: the horizon stays below the newest
+    # Generate an id as a transaction would: the horizon stays below the newest id.
     coordinator.engine().generate_id()
     await coordinator.recover()
     await coordinator.close()

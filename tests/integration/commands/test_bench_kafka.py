@@ -1,6 +1,6 @@
-"""The part `kafka` of `syncpoint bench`, with measurements so short that they mean nothing.
+"""The `kafka` part of `syncpoint bench`, with very short measurements.
 
-What is asserted is what is there, and that nothing is believed when a record is lost or doubled.
+The tests check the output, and that results are rejected when a record is lost or duplicated.
 """
 
 from __future__ import annotations
@@ -41,9 +41,9 @@ def databases(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> BenchD
 def on_servers_of_tests(
     databases: BenchDatabases, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Servers that run already, to save the seconds that it takes to start some."""
+    """Use servers that are already running, to save startup time."""
     monkeypatch.setattr(run, "_start_databases", lambda stack, clients: databases)
-    monkeypatch.setattr(run, "_prepare_brokers", lambda stack, is_alone: broker)
+    monkeypatch.setattr(run, "_prepare_brokers", lambda stack, is_only_part: broker)
 
 
 def bench(*arguments: str) -> int:
@@ -67,11 +67,11 @@ def test_every_case_is_measured_and_every_record_is_there_once(
         assert ("late_records" in row) == (row["case"] == "kafka-outbox")
         assert ("log_writes" in row) == (row["case"] != "kafka-by-hand")
     by_name = {(row["case"], row["clients"]): row for row in rows}
-    # The decision, and the note of who has the id, which often shares a write of the log's own.
+    # The decision, plus the transactional id's ownership record, which often shares a write.
     assert 1.0 <= by_name["kafka-prepared", 1]["log_writes"] < 3.0
-    named = [bar["name"] for bar in bars["bars"]]
+    target_names = [bar["name"] for bar in bars["bars"]]
     for name in ("kafka-prepared", "kafka-last-resource"):
-        assert f"rate of {name} to the loop by hand, 32 clients" in named
+        assert f"throughput of {name} vs. baseline, 32 clients" in target_names
 
 
 def test_a_table_has_the_case_that_was_asked_for(
@@ -106,16 +106,16 @@ def test_without_java_the_rest_is_measured(
 def test_a_broker_does_not_run_while_others_are_measured(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    done: list[str] = []
+    calls: list[str] = []
     for verb in ("start", "stop", "close"):
-        monkeypatch.setattr(Brokers, verb, lambda self, verb=verb: done.append(verb))
+        monkeypatch.setattr(Brokers, verb, lambda self, verb=verb: calls.append(verb))
     with ExitStack() as stack:
         brokers = run._prepare_brokers(stack, is_only_part=False)
-        assert brokers is not None and done == ["start", "stop"]
+        assert brokers is not None and calls == ["start", "stop"]
         part = KafkaBenchmark(BenchDatabases(()), brokers, [1], 1, SECONDS, ["kafka"])
         next(part.steps()).run()
-        assert done == ["start", "stop", "start"]
-    assert done[-1] == "close"
+        assert calls == ["start", "stop", "start"]
+    assert calls[-1] == "close"
 
 
 def test_too_many_clients_are_told_at_once(
@@ -126,7 +126,7 @@ def test_too_many_clients_are_told_at_once(
     assert "Kafka is measured with up to 32 --clients" in capsys.readouterr().err
 
 
-# Nothing is believed when a record is lost or doubled.
+# Results are rejected when a record is lost or duplicated.
 
 
 @pytest.mark.parametrize("value", [None, b"0"], ids=["lost", "doubled"])
@@ -137,7 +137,7 @@ def test_a_case_that_is_wrong_is_found(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     class Wrong(DualWriteBaseline):
-        """Loses the record of the second transfer, or sends that of the first once more."""
+        """Loses the record of the second transfer, or repeats that of the first."""
 
         def _next_value(self) -> bytes:
             found = super()._next_value()
@@ -147,7 +147,7 @@ def test_a_case_that_is_wrong_is_found(
 
     monkeypatch.setitem(KAFKA_CASES, "kafka-by-hand", Wrong)
     assert bench("--only", "kafka-by-hand", "--clients", "2") != 0
-    assert "1 transfers have none: the numbers mean nothing" in capsys.readouterr().err
+    assert "1 transfers have none: the results are invalid" in capsys.readouterr().err
 
 
 async def _leave_open(topic: BenchTopic) -> Any:
@@ -162,11 +162,11 @@ def test_a_transaction_that_stays_open_is_found(
     broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verification, "READ_TIMEOUT", 1.5)
-    place = BenchTopic(broker.bootstrap_servers, topic)
+    bench_topic = BenchTopic(broker.bootstrap_servers, topic)
     with asyncio.Runner() as runner:
-        producer = runner.run(_leave_open(place))
-        with pytest.raises(TransactionError, match="waits behind a transaction"):
-            check_records(place.servers, place.name, 1)
+        producer = runner.run(_leave_open(bench_topic))
+        with pytest.raises(TransactionError, match="is blocked by a transaction"):
+            check_records(bench_topic.servers, bench_topic.name, 1)
         runner.run(producer.abort_transaction())
         runner.run(producer.stop())
 

@@ -1,4 +1,4 @@
-"""Narayana as a peer in `syncpoint bench`, with measurements so short that they mean nothing."""
+"""The Narayana comparison in `syncpoint bench`, with very short measurements."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ __all__ = ["narayana_made"]
 def databases(
     postgres_servers: tuple[EmbeddedServer, EmbeddedServer], monkeypatch: pytest.MonkeyPatch
 ) -> BenchDatabases:
-    """On servers that run already; the first name is one that a URL has to quote."""
+    """Create databases on running servers. The first name needs quoting in a URL."""
     names = ("bench & narayana?", "bench_narayana")
     servers = [server.start() for server in postgres_servers]
     for server, name in zip(servers, names, strict=True):
         with psycopg.connect(server.url(), autocommit=True) as connection:
             connection.execute(f'DROP DATABASE IF EXISTS "{name}"'.encode())
-    found = BenchDatabases(
+    bench_databases = BenchDatabases(
         tuple(server.create_database(name) for server, name in zip(servers, names, strict=True)),
         tuple(server.process_id or 0 for server in servers),
     )
-    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: found)
-    return found
+    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: bench_databases)
+    return bench_databases
 
 
 def bench(*arguments: str) -> int:
@@ -43,7 +43,7 @@ def bench(*arguments: str) -> int:
 @pytest.mark.parametrize(
     ("statement", "said"),
     [
-        ("CREATE RULE lose AS ON UPDATE TO account DO INSTEAD NOTHING", "the numbers mean nothing"),
+        ("CREATE RULE lose AS ON UPDATE TO account DO INSTEAD NOTHING", "the results are invalid"),
         ("DROP TABLE account", 'relation "account" does not exist'),
     ],
     ids=["lost", "failed"],
@@ -73,7 +73,7 @@ def test_nothing_is_believed_when_money_is_lost_or_a_client_failed(
         (None, "there is no program `mvn`: install Maven and a JDK of Java 17 or newer"),
         (
             "echo JAVA_HOME is not defined; exit 1",
-            "Maven fails: JAVA_HOME is not defined: install Maven and a JDK of Java 17 or newer",
+            "Maven failed: JAVA_HOME is not defined: install Maven and a JDK of Java 17 or newer",
         ),
         (
             "echo 'Java version: 11.0.2, vendor: N/A, runtime: /opt/java 11'",

@@ -1,4 +1,4 @@
-"""The arithmetic of the benchmark: medians, ratios, the baseline, the order, the bars."""
+"""Benchmark arithmetic: medians, ratios, baseline selection, round order and targets."""
 
 from __future__ import annotations
 
@@ -31,9 +31,13 @@ def rounds(*rates: float, p50_ms: float = 1.0) -> list[Measurement]:
 
 
 def test_a_result_is_the_median_and_its_spread() -> None:
-    found = summarise("case", 8, rounds(10, 50, 30))
-    assert (found.per_second, found.per_second_lowest, found.per_second_highest) == (30, 10, 50)
-    assert (found.rounds, found.log_writes, found.fsyncs) == (3, None, None)
+    summary = summarise("case", 8, rounds(10, 50, 30))
+    assert (summary.per_second, summary.per_second_lowest, summary.per_second_highest) == (
+        30,
+        10,
+        50,
+    )
+    assert (summary.rounds, summary.log_writes, summary.fsyncs) == (3, None, None)
 
 
 def test_a_ratio_is_taken_within_each_round() -> None:
@@ -54,9 +58,9 @@ def test_a_ratio_is_taken_within_each_round() -> None:
     ],
 )
 def test_the_baseline_is_the_best_of_the_bounded_loops(clients: int, names: list[str]) -> None:
-    # With 32 clients a bound of 32 bounds nothing: it is the unbounded loop.
+    # With 32 clients a limit of 32 has no effect: it is the unbounded loop.
     assert list(baseline_candidates(clients)) == names
-    measured = {name: rounds(place) for place, name in enumerate(CASES, 1)}
+    measured = {name: rounds(rate) for rate, name in enumerate(CASES, 1)}
     assert find_fastest(names, measured) == max(names, key=list(CASES).index)
     assert find_fastest(names, {}) is None
 
@@ -92,9 +96,9 @@ def test_rounds_are_interleaved_and_the_order_turns() -> None:
     first, second, third = "by-hand-unbounded", "best-effort", "one-database"
     expected = [
         f"{name}, {clients} clients"
-        for order in ((first, second, third), (second, third, first), (third, first, second))
+        for request in ((first, second, third), (second, third, first), (third, first, second))
         for clients in (1, 2)
-        for name in order
+        for name in request
     ]
     assert [step.label for step in part.steps()] == expected
     assert part.results() == []
@@ -105,7 +109,7 @@ def result(case: str, clients: int) -> BenchResult:
 
 
 def good() -> list[BenchResult]:
-    """Everything is met, if only just."""
+    """Return results that meet every target exactly."""
     return [
         replace(result("syncpoint-sqlite", 1), p50_to_baseline=1.25, log_writes=1.0),
         replace(result("syncpoint-sqlite", 32), ratio_to_baseline=0.9, ratio_to_unbounded=1.1),
@@ -134,7 +138,7 @@ WORSE = [
 
 
 def met(results: Sequence[BenchResult]) -> list[bool]:
-    return [bar.met for bar in report.evaluate_targets(results)]
+    return [target.met for target in report.evaluate_targets(results)]
 
 
 def test_every_bar_is_met_at_its_limit_and_only_what_was_measured_is_told() -> None:
@@ -153,25 +157,25 @@ def test_a_bar_is_not_met_beyond_its_limit(place: int, field: str, value: float)
 def test_growth_compares_three_logs_of_which_one_is_forgotten_from(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    orders: list[MeasurementRequest] = []
+    requests: list[MeasurementRequest] = []
     memory = iter([40.0, 50.0, 41.5] * 2)
 
-    def measured(order: MeasurementRequest) -> Measurement:
-        orders.append(order)
+    def measured(request: MeasurementRequest) -> Measurement:
+        requests.append(request)
         return replace(rounds(100)[0], memory_mb=next(memory))
 
     monkeypatch.setattr(growth, "measure_in_child", measured)
     part = growth.GrowthBenchmark(BenchDatabases(()), 1, 3.0, 40, tmp_path)
     for step in part.steps():
         step.run()
-    files = [Path(order.log.removeprefix("sqlite://")) for order in orders]
-    assert [each.name for each in files] == ["growth-empty-0", "growth-kept", "growth-forgetting"]
-    assert [each.exists() for each in files] == [False, True, True]
-    kept, forgetting = (each.read_bytes() for each in files[1:])
+    files = [Path(request.log.removeprefix("sqlite://")) for request in requests]
+    assert [file.name for file in files] == ["growth-empty-0", "growth-kept", "growth-forgetting"]
+    assert [file.exists() for file in files] == [False, True, True]
+    kept, forgetting = (file.read_bytes() for file in files[1:])
     assert kept == forgetting
     # The transactions of the old logs are one to two hours old.
-    assert [order.retention for order in orders[1:]] == [86_400, 900]
-    assert {(order.clients, order.seconds) for order in orders} == {(32, 6.0)}
+    assert [request.retention for request in requests[1:]] == [86_400, 900]
+    assert {(request.clients, request.seconds) for request in requests} == {(32, 6.0)}
     assert [result.memory_more_mb for result in part.results()] == [None, 10.0, 1.5]
 
 
@@ -182,15 +186,15 @@ def test_the_widest_tables_fit_and_nothing_is_cut_off(capsys: pytest.CaptureFixt
     written = {"log_writes": 1.0, "lazy_writes": 0.99, "fsyncs": 1.99, "memory_mb": 999.9}
     arrived = {"records": 123_456, "late_records": 123_456}
     everything = {**wide, **times, **compared, **written, **arrived}
-    names = [*((name, 64) for name in CASES), ("log", 64), *((each, 32) for each in growth.CASES)]
+    names = [*((name, 64) for name in CASES), ("log", 64), *((item, 32) for item in growth.CASES)]
     names += [(name, 32) for name in KAFKA_CASES]
-    found = [replace(result(*name), **everything) for name in names]
-    print_results([*good()[:2], *found], "a machine", as_json=False)
+    results = [replace(result(*name), **everything) for name in names]
+    print_results([*good()[:2], *results], "a machine", as_json=False)
     output = capsys.readouterr().out
     assert max(map(len, output.splitlines())) <= 100
     assert "…" not in output
     for name, clients in names:
-        shown = str(clients) if name == "log" else name
-        (line,) = [each for each in output.splitlines() if each.startswith(f" {shown} ")][-1:]
+        label = str(clients) if name == "log" else name
+        (line,) = [item for item in output.splitlines() if item.startswith(f" {label} ")][-1:]
         assert "10,000-10,000" in line
     assert "met\n" in output

@@ -1,4 +1,4 @@
-"""The part of `syncpoint bench` about sagas, with measurements so short that they mean nothing."""
+"""The saga part of `syncpoint bench`, with very short measurements."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ BY_HAND = ["saga-by-hand", "saga-by-hand-journal"]
 
 @pytest.fixture
 def databases(postgres_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One server that runs already, and a log that keeps only a few sagas."""
-    found = BenchDatabases(
+    """Use one running server, and prefill the log with only a few sagas."""
+    bench_databases = BenchDatabases(
         (postgres_server.start().create_database(f"bench_{secrets.token_hex(4)}"),)
     )
-    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: found)
+    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: bench_databases)
     monkeypatch.setattr(benchmark, "FINISHED_SAGAS", 50)
 
 
@@ -42,8 +42,8 @@ def test_every_way_takes_each_coin_once(
     for row in rows:
         assert row["per_second"] > 0 and row["ratio_to_journal"] > 0
         assert ("log_writes" in row) is (row["case"] not in BY_HAND)
-    assert [bar["name"].split(",")[0] for bar in bars["bars"]] == [
-        "rate of saga-plain to the journal by hand", "rate with 200"
+    assert [target["name"].split(",")[0] for target in bars["bars"]] == [
+        "throughput of saga-plain vs. hand-written journal", "throughput with 200"
     ]  # fmt: skip
 
 
@@ -61,6 +61,6 @@ def test_without_dbos_a_line_says_how_to_install_it(
     monkeypatch.setattr(benchmark, "find_spec", lambda name: None)
     arguments = ["--rounds", "1", "--seconds", "0.05", "--clients", "1"]
     assert main(["bench", *arguments, "--only", "saga-by-hand,saga-dbos"]) == 0
-    told = capsys.readouterr()
-    assert told.err == "syncpoint: DBOS is not measured: pip install dbos\n"
-    assert "saga-by-hand" in told.out and "saga-dbos" not in told.out
+    captured = capsys.readouterr()
+    assert captured.err == "syncpoint: DBOS is not measured: pip install dbos\n"
+    assert "saga-by-hand" in captured.out and "saga-dbos" not in captured.out

@@ -1,4 +1,4 @@
-"""The command `syncpoint check`: what it prints, its exit codes, and the role that it proposes."""
+"""`syncpoint check`: its output, its exit codes, and the role that it proposes."""
 
 from __future__ import annotations
 
@@ -28,23 +28,23 @@ EVERYBODYS_FUNCTIONS = (
 
 
 def told(capsys: pytest.CaptureFixture[str]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
-    """The object on stdout, and in it each one's findings by subject; nothing is on stderr."""
+    """Return the JSON report and each component's findings by subject; assert stderr is empty."""
     output, errors = capsys.readouterr()
     assert errors == "" and output.count("\n") == 1
     report = json.loads(output)
     checked = [report["log"], *report["participants"]]
     return report, {
-        each["name"]: {finding["subject"]: finding for finding in each["findings"]}
-        for each in checked
+        component["name"]: {finding["subject"]: finding for finding in component["findings"]}
+        for component in checked
     }
 
 
 def test_servers_that_are_as_they_must_be(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", "--config", str(config)]) == 0
     output, errors = capsys.readouterr()
-    assert errors == "" and "Nothing must change, " in output
-    for shown in ("decision log", "accounts", "ledger", "✓   durability", "!   role", "Fix: make"):
-        assert shown in output
+    assert errors == "" and "Healthy: nothing must change, " in output
+    for text in ("decision log", "accounts", "ledger", "✓   durability", "!   role", "Fix: create"):
+        assert text in output
     assert "✗" not in output
     assert os.listdir(config.parent) == [config.name]
 
@@ -61,23 +61,23 @@ def test_a_server_that_is_down_stops_no_other_check(
         stage.ledger.server.start()
     assert "✗   connection" in output and "Fix: start the server" in output
     assert "1 must change, " in output
-    report, found = told(capsys)
+    report, findings = told(capsys)
     assert report["exit_code"] == 2 and report["must_change"] == 1 and report["cluster"] == "demo"
-    assert found["ledger"]["connection"]["level"] == "must-change"
-    assert found["accounts"]["connection"]["level"] == "ok" and "slots" in found["accounts"]
+    assert findings["ledger"]["connection"]["level"] == "must-change"
+    assert findings["accounts"]["connection"]["level"] == "ok" and "slots" in findings["accounts"]
 
 
 def test_two_names_of_one_database(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """No coordinator can be opened with both, whatever their urls look like."""
+    """A coordinator cannot open with both, even if their URLs differ."""
     again = stage.accounts.url.replace("127.0.0.1", "localhost")
     assert again != stage.accounts.url
     config.write_text(config.read_text().replace(stage.ledger.url, again))
     assert main(["check", "--config", str(config), "--json"]) == 2
-    _, found = told(capsys)
-    assert "identity" not in found["accounts"]
-    assert "'accounts' and 'ledger' are one resource" in found["ledger"]["identity"]["message"]
+    _, findings = told(capsys)
+    assert "identity" not in findings["accounts"]
+    assert "'accounts' and 'ledger' are one resource" in findings["ledger"]["identity"]["message"]
     assert os.listdir(config.parent) == [config.name]
 
 
@@ -89,11 +89,11 @@ def test_it_runs_beside_a_service_and_changes_nothing(
         prepared = stage.prepared()
         assert len(prepared) == 2
         assert main(["check", "--config", str(config), "--json"]) == 0
-        _, found = told(capsys)
+        _, findings = told(capsys)
         assert os.listdir(config.parent / "syncpoint.db.members") == members
         assert stage.prepared() == prepared
-    assert ": 1 ours; the oldest for" in found["accounts"]["branches"]["message"]
-    assert "syncpoint.db" in found["decision log"]["place"]["message"]
+    assert ": 1 ours; the oldest for" in findings["accounts"]["branches"]["message"]
+    assert "syncpoint.db" in findings["decision log"]["place"]["message"]
     assert main(["recover", "--config", str(config)]) == 0
 
 
@@ -102,9 +102,9 @@ def test_a_crashed_service_left_a_decision_unfinished(
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     assert main(["check", "--config", str(config), "--json"]) == 0
-    _, found = told(capsys)
-    unfinished = found["decision log"]["unfinished"]["message"]
-    assert "1 decisions have branches that have not ended" in unfinished
+    _, findings = told(capsys)
+    unfinished = findings["decision log"]["unfinished"]["message"]
+    assert "1 decisions have incomplete branches" in unfinished
     assert main(["recover", "--config", str(config)]) == 0
     assert stage.prepared() == []
 
@@ -126,7 +126,7 @@ broken = Coordinator("memory:", cluster="shop", participants=[Broken("bins"), Me
 
 @pytest.fixture
 def application(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
-    """The name of a module in the working directory, with coordinators in it."""
+    """Write a module with coordinators into the working directory and return its name."""
     name = f"application_{tmp_path.name}"
     (tmp_path / f"{name}.py").write_text(APPLICATION)
     monkeypatch.chdir(tmp_path)
@@ -138,10 +138,10 @@ def test_a_log_in_memory_and_a_kind_without_checks(
     application: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["check", "--app", f"{application}:quiet", "--json"]) == 0
-    _, found = told(capsys)
-    assert found["decision log"]["place"]["level"] == "note"
-    assert "nothing survives" in found["decision log"]["place"]["message"]
-    assert found["stock"]["check"]["level"] == "note"
+    _, findings = told(capsys)
+    assert findings["decision log"]["place"]["level"] == "note"
+    assert "nothing survives" in findings["decision log"]["place"]["message"]
+    assert findings["stock"]["check"]["level"] == "note"
 
 
 def test_a_check_that_fails_is_a_finding(
@@ -171,7 +171,7 @@ def test_role_sql_never_shows_a_password_and_quotes_names() -> None:
 def test_the_proposed_role_can_commit_and_recover_and_no_more(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """On servers where nobody has any right that was not given to him."""
+    """The servers grant no privileges to PUBLIC."""
     text = config.read_text()
     for database in stage.databases:
         query(database.url, f"REVOKE EXECUTE ON FUNCTION {EVERYBODYS_FUNCTIONS} FROM PUBLIC")
@@ -181,8 +181,8 @@ def test_the_proposed_role_can_commit_and_recover_and_no_more(
         text = text.replace(f"postgres:{database.server.password}@", "shop_service:secret@")
     config.write_text(text)
     assert main(["check", "--config", str(config), "--json"]) == 2
-    _, found = told(capsys)
-    assert found["ledger"]["connection"]["message"].endswith('for user "shop_service"')
+    _, findings = told(capsys)
+    assert findings["ledger"]["connection"]["message"].endswith('for user "shop_service"')
     assert main(["check", "--config", str(config), "--role-sql", "--json"]) == 0
     proposed = json.loads(capsys.readouterr().out)
     for database in stage.databases:
@@ -190,8 +190,8 @@ def test_the_proposed_role_can_commit_and_recover_and_no_more(
         query(database.url, "ALTER ROLE shop_service PASSWORD 'secret'")
     try:
         assert main(["check", "--config", str(config), "--json"]) == 0
-        _, found = told(capsys)
-        assert found["accounts"]["role"]["level"] == found["ledger"]["role"]["level"] == "ok"
+        _, findings = told(capsys)
+        assert findings["accounts"]["role"]["level"] == findings["ledger"]["role"]["level"] == "ok"
         before = stage.total()
         kill_at(*service(config, BETWEEN_COMMITS))
         owners = query(stage.ledger.url, "SELECT DISTINCT owner FROM pg_prepared_xacts")
@@ -201,9 +201,9 @@ def test_the_proposed_role_can_commit_and_recover_and_no_more(
         as_role = stage.ledger.url.replace(
             f"postgres:{stage.ledger.server.password}", "shop_service:secret"
         )
-        for refused in ("CREATE TABLE more ()", "CREATE DATABASE more", "CREATE ROLE more"):
+        for statement in ("CREATE TABLE more ()", "CREATE DATABASE more", "CREATE ROLE more"):
             with pytest.raises(psycopg.errors.InsufficientPrivilege):
-                query(as_role, refused)
+                query(as_role, statement)
     finally:
         for database in stage.databases:
             query(database.url, "DROP OWNED BY shop_service")
@@ -211,7 +211,7 @@ def test_the_proposed_role_can_commit_and_recover_and_no_more(
 
 
 def test_the_log_is_not_opened(config: Path) -> None:
-    """Not even the identity of a new log is drawn, which would be another service's log then."""
+    """Opening would generate an identity for a new log, which may belong to another service."""
     path = config.parent / "syncpoint.db"
     path.touch()
     assert main(["check", "--config", str(config)]) == 0

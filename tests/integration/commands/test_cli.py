@@ -33,18 +33,18 @@ def test_help_names_the_commands(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert main(["--help"]) == 0
-    shown = capsys.readouterr().out
+    output = capsys.readouterr().out
     for command in COMMANDS:
-        assert f"│ {command} " in shown
+        assert f"│ {command} " in output
     assert main([]) == 0
-    assert capsys.readouterr().out == shown
+    assert capsys.readouterr().out == output
 
 
 @pytest.mark.parametrize("command", COMMANDS)
 def test_each_command_explains_itself(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--help"]) == 0
-    shown = capsys.readouterr().out
-    assert f"Usage: syncpoint {command}" in shown
+    output = capsys.readouterr().out
+    assert f"Usage: syncpoint {command}" in output
 
 
 def test_version(capsys: pytest.CaptureFixture[str]) -> None:
@@ -53,15 +53,13 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_python_m_coordinator_is_the_same_program() -> None:
-    finished = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-m", "syncpoint", "recover", "--nope"],
         capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert finished.returncode == 2
-    assert finished.stdout == ""
-    assert finished.stderr == (
-        "syncpoint: No such option: --nope; see `syncpoint recover --help`\n"
-    )
+    assert process.returncode == 2
+    assert process.stdout == ""
+    assert process.stderr == ("syncpoint: No such option: --nope; see `syncpoint recover --help`\n")
 
 
 @pytest.mark.parametrize(
@@ -110,11 +108,11 @@ def test_a_wrong_option_or_file_exits_2_with_one_line(
     ],
 )
 def test_output_that_nobody_gets(output: str, code: int, said: str) -> None:
-    finished = subprocess.run(
+    process = subprocess.run(
         ["sh", "-c", f'exec "$0" -m syncpoint --version {output}', sys.executable],
         stderr=subprocess.PIPE, text=True, check=False,
     )  # fmt: skip
-    assert (finished.returncode, finished.stderr) == (code, said)
+    assert (process.returncode, process.stderr) == (code, said)
 
 
 def test_a_log_that_is_away(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -123,7 +121,7 @@ def test_a_log_that_is_away(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
     assert main(["list", "--config", str(file)]) == 1
     output, errors = capsys.readouterr()
     assert output == "" and errors.count("\n") == 1
-    assert errors.endswith("; `syncpoint check` looks at the log\n")
+    assert errors.endswith("; run `syncpoint check` to diagnose the log\n")
 
 
 @pytest.mark.parametrize(
@@ -191,10 +189,10 @@ class TestRecover:
         assert stage.total() == before - AMOUNT
         assert main(["recover", "--config", str(config), "--json"]) == 0
         output, errors = capsys.readouterr()
-        told = json.loads(output)
+        report = json.loads(output)
         assert errors == "" and output.count("\n") == 1
-        assert (told["committed"], told["rolled_back"], told["in_doubt"]) == (1, 0, [])
-        assert [each["result"] for each in told["transactions"]] == ["committed"]
+        assert (report["committed"], report["rolled_back"], report["in_doubt"]) == (1, 0, [])
+        assert [row["result"] for row in report["transactions"]] == ["committed"]
         assert stage.total() == before and stage.prepared() == []
 
     def test_a_transfer_killed_before_its_decision_is_rolled_back(
@@ -205,7 +203,7 @@ class TestRecover:
         assert len(stage.prepared()) == 2
         assert main(["recover", "--config", str(config)]) == 0
         output = capsys.readouterr().out
-        assert "0 committed, 1 rolled back, 0 still in doubt, 0 for a person." in output
+        assert "0 committed, 1 rolled back, 0 still in doubt, 0 needing attention." in output
         assert [stage.accounts.balance(ACCOUNT), stage.ledger.balance(ACCOUNT)] == before
         assert stage.prepared() == []
 
@@ -215,9 +213,9 @@ class TestRecover:
         crash(config, BETWEEN_COMMITS)
         in_doubt = stage.prepared()
         assert main(["recover", "--config", str(config), "--dry-run", "--json"]) == 3
-        told = json.loads(capsys.readouterr().out)
-        assert [each["result"] for each in told["transactions"]] == ["would commit"]
-        assert told["dry_run"] is True and told["committed"] == 0
+        report = json.loads(capsys.readouterr().out)
+        assert [row["result"] for row in report["transactions"]] == ["would commit"]
+        assert report["dry_run"] is True and report["committed"] == 0
         assert stage.prepared() == in_doubt
         assert main(["recover", "--config", str(config)]) == 0
 
@@ -243,17 +241,17 @@ class TestRecover:
     ) -> None:
         before = stage.total()
         crash(config, BETWEEN_COMMITS)
-        (left,) = stage.ledger.prepared()
+        (gid,) = stage.ledger.prepared()
         stage.ledger.server.stop()
         try:
             assert main(["recover", "--config", str(config), "--json"]) == 3
         finally:
             stage.ledger.server.start()
-        told = json.loads(capsys.readouterr().out)
-        xid = Xid.parse(left)
-        assert xid is not None and told["in_doubt"] == [xid.transaction]
-        assert told["transactions"][0]["result"] == "in doubt: waits for ledger"
-        assert list(told["unreachable"]) == ["ledger"]
+        report = json.loads(capsys.readouterr().out)
+        xid = Xid.parse(gid)
+        assert xid is not None and report["in_doubt"] == [xid.transaction]
+        assert report["transactions"][0]["result"] == "in doubt: waiting for ledger"
+        assert list(report["unreachable"]) == ["ledger"]
         assert main(["recover", "--config", str(config)]) == 0
         assert stage.total() == before and stage.prepared() == []
 
@@ -270,7 +268,7 @@ class TestRecover:
         )  # fmt: skip
         try:
             assert recovery.stderr is not None
-            # Its log says that one whole run is over, without the ledger.
+            # This log line shows that one pass has finished without the ledger.
             assert any("coordinator" in line and "open:" in line for line in recovery.stderr)
         finally:
             stage.ledger.server.start()
@@ -285,7 +283,7 @@ class TestRecover:
         with stopped_at(*service(config, BEFORE_DECISION)):
             assert main(["recover", "--config", str(config)]) == 3
             output, errors = capsys.readouterr()
-            assert "left alone" in output
+            assert "skipped: a live process" in output
             assert "1 transaction still in doubt; run `syncpoint recover --wait 60`" in errors
             assert len(stage.prepared()) == 2
         assert main(["recover", "--config", str(config)]) == 0
@@ -294,13 +292,13 @@ class TestRecover:
     def test_wait_ends_what_a_process_that_hangs_has_left(
         self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        """It lives and does not beat: nobody can tell it from a slow one before its time is up."""
+        """A live process without heartbeats looks like a slow one until its timeout expires."""
         with config.open("a") as file:
             file.write("\n[settings]\ntimeout = 0.5\ntimeout_max = 1.0\n")
         with stopped_at(*service(config, BEFORE_DECISION)):
-            began = time.monotonic()
+            started = time.monotonic()
             assert main(["recover", "--config", str(config), "--wait", "30"]) == 0
-            assert 1.0 < time.monotonic() - began < 15
+            assert 1.0 < time.monotonic() - started < 15
             assert "1 rolled back, 0 still in doubt" in capsys.readouterr().out
             assert stage.prepared() == []
 
@@ -308,16 +306,16 @@ class TestRecover:
         self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
     ) -> None:
         crash(config, BETWEEN_COMMITS)
-        (left,) = stage.ledger.prepared()
+        (gid,) = stage.ledger.prepared()
         with psycopg.connect(stage.ledger.url, autocommit=True) as connection:
-            connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(left))
+            connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))
         for _ in range(2):
             assert main(["recover", "--config", str(config)]) == 4
             output, errors = capsys.readouterr()
-            assert "1 for a person." in output
-            assert errors.count("\n") == 1 and "mend them by hand" in errors
+            assert "1 needing attention." in output
+            assert errors.count("\n") == 1 and "repair them manually" in errors
             assert "ledger: heuristic rollback, branch " in output
-            assert "somebody rolled it back" in output and "type: syncpoint forget " in output
+            assert "another client rolled it back" in output and "run: syncpoint forget " in output
 
     def test_an_application_can_name_its_coordinator(
         self,

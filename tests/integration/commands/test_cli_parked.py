@@ -1,4 +1,4 @@
-"""What parks one transaction stops no other: a participant that was removed, a damaged record."""
+"""A transaction parked by a removed participant or a damaged record does not block others."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from tests.support.stage import ACCOUNT, DatabaseStage
 
 
 def told(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
-    """What a command tells with --json, and its exit code if it does not tell it itself."""
+    """Run a command with --json and return its output, adding the exit code if it is missing."""
     capsys.readouterr()
     code = main([*arguments, "--config", str(config), "--json"])
-    plain: dict[str, Any] = json.loads(capsys.readouterr().out)
-    return {"exit_code": code} | plain
+    output: dict[str, Any] = json.loads(capsys.readouterr().out)
+    return {"exit_code": code} | output
 
 
 def results(recovered: dict[str, Any]) -> dict[str, str]:
-    return {each["transaction"]: each["result"] for each in recovered["transactions"]}
+    return {row["transaction"]: row["result"] for row in recovered["transactions"]}
 
 
 def without_ledger(config: Path) -> Path:
-    """The same service after somebody has removed a participant from its file."""
+    """Return a copy of the configuration without the participant `ledger`."""
     head, _, _ = config.read_text().partition("[participants.ledger]")
     path = config.with_name("without-ledger.toml")
     path.touch(mode=0o600)
@@ -44,7 +44,7 @@ def without_ledger(config: Path) -> Path:
 def test_a_removed_participant_parks_its_own_transactions_only(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    before = [each.balance(ACCOUNT) for each in stage.databases]
+    before = [item.balance(ACCOUNT) for item in stage.databases]
     decided = leave(config, *stage.databases, account=ACCOUNT, commit=True)[0].transaction
     undecided = leave(config, *stage.databases, account=ACCOUNT + 1)[0].transaction
     other = leave(config, stage.accounts, account=ACCOUNT + 2)[0].transaction
@@ -66,27 +66,28 @@ def test_a_removed_participant_parks_its_own_transactions_only(
     assert errors.count("\n") == 1 and "back into the configuration" in errors
 
     (listed,) = told(removed, capsys, "list")["transactions"]
-    states = {each["participant"]: each["state"] for each in listed["branches"]}
+    states = {item["participant"]: item["state"] for item in listed["branches"]}
     assert (listed["transaction"], listed["state"]) == (decided, "in-doubt")
     assert states == {"accounts": "ended", "ledger": "not configured"}
-    shown = told(removed, capsys, "show", decided)
-    assert "by a process that has ledger, which is not configured here" in shown["next"]
-    (holds,) = (each["holds"] for each in shown["branches"] if each["participant"] == "ledger")
+    detail = told(removed, capsys, "show", decided)
+    assert "by a process that has ledger, which is not configured here" in detail["next"]
+    (holds,) = (item["holds"] for item in detail["branches"] if item["participant"] == "ledger")
     assert holds == "unknown: not configured"
     assert main(["drain", "--timeout", "0", "--config", str(removed)]) == 3
     assert "ledger not configured" in capsys.readouterr().err
 
     assert told(config, capsys, "recover")["exit_code"] == 0
     assert stage.prepared() == []
-    assert [each.balance(ACCOUNT) for each in stage.databases] == [each + 1 for each in before]
+    assert [item.balance(ACCOUNT) for item in stage.databases] == [item + 1 for item in before]
 
 
 def damage(config: Path, *transactions: TransactionId) -> None:
     (log,) = config.parent.glob("*.db")
     with closing(sqlite3.connect(log)) as database:
-        for each in transactions:
+        for transaction in transactions:
             changed = database.execute(
-                "UPDATE record SET decision = x'02ff' WHERE id = ?", (pack_transaction(each),)
+                "UPDATE record SET decision = x'02ff' WHERE id = ?",
+                (pack_transaction(transaction),),
             )
             assert changed.rowcount == 1
         database.commit()
@@ -95,7 +96,7 @@ def damage(config: Path, *transactions: TransactionId) -> None:
 def test_a_damaged_record_parks_its_own_transaction_only(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """One that is unfinished, and one that no scan of the unfinished shows."""
+    """One record is unfinished; the other does not appear in a scan of unfinished records."""
     (first,) = leave(config, stage.ledger, account=ACCOUNT, commit=True)
     (aborted,) = leave(config, stage.accounts, account=ACCOUNT)
     (sound,) = leave(config, stage.ledger, account=ACCOUNT + 1, commit=True)
@@ -104,23 +105,26 @@ def test_a_damaged_record_parks_its_own_transaction_only(
     asyncio.run(abort_is_recorded(config, aborted.transaction))
     damage(config, *damaged)
 
-    recovered = told(config, capsys, "recover", "--wait", "60")  # and there is no waiting
+    recovered = told(config, capsys, "recover", "--wait", "60")  # returns without waiting
     assert recovered["exit_code"] == 4 and recovered["unreadable"].keys() == damaged
-    found = results(recovered)
-    assert found[sound.transaction] == "committed"
-    assert found[undecided.transaction] == "rolled back"
-    assert all(found[each].startswith("parked: its record cannot be read") for each in damaged)
+    outcomes = results(recovered)
+    assert outcomes[sound.transaction] == "committed"
+    assert outcomes[undecided.transaction] == "rolled back"
+    assert all(
+        outcomes[transaction].startswith("parked: its record cannot be read")
+        for transaction in damaged
+    )
     assert set(stage.prepared()) == {str(first), str(aborted)}
 
     views = told(config, capsys, "list", "--state", "needs-person")["transactions"]
     assert {view["transaction"] for view in views} == damaged
     assert {view["phase"] for view in views} == {"unreadable"}
-    for each in damaged:
-        shown = told(config, capsys, "show", each)
-        assert (shown["decision"], shown["acts"]) == ("unreadable", "person")
-        assert shown["next"].startswith("nothing: its record cannot be read (")
-        refused = told(config, capsys, "resolve", each, "abort", "--reason", "x")
-        assert refused["exit_code"] == 4 and "cannot be read" in refused["refused"]
+    for transaction in damaged:
+        detail = told(config, capsys, "show", transaction)
+        assert (detail["decision"], detail["acts"]) == ("unreadable", "person")
+        assert detail["next"].startswith("nothing: its record cannot be read (")
+        rejection = told(config, capsys, "resolve", transaction, "abort", "--reason", "x")
+        assert rejection["exit_code"] == 4 and "cannot be read" in rejection["refused"]
     assert set(stage.prepared()) == {str(first), str(aborted)}
     asyncio.run(a_service_sweeps_on(config, stage))
 
@@ -136,11 +140,11 @@ async def abort_is_recorded(config: Path, transaction: TransactionId) -> None:
 
 
 async def a_service_sweeps_on(config: Path, stage: DatabaseStage) -> None:
-    """Beside the damaged records, what a crash leaves now is ended by the sweep of a service."""
+    """Check that a service's sweep recovers a new crash despite the damaged records."""
     async with Coordinator.from_config(config):
-        (left,) = await asyncio.to_thread(
+        (xid,) = await asyncio.to_thread(
             lambda: leave(config, stage.ledger, account=ACCOUNT + 1, commit=True)
         )
         async with asyncio.timeout(20):
-            while str(left) in stage.ledger.prepared():
+            while str(xid) in stage.ledger.prepared():
                 await asyncio.sleep(0.05)

@@ -1,4 +1,4 @@
-"""What a command logs while a server is down: each complaint once, and every line as was asked."""
+"""Command logging while a server is down: each warning once, in the requested format."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ from tests.support.stage import DatabaseStage, service
 def test_stderr_is_json_and_repeats_nothing(
     command: tuple[str, str], config: Path, stage: DatabaseStage
 ) -> None:
-    """The coordinator is opened anew each second, which is no reason to say it all again."""
+    """The coordinator is reopened every second, which must not repeat the warnings."""
     kill_at(*service(config, BETWEEN_COMMITS))
     stage.ledger.server.stop()
     try:
         arguments = (*command, "3", "--config", str(config), "--log-format", "json")
-        done = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-m", "syncpoint", *arguments], capture_output=True, text=True
         )
     finally:
         stage.ledger.server.start()
-    assert done.returncode == 3, done.stderr
-    whats = Counter(json.loads(line)["what"] for line in done.stderr.splitlines())
-    assert whats["complaint"] == 1 and whats["told"] >= 1
+    assert process.returncode == 3, process.stderr
+    events = Counter(json.loads(line)["what"] for line in process.stderr.splitlines())
+    assert events["complaint"] == 1 and events["told"] >= 1
     assert main(["recover", "--config", str(config)]) == 0

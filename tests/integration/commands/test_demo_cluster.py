@@ -1,4 +1,4 @@
-"""`syncpoint demo --cluster` as a user runs it: to its end, and interrupted."""
+"""`syncpoint demo --cluster`, run to completion and interrupted."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ pytestmark = pytest.mark.timeout(400)
 
 
 def test_nothing_is_lost_whoever_is_killed() -> None:
-    finished = run("-m", "syncpoint", "demo", "--cluster")
-    assert finished.returncode == 0, finished.stdout + finished.stderr
-    told = " ".join(finished.stdout.split())
+    result = run("-m", "syncpoint", "demo", "--cluster")
+    assert result.returncode == 0, result.stdout + result.stderr
+    text = " ".join(result.stdout.split())
     for victim in ("coordinator 1", "etcd number [123]", "the service"):
-        assert re.search(f"kill -9: {victim}.*started again: {victim}", told)
-    assert re.search(r"[1-9][\d,]* transfers\. All the money together: 40,000\. Nothing is", told)
-    in_doubt = re.search(r" the service +[\d.]+ s +([\d.]+) s", finished.stdout)
+        assert re.search(f"kill -9: {victim}.*started again: {victim}", text)
+    assert re.search(r"[1-9][\d,]* transfers\. Total balance: 40,000\. Nothing is", text)
+    in_doubt = re.search(r" the service +[\d.]+ s +([\d.]+) s", result.stdout)
     assert in_doubt is not None and float(in_doubt[1]) > 0
-    assert all(len(line) <= 100 for line in finished.stdout.splitlines())
+    assert all(len(line) <= 100 for line in result.stdout.splitlines())
 
 
 def test_interrupted_it_leaves_nobody_behind() -> None:

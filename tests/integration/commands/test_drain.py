@@ -1,4 +1,4 @@
-"""`syncpoint drain` on real servers: what it ends, what it waits for, and what it names."""
+"""`syncpoint drain` on real servers: recovery, waiting, and its report of remaining work."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def test_with_nothing_left_it_ends_at_once(
     config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert drain(config, "--timeout", "0") == 0
-    said = "Nothing is prepared anywhere, and nothing is unfinished.\n"
-    assert capsys.readouterr() == (said, "")
+    expected = "Nothing is prepared anywhere, and nothing is unfinished.\n"
+    assert capsys.readouterr() == (expected, "")
 
 
 @pytest.mark.parametrize(("point", "moved"), [(BETWEEN_COMMITS, AMOUNT), (BEFORE_DECISION, 0)])
@@ -41,9 +41,9 @@ def test_it_ends_what_a_crash_left(
     assert len(stage.prepared()) >= 1
     assert drain(config, "--json") == 0
     output, errors = capsys.readouterr()
-    told = json.loads(output)
+    report = json.loads(output)
     assert errors == "" and output.count("\n") == 1
-    assert (told["drained"], told["left"], told["exit_code"]) == (True, [], 0)
+    assert (report["drained"], report["left"], report["exit_code"]) == (True, [], 0)
     assert stage.prepared() == [] and stage.total() == total
     assert stage.ledger.balance(ACCOUNT) == before + moved
 
@@ -57,7 +57,7 @@ def test_what_a_living_service_works_on_is_waited_for_and_named(
         output, errors = capsys.readouterr()
         xid = Xid.parse(gids[0])
         assert xid is not None and output == "" and errors.count("\n") == 1
-        assert f"transaction {xid.transaction} is left, " in errors
+        assert f"transaction {xid.transaction} remains, " in errors
         assert "accounts prepared, ledger prepared" in errors and "--timeout" in errors
         assert stage.prepared() == gids
         waiting = subprocess.Popen(
@@ -96,7 +96,7 @@ def test_it_waits_until_a_server_is_back(config: Path, stage: DatabaseStage) -> 
     )  # fmt: skip
     try:
         assert waiting.stderr is not None
-        # Its log says that it has opened once, without the ledger.
+        # This log line shows that it has opened once without the ledger.
         assert any("open:" in line for line in waiting.stderr)
     finally:
         stage.ledger.server.start()
@@ -109,10 +109,10 @@ def test_what_needs_a_person_is_named(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
-    (left,) = stage.ledger.prepared()
+    (gid,) = stage.ledger.prepared()
     with psycopg.connect(stage.ledger.url, autocommit=True) as connection:
-        connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(left))
+        connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))
     assert drain(config, "--timeout", "0.5") == 3
     errors = capsys.readouterr().err
-    assert "ledger heuristic rollback" in errors and "it needs a person" in errors
+    assert "ledger heuristic rollback" in errors and "it needs attention" in errors
     assert errors.count("\n") == 1

@@ -1,4 +1,4 @@
-"""`syncpoint forget` on real servers: a person acknowledges, and is remembered for it."""
+"""`syncpoint forget` on real servers: an operator acknowledges an incident, which is recorded."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def forget(config: Path, transaction: str, *options: str) -> int:
 def told(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
     capsys.readouterr()
     main([*arguments, "--config", str(config), "--json"])
-    plain: dict[str, Any] = json.loads(capsys.readouterr().out)
-    return plain
+    output: dict[str, Any] = json.loads(capsys.readouterr().out)
+    return output
 
 
 def test_a_heuristic_outcome_is_acknowledged(
@@ -43,7 +43,7 @@ def test_a_heuristic_outcome_is_acknowledged(
     )
     assert main(["recover", "--config", str(config)]) == 4
     output, errors = capsys.readouterr()
-    assert f"  type: {command}\n" in output and "1 for a person." in output
+    assert f"  run: {command}\n" in output and "1 needing attention." in output
     assert errors.count("\n") == 1
 
     assert forget(config, transaction) == 0
@@ -52,18 +52,22 @@ def test_a_heuristic_outcome_is_acknowledged(
     assert errors == ""
     assert main(["recover", "--config", str(config)]) == 0
     assert told(config, capsys, "list")["transactions"] == []
-    (kept,) = told(config, capsys, "list", "--all")["transactions"]
-    assert (kept["transaction"], kept["state"], kept["phase"]) == (
+    (retained,) = told(config, capsys, "list", "--all")["transactions"]
+    assert (retained["transaction"], retained["state"], retained["phase"]) == (
         transaction, "finished", "committed",
     )  # fmt: skip
-    shown = told(config, capsys, "show", transaction)
-    (word,) = shown["words"]
-    assert "except perhaps in ledger (acknowledged by " in shown["next"]
-    recorded = {each["participant"]: each["recorded"] for each in shown["branches"]}
+    detail = told(config, capsys, "show", transaction)
+    (decision,) = detail["words"]
+    assert "except perhaps in ledger (acknowledged by " in detail["next"]
+    recorded = {row["participant"]: row["recorded"] for row in detail["branches"]}
     assert recorded["ledger"] == "acknowledged"
-    assert (word["subject"], word["verdict"], word["reason"]) == (str(ledger), None, WHY[1])
+    assert (decision["subject"], decision["verdict"], decision["reason"]) == (
+        str(ledger),
+        None,
+        WHY[1],
+    )
     assert main(["show", transaction, "--config", str(config)]) == 0
-    assert f"a person said acknowledge branch {ledger.branch}, by " in capsys.readouterr().out
+    assert f"operator      acknowledge branch {ledger.branch}, by " in capsys.readouterr().out
     assert accounts.branch != ledger.branch and stage.prepared() == []
 
     assert forget(config, transaction) == 0
@@ -90,17 +94,17 @@ def test_what_is_still_prepared_is_pointed_to_resolve(
     end(stage.ledger.url, "ROLLBACK", xid)
     result = told(config, capsys, "forget", xid.transaction, *WHY)
     assert result["exit_code"] == 0 and result["left"] == {}
-    assert [each["gid"] for each in result["forgotten"]] == [str(xid)]
+    assert [row["gid"] for row in result["forgotten"]] == [str(xid)]
     assert main(["recover", "--config", str(config)]) == 0
 
 
 @pytest.mark.usefixtures("made_log")
 def test_no_such_transaction_exits_5(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    nobody = "ffffffff-ffff-7fff-bfff-ffffffffffff"
-    assert forget(config, nobody) == 5
+    unknown = "ffffffff-ffff-7fff-bfff-ffffffffffff"
+    assert forget(config, unknown) == 5
     output, errors = capsys.readouterr()
     assert output == "" and errors.count("\n") == 1
-    assert errors.startswith(f"syncpoint: no transaction {nobody}: ")
+    assert errors.startswith(f"syncpoint: no transaction {unknown}: ")
 
 
 @pytest.mark.usefixtures("made_log")

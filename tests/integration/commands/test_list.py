@@ -1,4 +1,4 @@
-"""`syncpoint list` on real servers, beside services that run and after crashes."""
+"""`syncpoint list` on real servers, alongside running services and after crashes."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from tests.support.stage import DatabaseStage, service
 
 
 def listed(config: Path, capsys: pytest.CaptureFixture[str], *options: str) -> list[dict[str, Any]]:
-    """What `list --json` shows; nothing but one line on stdout."""
+    """Return the transactions of `list --json`, asserting that it prints exactly one line."""
     assert main(["list", "--config", str(config), "--json", *options]) == 0
     output, errors = capsys.readouterr()
     assert errors == "" and output.count("\n") == 1
-    shown: list[dict[str, Any]] = json.loads(output)["transactions"]
-    return shown
+    views: list[dict[str, Any]] = json.loads(output)["transactions"]
+    return views
 
 
 def states(view: dict[str, Any]) -> dict[str, str]:
@@ -37,9 +37,9 @@ def states(view: dict[str, Any]) -> dict[str, str]:
 
 
 def recovered(config: Path, capsys: pytest.CaptureFixture[str]) -> bool:
-    ended = main(["recover", "--config", str(config)]) == 0
+    succeeded = main(["recover", "--config", str(config)]) == 0
     capsys.readouterr()
-    return ended
+    return succeeded
 
 
 def xid_of(gid: str) -> Xid:
@@ -69,9 +69,9 @@ def test_no_column_is_cut_off(
     capsys.readouterr()
     monkeypatch.setenv("COLUMNS", columns)
     assert main(["list", "--config", str(config)]) == 0
-    shown = capsys.readouterr().out
-    assert xids[0].transaction in shown
-    assert shown.count("quarantined") == len(stage.databases)
+    output = capsys.readouterr().out
+    assert xids[0].transaction in output
+    assert output.count("quarantined") == len(stage.databases)
     for database, xid in zip(stage.databases, xids, strict=True):
         end(database.url, "ROLLBACK", xid)
 
@@ -80,28 +80,28 @@ def test_after_a_crash_between_the_commits(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
-    (left,) = stage.ledger.prepared()
+    (gid,) = stage.ledger.prepared()
     (view,) = listed(config, capsys)
-    assert view["transaction"] == xid_of(left).transaction
+    assert view["transaction"] == xid_of(gid).transaction
     assert (view["state"], view["phase"]) == ("in-doubt", "committing")
     assert states(view) in (
         {"accounts": "gone", "ledger": "prepared"},
         {"accounts": "ended", "ledger": "prepared"},
     )
     assert view["ended"] == 1
-    assert (view["owner"], view["owner_alive"]) == (xid_of(left).member, False)
-    assert stage.ledger.prepared() == [left], "a list changes nothing"
+    assert (view["owner"], view["owner_alive"]) == (xid_of(gid).member, False)
+    assert stage.ledger.prepared() == [gid], "a list changes nothing"
     assert main(["list", "--config", str(config)]) == 0
     table = capsys.readouterr().out
     for cell in (view["transaction"], f"{view['owner']} dead", "in-doubt", "ledger prepared"):
         assert cell in table
     assert recovered(config, capsys)
     assert listed(config, capsys) == []
-    (kept,) = listed(config, capsys, "--all")
-    assert (kept["state"], kept["phase"], kept["ended"]) == ("finished", "committed", 2)
+    (retained,) = listed(config, capsys, "--all")
+    assert (retained["state"], retained["phase"], retained["ended"]) == ("finished", "committed", 2)
     (same,) = listed(config, capsys, "--state", "committed")
     assert listed(config, capsys, "--state", "aborted") == []
-    assert same["transaction"] == kept["transaction"] == view["transaction"]
+    assert same["transaction"] == retained["transaction"] == view["transaction"]
 
 
 def test_what_nobody_decided_is_prepared_and_its_owner_dead(
@@ -128,7 +128,7 @@ def test_what_a_living_service_works_on_is_in_flight(
 
 
 async def listed_beside(config: Path, *options: str) -> list[dict[str, Any]]:
-    """What another process lists while this one is a service."""
+    """Run `list --json` in another process while this one acts as a service."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "syncpoint", "list", "--config", str(config), "--json"),
         *options,
@@ -136,8 +136,8 @@ async def listed_beside(config: Path, *options: str) -> list[dict[str, Any]]:
     )
     output, _ = await process.communicate()
     assert process.returncode == 0
-    shown: list[dict[str, Any]] = json.loads(output)["transactions"]
-    return shown
+    views: list[dict[str, Any]] = json.loads(output)["transactions"]
+    return views
 
 
 async def test_what_works_for_more_than_a_second_is_shown_before_it_prepares(
@@ -191,12 +191,12 @@ def test_a_participant_that_is_down_is_named_and_stops_nothing(
     finally:
         stage.ledger.server.start()
     output, errors = capsys.readouterr()
-    told = json.loads(output)
-    assert list(told["unreachable"]) == ["ledger"]
+    report = json.loads(output)
+    assert list(report["unreachable"]) == ["ledger"]
     assert errors.startswith("syncpoint: participant ledger cannot be reached")
     assert errors.count("\n") == 1
-    assert states(told["transactions"][0])["ledger"] == "unreachable"
-    assert told["transactions"][0]["ended"] == 1
+    assert states(report["transactions"][0])["ledger"] == "unreachable"
+    assert report["transactions"][0]["ended"] == 1
     assert recovered(config, capsys)
 
 
@@ -204,17 +204,17 @@ def test_a_branch_ended_against_the_decision_needs_a_person(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
-    (left,) = stage.ledger.prepared()
+    (gid,) = stage.ledger.prepared()
     with psycopg.connect(stage.ledger.url, autocommit=True) as connection:
-        connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(left))
+        connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))
     assert main(["recover", "--config", str(config)]) == 4
     capsys.readouterr()
     (view,) = listed(config, capsys, "--state", "needs-person")
-    assert view["transaction"] == xid_of(left).transaction
+    assert view["transaction"] == xid_of(gid).transaction
     assert states(view)["ledger"] == "heuristic rollback"
     assert view["ended"] == 1
     assert main(["list", "--config", str(config)]) == 0
-    assert "`syncpoint show ID` says why, and what to type." in capsys.readouterr().out
+    assert "`syncpoint show ID` shows the reason and the command to run." in capsys.readouterr().out
 
 
 def test_a_wrong_state_exits_2_with_those_that_there_are(

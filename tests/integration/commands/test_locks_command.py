@@ -1,4 +1,4 @@
-"""`syncpoint locks`, and what the dashboard offers: who holds what, and a person who frees it."""
+"""Listing and force-releasing locks with `syncpoint locks` and through the dashboard."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ async def test_a_person_sees_the_holder_and_frees_the_lock(
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.cli.signal.signal", lambda *_: None)
     monkeypatch.setattr("syncpoint.coordinator.engine.engine.PUBLISH_AFTER_SECONDS", 0.0)
-    place = ("--config", str(config))
+    config_option = ("--config", str(config))
     async with Coordinator.from_config(config) as coordinator:
-        assert "No lock is held" in await said(capsys, 0, "locks", "list", *place)
+        assert "No lock is held" in await said(capsys, 0, "locks", "list", *config_option)
         with pytest.raises(LockLost):
             async with coordinator.lock("stock/17") as lock:
                 waiting = asyncio.create_task(_hold(coordinator))
@@ -43,24 +43,26 @@ async def test_a_person_sees_the_holder_and_frees_the_lock(
                 await coordinator.engine().members.send_heartbeat(
                     coordinator.engine()._build_heartbeat()
                 )
-                (told,) = json.loads(await said(capsys, 0, "locks", "list", "--json", *place))
-                assert (told["name"], told["token"]) == ("stock/17", lock.token)
-                assert len(told["waiting"]) == 1
-                assert "stock/17" in await said(capsys, 0, "locks", "list", *place)
+                (row,) = json.loads(
+                    await said(capsys, 0, "locks", "list", "--json", *config_option)
+                )
+                assert (row["name"], row["token"]) == ("stock/17", lock.token)
+                assert len(row["waiting"]) == 1
+                assert "stock/17" in await said(capsys, 0, "locks", "list", *config_option)
                 async with coordinator.transaction() as transaction:
                     await coordinator.engine().members.send_heartbeat(
                         coordinator.engine()._build_heartbeat()
                     )
-                    shown = await said(capsys, 0, "show", transaction.id, *place)
-                    assert "under locks   stock/17" in shown
-                reason = ("--reason", "its process hangs", *place)
+                    output = await said(capsys, 0, "show", transaction.id, *config_option)
+                    assert "under locks   stock/17" in output
+                reason = ("--reason", "its process hangs", *config_option)
                 assert "is free" in await said(capsys, 0, "locks", "free", "stock/17", *reason)
                 await waiting
                 with pytest.raises(TransactionAborted, match="not held any more"):
                     async with coordinator.transaction():
                         pass
         await said(capsys, 5, "locks", "free", "stock/17", *reason)
-    audit = await said(capsys, 0, "audit", "list", *place)
+    audit = await said(capsys, 0, "audit", "list", *config_option)
     assert "free-lock stock/17" in audit and "its process hangs" in audit
 
 
@@ -75,18 +77,18 @@ async def test_the_dashboard_frees_only_what_was_seen() -> None:
             await show_lock(coordinator, "stock/17")
         with pytest.raises(LockLost):
             async with coordinator.lock("stock/17") as lock:
-                (seen,) = (await list_locks(coordinator)).locks
-                assert (await show_lock(coordinator, "stock/17")).lock == seen
-                ask = ActionRequest(reason="it hangs", version=seen.version, dry_run=False)
-                while (await show_lock(coordinator, "stock/17")).lock == seen:
+                (view,) = (await list_locks(coordinator)).locks
+                assert (await show_lock(coordinator, "stock/17")).lock == view
+                request = ActionRequest(reason="it hangs", version=view.version, dry_run=False)
+                while (await show_lock(coordinator, "stock/17")).lock == view:
                     await lock.renew()
                 with pytest.raises(HTTPProblem, match="has changed"):
-                    await free_lock(coordinator, "stock/17", ask)
-                (seen,) = (await list_locks(coordinator)).locks
-                tried = await free_lock(
-                    coordinator, "stock/17", ActionRequest(reason="it hangs", version=seen.version)
+                    await free_lock(coordinator, "stock/17", request)
+                (view,) = (await list_locks(coordinator)).locks
+                preview = await free_lock(
+                    coordinator, "stock/17", ActionRequest(reason="it hangs", version=view.version)
                 )
-                assert tried.dry_run and "would be taken" in tried.said
-                ask = ActionRequest(reason="it hangs", version=seen.version, dry_run=False)
-                assert "was taken" in (await free_lock(coordinator, "stock/17", ask)).said
+                assert preview.dry_run and "would be taken" in preview.said
+                request = ActionRequest(reason="it hangs", version=view.version, dry_run=False)
+                assert "was taken" in (await free_lock(coordinator, "stock/17", request)).said
                 assert (await list_locks(coordinator)).locks == []

@@ -1,4 +1,4 @@
-"""`syncpoint resolve` on real servers: what a person may end, and what the log forbids."""
+"""`syncpoint resolve` on real servers: permitted resolutions, and those that the log forbids."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ def resolve(config: Path, *arguments: str) -> int:
 
 
 def told(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
-    """What a command tells with --json; nothing but one line on stdout."""
+    """Run a command with --json and return its output, asserting that it is exactly one line."""
     capsys.readouterr()
     main([*arguments, "--config", str(config), "--json"])
     output, _ = capsys.readouterr()
     assert output.count("\n") == 1
-    plain: dict[str, Any] = json.loads(output)
-    return plain
+    report: dict[str, Any] = json.loads(output)
+    return report
 
 
 def words(config: Path) -> list[Word]:
@@ -60,19 +60,19 @@ def test_abort_of_what_nobody_decided(
     assert "abort would be proposed; to be rolled back in accounts, ledger" in output
     assert len(stage.prepared()) == 2 and words(config) == []
     resolution = told(config, capsys, "resolve", transaction, "abort", *WHY)
-    assert resolution["said"].endswith("abort stands; rolled back in accounts, ledger")
+    assert resolution["said"].endswith("abort is recorded; rolled back in accounts, ledger")
     assert (resolution["exit_code"], resolution["refused"], resolution["left"]) == (0, "", "")
     assert stage.prepared() == [] and stage.total() == total
-    (word,) = words(config)
-    assert (word.subject, word.reason) == (transaction, WHY[1])
-    assert word.by.startswith(f"{getpass.getuser()}@")
-    assert resolution["word"]["by"] == word.by
+    (decision,) = words(config)
+    assert (decision.subject, decision.reason) == (transaction, WHY[1])
+    assert decision.by.startswith(f"{getpass.getuser()}@")
+    assert resolution["word"]["by"] == decision.by
     assert main(["show", transaction, "--config", str(config)]) == 0
     page = capsys.readouterr().out
-    assert "the log says  abort\n" in page
-    assert f"a person said roll back, by {word.by}" in page and page.count(WHY[1]) == 1
+    assert "decision      abort\n" in page
+    assert f"operator      roll back, by {decision.by}" in page and page.count(WHY[1]) == 1
     assert resolve(config, transaction, "abort", *WHY) == 0, "repeating it changes nothing"
-    assert "abort stands; nothing of it is prepared" in capsys.readouterr().out
+    assert "abort is recorded; nothing of it is prepared" in capsys.readouterr().out
 
 
 def test_abort_where_a_commit_stands(
@@ -103,7 +103,7 @@ def test_abort_with_a_server_down_leaves_the_rest_to_the_sweep(
     finally:
         stage.ledger.server.start()
     output, errors = capsys.readouterr()
-    assert "abort stands; to be rolled back in accounts" in output
+    assert "abort is recorded; to be rolled back in accounts" in output
     assert errors.startswith("syncpoint: participant ledger cannot be reached: ")
     assert errors.count("\n") == 1 and "syncpoint recover" in errors
     assert stage.accounts.prepared() == [] and len(stage.ledger.prepared()) == 1
@@ -114,43 +114,43 @@ def test_abort_with_a_server_down_leaves_the_rest_to_the_sweep(
 def test_below_the_horizon_a_person_ends_each_branch(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    before = [each.balance(ACCOUNT) for each in stage.databases]
+    before = [item.balance(ACCOUNT) for item in stage.databases]
     accounts, ledger = leave(config, *stage.databases, account=ACCOUNT, amount=5, forgotten=True)
     transaction = accounts.transaction
     assert resolve(config, transaction, "abort", *WHY) == 4
     errors = capsys.readouterr().err
-    assert "the log has forgotten" in errors and "--branch B" in errors
+    assert "the log has purged" in errors and "--branch B" in errors
     assert words(config) == []
     assert resolve(config, transaction, "--branch", ledger.branch, "commit", *WHY) == 4
     assert "is not quarantined" in capsys.readouterr().err, "only after a sweep has looked twice"
 
     recovered = told(config, capsys, "recover")
     assert recovered["exit_code"] == 4 and recovered["quarantined"] == 2
-    shown = told(config, capsys, "show", transaction)
-    commands = [f"syncpoint resolve {transaction} --branch {each.branch} {verb} --reason TEXT"
-                for each in (accounts, ledger) for verb in ("commit", "rollback")]  # fmt: skip
-    assert shown["commands"] == commands and shown["acts"] == "person"
-    assert [c for each in recovered["incidents"] for c in each["commands"]] == commands
-    assert {each["kind"] for each in recovered["incidents"]} == {"quarantined"}
+    detail = told(config, capsys, "show", transaction)
+    commands = [f"syncpoint resolve {transaction} --branch {item.branch} {verb} --reason TEXT"
+                for item in (accounts, ledger) for verb in ("commit", "rollback")]  # fmt: skip
+    assert detail["commands"] == commands and detail["acts"] == "person"
+    assert [c for item in recovered["incidents"] for c in item["commands"]] == commands
+    assert {item["kind"] for item in recovered["incidents"]} == {"quarantined"}
 
     assert main([*commands[0].split()[1:-1], "why", "--config", str(config), "--dry-run"]) == 0
-    assert "would be ended by commit" in capsys.readouterr().out
+    assert "would be resolved by commit" in capsys.readouterr().out
     assert len(stage.prepared()) == 2 and words(config) == []
     assert main([*commands[0].split()[1:-1], "why", "--config", str(config)]) == 0
     assert f"branch {accounts.branch} of accounts: ended by commit" in capsys.readouterr().out
     assert stage.prepared() == [str(ledger)]
     assert stage.accounts.balance(ACCOUNT) == before[0] + 5
-    assert [word.subject for word in words(config)] == [str(accounts)]
+    assert [decision.subject for decision in words(config)] == [str(accounts)]
 
     arguments = ("resolve", transaction, "--branch", ledger.branch, "rollback", *WHY)
     resolution = told(config, capsys, *arguments)
     assert resolution["exit_code"] == 0 and resolution["ending"]["kind"] == "finished"
-    assert "it disagrees with what a person said before: commit" in resolution["said"]
+    assert "it conflicts with an earlier operator decision: commit" in resolution["said"]
     assert stage.prepared() == [] and stage.ledger.balance(ACCOUNT) == before[1]
     assert main(["recover", "--config", str(config)]) == 0
-    shown = told(config, capsys, "show", transaction)
-    assert (shown["state"], shown["phase"], shown["acts"]) == ("finished", "forgotten", "nobody")
-    assert [word["reason"] for word in shown["words"]] == ["why", WHY[1]]
+    detail = told(config, capsys, "show", transaction)
+    assert (detail["state"], detail["phase"], detail["acts"]) == ("finished", "forgotten", "nobody")
+    assert [decision["reason"] for decision in detail["words"]] == ["why", WHY[1]]
     (listed,) = told(config, capsys, "list", "--all")["transactions"]
     assert listed["transaction"] == transaction
     assert told(config, capsys, "list")["transactions"] == []
@@ -167,8 +167,8 @@ def test_a_quarantined_branch_that_is_gone_is_not_resolved(
     errors = capsys.readouterr().err
     assert "is not prepared in ledger any more" in errors and "syncpoint forget" in errors
     assert words(config) == []
-    shown = told(config, capsys, "show", xid.transaction)
-    assert shown["commands"] == [f"syncpoint forget {xid.transaction} --reason TEXT"]
+    detail = told(config, capsys, "show", xid.transaction)
+    assert detail["commands"] == [f"syncpoint forget {xid.transaction} --reason TEXT"]
 
 
 def test_a_branch_whose_server_is_down_is_not_resolved(
@@ -191,7 +191,7 @@ def test_a_branch_whose_server_is_down_is_not_resolved(
 
 
 async def beside(config: Path, *arguments: str) -> tuple[int, str]:
-    """What another process answers while this one is a service: its exit code and all its text."""
+    """Run a command in another process, and return its exit code and combined output."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "syncpoint", *arguments, "--config", str(config)),
         stdout=asyncio.subprocess.PIPE,
@@ -203,7 +203,7 @@ async def beside(config: Path, *arguments: str) -> tuple[int, str]:
 
 
 async def test_beside_a_service_that_sweeps_and_works(config: Path, stage: DatabaseStage) -> None:
-    (left,) = await asyncio.to_thread(
+    (xid,) = await asyncio.to_thread(
         lambda: leave(config, stage.ledger, account=ACCOUNT, amount=3, forgotten=True)
     )
     balance = stage.ledger.balance(ACCOUNT)
@@ -214,7 +214,7 @@ async def test_beside_a_service_that_sweeps_and_works(config: Path, stage: Datab
         async with asyncio.timeout(20):
             while not await coordinator.engine().log.incidents():
                 await asyncio.sleep(0.05)
-        arguments = (left.transaction, "--branch", left.branch, "commit", *WHY)
+        arguments = (xid.transaction, "--branch", xid.branch, "commit", *WHY)
         code, text = await beside(config, "resolve", *arguments)
         assert code == 0 and "ended by commit" in text, text
         assert stage.ledger.balance(ACCOUNT) == balance + 3
@@ -257,7 +257,10 @@ def test_the_coordinator_of_an_application(
         (["ID", "--branch", "ledger", "commit", "--reason", "x"], "sixteen hexadecimal digits"),
         (["ID", "abort"], "Missing option '--reason'"),
         (["ID", "abort", "--reason", " \n "], "--reason is empty"),
-        (["ID", "abort", "--reason", "x" * 1_001], "--reason has 1001 characters: say it in 1000"),
+        (
+            ["ID", "abort", "--reason", "x" * 1_001],
+            "--reason has 1001 characters: use at most 1000",
+        ),
         (["order-1", "abort", "--reason", "x"], "'order-1' is not a transaction id"),
         (["ID"], "see `syncpoint resolve --help`"),
     ],
@@ -266,6 +269,6 @@ def test_what_cannot_be_meant_exits_2(
     arguments: list[str], said: str, config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     replaced = {"ID": "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11", "B": "0" * 16}
-    assert resolve(config, *(replaced.get(each, each) for each in arguments)) == 2
+    assert resolve(config, *(replaced.get(item, item) for item in arguments)) == 2
     output, errors = capsys.readouterr()
     assert output == "" and errors.count("\n") == 1 and said in errors

@@ -1,4 +1,4 @@
-"""What `syncpoint resolve` and `forget` refuse, and in which order they act; the log in memory."""
+"""Validation and order of effects in `syncpoint resolve` and `forget`, on an in-memory log."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _numbers = itertools.count(1)
 
 
 class Place:
-    """A log with one participant, whose branches the test makes and whose answers it orders."""
+    """A log with one scripted participant, whose branches and responses the test controls."""
 
     def __init__(self) -> None:
         self.stock = Scripted("stock")
@@ -66,7 +66,7 @@ class Place:
         return asyncio.run(opened())
 
     def branch(self, *, old: bool = False) -> Branch:
-        """One of a dead member; `old` is below the horizon."""
+        """Return a branch of a dead member; with `old`, it is below the horizon."""
         transaction = id_floor(now_ms() - 3_600_000) if old else self.newest
         number = BranchId(f"{next(_numbers):016x}")
         return Branch(Xid(self.log_id, DEAD, transaction, number), "stock")
@@ -89,9 +89,9 @@ class Place:
         return list(self.with_log(lambda log: log.incidents()))
 
     def resolve(self, branch: Branch, verb: str, *, dry_run: bool = False) -> int:
-        named = None if verb == "abort" else branch.id
+        branch_id = None if verb == "abort" else branch.id
         transaction, by = branch.xid.transaction, operator_name()
-        order = parse_order(transaction, verb, named, "why", by=by, dry_run=dry_run)
+        order = parse_order(transaction, verb, branch_id, "why", by=by, dry_run=dry_run)
         return resolve.run(self.coordinator, order, as_json=False)
 
     def forget(self, branch: Branch) -> int:
@@ -107,16 +107,16 @@ def place() -> Place:
 def test_the_word_is_recorded_before_the_branch_is_touched(place: Place, verb: str) -> None:
     branch = place.quarantined()
     place.stock.failures[verb] = 1
-    with pytest.raises(TransactionError, match="the word is recorded: run the same command again"):
+    with pytest.raises(TransactionError, match="has been recorded; run the same command again"):
         place.resolve(branch, verb)
-    assert [word.subject for word in place.words()] == [str(branch.xid)]
+    assert [decision.subject for decision in place.words()] == [str(branch.xid)]
     assert len(place.incidents()) == 1 and place.stock.prepared
 
 
 def test_a_word_is_said_in_the_logs_when_it_is_given(place: Place, records: Records) -> None:
     me = f"{getpass.getuser()}@{socket.gethostname()}"
 
-    def said() -> tuple[Any, ...]:
+    def logged_decision() -> tuple[Any, ...]:
         record = records.one("word")
         records.all.clear()
         assert (record.name, record.levelname) == ("syncpoint.commands", "WARNING")
@@ -127,8 +127,8 @@ def test_a_word_is_said_in_the_logs_when_it_is_given(place: Place, records: Reco
     place.stock.failures["commit"] = 1
     with pytest.raises(TransactionError):
         place.resolve(branch, "commit")
-    assert f"a person says commit branch {branch.id}, by {me}: why" in records.texts()
-    assert said() == (branch.xid.transaction, branch.id, Verdict.COMMIT, me, "why")
+    assert f"operator decision: commit branch {branch.id}, by {me}: why" in records.texts()
+    assert logged_decision() == (branch.xid.transaction, branch.id, Verdict.COMMIT, me, "why")
     assert place.resolve(branch, "commit") == 0
     assert place.resolve(branch, "rollback") == 4
     assert "word" not in records.whats(branch.xid.transaction), "it was given before"
@@ -136,13 +136,13 @@ def test_a_word_is_said_in_the_logs_when_it_is_given(place: Place, records: Reco
     young = place.branch()
     place.stock.prepared[str(young.xid)] = young
     assert place.resolve(young, "abort") == 0
-    assert said() == (young.xid.transaction, None, Verdict.ABORT, me, "why")
+    assert logged_decision() == (young.xid.transaction, None, Verdict.ABORT, me, "why")
     assert place.resolve(young, "abort") == 0
     assert "word" not in records.whats(young.xid.transaction), "abort stood already"
 
     hazard = place.quarantined(kind=BranchOutcomeKind.HEURISTIC_HAZARD, held=False)
     assert place.forget(hazard) == 0
-    assert said() == (hazard.xid.transaction, hazard.id, None, me, "mended")
+    assert logged_decision() == (hazard.xid.transaction, hazard.id, None, me, "mended")
 
 
 def test_the_same_word_may_be_given_again_and_no_other(
@@ -155,17 +155,17 @@ def test_the_same_word_may_be_given_again_and_no_other(
     for dry_run in (True, False):
         assert place.resolve(branch, "rollback", dry_run=dry_run) == 4
         errors = capsys.readouterr().err
-        assert "another word is recorded already" in errors and ": why; " in errors
+        assert "a different decision is already recorded" in errors and ": why; " in errors
     assert "rollback" not in place.stock.calls
     assert place.resolve(branch, "commit") == 0
     assert place.incidents() == [] and not place.stock.prepared
-    assert [word.verdict for word in place.words()] == [Verdict.COMMIT]
+    assert [decision.verdict for decision in place.words()] == [Verdict.COMMIT]
 
 
 def test_a_word_that_others_give_at_the_same_moment_is_obeyed(
     place: Place, monkeypatch: pytest.MonkeyPatch, records: Records
 ) -> None:
-    """Between the look at the words and our own word."""
+    """The other decision is recorded between our check and our write."""
     branch = place.quarantined()
     other = Word(str(branch.xid), Verdict.ABORT, "other", "bob@host", now_ms())
 
@@ -195,7 +195,7 @@ def test_a_word_that_others_give_at_the_same_moment_is_obeyed(
 def test_a_record_is_never_contradicted(
     place: Place, stands: Verdict | None, verb: str, code: int
 ) -> None:
-    """None: a commit stands, and does not name the branch."""
+    """None means that a commit is recorded which does not name the branch."""
     branch = place.branch()
     place.stock.prepared[str(branch.xid)] = branch
     decision = {
@@ -217,10 +217,10 @@ def test_only_a_quarantined_branch_is_ended_by_a_word(
 ) -> None:
     prepared = place.branch(old=True)
     place.stock.prepared[str(prepared.xid)] = prepared
-    ended = place.quarantined(kind=BranchOutcomeKind.HEURISTIC_HAZARD)
-    for branch, said in ((prepared, "is not quarantined"), (ended, "syncpoint forget")):
+    hazard = place.quarantined(kind=BranchOutcomeKind.HEURISTIC_HAZARD)
+    for branch, expected in ((prepared, "is not quarantined"), (hazard, "syncpoint forget")):
         assert place.resolve(branch, "rollback") == 4
-        assert said in capsys.readouterr().err
+        assert expected in capsys.readouterr().err
     assert "rollback" not in place.stock.calls and place.words() == []
 
 
@@ -268,7 +268,7 @@ def test_a_branch_that_cannot_be_rolled_back_now_is_left_to_the_sweep(
     place.stock.failures["rollback"] = 1
     assert place.resolve(branch, "abort") == 3
     output, errors = capsys.readouterr()
-    assert "abort stands; to be rolled back in stock" in output
+    assert "abort is recorded; to be rolled back in stock" in output
     assert "the sweep of a service tries again" in errors and errors.count("\n") == 1
 
 
@@ -293,6 +293,6 @@ def test_json_tells_a_refusal_too(place: Place, capsys: pytest.CaptureFixture[st
     branch = place.quarantined(held=False)
     order = parse_order(branch.xid.transaction, "commit", branch.id, "why", by="me")
     assert resolve.run(place.coordinator, order, as_json=True) == 4
-    told = json.loads(capsys.readouterr().out)
-    assert (told["exit_code"], told["asked"], told["said"]) == (4, "commit", "")
-    assert "is not prepared in stock any more" in told["refused"]
+    report = json.loads(capsys.readouterr().out)
+    assert (report["exit_code"], report["asked"], report["said"]) == (4, "commit", "")
+    assert "is not prepared in stock any more" in report["refused"]

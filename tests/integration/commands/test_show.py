@@ -1,4 +1,4 @@
-"""`syncpoint show ID` on real servers: what stands in the log beside what the databases hold."""
+"""`syncpoint show ID` on real servers: the log record next to the state of the databases."""
 
 from __future__ import annotations
 
@@ -32,52 +32,55 @@ def xid_of(gid: str) -> Xid:
 
 
 def shown(config: Path, transaction: str, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
-    """What `show --json` tells; nothing but one line on stdout."""
+    """Return the output of `show --json`, asserting that it is exactly one line."""
     capsys.readouterr()
     assert main(["show", transaction, "--config", str(config), "--json"]) == 0
     output, _ = capsys.readouterr()
     assert output.count("\n") == 1
-    told: dict[str, Any] = json.loads(output)
-    return told
+    detail: dict[str, Any] = json.loads(output)
+    return detail
 
 
-def branches(told: dict[str, Any]) -> dict[str, tuple[str, str]]:
-    """By participant: what is recorded, and what it holds."""
-    return {each["participant"]: (each["recorded"], each["holds"]) for each in told["branches"]}
+def branches(detail: dict[str, Any]) -> dict[str, tuple[str, str]]:
+    """Return the recorded and the current state of each branch, by participant."""
+    return {
+        branch["participant"]: (branch["recorded"], branch["holds"])
+        for branch in detail["branches"]
+    }
 
 
 def test_a_commit_that_is_half_done(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
-    (left,) = stage.ledger.prepared()
-    transaction = xid_of(left).transaction
-    told = shown(config, transaction, capsys)
-    assert (told["decision"], told["attachment_bytes"]) == ("commit", 0)
-    assert branches(told)["ledger"] == ("to be ended", "prepared")
-    assert branches(told)["accounts"][1] == "nothing prepared"
-    assert told["next"].startswith("no service runs: with `syncpoint recover`, ")
-    assert told["next"].endswith(" it is committed")
-    assert (told["acts"], told["commands"]) == ("person", ["syncpoint recover"])
+    (gid,) = stage.ledger.prepared()
+    transaction = xid_of(gid).transaction
+    detail = shown(config, transaction, capsys)
+    assert (detail["decision"], detail["attachment_bytes"]) == ("commit", 0)
+    assert branches(detail)["ledger"] == ("to be ended", "prepared")
+    assert branches(detail)["accounts"][1] == "nothing prepared"
+    assert detail["next"].startswith("no service runs: with `syncpoint recover`, ")
+    assert detail["next"].endswith(" it is committed")
+    assert (detail["acts"], detail["commands"]) == ("person", ["syncpoint recover"])
     assert main(["show", transaction, "--config", str(config)]) == 0
     page = capsys.readouterr().out
-    facts = (f"transaction   {transaction}\n", "the log says  commit\n", told["next"])
-    for line in (*facts, "type          syncpoint recover\n"):
+    lines = (f"transaction   {transaction}\n", "decision      commit\n", detail["next"])
+    for line in (*lines, "command       syncpoint recover\n"):
         assert line in page
-    assert stage.prepared() == [left], "showing changes nothing"
+    assert stage.prepared() == [gid], "showing changes nothing"
     with Running(config):
-        told = shown(config, transaction, capsys)
-    assert told["next"] == "with a sweep of a service, every 1 s, it is committed"
-    assert (told["acts"], told["within_seconds"], told["commands"]) == ("sweep", 1.0, [])
+        detail = shown(config, transaction, capsys)
+    assert detail["next"] == "with a sweep of a service, every 1 s, it is committed"
+    assert (detail["acts"], detail["within_seconds"], detail["commands"]) == ("sweep", 1.0, [])
     assert main(["recover", "--config", str(config)]) == 0
-    told = shown(config, transaction, capsys)
-    assert (told["state"], told["phase"], told["ended"]) == ("finished", "committed", 2)
-    assert branches(told)["ledger"] == ("ended", "nothing prepared")
-    assert told["next"].startswith("nothing: it has committed everywhere")
+    detail = shown(config, transaction, capsys)
+    assert (detail["state"], detail["phase"], detail["ended"]) == ("finished", "committed", 2)
+    assert branches(detail)["ledger"] == ("ended", "nothing prepared")
+    assert detail["next"].startswith("nothing: it has committed everywhere")
 
 
 class Running:
-    """A member that does nothing, for as long as the block runs."""
+    """A member that does nothing while the block runs."""
 
     def __init__(self, config: Path) -> None:
         self._runner = asyncio.Runner()
@@ -96,16 +99,16 @@ def test_what_nobody_decided(
 ) -> None:
     with stopped_at(*service(config, BEFORE_DECISION)):
         transaction = xid_of(stage.prepared()[0]).transaction
-        told = shown(config, transaction, capsys)
-        assert (told["state"], told["owner_alive"]) == ("in-flight", True)
-        assert told["next"].startswith("its owner goes on with it")
-        assert told["acts"] == "owner" and 0 < told["within_seconds"] <= 10
-        assert told["commands"] == [f"syncpoint resolve {transaction} abort --reason TEXT"]
-    told = shown(config, transaction, capsys)
-    assert (told["state"], told["owner_alive"]) == ("in-doubt", False)
-    assert told["decision"] == "nothing"
-    assert set(branches(told).values()) == {("nothing", "prepared")}
-    assert "is rolled back, unless a commit is recorded first" in told["next"]
+        detail = shown(config, transaction, capsys)
+        assert (detail["state"], detail["owner_alive"]) == ("in-flight", True)
+        assert detail["next"].startswith("its owner continues it")
+        assert detail["acts"] == "owner" and 0 < detail["within_seconds"] <= 10
+        assert detail["commands"] == [f"syncpoint resolve {transaction} abort --reason TEXT"]
+    detail = shown(config, transaction, capsys)
+    assert (detail["state"], detail["owner_alive"]) == ("in-doubt", False)
+    assert detail["decision"] == "nothing"
+    assert set(branches(detail).values()) == {("nothing", "prepared")}
+    assert "is rolled back, unless a commit is recorded first" in detail["next"]
     assert len(stage.prepared()) == 2
     assert main(["recover", "--config", str(config)]) == 0
 
@@ -114,16 +117,16 @@ def test_a_server_that_is_down_is_what_it_waits_for(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
-    (left,) = stage.ledger.prepared()
+    (gid,) = stage.ledger.prepared()
     stage.ledger.server.stop()
     try:
-        told = shown(config, xid_of(left).transaction, capsys)
+        detail = shown(config, xid_of(gid).transaction, capsys)
     finally:
         stage.ledger.server.start()
-    assert branches(told)["ledger"] == ("to be ended", "unknown: unreachable")
-    assert told["next"].endswith(", once ledger can be reached")
-    assert told["commands"] == ["syncpoint recover --wait 60"]
-    assert list(told["unreachable"]) == ["ledger"]
+    assert branches(detail)["ledger"] == ("to be ended", "unknown: unreachable")
+    assert detail["next"].endswith(", once ledger can be reached")
+    assert detail["commands"] == ["syncpoint recover --wait 60"]
+    assert list(detail["unreachable"]) == ["ledger"]
     assert main(["recover", "--config", str(config)]) == 0
 
 
@@ -131,36 +134,36 @@ def test_a_branch_ended_against_the_decision(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
-    (left,) = stage.ledger.prepared()
+    (gid,) = stage.ledger.prepared()
     with psycopg.connect(stage.ledger.url, autocommit=True) as connection:
-        connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(left))
+        connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))
     assert main(["recover", "--config", str(config)]) == 4
-    told = shown(config, xid_of(left).transaction, capsys)
-    assert told["state"] == "needs-person"
-    evidence = {each["participant"]: each["evidence"] for each in told["branches"]}
-    assert evidence["accounts"] == "" and "somebody rolled it back" in evidence["ledger"]
-    assert "mend them by hand" in told["next"] and told["acts"] == "person"
-    assert told["commands"] == [f"syncpoint forget {told['transaction']} --reason TEXT"]
+    detail = shown(config, xid_of(gid).transaction, capsys)
+    assert detail["state"] == "needs-person"
+    evidence = {branch["participant"]: branch["evidence"] for branch in detail["branches"]}
+    assert evidence["accounts"] == "" and "another client rolled it back" in evidence["ledger"]
+    assert "repair them manually" in detail["next"] and detail["acts"] == "person"
+    assert detail["commands"] == [f"syncpoint forget {detail['transaction']} --reason TEXT"]
 
 
 def test_a_record_that_cannot_be_read(
     config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
-    (left,) = stage.ledger.prepared()
-    transaction = xid_of(left).transaction
+    (gid,) = stage.ledger.prepared()
+    transaction = xid_of(gid).transaction
     (log,) = config.parent.glob("*.db")
     with closing(sqlite3.connect(log)) as database:
-        (former,) = database.execute("SELECT decision FROM record").fetchone()
+        (original,) = database.execute("SELECT decision FROM record").fetchone()
         database.execute("UPDATE record SET decision = x'02ff'")
         database.commit()
-        told = shown(config, transaction, capsys)
-        assert (told["state"], told["phase"]) == ("needs-person", "unreadable")
-        assert branches(told) == {"ledger": ("unreadable", "prepared")}
-        assert told["next"].startswith("nothing: its record cannot be read (")
+        detail = shown(config, transaction, capsys)
+        assert (detail["state"], detail["phase"]) == ("needs-person", "unreadable")
+        assert branches(detail) == {"ledger": ("unreadable", "prepared")}
+        assert detail["next"].startswith("nothing: its record cannot be read (")
         assert main(["drain", "--config", str(config), "--timeout", "0"]) == 3
-        assert f"{transaction} is left, unreadable" in capsys.readouterr().err
-        database.execute("UPDATE record SET decision = ?", (former,))
+        assert f"{transaction} remains, unreadable" in capsys.readouterr().err
+        database.execute("UPDATE record SET decision = ?", (original,))
         database.commit()
     assert main(["drain", "--config", str(config)]) == 0
 
@@ -185,8 +188,8 @@ def test_the_attachment_of_a_key_is_measured(
     assert len(asyncio.run(keep_result())) == 1000
     assert main(["list", "--all", "--config", str(config), "--json"]) == 0
     (view,) = json.loads(capsys.readouterr().out)["transactions"]
-    told = shown(config, view["transaction"], capsys)
-    assert told["decision"] == "commit" and 1000 <= told["attachment_bytes"] < 1100
+    detail = shown(config, view["transaction"], capsys)
+    assert detail["decision"] == "commit" and 1000 <= detail["attachment_bytes"] < 1100
 
 
 @pytest.mark.usefixtures("made_log")
@@ -199,9 +202,11 @@ def test_no_such_transaction_exits_5(
 ) -> None:
     assert main(["show", transaction, "--config", str(config), "--json"]) == 5
     output, errors = capsys.readouterr()
-    told = json.loads(output)
-    assert (told["transaction"], told["exit_code"]) == (transaction, 5) and said in told["why"]
-    assert errors == f"syncpoint: no transaction {transaction}: {told['why']}\n"
+    detail = json.loads(output)
+    assert (detail["transaction"], detail["exit_code"]) == (transaction, 5) and said in detail[
+        "why"
+    ]
+    assert errors == f"syncpoint: no transaction {transaction}: {detail['why']}\n"
 
 
 @pytest.mark.usefixtures("made_log")

@@ -24,22 +24,22 @@ FILE = 'cluster = "shop"\nlog = "sqlite:///syncpoint.db"\n'
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
-    """As the page says."""
-    folder = tmp_path_factory.mktemp("documented")
-    (folder / "syncpoint.toml").write_text(FILE + BLOCKS["toml"])
-    with daemon(folder) as started:
+    """Run a daemon with the documented configuration."""
+    directory = tmp_path_factory.mktemp("documented")
+    (directory / "syncpoint.toml").write_text(FILE + BLOCKS["toml"])
+    with daemon(directory) as started:
         yield started
 
 
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> tuple[trustme.CA, Path]:
-    """Who has signed the certificate in the folder."""
-    folder, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
+    """Return a certificate authority and the directory of a certificate that it issued."""
+    directory, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
     issued = authority.issue_cert("sync.example")
-    issued.private_key_pem.write_to_path(folder / "sync.example.key")
+    issued.private_key_pem.write_to_path(directory / "sync.example.key")
     for number, part in enumerate(issued.cert_chain_pems):
-        part.write_to_path(folder / "sync.example.pem", append=number > 0)
-    return authority, folder
+        part.write_to_path(directory / "sync.example.pem", append=number > 0)
+    return authority, directory
 
 
 def nginx(running: Daemon, certificates: Path, text: str = BLOCKS["nginx"]) -> Nginx:
@@ -56,12 +56,12 @@ def caddy(running: Daemon, certificates: Path) -> Caddy:
 
 
 def visitor(proxy: ReverseProxy, authority: trustme.CA) -> httpx.Client:
-    """A browser on another machine, with a page of the daemon."""
-    trusting = ssl.create_default_context()
-    authority.configure_trust(trusting)
+    """Return a client that acts like a browser on another machine showing a dashboard page."""
+    context = ssl.create_default_context()
+    authority.configure_trust(context)
     name = f"sync.example:{proxy[0].port}"
     client = httpx.Client(
-        transport=httpx.HTTPTransport(verify=trusting, local_address="127.0.0.2"),
+        transport=httpx.HTTPTransport(verify=context, local_address="127.0.0.2"),
         base_url=f"https://{proxy[0].address}",
         headers={"Host": name, "Origin": f"https://{name}", "Sec-Fetch-Site": "same-origin"},
         timeout=SECONDS_MAX,
@@ -81,11 +81,11 @@ def test_what_is_documented_lets_people_in(
         assert client.get("/metrics").status_code == 401
         assert client.get("/readyz").json().keys() == {"ready"}
         name = kind.__name__
-        entered = client.post("/login", data={"token": running.token(name, Role.READER)})
-        assert entered.status_code == 200, entered.text
-        (told,) = [each for each in running.said("logged-in") if each["by"] == name]
-        assert told["address"] == "127.0.0.2", "all visitors are one"
-        cookie = entered.headers["set-cookie"].partition(";")[0]
+        response = client.post("/login", data={"token": running.token(name, Role.READER)})
+        assert response.status_code == 200, response.text
+        (record,) = [entry for entry in running.said("logged-in") if entry["by"] == name]
+        assert record["address"] == "127.0.0.2", "all visitors are one"
+        cookie = response.headers["set-cookie"].partition(";")[0]
         client.headers["Cookie"] = cookie
         assert "Log out" in client.get("/").text
         assert not running.said("set-up") and not running.said("unnamed-proxy")
@@ -96,7 +96,7 @@ def test_what_is_documented_lets_people_in(
 def test_a_proxy_that_says_nothing_lets_no_stranger_in(
     tmp_path: Path, authority: tuple[trustme.CA, Path]
 ) -> None:
-    """It rewrites `Host`, and the daemon knows of no proxy."""
+    """The proxy rewrites `Host`, and the daemon has no proxy configured."""
     (tmp_path / "syncpoint.toml").write_text(FILE)
     text = "".join(line for line in BLOCKS["nginx"].splitlines(True) if "_header" not in line)
     with (
@@ -109,9 +109,9 @@ def test_a_proxy_that_says_nothing_lets_no_stranger_in(
             assert client.get(path).status_code == 401, path
         token = {"token": alone.token("ann", Role.READER)}
         assert client.post("/login", data=token).status_code == 200
-        del client.headers["Sec-Fetch-Site"]  # as browsers of 2022
-        refused = client.post("/login", data=token)
-        assert refused.status_code == 403 and "to `hosts` of the table [serve]" in refused.text
+        del client.headers["Sec-Fetch-Site"]  # like browsers of 2022
+        rejected = client.post("/login", data=token)
+        assert rejected.status_code == 403 and "to `hosts` of the table [serve]" in rejected.text
 
 
 def test_a_browser_below_a_path_behind_a_login_of_the_proxy(
@@ -135,7 +135,7 @@ def test_a_browser_below_a_path_behind_a_login_of_the_proxy(
         with page_of(browser, url) as page:
             page.context.set_http_credentials({"username": "ann", "password": "secret"})
             page.goto(url + "transactions")
-            page.get_by_label("Token").import_keys(below.token("ann", Role.OPERATOR))
+            page.get_by_label("Token").fill(below.token("ann", Role.OPERATOR))
             page.get_by_label("Token").press("Enter")
             page.wait_for_url(url + "transactions")
             page.locator("html[data-live=yes]").wait_for(state="attached")

@@ -1,4 +1,4 @@
-"""What an operator does with the dashboard, in a real browser, on real databases."""
+"""Operator workflows in the dashboard, in a real browser and on real databases."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.stage import ACCOUNT, DatabaseStage, service
 
 __all__ = ["browser"]
 
-pytestmark = pytest.mark.timeout(400)  # browsers are slow where others work as well
+pytestmark = pytest.mark.timeout(400)  # browsers are slow on a busy machine
 expect.set_options(timeout=MILLISECONDS_MAX)
 
 QUERY = f"UPDATE account SET balance = balance + 1 WHERE id = {ACCOUNT}"
@@ -44,19 +44,19 @@ def running(config: Path) -> Iterator[Daemon]:
 
 @pytest.fixture
 def aside() -> Iterator[ThreadPoolExecutor]:
-    """Threads for what must not run beside the browser's event loop, or waits for long."""
+    """Threads for calls that block or must not run on the browser's event loop."""
     with ThreadPoolExecutor() as threads:
         yield threads
 
 
 def update(url: str) -> None:
-    """What another service does, which has to wait, though not for ever."""
+    """Update the account as another service would, waiting for the lock with a timeout."""
     with psycopg.connect(url, autocommit=True, options="-c lock_timeout=300s") as connection:
         connection.execute(QUERY.encode())
 
 
 def forget_until_now(config: Path) -> None:
-    """As if the retention had passed meanwhile: nothing older can be decided any more."""
+    """Simulate the end of the retention period: no older transaction can be decided any more."""
 
     async def raise_horizon() -> None:
         coordinator = Coordinator.from_config(config)
@@ -68,7 +68,7 @@ def forget_until_now(config: Path) -> None:
 
 
 def update_live(page: Page) -> None:
-    """A live update, waited for until it is drawn."""
+    """Trigger a live update and wait until it is rendered."""
     page.evaluate("""() => {
         const drawn = () => { document.body.dataset.drawn = "yes"; };
         document.addEventListener("htmx:after:settle", drawn, { once: true, capture: true });
@@ -78,13 +78,13 @@ def update_live(page: Page) -> None:
 
 
 def tab_to(page: Page, name: str) -> None:
-    """Press Tab until what has this text, or this label, has the focus."""
+    """Press Tab until the element with this text or label has the focus."""
     for _ in range(80):
         page.keyboard.press("Tab")
         focused = "(x => x.labels?.[0]?.innerText || x.innerText || '')(document.activeElement)"
         if str(page.evaluate(focused)).strip().startswith(name):
             return
-    raise AssertionError(f"nobody gets to {name!r} with the keyboard")
+    raise AssertionError(f"{name!r} cannot be reached with the keyboard")
 
 
 def test_what_a_killed_service_left_is_seen_at_once_and_resolved(
@@ -103,19 +103,19 @@ def test_what_a_killed_service_left_is_seen_at_once_and_resolved(
             expect(page.locator("td .state")).to_have_text("in flight")
             aside.submit(forget_until_now, config).result()
             blocked = aside.submit(update, stage.accounts.url)
-        # Its process was killed, and nobody has loaded the page again.
-        expect(page.locator("td .state")).to_have_text("needs a person")
+        # The process was killed, and the page was not reloaded.
+        expect(page.locator("td .state")).to_have_text("needs attention")
         page.locator("td a.id").click()
-        truth = page.locator("table.truth tbody tr")
-        expect(truth).to_have_count(2)
-        for row, name in zip(truth.all(), ("accounts", "ledger"), strict=True):
+        rows = page.locator("table.truth tbody tr")
+        expect(rows).to_have_count(2)
+        for row, name in zip(rows.all(), ("accounts", "ledger"), strict=True):
             expect(row).to_contain_text(name)
             expect(row.locator("td").nth(1)).to_have_text("nothing")
             expect(row.locator("td").nth(2)).to_contain_text("prepared")
         expect(page.locator("code", has_text=QUERY)).to_be_visible()
 
         for database in stage.databases:
-            page.get_by_label("Why").import_keys("the caller was told that it failed")
+            page.get_by_label("Reason").fill("the caller was told that it failed")
             page.get_by_role("button", name=f"Roll back in {database.name}").click()
             expect(page.get_by_text("Nothing has been changed yet.")).to_be_visible()
             assert database.prepared()
@@ -124,7 +124,7 @@ def test_what_a_killed_service_left_is_seen_at_once_and_resolved(
             assert not database.prepared()
             page.get_by_role("link", name="Back").click()
         blocked.result()
-        expect(page.get_by_text("No session waits for what it holds.")).to_be_visible()
+        expect(page.get_by_text("It blocks no sessions.")).to_be_visible()
         page.get_by_role("link", name="Audit").click()
         line = page.locator("tr", has_text="the caller was told that it failed").first
         expect(line).to_contain_text("ann")
@@ -145,23 +145,25 @@ def test_a_service_that_hangs_is_aborted_with_the_keyboard_alone(
         tab_to(page, transaction)
         page.keyboard.press("Enter")
         page.wait_for_url(f"**/{transaction}")
-        tab_to(page, "Why")
+        tab_to(page, "Reason")
         page.keyboard.type("it hangs")
         update_live(page)
-        expect(page.get_by_label("Why")).to_have_value("it hangs")  # after a live update
+        expect(page.get_by_label("Reason")).to_have_value("it hangs")  # after a live update
         tab_to(page, "Abort")
         page.keyboard.press("Enter")
         expect(page.get_by_text("abort would be proposed")).to_be_visible()
         assert len(stage.prepared()) == 2
-        expect(page.locator(".next")).to_be_focused()  # once it is drawn, and not before
-        page.keyboard.press("Enter")  # twice, without having read what would happen
+        expect(page.locator(".next")).to_be_focused()  # only after it is rendered
+        page.keyboard.press("Enter")  # a second Enter must not confirm the preview
         page.keyboard.press("Tab")
-        expect(page.get_by_role("button", name="Abort it")).to_be_focused()
+        expect(page.get_by_role("button", name="Abort", exact=True)).to_be_focused()
         assert len(stage.prepared()) == 2
         page.keyboard.press("Enter")
-        expect(page.get_by_text("abort stands; rolled back in accounts, ledger")).to_be_visible()
+        expect(
+            page.get_by_text("abort is recorded; rolled back in accounts, ledger")
+        ).to_be_visible()
         assert stage.prepared() == []
-        for _ in range(2):  # to the preview, which is none any more, and to the page before it
+        for _ in range(2):  # past the expired preview to the page before it
             page.go_back()
             expect(page.get_by_role("heading", name=transaction)).to_be_visible()
 
@@ -206,8 +208,8 @@ def test_who_only_looks_on_gets_no_action_and_a_phone_is_wide_enough(
     aside: ThreadPoolExecutor,
 ) -> None:
     leaving = aside.submit(leave, config, *stage.databases, account=ACCOUNT, forgotten=True)
-    (left, _) = leaving.result()
-    pages = (*PAGES, f"/transactions/{left.transaction}")
+    (xid, _) = leaving.result()
+    pages = (*PAGES, f"/transactions/{xid.transaction}")
     with page_of(browser, running.url, width=390, height=800) as page:
         log_in(page, running.token("bob", Role.READER))
         page.goto("/needs")
@@ -219,12 +221,12 @@ def test_who_only_looks_on_gets_no_action_and_a_phone_is_wide_enough(
         log_in_anew(page, running.token("ann", Role.RESOLVER))
         page.goto(pages[-1])
         assert page.locator("main button").count() == 4
-        page.get_by_label("Why").import_keys("it hangs")
+        page.get_by_label("Reason").fill("it hangs")
         page.evaluate("document.addEventListener('submit', () => { document.body.id = 'sent' })")
         page.keyboard.press("Enter")
         assert not page.evaluate("document.body.id"), "it has chosen one of the four"
-        page.get_by_label("Why").import_keys("  ")
-        assert not page.get_by_label("Why").evaluate("field => field.checkValidity()")
+        page.get_by_label("Reason").fill("  ")
+        assert not page.get_by_label("Reason").evaluate("field => field.checkValidity()")
         for database in stage.databases:
             for gid in database.prepared():
                 database.commit_prepared(gid)

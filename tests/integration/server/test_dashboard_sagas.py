@@ -1,4 +1,4 @@
-"""What a person does to many sagas at once by the HTTP API and on the page, on a log file."""
+"""Bulk saga actions through the HTTP API and the dashboard, on a SQLite log."""
 
 from __future__ import annotations
 
@@ -40,11 +40,11 @@ PARKED = [f"order/{number}" for number in range(3)]
 
 @pytest.fixture
 def journals(tmp_path: Path) -> JournalFile:
-    found = JournalFile(tmp_path)
+    journal_file = JournalFile(tmp_path)
     for saga in PARKED:
-        found.write(saga, started("reserve"), SagaParked("the saga function has changed"))
-    found.write("runs", started("reserve"))
-    return found
+        journal_file.write(saga, started("reserve"), SagaParked("the saga function has changed"))
+    journal_file.write("runs", started("reserve"))
+    return journal_file
 
 
 @pytest.fixture
@@ -59,11 +59,11 @@ async def test_parked_sagas_go_on_together_as_the_preview_said(
     house: House, journals: JournalFile
 ) -> None:
     operator = house.visitor(house.token(Role.OPERATOR))
-    asked = {"state": "parked", "reason": "the old function is back"}
+    request = {"state": "parked", "reason": "the old function is back"}
 
     async def resume(**more: object) -> dict[str, object]:
-        answer = await operator.post("/api/v1/sagas/resume", json=asked | more)
-        return {"status": answer.status_code, **answer.json()}
+        response = await operator.post("/api/v1/sagas/resume", json=request | more)
+        return {"status": response.status_code, **response.json()}
 
     preview = await resume()
     assert (preview["matching"], preview["done"], preview["dry_run"]) == (3, 3, True)
@@ -75,8 +75,8 @@ async def test_parked_sagas_go_on_together_as_the_preview_said(
     for saga in (*PARKED, "late"):
         assert isinstance((await asyncio.to_thread(journals.events, saga))[-1], SagaResumed)
     assert (await resume())["matching"] == 0
-    written = [(each.by, each.reason) for each in (await house.desk.audit.page(None, 50)).entries]
-    assert ("ann", asked["reason"]) in written
+    written = [(item.by, item.reason) for item in (await house.desk.audit.page(None, 50)).entries]
+    assert ("ann", request["reason"]) in written
 
 
 async def test_what_cannot_go_back_refuses_and_stops_no_other(
@@ -84,17 +84,17 @@ async def test_what_cannot_go_back_refuses_and_stops_no_other(
 ) -> None:
     browser = await house.browser(Role.RESOLVER)
     page = await browser.get("/sagas")
-    assert "Act on all that have not ended" in page.text
+    assert "Act on all unfinished sagas" in page.text
     csrf = page.text.partition('name="csrf" value="')[2].partition('"')[0]
     preview = await browser.post("/sagas/cancel", data={"csrf": csrf, "reason": "sold out"})
-    assert "1 of 4 would be dealt with; 3 refuse" in preview.text
+    assert "1 of 4 would be processed; 3 rejected" in preview.text
     assert f'href="/sagas/{PARKED[0].replace("/", "%2F")}"' in preview.text
     version = preview.text.partition('name="version" value="')[2].partition('"')[0]
     done = await browser.post(
         "/sagas/cancel",
         data={"csrf": csrf, "reason": "sold out", "version": version, "dry_run": "false"},
     )
-    assert "1 of 4 are dealt with" in done.text
+    assert "1 of 4 were processed" in done.text
     assert isinstance((await asyncio.to_thread(journals.events, "runs"))[-1], CancelRequested)
 
 
@@ -102,14 +102,14 @@ async def test_what_needs_nothing_is_not_counted_as_done(house: House) -> None:
     resolver = house.visitor(house.token(Role.RESOLVER))
     preview = (await resolver.post("/api/v1/sagas/resume", json={"reason": "why"})).json()
     assert (preview["matching"], preview["done"], preview["needless"]) == (4, 3, 1)
-    said = {each["target"]: each["said"] for each in preview["planned"]}
-    assert said["runs"] == "saga runs is not parked: there is nothing to resume"
-    assert said[PARKED[0]] == f"saga {PARKED[0]} would go on"
+    messages = {item["target"]: item["said"] for item in preview["planned"]}
+    assert messages["runs"] == "saga runs is not parked: there is nothing to resume"
+    assert messages[PARKED[0]] == f"saga {PARKED[0]} would be resumed"
 
     browser = await house.browser(Role.RESOLVER)
     csrf = (await browser.get("/sagas")).text.partition('name="csrf" value="')[2].partition('"')[0]
     page = await browser.post("/sagas/resume", data={"csrf": csrf, "reason": "why"})
-    assert "3 of 4 would be dealt with; 1 need nothing." in page.text
+    assert "3 of 4 would be processed; 1 need no action." in page.text
 
 
 async def test_a_journal_that_cannot_be_read_stops_no_other(
@@ -125,16 +125,16 @@ async def test_a_journal_that_cannot_be_read_stops_no_other(
 @pytest.mark.parametrize("field", ["limit", "after", "ended"])
 async def test_who_acts_on_all_gives_no_page(house: House, field: str) -> None:
     operator = house.visitor(house.token(Role.OPERATOR))
-    answer = await operator.post("/api/v1/sagas/resume", json={"reason": "why", field: 1})
-    assert answer.status_code == 400 and f"`{field}`" in answer.json()["detail"]
+    response = await operator.post("/api/v1/sagas/resume", json={"reason": "why", field: 1})
+    assert response.status_code == 400 and f"`{field}`" in response.json()["detail"]
 
 
 async def test_any_id_has_a_page(house: House, journals: JournalFile) -> None:
     odd = "two\nlines/?#%\n"
     await asyncio.to_thread(journals.write, odd, started("reserve"))
     reader = house.visitor(house.token(Role.READER))
-    found = await reader.get(f"/api/v1/sagas/{quote(odd, safe='')}")
-    assert found.status_code == 200 and found.json()["saga"] == odd
+    response = await reader.get(f"/api/v1/sagas/{quote(odd, safe='')}")
+    assert response.status_code == 200 and response.json()["saga"] == odd
 
 
 async def test_a_direction_in_an_id_turns_no_page_round(
@@ -158,46 +158,51 @@ async def test_a_page_goes_on_after_one_that_there_was(house: House) -> None:
     reader = house.visitor(house.token(Role.READER))
     page = (await reader.get("/api/v1/sagas?limit=3")).json()
     rest = (await reader.get(f"/api/v1/sagas?after={page['after']}")).json()
-    assert [each["saga"] for each in rest["sagas"]] == ["runs"]
-    answer = await reader.get("/api/v1/sagas?after=zzz")
-    assert answer.status_code == 400 and "after" in answer.json()["detail"]
+    assert [item["saga"] for item in rest["sagas"]] == ["runs"]
+    response = await reader.get("/api/v1/sagas?after=zzz")
+    assert response.status_code == 400 and "after" in response.json()["detail"]
 
 
 async def test_a_member_is_not_drained_while_it_runs_sagas(house: House) -> None:
     drained = Heartbeat(now_ms() - 60_000, 1, obeys=DrainOrder(1, drains=True))
-    picture = ClusterSnapshot(members={OWNER: drained})
-    watcher = house.desk.poller
-    sight = msgspec.structs.replace(await watcher._poll(), snapshot=picture)
-    (member,) = list_members(house.coordinator, sight)
+    snapshot = ClusterSnapshot(members={OWNER: drained})
+    poller = house.desk.poller
+    poll_result = msgspec.structs.replace(await poller._poll(), snapshot=snapshot)
+    (member,) = list_members(house.coordinator, poll_result)
     assert (member.work, member.sagas) == (MemberWorkState.DRAINING, 1)
     assert member.clock_seconds <= -60, "it is told by the present, not by the latest look"
-    (member,) = list_members(house.coordinator, msgspec.structs.replace(sight, sagas=Counter()))
+    (member,) = list_members(
+        house.coordinator, msgspec.structs.replace(poll_result, sagas=Counter())
+    )
     assert member.work is MemberWorkState.DRAINED
 
 
 async def test_a_state_that_there_is_not_is_refused(house: House) -> None:
     operator = house.visitor(house.token(Role.OPERATOR))
-    answer = await operator.post("/api/v1/sagas/resume", json={"state": "x", "reason": "why"})
-    assert (answer.status_code, answer.json()["detail"]) == (400, "state is 'x'")
+    response = await operator.post("/api/v1/sagas/resume", json={"state": "x", "reason": "why"})
+    assert (response.status_code, response.json()["detail"]) == (400, "state is 'x'")
 
 
 async def test_a_service_and_a_person_send_events(house: House, journals: JournalFile) -> None:
     awaited = EventAwaited(StepId("event:approved:0"), "approved", encode_schema(dict[str, str]))
     waits = (ProgressReported(b'"in the <b>office</b>"'), awaited, SagaIdle(("approved",)))
     await asyncio.to_thread(journals.write, "42", waits)
-    reader, service = (house.visitor(house.token(each)) for each in (Role.READER, Role.APP))
+    reader, service = (house.visitor(house.token(item)) for item in (Role.READER, Role.APP))
     event = {"event": "approved", "value": {"by": "ada"}, "key": "7"}
-    place = "/api/v1/sagas/42/send"
-    assert (await reader.post(place, json=event)).status_code == 403
-    for told in ("saga 42 gets the event approved", "saga 42 has got this event approved already"):
-        assert (await service.post(place, json=event)).json()["said"] == told
+    url = "/api/v1/sagas/42/send"
+    assert (await reader.post(url, json=event)).status_code == 403
+    for expected in (
+        "saga 42 will receive the event approved",
+        "saga 42 has already received this event approved",
+    ):
+        assert (await service.post(url, json=event)).json()["said"] == expected
     for wrong, status in (
         ({"value": {"by": 7}, "key": "8"}, 409),
         ({"value": "no"}, 409),
         ({"event": ""}, 400),
         ({"reson": "x"}, 400),
     ):
-        assert (await service.post(place, json=event | wrong)).status_code == status
+        assert (await service.post(url, json=event | wrong)).status_code == status
     assert (await service.post("/api/v1/sagas/43/send", json=event)).status_code == 404
     (line,) = (await reader.get("/api/v1/sagas/42")).json()["line"]["events"]
     assert (line["name"], line["value"], line["by"]) == ("approved", "shown to operators", "ann")
@@ -212,5 +217,5 @@ async def test_a_service_and_a_person_send_events(house: House, journals: Journa
         done = await browser.post("/sagas/42/send", data=form | {"dry_run": "false"})
         assert "Done" in done.text
     written = await asyncio.to_thread(journals.events, "42")
-    sent = [each.value for each in written if isinstance(each, EventSent)]
+    sent = [item.value for item in written if isinstance(item, EventSent)]
     assert sent == [b'{"by":"ada"}', b'{"by":"eve"}']

@@ -1,4 +1,4 @@
-"""A service is drained and taken back by a daemon, each a process of its own, on either log."""
+"""A daemon drains and resumes a service in another process, on SQLite and etcd."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ def log(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 
 class Operator:
-    """Asks a daemon with a token that is enough."""
+    """An API client with an operator token."""
 
     def __init__(self, running: Daemon) -> None:
         self._running = running
         self._token = running.token("ann", Role.OPERATOR)
 
     def member(self, name: str) -> dict[str, Any]:
-        found: dict[str, Any] = self._running.get(f"{API}/{name}", self._token).json()
-        return found
+        member: dict[str, Any] = self._running.get(f"{API}/{name}", self._token).json()
+        return member
 
     def ask(self, name: str, action: str, version: str, *, dry_run: bool = False) -> httpx.Response:
         return httpx.post(
@@ -57,19 +57,19 @@ def test_a_drained_service_ends_what_it_has_begun_and_begins_nothing(
         version = operator.member(name)["version"]
 
         preview = operator.ask(name, "drain", version, dry_run=True).json()
-        assert "would refuse to begin transactions" in preview["said"]
+        assert "would reject new transactions" in preview["said"]
         assert service.do("sell") == "done", "a dry run has drained it"
 
         assert operator.ask(name, "drain", version).status_code == 200
         running.wait_for(lambda: operator.member(name)["work"] == "draining")
         assert service.do("sell") == "again elsewhere"
-        found = operator.member(name)
-        assert (found["work"], found["working"]) == ("draining", 1)
-        assert (found["order"]["by"], found["order"]["reason"]) == ("ann", "a new release")
+        member = operator.member(name)
+        assert (member["work"], member["working"]) == ("draining", 1)
+        assert (member["order"]["by"], member["order"]["reason"]) == ("ann", "a new release")
         assert service.do("let go") == "done", "what it had begun must come to its end"
         running.wait_for(lambda: operator.member(name)["work"] == "drained")
 
         assert operator.ask(name, "resume", version).status_code == 409
-        assert operator.ask(name, "resume", found["version"]).status_code == 200
+        assert operator.ask(name, "resume", member["version"]).status_code == 200
         running.wait_for(lambda: operator.member(name)["work"] == "serving")
         assert service.do("sell") == "done"

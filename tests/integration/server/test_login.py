@@ -1,4 +1,4 @@
-"""People come in, in a real browser, and their pages stay up to date or say that they are not."""
+"""Login and live page updates in a real browser."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ expect.set_options(timeout=MILLISECONDS_MAX)
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
-    """With a new log and nothing that takes part."""
-    folder = tmp_path_factory.mktemp("login")
-    (folder / "syncpoint.toml").write_text('cluster = "shop"\nlog = "sqlite:///syncpoint.db"\n')
-    with daemon(folder) as started:
+    """Run a daemon with a new log and no participants."""
+    directory = tmp_path_factory.mktemp("login")
+    (directory / "syncpoint.toml").write_text('cluster = "shop"\nlog = "sqlite:///syncpoint.db"\n')
+    with daemon(directory) as started:
         yield started
 
 
@@ -32,9 +32,9 @@ def test_a_token_lets_in(running: Daemon, browser: Browser) -> None:
         (cookie,) = page.context.cookies()
         assert cookie["httpOnly"] and cookie["sameSite"] == "Strict"
         assert cookie["value"] not in token and token not in page.content()
-        # Who is in may come in again, as with a page to log in that was left open.
+        # A logged-in user may log in again, as from a login page that was left open.
         page.goto("/login?next=/healthz")
-        page.get_by_label("Token").import_keys(token)
+        page.get_by_label("Token").fill(token)
         page.get_by_label("Token").press("Enter")
         page.wait_for_url(f"{running.url}/healthz")
 
@@ -60,24 +60,24 @@ def test_a_link_that_is_over_says_so_and_a_token_leads_on(
     with page_of(browser, running.url, expected="401") as page:
         page.goto("/login?once=used")
         expect(page.get_by_role("alert")).to_contain_text("it works once, within ten minutes")
-        page.get_by_label("Token").import_keys(running.token("ann", Role.READER))
+        page.get_by_label("Token").fill(running.token("ann", Role.READER))
         page.get_by_label("Token").press("Enter")
         page.wait_for_url(f"{running.url}/")
 
 
 def test_a_link_on_a_page_elsewhere_finds_who_is_in(running: Daemon, browser: Browser) -> None:
-    """Browsers keep back the cookie from what another site has begun, as a chat or an alert."""
+    """Browsers withhold the cookie from navigations started by another site, such as a chat."""
     target = f"{running.url}/transactions?state=in-doubt"
     with page_of(browser, running.url) as page:
         page.route(
             "http://chat.example/",
-            lambda asked: asked.fulfill(
+            lambda route: route.fulfill(
                 body=f"<a href='{target}'>Look</a>", content_type="text/html"
             ),
         )
         page.goto("http://chat.example/")
         page.get_by_role("link").click()
-        page.get_by_label("Token").import_keys(running.token("ann", Role.READER))
+        page.get_by_label("Token").fill(running.token("ann", Role.READER))
         page.get_by_label("Token").press("Enter")
         page.wait_for_url(target)
         page.goto("http://chat.example/")
@@ -87,7 +87,7 @@ def test_a_link_on_a_page_elsewhere_finds_who_is_in(running: Daemon, browser: Br
 
 
 def test_many_tabs_are_all_kept_up_to_date(running: Daemon, browser: Browser) -> None:
-    """A browser has six connections to the daemon, and streams for each tab would take all."""
+    """A browser allows six connections to the daemon; one stream per tab would use them all."""
     with page_of(browser, running.url) as page:
         log_in(page, running.token("ann", Role.READER))
         tabs = [page, *(page.context.new_page() for _ in range(7))]
@@ -95,9 +95,9 @@ def test_many_tabs_are_all_kept_up_to_date(running: Daemon, browser: Browser) ->
             tab.goto("/transactions")
         for tab in tabs:
             tab.locator("html[data-live=yes]").wait_for(state="attached")
-        heard = "document.body.addEventListener('changed', () => { document.body.id = 'heard' })"
-        tabs[-1].evaluate(heard)
-        page.evaluate("tell('changed')")
+        listener = "document.body.addEventListener('changed', () => { document.body.id = 'heard' })"
+        tabs[-1].evaluate(listener)
+        page.evaluate("broadcast('changed')")
         tabs[-1].locator("body#heard").wait_for(state="attached")
 
 
@@ -105,14 +105,14 @@ def test_many_tabs_are_all_kept_up_to_date(running: Daemon, browser: Browser) ->
 def test_a_page_that_cannot_be_loaded_again_stays_and_says_why(
     running: Daemon, browser: Browser, status: int
 ) -> None:
-    gone = f"{running.url}/members/gone"
+    missing = f"{running.url}/members/gone"
     with page_of(browser, running.url, expected=f"status of {status}") as page:
         log_in(page, running.token("ann", Role.READER))
         page.goto("/transactions")
-        page.get_by_label("Owner").import_keys("typed")
+        page.get_by_label("Owner").fill("typed")
         page.route(
             "**/transactions",
-            lambda asked: asked.fulfill(response=asked.fetch(url=gone), status=status),
+            lambda route: route.fulfill(response=route.fetch(url=missing), status=status),
         )
         page.evaluate("change()")
         expect(page.get_by_role("alert")).to_contain_text("No member gone lives")
@@ -130,7 +130,7 @@ def test_a_narrow_window_tells_that_the_connection_is_lost(
         log_in(page, running.token("ann", Role.READER))
         page.locator("html[data-live=yes]").wait_for(state="attached")
         expect(page.locator(".pulse")).to_be_hidden()
-        page.evaluate("tell('no')")
+        page.evaluate("broadcast('no')")
         expect(page.locator(".pulse")).to_be_visible()
 
 
@@ -150,7 +150,7 @@ def test_no_window_is_too_narrow_for_a_table(running: Daemon, browser: Browser, 
 
 
 def test_what_the_page_must_never_do_is_noticed(running: Daemon, browser: Browser) -> None:
-    """The harness of these tests finds an inline script, which the page may not have."""
+    """The test harness fails on an inline script, which the page must not have."""
     add = "document.body.append(document.createElement('script')); document.scripts[0].text = '1'"
     with (
         pytest.raises(AssertionError, match="Content Security Policy"),

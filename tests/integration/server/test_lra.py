@@ -1,4 +1,4 @@
-"""The coordinator of long running actions as clients and participants see it."""
+"""The LRA coordinator from the point of view of clients and participants."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ async def test_participants_are_called_in_turn_with_what_they_need(
     lras: Coordinating, shop: Participants, way: str
 ) -> None:
     lra = await lras.begin()
-    for who in ("stock", "orders"):
-        joined = await lras.join(lra, shop.link(who), **{"Narayana-LRA-Participant-Data": who})
+    for name in ("stock", "orders"):
+        joined = await lras.join(lra, shop.link(name), **{"Narayana-LRA-Participant-Data": name})
         assert joined.headers["long-running-action-recovery"] == joined.text
         assert joined.headers["location"] == joined.text
     ended = await lras.put(f"{lra}/{way}")
@@ -72,7 +72,7 @@ async def test_a_participant_that_takes_its_time_is_asked_and_not_called_again(
     lra = await lras.begin()
     await lras.join(lra, shop.link("stock"))
     assert await lras.close_action(lra) == "Closing"
-    assert [each["lraId"] for each in (await lras.get("/recovery")).json()] == [lra]
+    assert [item["lraId"] for item in (await lras.get("/recovery")).json()] == [lra]
     await until(lambda: shop.said[-1] == "stock after")
     assert shop.said == ["stock complete", *3 * ["stock status"], "stock after"]
     assert await lras.status(lra) == "Closed"
@@ -85,8 +85,8 @@ async def test_one_without_a_status_names_a_place_to_ask_or_is_called_again(
     shop.answers["stock how"] = [(200, "Compensated")]
     shop.answers["orders compensate"] = [(500, ""), (200, "")]
     lra = await lras.begin()
-    for who in ("stock", "orders"):
-        await lras.join(lra, shop.link(who, "compensate"))
+    for name in ("stock", "orders"):
+        await lras.join(lra, shop.link(name, "compensate"))
     assert await lras.cancel(lra) == "Cancelling"
     await lras.get("/recovery")
     assert await lras.status(lra) == "Cancelled"
@@ -106,8 +106,8 @@ async def test_a_failure_is_kept_until_a_person_has_seen_it(
     refused = await lras.delete(f"/recovery/{lra.rpartition('/')[2]}")
     assert (refused.status_code, refused.text) == (412, "Closing")
     await until(lambda: shop.said[-1] == "stock after")
-    asked = ["complete", "status", "status", "forget", "forget", "after"]
-    assert shop.said == [f"stock {each}" for each in asked]
+    tasks = ["complete", "status", "status", "forget", "forget", "after"]
+    assert shop.said == [f"stock {item}" for item in tasks]
     assert shop.calls[-1].body == "FailedToClose" and shop.calls[-2].method == "DELETE"
     (failed,) = (await lras.get("/recovery/failed")).json()
     assert (failed["lraId"], failed["status"]) == (lra, "FailedToClose")
@@ -119,15 +119,15 @@ async def test_a_failure_is_kept_until_a_person_has_seen_it(
 
 
 async def test_nested_actions_end_with_their_parent(lras: Coordinating, shop: Participants) -> None:
-    for way, left in (("close", ["forget", "after"]), ("cancel", ["compensate", "after"])):
+    for way, remaining in (("close", ["forget", "after"]), ("cancel", ["compensate", "after"])):
         shop.calls.clear()
         outer = await lras.begin()
         inner = await lras.begin(ParentLRA=outer)
         still = await lras.begin(ParentLRA=outer)
         assert inner.startswith(BASE) and "?ParentLRA=http%3A%2F%2F127.0.0.1" in inner
         await lras.join(outer, shop.link("outer", "compensate complete"))
-        for who, lra in (("inner", inner), ("still", still)):
-            await lras.join(lra, shop.link(who))
+        for name, lra in (("inner", inner), ("still", still)):
+            await lras.join(lra, shop.link(name))
         assert await lras.close_action(inner) == "Closed"
         again = await lras.join(inner, shop.link("inner"))
         assert again.status_code == 200, "it may be cancelled, and those that know it may ask"
@@ -136,9 +136,11 @@ async def test_nested_actions_end_with_their_parent(lras: Coordinating, shop: Pa
         assert shop.calls[0].headers["long-running-action-parent"] == outer
         await lras.put(f"{outer}/{way}")
         ended = "Closed" if way == "close" else "Cancelled"
-        assert [await lras.status(each) for each in (outer, inner, still)] == 3 * [ended]
-        told = [each.removeprefix("inner ") for each in shop.said if each.startswith("inner")]
-        assert told == ["complete", *left]
+        assert [await lras.status(item) for item in (outer, inner, still)] == 3 * [ended]
+        inner_calls = [
+            item.removeprefix("inner ") for item in shop.said if item.startswith("inner")
+        ]
+        assert inner_calls == ["complete", *remaining]
         task = "complete" if way == "close" else "compensate"
         assert {f"still {task}", "still after", f"outer {task}"} <= set(shop.said)
     assert (await lras.post("/start", params={"ParentLRA": outer})).status_code == 412
@@ -165,7 +167,7 @@ async def test_a_time_limit_cancels_and_can_be_extended(
     await lras.put(joined, params={"TimeLimit": 50}, headers={"Link": shop.link("joined")})
     await until(lambda: {"late after", "joined after"} <= set(shop.said))
     assert {"late compensate", "joined compensate"} <= set(shop.said)
-    assert [await lras.status(each) for each in (late, joined)] == ["Cancelled", "Cancelled"]
+    assert [await lras.status(item) for item in (late, joined)] == ["Cancelled", "Cancelled"]
     assert await lras.status(renewed) == "Active"
     assert (await lras.join(late, shop.link("later"))).status_code == 412
     assert (await lras.put(f"{late}/close")).status_code == 404
@@ -191,9 +193,9 @@ async def test_leaving_joining_again_and_moving(lras: Coordinating, shop: Partic
 
 async def test_what_cannot_be_had_says_why(lras: Coordinating, shop: Participants) -> None:
     lra = await lras.begin()
-    nobody = f"{BASE}/01a2a6f4-73d4-7539-b43c-d393c0fb7207"
-    for method, path, status, told in (
-        ("PUT", f"{nobody}/close", 404, "there is no action"),
+    unknown = f"{BASE}/01a2a6f4-73d4-7539-b43c-d393c0fb7207"
+    for method, path, status, message in (
+        ("PUT", f"{unknown}/close", 404, "there is no action"),
         ("GET", f"{BASE}/0_ffff7f000001_1/status", 404, "there is no action"),
         ("GET", f"{BASE}?Status=Asleep", 400, "use one of Active, Closing"),
         ("POST", f"{BASE}/start?TimeLimit=soon", 400, "give whole milliseconds"),
@@ -201,16 +203,16 @@ async def test_what_cannot_be_had_says_why(lras: Coordinating, shop: Participant
         ("PUT", f"{lra}/renew", 400, "give whole milliseconds"),
         ("GET", f"{BASE}/recovery/{lra.rpartition('/')[2]}/7", 404, "no participant 7"),
     ):
-        answer = await lras.request(method, path)
-        assert (answer.status_code, told in answer.text) == (status, True), answer.text
-        assert answer.headers["content-type"].startswith("text/plain")
-    for link, status, told in (
-        ("nonsense", 400, "is no link"),
-        (shop.link("stock", "complete"), 400, "has a link `compensate`"),
+        response = await lras.request(method, path)
+        assert (response.status_code, message in response.text) == (status, True), response.text
+        assert response.headers["content-type"].startswith("text/plain")
+    for link, status, message in (
+        ("nonsense", 400, "is not a link"),
+        (shop.link("stock", "complete"), 400, "needs a `compensate` link"),
         ("<http://10.0.0.1/x>; rel=compensate", 403, "add 'http://10.0.0.1/' to `lra_callbacks`"),
     ):
-        answer = await lras.join(lra, link)
-        assert (answer.status_code, told in answer.text) == (status, True), answer.text
+        response = await lras.join(lra, link)
+        assert (response.status_code, message in response.text) == (status, True), response.text
     assert await lras.status(lra) == "Active"
 
 
@@ -221,9 +223,9 @@ async def test_it_speaks_as_its_clients_do(lras: Coordinating, shop: Participant
     lra = started.json()["lraId"]
     encoded = lra.replace(":", "%3A").replace("/", "%2F")
     assert (await lras.get(f"/{encoded}/status", headers=json)).json() == {"status": "Active"}
-    found = (await lras.get(lra)).json()
-    assert (found["lraId"], found["status"], found["topLevel"]) == (lra, "Active", True)
-    assert [each["lraId"] for each in (await lras.get("/?Status=Active")).json()] == [lra]
+    info = (await lras.get(lra)).json()
+    assert (info["lraId"], info["status"], info["topLevel"]) == (lra, "Active", True)
+    assert [item["lraId"] for item in (await lras.get("/?Status=Active")).json()] == [lra]
     shop.answers["stock complete"] = [(202, "")]
     shop.answers["stock status"] = [(202, "")]
     await lras.join(lra, shop.link("stock"))
@@ -239,13 +241,13 @@ async def test_who_has_no_token_is_let_in_only_where_the_settings_say_so(tmp_pat
         assert (await lras.post("/start", headers=lras.token(Role.READER))).status_code == 403
         started = await lras.post("/start", headers=lras.token(Role.APP))
         assert started.status_code == 201
-        shown = await lras.get(f"{started.text}/status", headers=lras.token(Role.READER))
-        assert shown.text == "Active"
+        detail = await lras.get(f"{started.text}/status", headers=lras.token(Role.READER))
+        assert detail.text == "Active"
     async with coordinating(tmp_path) as lras:
         page = {"Origin": "http://evil.example", "Sec-Fetch-Site": "cross-site"}
         assert (await lras.post("/start", headers=page)).status_code == 403
-        answers = await asyncio.gather(*(lras.post("/start") for _ in range(500)))
-        assert {each.status_code for each in answers} == {201}, "services are not slowed down"
+        responses = await asyncio.gather(*(lras.post("/start") for _ in range(500)))
+        assert {item.status_code for item in responses} == {201}, "services are not slowed down"
 
 
 async def test_a_service_that_hangs_holds_up_no_other(
@@ -262,9 +264,9 @@ async def test_a_service_that_hangs_holds_up_no_other(
         lra = await lras.begin()
         await lras.join(lra, shop.link("orders").replace(shop.url, elsewhere))
         assert await lras.close_action(lra) == "Closed"
-        assert len([each for each in shop.calls if each.who == "stock"]) == MAX_CALLS_PER_HOST
-        for each in closing:
-            each.cancel()
+        assert len([item for item in shop.calls if item.who == "stock"]) == MAX_CALLS_PER_HOST
+        for item in closing:
+            item.cancel()
         await asyncio.wait(closing)
 
 
@@ -272,19 +274,19 @@ async def test_another_daemon_goes_on_for_a_dead_one(tmp_path: Path, shop: Parti
     log = f"sqlite:///{tmp_path}/log.db"
     shop.answers["stock compensate"] = shop.answers["orders compensate"] = [(503, "")]
     shop.answers["stock status"] = [(503, "")]
-    async with coordinating(tmp_path, log) as heir:
+    async with coordinating(tmp_path, log) as successor:
         async with coordinating(tmp_path, log) as first:
             lra = await first.begin()
             await first.join(lra, shop.link("stock"))
             await first.join(lra, shop.link("orders", "compensate"))
             assert await first.cancel(lra) == "Cancelling"
-            assert await heir.status(lra) == "Cancelling"
-            assert not heir.keeper.drivers
+            assert await successor.status(lra) == "Cancelling"
+            assert not successor.keeper.drivers
         shop.calls.clear()
         shop.answers["stock status"] = [(200, "Compensated")]
         shop.answers["orders compensate"] = [(200, "")]
         await until(lambda: "stock after" in shop.said)
-        assert await heir.status(lra) == "Cancelled"
+        assert await successor.status(lra) == "Cancelled"
         assert "stock compensate" not in shop.said, "it was asked how it stands first"
 
 
@@ -307,7 +309,7 @@ async def test_commands_show_actions_by_their_urls(
 ) -> None:
     log = f"sqlite:///{tmp_path}/log.db"
 
-    async def told(command: Callable[..., int], *arguments: str, **options: Any) -> Any:
+    async def run_json(command: Callable[..., int], *arguments: str, **options: Any) -> Any:
         coordinator = Coordinator(log, cluster="shop")
         run = partial(command, coordinator, *arguments, as_json=True, **options)
         assert await asyncio.to_thread(run) == 0
@@ -318,13 +320,13 @@ async def test_commands_show_actions_by_their_urls(
         lra, other = await lras.begin(), await lras.begin()
         await lras.join(lra, shop.link("stock", "compensate"))
         assert await lras.cancel(lra) == "Cancelling"
-        lists = await told(list_transactions.run, everything=False, state=None)
-        listed = {each["saga"]: each for each in lists["lras"]}
+        lists = await run_json(list_transactions.run, everything=False, state=None)
+        listed = {item["saga"]: item for item in lists["lras"]}
         assert listed.keys() == {lra.rpartition("/")[2], other.rpartition("/")[2]}
         (doing,) = listed[lra.rpartition("/")[2]]["doing"]
         assert doing == f"undo {shop.url}/stock/compensate, failed 1 times"
         for command in (show.run, saga_show.run):
-            shown = await told(command, lra)
-            (step,) = shown["steps"]
-            assert shown["state"] == "COMPENSATING" and shown["owner_alive"]
+            detail = await run_json(command, lra)
+            (step,) = detail["steps"]
+            assert detail["state"] == "COMPENSATING" and detail["owner_alive"]
             assert step["compensation"]["failures"][0]["error"] == "compensate: answered 503"

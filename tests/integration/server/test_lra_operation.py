@@ -67,8 +67,8 @@ async def test_ending_the_other_way_is_refused_while_participants_are_pending(
     lra = await lras.begin()
     await lras.join(lra, shop.link("stock", "complete compensate"))
     assert (await lras.put(f"{lra}/{first}")).text == status
-    refused = await lras.put(f"{lra}/{second}", headers={"Narayana-LRA-API-version": version})
-    assert (refused.status_code, refused.text) == (412, f"{lra} cannot {second}: it is {status}")
+    rejected = await lras.put(f"{lra}/{second}", headers={"Narayana-LRA-API-version": version})
+    assert (rejected.status_code, rejected.text) == (412, f"{lra} cannot {second}: it is {status}")
 
 
 async def test_failure_reported_with_200_is_kept_and_its_acknowledgement_audited(
@@ -88,8 +88,8 @@ async def test_failure_reported_with_200_is_kept_and_its_acknowledgement_audited
             Role.APP,
         )
         assert (outcome.of, outcome.outcome) == (intent.number, "done")
-        shown = await lras.get(f"{API}/sagas/{parse_run_id(lra)}")
-        assert [(x["by"], x["what"]) for x in shown.json()["line"]["said"]] == [
+        detail = await lras.get(f"{API}/sagas/{parse_run_id(lra)}")
+        assert [(x["by"], x["what"]) for x in detail.json()["line"]["said"]] == [
             ("app", "acknowledge")
         ]
 
@@ -107,9 +107,9 @@ async def test_link_queries_are_hidden_from_readers_and_logs(
         await lras.cancel(lra)
         run = parse_run_id(lra)
         for url in (joined.text, f"{API}/sagas", f"{API}/sagas/{run}", f"{API[:-7]}/sagas/{run}"):
-            shown = await lras.get(url, headers=reader)
-            assert f"/{name}/compensate" in shown.text or url == f"{API}/sagas"
-            assert shown.status_code == 200 and "DE99" not in shown.text, url
+            detail = await lras.get(url, headers=reader)
+            assert f"/{name}/compensate" in detail.text or url == f"{API}/sagas"
+            assert detail.status_code == 200 and "DE99" not in detail.text, url
         assert "DE99" not in (await lras.get(joined.text)).text
         for url in (joined.text, f"{API}/sagas/{run}"):
             assert "iban=DE99" in (await lras.get(url, headers=operator)).text
@@ -214,10 +214,10 @@ async def test_vanished_participant_is_logged_and_can_be_skipped(
         assert f"syncpoint sagas skip {run} 1 " in warning.getMessage()
         await lras.get("/recovery")
         page = f"{API}/sagas/{run}"
-        shown = (await lras.get(page, headers=resolver)).json()
-        assert '{"step": "1"}' in json.dumps(shown["options"])
+        detail = (await lras.get(page, headers=resolver)).json()
+        assert '{"step": "1"}' in json.dumps(detail["options"])
         if through == "api":
-            body = {"step": "1", "reason": "undone by hand", "version": shown["version"]}
+            body = {"step": "1", "reason": "undone by hand", "version": detail["version"]}
             for change, status in (({"step": "0"}, 409), ({}, 200), ({"dry_run": False}, 200)):
                 assert await lras.status(lra) == "Cancelling"
                 response = await lras.post(f"{page}/skip", json=body | change, headers=resolver)
@@ -231,8 +231,8 @@ async def test_vanished_participant_is_logged_and_can_be_skipped(
         assert await lras.status(lra) == "FailedToCancel"
         assert (await lras.get("/")).json() == []
         assert shop.said[-1] == "stock after" and "gone after" not in shop.said
-        said = (await lras.get(page, headers=resolver)).json()["line"]["said"][0]
-        assert (said["what"], said["reason"]) == ("skip 1", "undone by hand")
+        entry = (await lras.get(page, headers=resolver)).json()["line"]["said"][0]
+        assert (entry["what"], entry["reason"]) == ("skip 1", "undone by hand")
 
 
 async def test_failing_status_link_repeats_the_callback(
@@ -253,13 +253,13 @@ async def test_limits_reject_with_the_limit(lras: Coordinating, shop: Participan
     lra = await lras.begin()
     long = f"<{shop.url}/a/b?{'x' * MAX_LINK_BYTES}>; rel=compensate"
     for request in ({"headers": {"Link": long}}, {"content": long}, {"content": 100 * long}):
-        refused = await lras.put(lra, **request)
-        assert refused.status_code == 413 and " bytes" in refused.text
+        rejected = await lras.put(lra, **request)
+        assert rejected.status_code == 413 and " bytes" in rejected.text
     nested = lra
     for _ in range(rules.MAX_NESTING):
         nested = await lras.begin(ParentLRA=nested)
-    refused = await lras.post("/start", params={"ParentLRA": nested})
-    assert refused.status_code == 409 and "10 levels" in refused.text
+    rejected = await lras.post("/start", params={"ParentLRA": nested})
+    assert rejected.status_code == 409 and "10 levels" in rejected.text
     others = [
         ParticipantJoined(Links(after=f"{shop.url}/{n}/after"))
         for n in range(rules.MAX_PARTICIPANTS)
@@ -267,11 +267,11 @@ async def test_limits_reject_with_the_limit(lras: Coordinating, shop: Participan
     await lras.keeper.change(parse_run_id(lra), lambda lra: others[2:])
     for _ in range(2):
         assert (await lras.join(lra, shop.link("last"))).status_code == 200
-    for refused in (
+    for rejected in (
         await lras.join(lra, shop.link("late")),
         await lras.post("/start", params={"ParentLRA": lra}),
     ):
-        assert refused.status_code == 409 and "1000 participants" in refused.text
+        assert rejected.status_code == 409 and "1000 participants" in rejected.text
 
 
 async def test_work_is_linear_in_participants(

@@ -1,4 +1,4 @@
-"""`syncpoint serve` beside services that crash: real processes, on real databases."""
+"""`syncpoint serve` alongside crashing services, with real processes and databases."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PAGE = (Path(__file__).parents[3] / "docs/metrics.md").read_text("utf-8")
 
 @contextmanager
 def without_its_standby(stage: DatabaseStage) -> Iterator[Callable[[], None]]:
-    """Nothing can end in the ledger, until the block ends or calls what it is given."""
+    """Block commits in the ledger until the block ends or the yielded function is called."""
     url = stage.ledger.server.url()
 
     def wait_for(standby: str) -> None:
@@ -38,16 +38,16 @@ def without_its_standby(stage: DatabaseStage) -> Iterator[Callable[[], None]]:
 
 
 def wait_for_the_ledger(running: Daemon, stage: DatabaseStage) -> None:
-    """Until only the branch there is left: another would outlive a daemon that is killed now."""
+    """Wait until only the ledger's branch remains; another would outlive a daemon killed now."""
     running.wait_for(lambda: running.metrics().get("in_flight") == 1)
     running.wait_for(lambda: len(stage.prepared()) == 1)
 
 
 def names_of(running: Daemon) -> set[str]:
-    """Every metric that it shows, as the page writes them."""
+    """Return the name of every exported metric, as the documentation spells it."""
     text = running.get("/metrics", running.reader).text
-    found = re.findall(r"^# TYPE (\w+) (\w+)$", text, re.MULTILINE)
-    return {name for name, _ in found}
+    matches = re.findall(r"^# TYPE (\w+) (\w+)$", text, re.MULTILINE)
+    return {name for name, _ in matches}
 
 
 def test_what_a_killed_service_left_is_ended_within_seconds_and_told(
@@ -68,15 +68,15 @@ def test_what_a_killed_service_left_is_ended_within_seconds_and_told(
         running.wait_for(
             lambda: running.metrics()['prepared_slots_used{participant="ledger"}'] == 0
         )
-        seen = running.metrics()
-        assert seen['recovered_total{outcome="committed"}'] == 1
-        assert seen['in_doubt{participant="ledger"}'] == 0
-        assert seen['in_doubt_oldest_seconds{participant="ledger"}'] == 0
-        assert seen['prepared_slots{participant="ledger"}'] > 0
+        metrics = running.metrics()
+        assert metrics['recovered_total{outcome="committed"}'] == 1
+        assert metrics['in_doubt{participant="ledger"}'] == 0
+        assert metrics['in_doubt_oldest_seconds{participant="ledger"}'] == 0
+        assert metrics['prepared_slots{participant="ledger"}'] > 0
 
         assert names_of(running) == set(re.findall(r"`((?:syncpoint|process)_\w+)`", PAGE))
         assert running.stop() == 0
-    assert [each["what"] for each in running.records()][-2:] == ["closed", "stopped"]
+    assert [record["what"] for record in running.records()][-2:] == ["closed", "stopped"]
 
 
 def test_two_run_beside_each_other_and_one_is_enough(config: Path, stage: DatabaseStage) -> None:
@@ -100,8 +100,8 @@ def test_a_signal_lets_it_end_what_it_drives(config: Path, stage: DatabaseStage)
         wait_for_the_ledger(running, stage)
         running.process.send_signal(signal.SIGTERM)
         running.wait_for(lambda: running.said("draining"))
-        answer = running.get("/readyz", running.reader)
-        assert (answer.status_code, answer.json()["problems"]) == (503, ["it is stopping"])
+        response = running.get("/readyz", running.reader)
+        assert (response.status_code, response.json()["problems"]) == (503, ["it is stopping"])
         heal()
         assert running.process.wait(30) == 0
         assert stage.prepared() == [] and not running.said("left")
@@ -133,14 +133,16 @@ def test_a_database_that_is_away_at_the_start_takes_part_later(
     stage.ledger.server.stop()
     try:
         with daemon(config.parent) as running:
-            away = running.wait_until_ready()["away"]
-            assert list(away) == ["ledger"] and "Fix: start the server" in away["ledger"]
+            unreachable = running.wait_until_ready()["away"]
+            assert (
+                list(unreachable) == ["ledger"] and "Fix: start the server" in unreachable["ledger"]
+            )
             running.wait_for(lambda: not stage.accounts.prepared())
-            seen = running.metrics()
-            assert seen['participant_up{participant="ledger"}'] == 0
-            assert seen['participant_up{participant="accounts"}'] == 1
-            assert seen['in_doubt{participant="ledger"}'] == 1
-            assert seen['in_doubt_oldest_seconds{participant="ledger"}'] > 0
+            metrics = running.metrics()
+            assert metrics['participant_up{participant="ledger"}'] == 0
+            assert metrics['participant_up{participant="accounts"}'] == 1
+            assert metrics['in_doubt{participant="ledger"}'] == 1
+            assert metrics['in_doubt_oldest_seconds{participant="ledger"}'] > 0
             stage.ledger.server.start()
             running.wait_for(lambda: not stage.prepared())
             running.wait_for(lambda: running.wait_until_ready()["away"] == {})
@@ -154,14 +156,14 @@ def test_a_log_that_is_away_at_the_start_and_later_is_waited_for(config: Path) -
         with daemon(config.parent) as running:
             assert running.get("/healthz").status_code == 200
             (waits,) = running.wait_for(lambda: running.said("waiting"))
-            answer = running.get("/readyz", running.reader)
-            assert (answer.status_code, answer.json()["problems"]) == (503, [waits["reason"]])
+            response = running.get("/readyz", running.reader)
+            assert (response.status_code, response.json()["problems"]) == (503, [waits["reason"]])
             assert "another process has held" in waits["reason"]
             fcntl.flock(held, fcntl.LOCK_UN)
             running.wait_until_ready()
             fcntl.flock(held, fcntl.LOCK_EX)
-            answer = running.get("/readyz", running.reader)
-            assert answer.status_code == 503
-            assert answer.json()["problems"] == ["the decision log did not answer within 2 s"]
+            response = running.get("/readyz", running.reader)
+            assert response.status_code == 503
+            assert response.json()["problems"] == ["the decision log did not answer within 2 s"]
             fcntl.flock(held, fcntl.LOCK_UN)
             running.wait_until_ready()

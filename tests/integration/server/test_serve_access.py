@@ -1,4 +1,4 @@
-"""The daemon as strangers find it: TLS, raw requests, a link that works once, no secrets."""
+"""The daemon and untrusted clients: TLS, raw requests, the one-time login link and secrets."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ FILE = 'cluster = "shop"\nlog = "sqlite:///syncpoint.db"\n'
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
-    folder = tmp_path_factory.mktemp("access")
-    (folder / "syncpoint.toml").write_text(FILE)
-    with daemon(folder) as started:
+    directory = tmp_path_factory.mktemp("access")
+    (directory / "syncpoint.toml").write_text(FILE)
+    with daemon(directory) as started:
         yield started
 
 
 def raw(running: Daemon, text: bytes) -> bytes:
-    """What is answered until the daemon closes the connection."""
+    """Send bytes and return everything received until the daemon closes the connection."""
     host, _, port = running.url.removeprefix("http://").partition(":")
-    answer = b""
+    response = b""
     with socket.create_connection((host, int(port)), SECONDS_MAX) as connection:
         connection.sendall(text)
-        while more := connection.recv(65_536):
-            answer += more
-    return answer
+        while chunk := connection.recv(65_536):
+            response += chunk
+    return response
 
 
 HOST = b" HTTP/1.1\r\nHost: localhost\r\n"
@@ -72,16 +72,16 @@ CLOSE = b"Connection: close\r\n\r\n"
     ids=lambda value: str(value) if isinstance(value, int) else "sent",
 )
 def test_requests_that_no_browser_sends(request_text: bytes, status: int, running: Daemon) -> None:
-    answer = raw(running, request_text)
-    assert answer.startswith(b"HTTP/1.1 %d " % status), answer
-    head = answer.partition(b"\r\n\r\n")[0].lower()
+    response = raw(running, request_text)
+    assert response.startswith(b"HTTP/1.1 %d " % status), response
+    head = response.partition(b"\r\n\r\n")[0].lower()
     assert b"set-cookie" not in head and b"evil" not in head
     assert running.get("/healthz").status_code == 200
 
 
 @pytest.mark.parametrize(("body", "status"), [("whole", 413), ("in chunks", 401)])
 def test_who_sends_too_much_hears_an_answer(body: str, status: int, running: Daemon) -> None:
-    """A connection that was closed while he sends would be reset, and the answer lost."""
+    """Closing the connection while the client still sends would reset it and lose the response."""
     size, part = 8 * limits.MAX_BODY_BYTES, b"x" * 65_536
     head = b"POST /api/v1/transactions/retry" + HOST + b"Connection: close\r\n"
     if body == "whole":
@@ -94,7 +94,7 @@ def test_who_sends_too_much_hears_an_answer(body: str, status: int, running: Dae
 
 
 async def end_of(reader: asyncio.StreamReader) -> bytes:
-    """What still comes until the daemon closes the connection, politely or not."""
+    """Read until the daemon closes or resets the connection."""
     try:
         return await reader.read()
     except ConnectionResetError:
@@ -104,7 +104,7 @@ async def end_of(reader: asyncio.StreamReader) -> bytes:
 async def test_who_sends_slowly_is_not_waited_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither for the first head on a connection nor for a later one, nor for a body."""
+    """The timeout covers the first headers on a connection, later headers, and a body."""
     head = b"GET /healthz" + HOST
     with listen("127.0.0.1", 0) as listener:
         server = DaemonHTTPServer(House(tmp_path).app, None)
@@ -136,21 +136,21 @@ async def test_who_sends_slowly_is_not_waited_for(
 
 @pytest.fixture(scope="module")
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, trustme.CA]:
-    """The folder with a certificate of this machine and its key, and who has signed it."""
-    folder, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
+    """Return the directory with a certificate and key for this machine, and their authority."""
+    directory, authority = tmp_path_factory.mktemp("tls"), trustme.CA()
     issued = authority.issue_cert("127.0.0.1", "sync.example")
-    issued.private_key_pem.write_to_path(folder / "key.pem")
+    issued.private_key_pem.write_to_path(directory / "key.pem")
     for number, part in enumerate(issued.cert_chain_pems):
-        part.write_to_path(folder / "certificate.pem", append=number > 0)
-    return folder, authority
+        part.write_to_path(directory / "certificate.pem", append=number > 0)
+    return directory, authority
 
 
 def test_other_machines_are_answered_by_tls_and_only_who_may_see_the_metrics(
     certificate: tuple[Path, trustme.CA], tmp_path: Path
 ) -> None:
-    place, authority = certificate
-    lines = ['[serve]', 'host = "0.0.0.0"', f'certificate = "{place}/certificate.pem"',
-             f'key = "{place}/key.pem"']  # fmt: skip
+    directory, authority = certificate
+    lines = ['[serve]', 'host = "0.0.0.0"', f'certificate = "{directory}/certificate.pem"',
+             f'key = "{directory}/key.pem"']  # fmt: skip
     (tmp_path / "syncpoint.toml").write_text("\n".join((FILE, *lines)))
     with daemon(tmp_path) as running:
         assert running.url.startswith("https://0.0.0.0:")
@@ -159,8 +159,8 @@ def test_other_machines_are_answered_by_tls_and_only_who_may_see_the_metrics(
         authority.configure_trust(running.verify)
         assert running.get("/healthz").text == "alive\n"
         assert "`chmod 600 " in next(
-            each["message"] for each in running.said("set-up") if each["setting"] == "key"
-        ), "nobody is told that others may read it"
+            entry["message"] for entry in running.said("set-up") if entry["setting"] == "key"
+        ), "no warning that others can read the key"
         running.wait_until_ready()
         assert running.get("/metrics").status_code == 401
         token = running.token("prometheus", Role.READER)
@@ -168,41 +168,41 @@ def test_other_machines_are_answered_by_tls_and_only_who_may_see_the_metrics(
         plain = running.url.replace("https", "http")
         with pytest.raises(httpx.HTTPError):
             httpx.get(f"{plain}/healthz", timeout=SECONDS_MAX, trust_env=False)
-        entered = httpx.post(
+        login = httpx.post(
             f"{running.url}/login", data={"token": token}, verify=running.verify, trust_env=False
         )
-        cookie = entered.headers["set-cookie"]
+        cookie = login.headers["set-cookie"]
         assert cookie.startswith("__Host-syncpoint-") and "; Secure" in cookie
         assert running.stop() == 0
 
 
 def test_a_terminal_is_shown_a_link_that_works_once(tmp_path: Path) -> None:
     (tmp_path / "syncpoint.toml").write_text(FILE)
-    ours, its = pty.openpty()
+    primary, secondary = pty.openpty()
     command = [sys.executable, "-m", "syncpoint", "serve", "--port", "0"]
-    process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL, stderr=its)
-    os.close(its)
+    process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL, stderr=secondary)
+    os.close(secondary)
     try:
-        shown = b""
-        while b"works once" not in shown:
-            shown += os.read(ours, 65_536)
-        found = re.search(r"open (http://127\.0\.0\.1:\d+)(/login\?once=\S+)", shown.decode())
-        assert found is not None
-        with httpx.Client(base_url=found[1], timeout=SECONDS_MAX, trust_env=False) as visitor:
-            assert "You are logged in" in visitor.get(found[2]).text
-            assert visitor.post("/logout").status_code == 403, (
-                "he is not in, or CSRF does not count"
+        output = b""
+        while b"works once" not in output:
+            output += os.read(primary, 65_536)
+        match = re.search(r"open (http://127\.0\.0\.1:\d+)(/login\?once=\S+)", output.decode())
+        assert match is not None
+        with httpx.Client(base_url=match[1], timeout=SECONDS_MAX, trust_env=False) as client:
+            assert "You are logged in" in client.get(match[2]).text
+            assert client.post("/logout").status_code == 403, (
+                "the client is not logged in, or CSRF is not checked"
             )
-            again = visitor.get(found[2])
+            again = client.get(match[2])
             assert again.status_code == 401 and "works once" in again.text
     finally:
         process.kill()
         process.wait()
-        os.close(ours)
+        os.close(primary)
 
 
 def test_secrets_are_in_nothing_that_comes_out(tmp_path: Path) -> None:
-    """Passwords of databases and of the log, tokens and cookies: in no log, page, error, metric."""
+    """No log, page, error or metric contains a database password, token or cookie."""
     canaries = ["canary-3391", "canary-8127"]
     (tmp_path / "secret").write_text(f"postgresql://app:{canaries[0]}@127.0.0.1:1/accounts\n")
     lines = [
@@ -214,24 +214,24 @@ def test_secrets_are_in_nothing_that_comes_out(tmp_path: Path) -> None:
     out = []
     with daemon(tmp_path, "--log-level", "debug") as running:
         running.wait_until_ready()
-        (told,) = running.said("no-tokens")
-        assert "syncpoint token create" in told["message"]
+        (record,) = running.said("no-tokens")
+        assert "syncpoint token create" in record["message"]
         token = running.token("ann", Role.ADMIN)
-        with httpx.Client(base_url=running.url, timeout=SECONDS_MAX, trust_env=False) as visitor:
-            entered = visitor.post("/login", data={"token": token})
-            (cookie,) = visitor.cookies.values()
-            out.append(entered.text)
+        with httpx.Client(base_url=running.url, timeout=SECONDS_MAX, trust_env=False) as client:
+            login = client.post("/login", data={"token": token})
+            (cookie,) = client.cookies.values()
+            out.append(login.text)
             for path in ("/", "/readyz", "/metrics", f"/{token}", f"/login?next=/{cookie}x"):
-                out.append(visitor.get(path).text)
+                out.append(client.get(path).text)
                 out.append(running.get(path, token).text)
             out.append(running.get("/", token + "0").text)
         assert running.said("login-refused")
         assert running.stop() == 0
-        out += [str(each) for each in running.records()]
+        out += [str(entry) for entry in running.records()]
     out.append((tmp_path / "syncpoint.db.access/audit.jsonl").read_text())
     out.append((tmp_path / "syncpoint.db.access/tokens.json").read_text())
-    all_of_it = "\n".join(out)
-    assert "accounts" in all_of_it and "ann" in all_of_it, "nothing came out"
+    combined = "\n".join(out)
+    assert "accounts" in combined and "ann" in combined, "nothing came out"
     for secret in (*canaries, token.rpartition("_")[2]):
-        assert secret not in all_of_it
-    assert cookie not in all_of_it.replace(f'value="/{cookie}x"', "")
+        assert secret not in combined
+    assert cookie not in combined.replace(f'value="/{cookie}x"', "")

@@ -1,4 +1,4 @@
-"""What `syncpoint serve` refuses to begin with: one line that says what to do, and exit code 2."""
+"""Startup errors of `syncpoint serve`: one line with the fix, and exit code 2."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ LOOPBACK = "127.0.0.1"
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """With a file of its own, whose log is never opened."""
+    """Change into a directory with a configuration file whose log is never opened."""
     (tmp_path / "syncpoint.toml").write_text('cluster = "shop"\nlog = "sqlite:///log.db"\n')
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("SYNCPOINT_CONFIG", raising=False)
@@ -31,7 +31,7 @@ def refusal(folder: Path, capsys: pytest.CaptureFixture[str], *options: str) -> 
     assert main(["serve", *options]) == 2
     output, errors = capsys.readouterr()
     assert output == "" and errors.startswith("syncpoint: ") and errors.count("\n") == 1
-    assert not (folder / "log.db").exists(), "it opened its log before it looked"
+    assert not (folder / "log.db").exists(), "it opened its log before validating the settings"
     return errors
 
 
@@ -84,10 +84,10 @@ def test_settings_for_a_proxy_are_looked_at_by_check_too(
     text = file.read_text()
     file.write_text(f'{text}[serve]\nhosts = ["*.example"]\nproxies = ["127.0.0.1"]\n')
     assert main(["check"]) == 0
-    shown = " ".join(capsys.readouterr().out.split())
-    assert "'*.example'" in shown and "Fix: write each name in full" in shown
+    output = " ".join(capsys.readouterr().out.split())
+    assert "'*.example'" in output and "Fix: write each name in full" in output
     refusal(folder, capsys, "--port", "70000")
-    assert [getattr(each, "what", "") for each in caplog.records] == ["set-up"]
+    assert [getattr(record, "what", "") for record in caplog.records] == ["set-up"]
     file.write_text(f'{text}[serve]\nproxies = ["nginx"]\n')
     assert "give the address of the proxy" in refusal(folder, capsys)
 
@@ -140,5 +140,7 @@ def test_the_other_commands_need_none_of_its_packages() -> None:
         "import sys, syncpoint.coordinator.cli, syncpoint.coordinator.cli.commands.recover\n"
         "print(*{'uvicorn', 'starlette', 'prometheus_client'} & sys.modules.keys())"
     )
-    found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert found.stdout == "\n"
+    result = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    assert result.stdout == "\n"

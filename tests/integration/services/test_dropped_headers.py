@@ -1,6 +1,6 @@
-"""Proxies that drop the headers of a transaction: the called service works alone, or is not heard.
+"""Proxies that drop transaction headers: the called service commits alone, or its votes are lost.
 
-What it did then stands, whatever the caller decides, and the caller has to hear of that.
+Work committed alone persists whatever the caller decides, so the caller must be notified.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from syncpoint import Coordinator, OutcomeUnknown, TransactionAborted
 from syncpoint.coordinator.participant import Level
 from syncpoint.http import Services
 from syncpoint.participants.http.messages import (
+    _WIRE_KINDS,
     CALL_HEADER,
     VOTES_HEADER,
     MessageSigner,
@@ -36,7 +37,7 @@ async def shop(tmp_path: Path, database: str, second_database: str) -> AsyncIter
 
 
 def through(shop: Shop, url: str) -> None:
-    """From now on the service is called at this address."""
+    """Call the service at this address from now on."""
     shop.services._urls = (httpx.URL(url + "/"),)
     shop.client.base_url = httpx.URL(url)
 
@@ -61,11 +62,11 @@ async def test_who_was_called_without_the_header_has_worked_alone(shop: Shop, ha
         except httpx.HTTPError:
             raise TransactionAborted("busy", retryable=True) from None
 
-    assert await shop.call() is not None  # what it said before is no proof
+    assert await shop.call() is not None  # an earlier response proves nothing
     async with dropping(shop.url, CALL_HEADER) as (proxy, url):
         through(shop, url)
         proxy.loses_answers = happens == "a lost answer"
-        with pytest.raises(OutcomeUnknown, match=f"{url}.* worked alone") as unknown:
+        with pytest.raises(OutcomeUnknown, match=f"{url}.* committed its work outside") as unknown:
             await transfer()
     assert not unknown.value.recorded and "coordinator.status" not in str(unknown.value)
     assert calls == [happens], "it was not run again"
@@ -85,10 +86,10 @@ async def test_a_lost_answer_may_be_that_of_work_alone(shop: Shop, is_there: boo
                 proxy.refuses_orders = True
 
     async with dropping(shop.url, CALL_HEADER) as (proxy, url):
-        with pytest.raises(OutcomeUnknown, match=f"{url}.* worked alone"):
+        with pytest.raises(OutcomeUnknown, match=f"{url}.* committed its work outside"):
             await transfer(url)
         assert await shop.settled() == (100, 130)
-    with pytest.raises(httpx.ConnectError):  # nobody is there
+    with pytest.raises(httpx.ConnectError):  # the proxy has stopped
         async with shop.coordinator.transaction():
             await shop.call()
 
@@ -129,7 +130,7 @@ async def test_a_thread_hears_of_it_too(shop: Shop) -> None:
 
     async with dropping(shop.url, CALL_HEADER) as (_, url):
         through(shop, url)
-        with pytest.raises(OutcomeUnknown, match="worked alone"):
+        with pytest.raises(OutcomeUnknown, match="committed its work outside"):
             await asyncio.to_thread(transfer, url)
 
 
@@ -137,10 +138,10 @@ async def test_it_is_heard_through_a_service_in_the_middle(
     shop: Shop, tmp_path: Path, database: str
 ) -> None:
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
-    async with dropping(shop.url, CALL_HEADER) as (_, beyond):
-        services = Services("more services", beyond, secret=SECRET)
+    async with dropping(shop.url, CALL_HEADER) as (_, downstream):
+        services = Services("more services", downstream, secret=SECRET)
         middle = Payments(log, database, services, name="middle")
-        client = httpx.AsyncClient(transport=services.transport(), base_url=beyond, timeout=60)
+        client = httpx.AsyncClient(transport=services.transport(), base_url=downstream, timeout=60)
 
         async def pass_on(amount: int) -> str:
             await middle.give(-amount)
@@ -151,20 +152,26 @@ async def test_it_is_heard_through_a_service_in_the_middle(
             first = Services("first", url, secret=SECRET)
             caller = Coordinator(log, cluster="shop", participants=[first], settings=SETTINGS)
             async with caller, httpx.AsyncClient(transport=first.transport(), timeout=60) as http:
-                with pytest.raises(OutcomeUnknown, match=f"{beyond}.* worked alone"):
+                with pytest.raises(
+                    OutcomeUnknown, match=f"{downstream}.* committed its work outside"
+                ):
                     async with caller.transaction():
                         await http.post(f"{url}/through", params={"amount": 30})
     assert await shop.settled() == (100, 130)
 
 
 class Ended(msgspec.Struct):
-    """As 0.1.0 says it, which knows nothing of headers."""
+    """The message as 0.1.0 sends it, without information about headers."""
 
     transaction: str
     endings: dict[str, str]
 
 
-async def test_check_sees_which_header_is_dropped(shop: Shop) -> None:
+async def test_check_sees_which_header_is_dropped(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(_WIRE_KINDS, Ended, "Ended")
+
     async def old(scope: Any, receive: Any, send: Any) -> None:
         text = MessageSigner(SECRET).sign(Ended("0" * 8, {}))  # type: ignore[arg-type]
         await send({"type": "http.response.start", "status": 200, "headers": []})
@@ -175,14 +182,14 @@ async def test_check_sees_which_header_is_dropped(shop: Shop) -> None:
         dropping(shop.url, CALL_HEADER) as (_, no_calls),
         dropping(shop.url, VOTES_HEADER) as (_, no_votes),
         dropping(shop.url) as (_, nothing),
-        serving(old) as of_before,
+        serving(old) as legacy,
     ):
-        urls = [no_calls, no_votes, nothing, of_before]
-        found = await Services("s", urls, secret=SECRET).check(log, SETTINGS)
+        urls = [no_calls, no_votes, nothing, legacy]
+        findings = await Services("s", urls, secret=SECRET).check(log, SETTINGS)
     must, ok = Level.MUST_CHANGE, Level.OK
-    assert [each.level for each in found] == [must, must, ok, Level.NOTE]
-    assert CALL_HEADER in found[0].message and VOTES_HEADER in found[1].message
-    assert "cannot tell" in found[3].message
+    assert [finding.level for finding in findings] == [must, must, ok, Level.NOTE]
+    assert CALL_HEADER in findings[0].message and VOTES_HEADER in findings[1].message
+    assert "cannot tell" in findings[3].message
     assert MessageSigner(SECRET).verify(
         MessageSigner(SECRET).sign(VotesMessage("a")), VotesMessage
     ) == VotesMessage("a")

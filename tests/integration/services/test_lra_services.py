@@ -1,4 +1,4 @@
-"""Python services in long running actions: FastAPI and Flask behind real servers, in a database."""
+"""Python services in LRAs: FastAPI and Flask on real servers, with a database."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def threaded(app: Any) -> Iterator[str]:
 
 
 class Late:
-    """An application that is made once its address is known."""
+    """An application that is created once its address is known."""
 
     app: Any = None
 
@@ -45,7 +45,7 @@ class Late:
 
 
 class Shop:
-    """`orders`, with FastAPI, calls `stock`, with Flask, which keeps its work in a database."""
+    """The FastAPI service `orders` calls the Flask service `stock`, which writes to a database."""
 
     def __init__(self, coordinator: str, orders: str, stock: str, database: str) -> None:
         self.told: list[str] = []
@@ -144,7 +144,7 @@ async def test_services_complete_together_or_undo_their_work(shop: Shop) -> None
     assert shop.told == [f"complete {action}", f"Closed {action}"] and shop.left == 7
     shop.told.clear()
     assert (await ask(shop, count=3, status=409)).status_code == 409
-    assert [each.split()[0] for each in shop.told] == ["compensate", "Cancelled"]
+    assert [item.split()[0] for item in shop.told] == ["compensate", "Cancelled"]
     assert shop.left == 7
 
 
@@ -153,19 +153,19 @@ async def test_a_compensation_happens_once_and_work_after_it_is_refused(shop: Sh
         raise OSError("the action stays cancelling")
 
     shop.orders.compensate(postpone)
-    begun = await shop.orders.begin(timeout=60)
-    base = {"Long-Running-Action": begun.id}
+    started = await shop.orders.begin(timeout=60)
+    base = {"Long-Running-Action": started.id}
     async with httpx.AsyncClient(headers=base, timeout=60) as client:
         for count in (1, 3, 3):
             taken = await client.post(f"{shop.stock_url}/take", params={"count": count})
             assert taken.text == "taken"
         assert shop.left == 6
-        assert await shop.orders.cancel(begun.id) == "Cancelling"
+        assert await shop.orders.cancel(started.id) == "Cancelling"
         undone = [client.put(shop.stock.links.compensate) for _ in range(3)]
-        answers = {each.status_code for each in await asyncio.gather(*undone)}
-        assert answers <= {200, 202} and shop.left == 10
+        statuses = {item.status_code for item in await asyncio.gather(*undone)}
+        assert statuses <= {200, 202} and shop.left == 10
         assert (await client.put(shop.stock.links.compensate)).text == "Compensated"
-    async with shop.stock.within(begun):  # work that joined in time, and was then delayed
+    async with shop.stock.within(started):  # work that joined in time, and was then delayed
         with (
             pytest.raises(lra.ActionRefused, match="was compensated before") as late,
             psycopg.connect(shop.database) as conn,
@@ -177,13 +177,13 @@ async def test_a_compensation_happens_once_and_work_after_it_is_refused(shop: Sh
 
 async def test_an_endpoint_without_its_action_answers_why(shop: Shop) -> None:
     url = shop.orders.links.complete.partition("/.lra")[0]
-    begun = await shop.orders.begin()
-    assert await shop.orders.close(begun.id) == await shop.orders.close(begun.id) == "Closed"
+    started = await shop.orders.begin()
+    assert await shop.orders.close(started.id) == await shop.orders.close(started.id) == "Closed"
     async with httpx.AsyncClient(timeout=60) as client:
-        for place in (f"{url}/inner", f"{shop.stock_url}/take?count=1"):
-            alone = await client.post(place)
-            assert (alone.status_code, "none came with it" in alone.text) == (412, True)
-            ended = await client.post(place, headers={"Long-Running-Action": begun.id})
+        for endpoint in (f"{url}/inner", f"{shop.stock_url}/take?count=1"):
+            alone = await client.post(endpoint)
+            assert (alone.status_code, "the request has none" in alone.text) == (412, True)
+            ended = await client.post(endpoint, headers={"Long-Running-Action": started.id})
             assert (ended.status_code, "not active any more" in ended.text) == (412, True)
     assert shop.left == 10
 
@@ -191,17 +191,17 @@ async def test_an_endpoint_without_its_action_answers_why(shop: Shop) -> None:
 async def test_what_a_function_raises_is_tried_again_unless_it_can_never_be(
     shop: Shop, coordinator: Coordinating
 ) -> None:
-    tries: list[Exception] = [OSError("later"), lra.PermanentFailure("sold")]
+    errors: list[Exception] = [OSError("later"), lra.PermanentFailure("sold")]
 
     def undo(action: Action) -> None:
-        raise tries.pop(0)
+        raise errors.pop(0)
 
     shop.orders.compensate(undo)
-    begun = await shop.orders.begin()
-    assert await shop.orders.cancel(begun.id) == "Cancelling"
-    await until(lambda: not tries)
+    started = await shop.orders.begin()
+    assert await shop.orders.cancel(started.id) == "Cancelling"
+    await until(lambda: not errors)
     await until(lambda: not coordinator.keeper.drivers)
-    assert await shop.orders.status(begun.id) == "FailedToCancel"
+    assert await shop.orders.status(started.id) == "FailedToCancel"
 
 
 async def test_a_saga_has_an_action_as_a_step(shop: Shop) -> None:
@@ -237,31 +237,31 @@ async def test_a_saga_has_an_action_as_a_step(shop: Shop) -> None:
 
     async with coordinator:
         await order(3)
-        assert [each.split()[0] for each in shop.told] == ["complete", "Closed"]
+        assert [item.split()[0] for item in shop.told] == ["complete", "Closed"]
         with pytest.raises(SagaCompensated):
             await order(4)
-    assert [each.split()[0] for each in shop.told[2:]] == ["compensate", "Cancelled"]
+    assert [item.split()[0] for item in shop.told[2:]] == ["compensate", "Cancelled"]
     assert shop.left == 7
 
 
 async def test_a_cancelled_endpoint_cancels_its_action(shop: Shop) -> None:
-    began: list[str] = []
+    action_ids: list[str] = []
 
     @shop.orders.action
     async def wait() -> None:
         action = lra.current()
         assert action is not None
-        began.append(action.id)
+        action_ids.append(action.id)
         await asyncio.sleep(60)
 
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(None) as limit:
             waiting = asyncio.ensure_future(wait())
-            await until(lambda: began)
+            await until(lambda: action_ids)
             limit.reschedule(asyncio.get_running_loop().time())
             await waiting
     await until(lambda: shop.told)
-    assert shop.told[0] == f"compensate {began[0]}"
+    assert shop.told[0] == f"compensate {action_ids[0]}"
 
 
 @pytest.mark.parametrize(

@@ -54,13 +54,13 @@ async def test_a_commit_takes_one_request_more(shop: Shop) -> None:
 
 
 async def test_a_service_that_does_not_answer_in_time_is_named(shop: Shop) -> None:
-    go_on = asyncio.Event()
-    shop.payments.before = go_on.wait
+    proceed = asyncio.Event()
+    shop.payments.before = proceed.wait
     with pytest.raises(TransactionAborted) as raised:
         async with shop.coordinator.transaction(timeout=0.5):
             await shop.take()
             await shop.call()
-    go_on.set()
+    proceed.set()
     assert f"passed: {shop.url}/give had not answered" in str(raised.value)
     assert await shop.settled() == (100, 100)
 
@@ -125,7 +125,7 @@ async def test_a_connection_of_the_handler_is_its_own_again(shop: Shop) -> None:
 async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither for a call nor for the second phase."""
+    """Applies both to calls and to the second phase."""
     monkeypatch.setattr(participant, "KEEPALIVE_SECONDS", 0.0)
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
     async with Proxy(httpx.URL(shop.url).port or 0) as proxy:
@@ -143,18 +143,18 @@ async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
 
 
 async def test_a_called_service_may_call_another(shop: Shop, tmp_path: Path, database: str) -> None:
-    """The one in the middle hands on both votes, and later the decision."""
+    """The intermediate service forwards both votes, and later the decision."""
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
     services = Services("more services", shop.url, secret=SECRET)
     middle = Payments(log, database, services, name="middle")
-    beyond = httpx.AsyncClient(transport=services.transport(), base_url=shop.url, timeout=60)
+    downstream = httpx.AsyncClient(transport=services.transport(), base_url=shop.url, timeout=60)
 
     async def through(amount: int) -> str:
         await middle.give(-amount, who="bob")
-        return (await beyond.post("/give", params={"amount": amount})).text
+        return (await downstream.post("/give", params={"amount": amount})).text
 
     middle.app.post("/through")(middle.coordinator.transactional(through))
-    async with middle.coordinator, beyond, serving(middle.proxy) as url:
+    async with middle.coordinator, downstream, serving(middle.proxy) as url:
         first = Services("first", url, secret=SECRET)
         caller = Coordinator(log, cluster="shop", participants=[first], settings=SETTINGS)
         async with caller, httpx.AsyncClient(transport=first.transport(), timeout=60) as client:
@@ -175,14 +175,14 @@ async def test_locks_last_to_the_decision_without_a_write(shop: Shop) -> None:
         await (await payments.ledger.connection()).execute(statement.encode())
 
     payments.app.post("/lock")(lock)
-    for statement, is_kept in (
+    for statement, is_prepared in (
         ("SELECT pg_advisory_xact_lock(7)", True),
         ("LOCK TABLE account IN SHARE MODE", True),
         ("SELECT * FROM account", False),
     ):
         async with shop.coordinator.transaction():
             await shop.client.post("/lock", params={"statement": statement})
-            assert len(shop.in_doubt()) == is_kept, statement
+            assert len(shop.in_doubt()) == is_prepared, statement
         assert shop.in_doubt() == []
 
 
@@ -197,7 +197,7 @@ async def test_a_lost_answer_is_rolled_back_by_the_called_service(shop: Shop) ->
 
 
 async def test_a_repeated_call_counts_once(shop: Shop) -> None:
-    """What the first one holds is rolled back before the second one wants the same row."""
+    """The first call's branch is rolled back before the second call needs the same row."""
     async with shop.coordinator.transaction():
         await shop.take()
         shop.wire.lost = 1
@@ -208,7 +208,7 @@ async def test_a_repeated_call_counts_once(shop: Shop) -> None:
 
 
 async def test_an_order_that_comes_late_undoes_nothing_else(shop: Shop) -> None:
-    """It names the calls that were given up, and not the transaction."""
+    """The request names the abandoned calls, not the transaction."""
     async with shop.coordinator.transaction():
         await shop.take()
         shop.wire.lost = 1
@@ -232,19 +232,19 @@ async def test_a_request_that_a_proxy_repeats_is_served_once(shop: Shop) -> None
 
 
 async def test_a_call_that_still_runs_at_the_commit_is_rolled_back(shop: Shop) -> None:
-    begun, go_on = asyncio.Event(), asyncio.Event()
+    started, proceed = asyncio.Event(), asyncio.Event()
 
     async def wait() -> None:
-        begun.set()
-        await go_on.wait()
+        started.set()
+        await proceed.wait()
 
     shop.payments.before = wait
     async with shop.coordinator.transaction():
         await shop.take()
         call = asyncio.create_task(shop.call())
-        await begun.wait()
-    go_on.set()
-    with pytest.raises(TransactionError, match="when the answer came"):
+        await started.wait()
+    proceed.set()
+    with pytest.raises(TransactionError, match="when the response arrived"):
         await call
     assert await shop.settled() == (70, 100)
 
@@ -252,33 +252,33 @@ async def test_a_call_that_still_runs_at_the_commit_is_rolled_back(shop: Shop) -
 async def test_a_finish_that_does_not_arrive_is_made_up_for(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The called service's own sweep commits what the record names."""
-    refused = []
+    """The called service's own sweep commits the branches named in the record."""
+    rejected = []
 
     async def refuse(request: httpx.Request) -> httpx.Response:
-        refused.append(request.url.path)
+        rejected.append(request.url.path)
         return httpx.Response(502)
 
     async with shop.coordinator.transaction():
         await shop.take()
         await shop.call()
         monkeypatch.setattr(shop.services._sender, "handle_async_request", refuse)
-    assert set(refused) == {SECOND_PHASE_PATH}
+    assert set(rejected) == {SECOND_PHASE_PATH}
     assert await shop.settled() == (70, 130)
 
 
 async def test_a_transaction_outlives_the_looks_of_the_sweep(shop: Shop) -> None:
-    """What waits for the caller's decision is not taken for something left behind."""
+    """A branch that waits for the caller's decision is not treated as abandoned."""
     recovery = shop.payments.coordinator._recovery
     assert recovery is not None
     async with shop.coordinator.transaction():
         await shop.take()
         await shop.call()
-        seen = 0
+        sweeps = 0
         last = recovery.latest
-        while seen < 30:  # three seconds of them: longer than any grace of the engine
+        while sweeps < 30:  # three seconds: longer than any grace period of the engine
             await until(lambda last=last: recovery.latest is not last)
-            last, seen = recovery.latest, seen + 1
+            last, sweeps = recovery.latest, sweeps + 1
     assert await shop.settled() == (70, 130)
 
 

@@ -1,4 +1,4 @@
-"""What may come to a called service, and come back from one: clear errors, and nothing is lost."""
+"""Invalid requests to and responses from a called service give clear errors and lose nothing."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def shop(tmp_path: Path, database: str, second_database: str) -> AsyncIter
 
 
 def call(shop: Shop, **changed: object) -> CallMessage:
-    """What an honest caller would write, but for what is changed."""
+    """Return a valid call message with the given fields changed."""
     log = shop.coordinator.engine().identity.id
     fields = {"log": log, "transaction": str(uuid7()), "call": "c", "seconds": 5.0, **changed}
     return CallMessage(**fields)  # type: ignore[arg-type]
@@ -78,13 +78,13 @@ HEADERS: dict[str, tuple[Callable[[Shop], str], int, str]] = {
 
 @pytest.mark.parametrize("name", HEADERS)
 async def test_a_header_is_refused_before_anything_runs(shop: Shop, name: str) -> None:
-    make, status, why = HEADERS[name]
-    async with httpx.AsyncClient(base_url=shop.url, trust_env=False) as stranger:
-        response = await stranger.post(
-            "/give", params={"amount": 5}, headers={CALL_HEADER: make(shop)}
+    make_header, status, message = HEADERS[name]
+    async with httpx.AsyncClient(base_url=shop.url, trust_env=False) as client:
+        response = await client.post(
+            "/give", params={"amount": 5}, headers={CALL_HEADER: make_header(shop)}
         )
     assert response.status_code == status
-    assert why in json.loads(response.text)["error"]
+    assert message in json.loads(response.text)["error"]
     assert shop.balances() == (100, 100)
     assert shop.in_doubt() == []
 
@@ -93,26 +93,26 @@ async def test_a_stranger_cannot_end_a_branch(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         await shop.take()
         await shop.call()
-        async with httpx.AsyncClient(base_url=shop.url, trust_env=False) as stranger:
-            response = await stranger.post("/.syncpoint", content="v1.SecondPhase.e30.forged")
+        async with httpx.AsyncClient(base_url=shop.url, trust_env=False) as client:
+            response = await client.post("/.syncpoint", content="v1.SecondPhase.e30.forged")
         assert response.status_code == 403
         assert len(shop.in_doubt()) == 1
     assert await shop.settled() == (70, 130)
 
 
 async def test_the_header_goes_to_listed_services_only(shop: Shop) -> None:
-    seen: list[str | None] = []
+    received: list[str | None] = []
 
-    async def stranger(scope: dict[str, object], receive: object, send: object) -> None:
+    async def unlisted(scope: dict[str, object], receive: object, send: object) -> None:
         headers = dict(scope["headers"])  # type: ignore[call-overload]
-        seen.append(headers.get(CALL_HEADER.lower().encode()))
+        received.append(headers.get(CALL_HEADER.lower().encode()))
         await send({"type": "http.response.start", "status": 200, "headers": []})  # type: ignore
         await send({"type": "http.response.body", "body": b""})  # type: ignore
 
-    async with serving(stranger) as url, shop.coordinator.transaction():
+    async with serving(unlisted) as url, shop.coordinator.transaction():
         await shop.take()
         assert (await shop.client.get(url)).status_code == 200
-    assert seen == [None]
+    assert received == [None]
     assert shop.balances() == (70, 100)
 
 
@@ -148,12 +148,14 @@ async def test_check_says_who_would_take_part(shop: Shop) -> None:
     log = shop.coordinator.engine().identity.id
     async with serving(other) as url:
         urls = [shop.url, url, "http://127.0.0.1:1"]
-        good, other_kind, away = await Services("s", urls, secret=SECRET).check(log, SETTINGS)
-        [stranger] = await Services("s", shop.url, secret=SECRET[::-1]).check(log, SETTINGS)
+        good, other_kind, unreachable = await Services("s", urls, secret=SECRET).check(
+            log, SETTINGS
+        )
+        [wrong_secret] = await Services("s", shop.url, secret=SECRET[::-1]).check(log, SETTINGS)
     assert (good.level, good.fix) == (Level.OK, "")
     assert other_kind.level is Level.MUST_CHANGE and "TransactionMiddleware" in other_kind.fix
-    assert away.level is Level.NOTE and "does not answer" in away.message
-    assert stranger.level is Level.MUST_CHANGE and "same secret" in stranger.fix
+    assert unreachable.level is Level.NOTE and "does not answer" in unreachable.message
+    assert wrong_secret.level is Level.MUST_CHANGE and "same secret" in wrong_secret.fix
 
 
 async def test_an_answer_may_be_streamed_but_not_without_end(shop: Shop) -> None:
@@ -178,7 +180,7 @@ async def test_an_answer_may_be_streamed_but_not_without_end(shop: Shop) -> None
 
 
 async def test_a_cycle_on_one_row_says_what_it_waits_for(shop: Shop) -> None:
-    """The second call wants the row that the first one has prepared."""
+    """The second call needs the row that the first one has prepared."""
     with pytest.raises(
         TransactionAborted, match="transaction itself may hold that lock, in another call"
     ):
@@ -193,7 +195,7 @@ async def test_a_cycle_on_one_row_says_what_it_waits_for(shop: Shop) -> None:
     ("urls", "secret", "why"),
     [
         (("http://payments:8000",), "short", "has 5 characters"),
-        (("payments:8000",), SECRET, "no address of a service"),
+        (("payments:8000",), SECRET, "not the address of a service"),
         ((), SECRET, "names no service"),
     ],
 )

@@ -24,7 +24,7 @@ ROOT = Path(__file__).parents[3]
 
 @asynccontextmanager
 async def django(kind: str, log: str, database: str) -> AsyncIterator[str]:
-    """Serve it from now until the end of the block; yields its URL."""
+    """Serve the Django application during the block, and yield its URL."""
     [port] = free_ports(1)
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.support.django_payments", kind, str(port)),

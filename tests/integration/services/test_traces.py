@@ -36,17 +36,17 @@ async def test_both_services_are_in_one_trace(shop: Shop, spans: InMemorySpanExp
         await shop.take()
         await shop.call()
         name = transaction.id
-    wholes = "syncpoint.transaction"
-    await until(lambda: [each.name for each in spans.get_finished_spans()].count(wholes) == 2)
-    found = spans.get_finished_spans()
-    called, calling = (each for each in found if each.name == wholes)
-    assert {(each.attributes or {})["syncpoint.transaction"] for each in (called, calling)} == {
+    root_name = "syncpoint.transaction"
+    await until(lambda: [span.name for span in spans.get_finished_spans()].count(root_name) == 2)
+    finished = spans.get_finished_spans()
+    called, calling = (span for span in finished if span.name == root_name)
+    assert {(span.attributes or {})["syncpoint.transaction"] for span in (called, calling)} == {
         name
     }
-    assert len({each.context.trace_id for each in found}) == 1
+    assert len({span.context.trace_id for span in finished}) == 1
     assert called.parent is not None and called.parent.span_id == calling.context.span_id
     assert calling.attributes is not None and calling.attributes["syncpoint.outcome"] == "committed"
-    names = sorted(each.name.removeprefix("syncpoint.") for each in found)
+    names = sorted(span.name.removeprefix("syncpoint.") for span in finished)
     assert names.count("decision") == 2  # the called service proposes it to its caller
     assert names.count("prepare") == 2 and names.count("finish") == 2
     assert names.count("branch") == 3  # the caller has one for what the other service prepared
@@ -66,7 +66,7 @@ async def test_a_saga_is_a_span_with_its_steps(spans: InMemorySpanExporter) -> N
 
     async with coordinator:
         assert await place("book") == "book"
-    found = {each.name.removeprefix("syncpoint."): each for each in spans.get_finished_spans()}
-    saga, step = found["saga"], found["step"]
+    finished = {span.name.removeprefix("syncpoint."): span for span in spans.get_finished_spans()}
+    saga, step = finished["saga"], finished["step"]
     assert step.parent is not None and step.parent.span_id == saga.context.span_id
     assert step.attributes is not None and "reserve" in str(step.attributes["syncpoint.step"])

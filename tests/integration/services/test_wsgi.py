@@ -24,7 +24,7 @@ BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 
 
 class Payments:
-    """A Flask service whose handlers are ordinary functions."""
+    """A Flask service with synchronous handlers."""
 
     def __init__(self, log: str, database: str) -> None:
         self.ledger = PostgreSQL("ledger", database, pool_size=4)
@@ -73,7 +73,7 @@ def serving(app: Any) -> Iterator[str]:
 
 
 class Shop:
-    """The calling side in threads."""
+    """The synchronous calling service."""
 
     def __init__(self, log: str, databases: tuple[str, str], url: str) -> None:
         self.databases = databases
@@ -92,7 +92,7 @@ class Shop:
 
     def settled(self) -> list[int]:
         wait_until(lambda: not any(map(gids, self.databases)), "something stays prepared")
-        return [int(str(query(each, BALANCE)[0][0])) for each in self.databases]
+        return [int(str(query(url, BALANCE)[0][0])) for url in self.databases]
 
 
 @pytest.fixture
@@ -149,8 +149,8 @@ def test_a_request_without_a_transaction_does_as_declared(shop: Shop) -> None:
 
 def test_a_retried_request_is_answered_from_what_stands(shop: Shop, payments: Payments) -> None:
     order = {"params": {"amount": 30}, "headers": {"Idempotency-Key": "order 7"}}
-    answers = {shop.client.post("/once", **order).text for _ in range(3)}  # type: ignore[arg-type]
-    assert answers == {"130"}
+    responses = {shop.client.post("/once", **order).text for _ in range(3)}  # type: ignore[arg-type]
+    assert responses == {"130"}
     assert payments.runs == 1
     assert shop.settled() == [100, 130]
 
@@ -159,6 +159,6 @@ def test_a_doomed_transaction_calls_nobody(shop: Shop, payments: Payments) -> No
     with pytest.raises(TransactionAborted, match="enough"):  # noqa: SIM117
         with shop.coordinator.blocking.transaction() as transaction:
             transaction.abort("enough")
-            with pytest.raises(TransactionError, match="not called any more"):
+            with pytest.raises(TransactionError, match="can no longer be called"):
                 shop.client.post("/give", params={"amount": 30})
     assert payments.runs == 0
