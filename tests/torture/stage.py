@@ -171,7 +171,7 @@ class Stage:
 
     def _write_config(self) -> None:
         lines = [f"cluster = '{CLUSTER}'", f"log = '{self.log}'", "[settings]"]
-        settings = msgspec.structs.asdict(SETTINGS)
+        settings = msgspec.to_builtins(SETTINGS)
         lines += [f"{name} = {json.dumps(value)}" for name, value in settings.items()]
         for number, name in enumerate(DATABASES):
             lines += [f"[participants.{name}]", "kind = 'postgresql'"]
