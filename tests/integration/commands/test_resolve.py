@@ -137,7 +137,7 @@ def test_below_the_horizon_a_person_ends_each_branch(
     assert "would be resolved by commit" in capsys.readouterr().out
     assert len(stage.prepared()) == 2 and words(config) == []
     assert main([*commands[0].split()[1:-1], "why", "--config", str(config)]) == 0
-    assert f"branch {accounts.branch} of accounts: ended by commit" in capsys.readouterr().out
+    assert f"branch {accounts.branch} of accounts: resolved by commit" in capsys.readouterr().out
     assert stage.prepared() == [str(ledger)]
     assert stage.accounts.balance(ACCOUNT) == before[0] + 5
     assert [decision.subject for decision in words(config)] == [str(accounts)]
@@ -216,7 +216,7 @@ async def test_beside_a_service_that_sweeps_and_works(config: Path, stage: Datab
                 await asyncio.sleep(0.05)
         arguments = (xid.transaction, "--branch", xid.branch, "commit", *WHY)
         code, text = await beside(config, "resolve", *arguments)
-        assert code == 0 and "ended by commit" in text, text
+        assert code == 0 and "resolved by commit" in text, text
         assert stage.ledger.balance(ACCOUNT) == balance + 3
         with pytest.raises(TransactionAborted, match="abort"):
             async with coordinator.transaction(timeout=30) as transaction:

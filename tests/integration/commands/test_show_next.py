@@ -39,7 +39,7 @@ from syncpoint.coordinator.model import (
 ID = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 XID = Xid(LogId("a" * 16), MemberId("d" * 16), ID, BranchId("b" * 16))
 HELD = Branch(XID, "ledger")
-SETTINGS = Settings(sweep_interval=2.0, beat_interval=0.5, retry_most=5.0)
+SETTINGS = Settings(sweep_interval=2.0, heartbeat_interval=0.5, max_backoff=5.0)
 RESOLVE = f"syncpoint resolve {ID} --branch {XID.branch}"
 ABORT_NOW = f"syncpoint resolve {ID} abort --reason TEXT"
 FORGET = f"syncpoint forget {ID} --reason TEXT"
@@ -52,7 +52,7 @@ def picture(**changed: Any) -> ClusterSnapshot:
         "records": {},
         "held": {ID: [HELD]},
         "incidents": {},
-        "words": {},
+        "decisions": {},
         "configured": {"ledger"},
         "unreachable": {},
         "services": 1,
@@ -159,7 +159,7 @@ def test_one_that_cannot_be_read() -> None:
     [
         (None, {}, "then give branch bbbbbbbbbbbbbbbb of ledger the same outcome as the others",
          [f"{RESOLVE} commit --reason TEXT", f"{RESOLVE} rollback --reason TEXT"]),
-        (None, {"words": {ID: [Word(str(XID), Verdict.ABORT, "why", "ann@host", 0)]}},
+        (None, {"decisions": {ID: [Word(str(XID), Verdict.ABORT, "why", "ann@host", 0)]}},
          "has not yet applied the decision of ann@host: run the command again",
          [f"{RESOLVE} rollback --reason TEXT"]),
         (None, {"held": {}}, "is not prepared any more", [FORGET]),
@@ -209,7 +209,7 @@ def test_one_that_has_ended(verdict: Verdict | None, said: str) -> None:
 def test_one_that_has_ended_otherwise_in_one_place() -> None:
     decision = Word(str(XID), None, "refunded", "ann", 0)
     action = step(
-        view(TransactionViewState.FINISHED), Verdict.COMMIT, picture(words={ID: [decision]})
+        view(TransactionViewState.FINISHED), Verdict.COMMIT, picture(decisions={ID: [decision]})
     )
     expected = "it has committed, except perhaps in ledger (acknowledged by ann: refunded), and its"
     assert expected in action.text
