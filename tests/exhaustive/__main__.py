@@ -1,7 +1,7 @@
-"""Search all states within bounds: `python -m tests.exhaustive --help`.
+"""Explore all states within bounds: `python -m tests.exhaustive --help`.
 
-Each search runs in a process of its own, whose memory is gone with it. What is too large is ended
-at a bound of states, minutes or memory, or by Ctrl-C, and then says how far it came.
+Each search runs in its own process, so that its memory is freed afterwards. A search that hits the
+limit on states, time or memory, or is interrupted, reports how far it got.
 """
 
 from __future__ import annotations
@@ -38,7 +38,9 @@ def main() -> int:
     )  # fmt: skip
     parser.add_argument("--list", action="store_true", help="show the searches and their bounds")
     parser.add_argument("--bug-table", action="store_true", help="find every planted bug")
-    parser.add_argument("--bug", choices=[each.name for each in PLANTED], help="tell its trace")
+    parser.add_argument(
+        "--bug", choices=[candidate.name for candidate in PLANTED], help="tell its trace"
+    )
     arguments = parser.parse_args()
     if arguments.bug_table:
         return bug_table()
@@ -59,7 +61,7 @@ def main() -> int:
 
 
 def run(chosen: list[tuple[str, Bounds]], most: argparse.Namespace) -> int:
-    """0 when every search came to its end and found nothing."""
+    """Return 0 if every search completed without a violation."""
     print(
         "| search | states | moves | seconds | GB | found |\n|---|---|---|---|---|---|", flush=True
     )
@@ -68,7 +70,7 @@ def run(chosen: list[tuple[str, Bounds]], most: argparse.Namespace) -> int:
         searching = multiprocessing.get_context("fork").Process(
             target=_search, args=(name, bounds, most)
         )
-        signal.signal(signal.SIGINT, signal.SIG_IGN)  # it goes to both, and the other one tells
+        signal.signal(signal.SIGINT, signal.SIG_IGN)  # the child process gets it too, and reports
         searching.start()
         signal.signal(signal.SIGTERM, lambda *_, to=searching: to.terminate())
         searching.join()
@@ -83,7 +85,7 @@ def run(chosen: list[tuple[str, Bounds]], most: argparse.Namespace) -> int:
 
 
 class _Bound:
-    """Tells how far a search is, and ends it where it is to end; `reached` says why it did."""
+    """Reports progress and stops the search at a limit. `reached` names that limit."""
 
     def __init__(self, most: argparse.Namespace) -> None:
         self.reached = ""
@@ -97,8 +99,8 @@ class _Bound:
     def __call__(self, states: int, waiting: int) -> bool:
         now = time.monotonic()
         if sys.stderr.isatty():
-            told = f"\r\x1b[K{states:,} states, {waiting:,} wait\r"
-            print(told, end="", file=sys.stderr, flush=True)
+            progress = f"\r\x1b[K{states:,} states, {waiting:,} wait\r"
+            print(progress, end="", file=sys.stderr, flush=True)
         elif now - self._told > SECONDS_BETWEEN_LINES:
             self._told = now
             print(f"{states:,} states, {waiting:,} wait", file=sys.stderr, flush=True)
@@ -115,30 +117,30 @@ class _Bound:
 
 
 def _search(name: str, bounds: Bounds, most: argparse.Namespace) -> None:
-    """Search in this process, tell a row of the table, and exit."""
+    """Search in this process, print a table row, and exit."""
     bound = _Bound(most)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, bound.interrupt)
     began = time.process_time()
-    found = search(Searched(bounds), bound)
+    result = search(Searched(bounds), bound)
     seconds = time.process_time() - began
     what = "nothing"
     if bound.reached:
-        what = f"nothing, but {found.waiting:,} states wait: {bound.reached}"
-    if found.violation is not None:
-        what = str(found.violation)
+        what = f"nothing, but {result.waiting:,} states wait: {bound.reached}"
+    if result.violation is not None:
+        what = str(result.violation)
     size = f"{_memory() / GIGABYTE:.1f}"
-    row = (name, f"{found.states:,}", f"{found.moves:,}", f"{seconds:.0f}", size, what)
+    row = (name, f"{result.states:,}", f"{result.moves:,}", f"{seconds:.0f}", size, what)
     print(f"| {' | '.join(row)} |", flush=True)
-    if found.violation is not None:
-        print(found.story(), flush=True)
+    if result.violation is not None:
+        print(result.story(), flush=True)
         sys.exit(FOUND)
     if bound.reached:
         sys.exit(INTERRUPTED if bound.interrupted else UNFINISHED)
 
 
 def _memory() -> int:
-    """The most that this process has had, in bytes."""
+    """Return the peak memory use of this process, in bytes."""
     unit = 1 if sys.platform == "darwin" else 1024
     return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
@@ -153,18 +155,18 @@ def bug_table() -> int:
     )
     missed = 0
     for planted in PLANTED:
-        found = planted.find()
-        name = "**nothing**" if found.violation is None else found.violation.name
-        missed += found.violation is None
-        steps = sum(not line.startswith(" ") for line in found.trace)
+        result = planted.find()
+        name = "**nothing**" if result.violation is None else result.violation.name
+        missed += result.violation is None
+        steps = sum(not line.startswith(" ") for line in result.trace)
         print(
-            f"| {planted.name} | {planted.rule} | {name} | {found.states} | {steps} |", flush=True
+            f"| {planted.name} | {planted.rule} | {name} | {result.states} | {steps} |", flush=True
         )
     return 1 if missed else 0
 
 
 def tell_bug(name: str) -> int:
-    planted = next(each for each in PLANTED if each.name == name)
+    planted = next(candidate for candidate in PLANTED if candidate.name == name)
     print(f"{planted.name}, against the rule that {planted.rule}\n\n{planted.find().story()}")
     return 0
 

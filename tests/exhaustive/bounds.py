@@ -1,4 +1,4 @@
-"""What may happen in one search: its processes and branches, and how many faults of each kind."""
+"""The bounds of a search: its processes, its branches and the number of faults of each kind."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ ABSENCE_LIMIT_MS = 1_000_000_000
 
 
 class Place(NamedTuple):
-    """A branch of the search: whose it is, where, and how it takes part.
+    """A branch in the search: its transaction, its resource and its kind.
 
-    `kind`: local, one phase (local, may commit without preparing), carrier (local, in the log's
-    database, so that its commit may record the decision), remote (a called service prepares it),
-    handed (prepared before its coordinators are asked), or last resource.
+    `kind` is one of: local; one phase (local, may commit without preparing); carrier (local, in the
+    log's database, so that its commit may record the decision); remote (prepared by a called
+    service); handed (prepared before its coordinators are involved); last resource.
     """
 
     name: str
@@ -47,17 +47,21 @@ class Place(NamedTuple):
 
 
 class Bounds(NamedTuple):
-    """One search. `drives` says for each original coordinator which transaction it drives.
+    """The bounds of one search.
 
-    `faults`: how many messages may be lost or doubled. `crashes`: how often each original may
-    crash, and `sweep_crashes` each process that sweeps.
-    `rules`: the horizon rises as the sweep lets it, no delay is longer than the retention, and so
-    nothing may be quarantined; without it the horizon rises at any moment whatever.
-    `reads`: a branch may find that it only read.
-    `meddles`: the id is known to somebody who asks once for an abort.
-    `keyed`: the second original is a further caller under one key. `claimed`: another transaction
-    has committed under this one's key.
-    `slow_answers`: an answer is a message of its own, with other events between it and its effect.
+    Attributes:
+        drives: The transaction that each original coordinator drives.
+        faults: How many messages may be lost or duplicated.
+        crashes: How often each original coordinator may crash.
+        sweep_crashes: How often each sweeper may crash.
+        rules: The horizon rises only as the recovery rules allow and no delay exceeds the
+            retention, so nothing may be quarantined. Otherwise the horizon rises at any time.
+        reads: A branch may turn out to be read-only.
+        meddles: A third party knows the id and requests an abort once.
+        keyed: The second original coordinator is another caller under the same key.
+        claimed: Another transaction has committed under this one's key.
+        slow_answers: A response is a separate message, so other events may occur between a
+            request's effect and its response.
     """
 
     places: tuple[Place, ...]
@@ -79,7 +83,7 @@ class Bounds(NamedTuple):
 
 
 class Parts(NamedTuple):
-    """The real code that is searched; a planted bug puts something else in one of the places."""
+    """The real code under test. A planted bug replaces one of the parts."""
 
     transaction: Any = TransactionStateMachine
     register: Any = LogState
@@ -109,8 +113,9 @@ SMALL: dict[str, Bounds] = {
     ),
     "a key that is held": Bounds(LOCAL, claimed=True, faults=0),
 }
-"""What `make test` searches: the first is an original and a sweep, two branches, a crash of each,
-and one message lost or doubled."""
+"""The searches of `make test`. The first has one original coordinator, one sweeper, two branches,
+one crash of each process, and one lost or duplicated message.
+"""
 
 LARGE: dict[str, Bounds] = {
     "two branches, two faults": Bounds(LOCAL, reads=True, faults=2),
@@ -125,4 +130,4 @@ LARGE: dict[str, Bounds] = {
     "three branches": Bounds((*LOCAL, Place("C"))),
     "three coordinators": Bounds(LOCAL, sweepers=2, faults=0),
 }
-"""What `make exhaustive` searches besides."""
+"""The additional searches of `make exhaustive`."""

@@ -1,4 +1,4 @@
-"""What servers do with a request, what its sender makes of the answer, or of its silence."""
+"""The effects of requests on servers, and how senders handle responses and timeouts."""
 
 from __future__ import annotations
 
@@ -78,12 +78,12 @@ _HERE = ("local", "one phase", "carrier")
 
 
 ON_SESSION = (Prepare, CommitWithDecision, CommitOnePhase)
-"""What travels on a session of its own, so that it is never sent again and never doubled."""
+"""Requests sent on a dedicated session, which are never resent or duplicated."""
 
 ONCE = (*ON_SESSION, Became, Settle, Name, ReadKey, Slow)
 
 Served = Iterator[tuple[Draft, Any]]
-"""What a server did, and its answer."""
+"""A request's effect on the server, and the response."""
 
 
 _SERVE = {
@@ -106,12 +106,12 @@ _SERVE = {
 
 
 class Deliveries(World):
-    """The servers' side of the world, and the senders' ears."""
+    """The part of the world that serves requests and delivers responses."""
 
     def arrives(self, state: State, number: int) -> Iterator[tuple[bool, Draft]]:
-        """Every way in which a request may take effect; True with each whose answer is lost.
+        """Yield every possible effect of a request, with True where the response is lost.
 
-        There is none while the server cannot tell: the request is then sent again.
+        Yields nothing while the server cannot respond; the request is then resent.
         """
         mail = self.mails[number]
         draft = Draft(state)
@@ -139,7 +139,7 @@ class Deliveries(World):
     # Requests. Each takes effect in one step.
 
     def place(self, draft: Draft, branch: Branch) -> int:
-        """Where the branch of that name is."""
+        """Return the index of the branch with that name."""
         return self.place_of[branch.id]
 
     def prepare(self, draft: Draft, mail: Mail) -> Served:
@@ -188,7 +188,7 @@ class Deliveries(World):
         if mail.sender != NOBODY and self.is_own(mail.sender, place):
             self._cancel_prepare(draft, mail, place)
             if draft.branches[place] == CUT and not self.unknown_is_done():
-                # The name is unknown while its PREPARE may still land: its xid8 is in progress.
+                # The name is unknown while its PREPARE may still arrive: its xid8 is in progress.
                 draft.mail.append(self.mail_number(mail))
                 yield draft, None
                 return
@@ -207,13 +207,13 @@ class Deliveries(World):
         return draft.branches[place] == WORKING and self.places[place].kind == "last resource"
 
     def is_own(self, sender: int, place: int) -> bool:
-        """The sender has the session on which the branch works."""
+        """Return True if the sender owns the session on which the branch works."""
         if sender >= self.originals or self.places[place].kind not in _HERE:
             return False
         return self.bounds.drives[sender] == self.places[place].transaction
 
     def _cancel_prepare(self, draft: Draft, rollback: Mail, place: int) -> None:
-        """Nobody waits for the PREPARE any more; what is still on its way is on a cut session."""
+        """Abandon the PREPARE. Anything still in flight is on a disconnected session."""
         for number in draft.mail:
             mail = self.mails[number]
             what = mail.what.request if isinstance(mail.what, Slow) else mail.what
@@ -313,9 +313,9 @@ class Deliveries(World):
     # Called services, and callers under a key.
 
     def serve(self, draft: Draft, mail: Mail) -> Served:
-        """A service draws a branch for every request that reaches it, and prepares it."""
+        """Create and prepare a new branch, as a service does for every request that it receives."""
         place = next((n for n, s in enumerate(draft.branches) if s == ABSENT), None)
-        if place is None:  # a doubled request more than the search has branches for
+        if place is None:  # a duplicate request beyond the number of branches in the search
             if mail.sender != NOBODY:
                 self.rest(draft, mail.sender)
             yield draft, None
@@ -337,7 +337,7 @@ class Deliveries(World):
     def read_key(self, draft: Draft, mail: Mail) -> Served:
         yield draft, self.change_log(draft, mail.what, lambda log: log.read_key(KEY))
 
-    # Answers.
+    # Responses.
 
     def hear(self, draft: Draft, mail: Mail, answer: Any) -> None:
         if mail.sender >= self.originals:
@@ -353,7 +353,7 @@ class Deliveries(World):
         raise NotImplementedError
 
     def enlist_remote(self, draft: Draft, mail: Mail, answer: Voted) -> None:
-        """Exactly one answer of a request is enlisted, and none of one that was given up."""
+        """Enlist exactly one response per request, and none for an abandoned request."""
         core = draft.originals[mail.sender]
         active = core >= 0 and self.cores.cores[core].phase is Phase.ACTIVE
         if active and draft.answered < 0 and mail.what.request == draft.requests:
@@ -394,10 +394,10 @@ class Deliveries(World):
         draft.originals[mail.sender] = DONE
         self.tell(draft, IDS.index(holder), TOLD_COMMITTED)
 
-    # Silence.
+    # Timeouts.
 
     def lost(self, state: State, number: int) -> Draft | None:
-        """A request is lost; None where that only means that it comes later."""
+        """Lose a request. Return None if that only amounts to a delay."""
         mail = self.mails[number]
         original = 0 <= mail.sender < self.originals
         if original and not isinstance(mail.what, (*ON_SESSION, CompletionMark, Serve, Slow)):
@@ -416,7 +416,7 @@ class Deliveries(World):
         return draft
 
     def miss(self, draft: Draft, mail: Mail) -> None:
-        """The sender got no answer to what is not on its way any more."""
+        """Handle a timeout of a request that is no longer in flight."""
         if isinstance(mail.what, CompletionMark):
             return
         if isinstance(mail.what, Serve):

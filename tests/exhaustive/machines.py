@@ -1,8 +1,7 @@
-"""The real core and the real log's value as numbered states, each step of theirs taken once.
+"""The real protocol state machine and log state as numbered, memoized states.
 
-A world of the search holds only numbers. Which core or register a number stands for is kept here,
-and so is what every event or operation makes of it: the real code runs once for each pair of state
-and input, however many worlds that pair is met in.
+A search state holds only numbers. This module maps numbers to objects and caches every transition,
+so the real code runs once per pair of state and input.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ from syncpoint.coordinator.protocol import TransactionStateMachine
 from tests.simulation.checkers import Violation
 
 _TOLD_ONLY = ("reason", "retryable", "_heuristic", "_attachment")
-_WITHOUT_ORDER = ("_votes", "_out", "_unended")
+_WITHOUT_ORDER = ("_votes", "_open_requests", "_unfinished")
 
 
 class Cores:
-    """All states of `TransactionStateMachine` that were met, by number."""
+    """All `TransactionStateMachine` states seen so far, by number."""
 
     def __init__(self) -> None:
         self.cores: list[TransactionStateMachine] = []
@@ -49,7 +48,7 @@ class Cores:
         return number
 
     def step(self, number: int, event: Event) -> tuple[int, tuple[Action, ...]]:
-        """What an event makes of a core, and the actions that it calls for."""
+        """Return the state after an event, and the resulting actions."""
         known = self._steps.get((number, event))
         if known is not None:
             return known
@@ -64,7 +63,7 @@ class Cores:
 
 
 def _in_order(action: Action) -> Action:
-    """The order of the branches that a decision names means nothing."""
+    """Normalize the order of a decision's branches, which is irrelevant."""
     if not isinstance(action, Decide):
         return action
     branches = tuple(sorted(action.decision.branches, key=lambda branch: branch.id))
@@ -81,17 +80,17 @@ def copied(core: TransactionStateMachine) -> TransactionStateMachine:
 
 
 class View(NamedTuple):
-    """What a register says of each transaction of the world, in their order."""
+    """The log's view of each transaction of the world, in order."""
 
     records: tuple[DecisionRecord | None, ...]
     statuses: tuple[str, ...]
     """undecided, commit, abort, forgotten."""
     named: tuple[frozenset[str], ...]
-    """The branches that a standing record names, without a last resource."""
+    """The branches listed in the stored record, excluding a last resource."""
 
 
 class Logs:
-    """All states of `LogState` that were met, by number."""
+    """All `LogState` states seen so far, by number."""
 
     def __init__(
         self, register: Callable[[LogIdentity], LogState], transactions: tuple[TransactionId, ...]
@@ -138,7 +137,7 @@ class Logs:
     def step(
         self, number: int, name: Hashable, operation: Callable[[LogState], Any]
     ) -> tuple[int, Any]:
-        """What an operation makes of a register, and its answer. `name` says which one it is."""
+        """Return the log state after an operation, and its result. `name` is the cache key."""
         known = self._steps.get((number, name))
         if known is not None:
             return known

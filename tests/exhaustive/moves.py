@@ -1,4 +1,4 @@
-"""Every way in which a state can go on: wishes, deliveries, sweeps, crashes, losses, time."""
+"""All transitions of a state: client requests, deliveries, sweeps, crashes, losses and time."""
 
 from __future__ import annotations
 
@@ -55,13 +55,13 @@ _ENDED_FOR_EVER = (COMMITTED, ABORTED, LEFT)
 _ENDED = (COMMITTED, ABORTED, LEFT, QUARANTINED, ABSENT)
 
 Moves = Iterator[tuple[Label, bool, State]]
-"""What happens, whether it is a fault, and the state that follows."""
+"""A transition's label, whether it is a fault, and the next state."""
 
 
 class Searched(Sweeping):
     """The whole world of a search."""
 
-    # All moves.
+    # All transitions.
 
     def moves(self, state: State) -> Moves:
         for label, fault, draft in self._moves(state):
@@ -69,11 +69,11 @@ class Searched(Sweeping):
             yield label, fault, draft.frozen()
 
     def tidy(self, draft: Draft) -> None:
-        """What can change nothing any more is over at once: it would be the same at any time.
+        """Immediately finish requests that can no longer change anything, whenever they arrive.
 
-        A request to a branch that has ended finds the same answer for ever; a proposal that nobody
-        waits for is passed over once a record stands or the horizon is above; so is a mark that is
-        made already, or whose record is gone.
+        These are requests to a completed branch; abandoned proposals once a record exists or the
+        horizon has passed; and completion records that are already stored or whose record was
+        purged.
         """
         view = self.logs.views[draft.log]
         again = True
@@ -98,7 +98,7 @@ class Searched(Sweeping):
                     break
 
     def _is_closed(self, draft: Draft, mail: Mail) -> bool:
-        """Nothing will be recorded under this id any more."""
+        """Return True if nothing can be recorded under this id any more."""
         view = self.logs.views[draft.log]
         forgotten = view.statuses[mail.transaction] == "forgotten"
         return forgotten or view.records[mail.transaction] is not None
@@ -116,7 +116,7 @@ class Searched(Sweeping):
     def _moves(self, state: State) -> Iterator[tuple[Label, bool, Draft]]:
         for number in dict.fromkeys(state.mail):
             self.note("arrives", number)
-            nobodys = self.mails[number].sender == NOBODY  # healing must not rest on it
+            nobodys = self.mails[number].sender == NOBODY  # termination must not depend on it
             for unheard, draft in self.arrives(state, number):
                 word = "answer is lost" if unheard else "arrives"
                 yield (word, number), unheard or nobodys, draft
@@ -137,7 +137,7 @@ class Searched(Sweeping):
                 draft.faults -= 1
                 yield label, True, draft
 
-    # Originals.
+    # Original coordinators.
 
     def _original_moves(
         self, state: State, original: int, core: int
@@ -179,7 +179,7 @@ class Searched(Sweeping):
         return state.answered < 0 and state.requests < remote
 
     def _crash(self, state: State, sender: int) -> Draft:
-        """A process is gone: nobody waits for its answers, and its sessions end."""
+        """Crash a process: its requests are abandoned and its sessions end."""
         draft = Draft(state)
         draft.crashes = list(draft.crashes)
         draft.crashes[sender] -= 1
@@ -205,12 +205,14 @@ class Searched(Sweeping):
         busy = stage is not IDLE or any(self.mails[n].sender == sender for n in state.mail)
         if state.crashes[sender] and busy:
             yield self.note("crashes", sender), True, self._crash(state, sender)
-        if stage.kind != "drive" and not (stage is IDLE and busy):  # its marks are written first
+        if stage.kind != "drive" and not (
+            stage is IDLE and busy
+        ):  # its completion records are written first
             for following, what, draft in self.sweep_steps(state, stage, sender):
                 draft.sweepers[sweeper] = self.stage_number(following)
                 yield ("sweeps", sweeper, what), False, draft
 
-    # What else happens.
+    # Other events.
 
     def _surroundings(self, state: State) -> Iterator[tuple[Label, bool, Draft]]:
         for place, at in enumerate(state.branches):
@@ -234,9 +236,9 @@ class Searched(Sweeping):
     def forgets(
         self, state: State, to: TransactionId | None = None
     ) -> Iterator[tuple[Label, bool, Draft]]:
-        """The horizon is raised to `to`, and at once all below it is deleted that may be.
+        """Raise the horizon to `to` and purge all eligible records below it.
 
-        While a record stands nobody can tell where the horizon is: so these two are one step.
+        The horizon is unobservable while a record exists, so both are one step.
         """
         label = self.note("the log forgets", "" if to is None else f"below {to[:13]}")
         draft = Draft(state)
@@ -247,12 +249,12 @@ class Searched(Sweeping):
             yield label, False, draft
 
     def _expires(self, state: State, place: int) -> bool:
-        """A last resource aborts what nobody asks it about any more."""
+        """Return True if a last resource may time out a branch that no coordinator drives."""
         waits = any(core >= 0 for core in state.originals)
         return self.places[place].kind == "last resource" and not waits
 
     def _cut_off(self, state: State, place: int) -> Draft:
-        """The server notices that the session is gone: what was not done by then never is."""
+        """Let the server notice a lost session. Work not done by then is never done."""
         draft = Draft(state)
         branch = self.branches[place].id
         for number in state.mail:
@@ -263,17 +265,17 @@ class Searched(Sweeping):
         return draft
 
     def _delays(self, state: State) -> bool:
-        """Something is under way that takes less than the retention."""
+        """Return True if an operation shorter than the retention is in progress."""
         for core in state.originals:
             phase = self.cores.cores[core].phase if core >= 0 else None
             if core == CALLS or phase in (Phase.ACTIVE, Phase.PREPARING):
                 return True
         return any(isinstance(self.mails[n].what, Prepare | Serve) for n in state.mail)
 
-    # Ends, and what people read.
+    # Final states and trace output.
 
     def is_end(self, state: State) -> bool:
-        """All has ended, and the log has forgotten it."""
+        """Return True if everything has completed and the log has purged it."""
         return (
             all(self.mails[number].sender == NOBODY for number in state.mail)
             and not any(state.sweepers)
@@ -303,7 +305,7 @@ class Searched(Sweeping):
             return f"{self._who(self.originals + rest[0])} {rest[1]}"
         if word in ("crashes", "calls", "calls a service"):
             return f"{self._who(rest[0])} {word}"
-        return " ".join(str(each) for each in label)
+        return " ".join(str(part) for part in label)
 
     def describe(self, state: State) -> list[str]:
         lines = [

@@ -1,7 +1,7 @@
-"""Planted bugs that the search must find, each with the search that finds it.
+"""Planted bugs that the search must find, each with the bounds that expose it.
 
-Those of the simulation that replace the core, the register or the rules of the horizon serve here
-as they are; `OTHERS` are mistakes around them.
+The simulation's bugs in the state machine, the log and the horizon rules are reused unchanged.
+`OTHERS` are bugs in the surrounding code.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ ABORT_STANDS = Decided(ABORT)
 
 
 class Planted(NamedTuple):
-    """A bug, the rule that it breaks, and where it shows."""
+    """A bug, the rule that it breaks, and the bounds that expose it."""
 
     name: str
     rule: str
@@ -115,7 +115,7 @@ def _clear_by_half(**seen: Any) -> Any:
     return REAL.clear_mark(**{**seen, "retention_ms": seen["retention_ms"] // 2})
 
 
-# Around them.
+# The surrounding code.
 
 
 class _ErrorIsAbort(Searched):
@@ -152,11 +152,11 @@ class _NeverSweeps(Searched):
 
 class _IgnoresRefusal(Searched):
     def quarantine(self, draft: Draft, place: int) -> None:
-        """Nobody is told."""
+        """Report nothing."""
 
 
 class _SeesAllLogs(Searched):
-    """Another log's branch lies in the same resource, under an id like ours."""
+    """A branch of another log is in the same resource, under an id like ours."""
 
     def found(self, place: int) -> Any:
         branch = super().found(place)
@@ -173,7 +173,7 @@ class _EnlistsEveryAnswer(Searched):
 
 
 class _DerivesNames(Searched):
-    """The repeat of a request prepares under the name of the first one."""
+    """A repeated request prepares under the name of the first."""
 
     def __init__(self, bounds: Bounds, parts: Parts) -> None:
         super().__init__(bounds, parts)
@@ -195,7 +195,7 @@ class _MovesByLease(Searched):
 
 
 class _SilenceIsRefusal(Searched):
-    """Whoever is not answered takes it for a definite no."""
+    """A timeout is treated as a definite no."""
 
     def miss(self, draft: Draft, mail: Mail) -> None:
         if mail.sender < self.originals and isinstance(mail.what, CommitWithDecision):
@@ -222,7 +222,7 @@ OTHERS = (
         "names-too-little",
         "a commit names every branch that promised",
         TWO,
-        _mutated(_all_voted=_names_too_little),
+        _mutated(_on_all_voted=_names_too_little),
     ),
     Planted(
         "recovery-presumes-abort",

@@ -1,8 +1,8 @@
-"""Every state that can be reached, breadth first, and whether each can still come to its end.
+"""Breadth-first search of all reachable states, with a check that each can still terminate.
 
-The first state that breaks an invariant has the shortest trace. When none does, the graph is walked
-backwards from the states in which all has ended, without faults: a state that is not met there is
-one that no healing ends (I6).
+The first state that breaks an invariant has the shortest trace. If none does, the graph is walked
+backwards from the final states without faults. A state that is not reached that way can never
+terminate (I6).
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from tests.simulation.checkers import Violation
 
 
 class Found(NamedTuple):
-    """What a search came to: so many states were searched, and `waiting` ones were met only.
+    """Result of a search: the number of states explored, and of those still `waiting`.
 
-    When none waits and there is no violation, there are no bad states.
+    If none is waiting and there is no violation, no bad state exists.
     """
 
     states: int
@@ -30,21 +30,21 @@ class Found(NamedTuple):
     trace: list[str]
 
     def story(self) -> str:
-        """The shortest way to the violation, and the violation."""
+        """The shortest path to the violation, followed by the violation."""
         return "\n".join([*self.trace, str(self.violation)])
 
 
 LOOK_UP_EVERY = 1_000
-"""So many states are searched between two calls of `go_on`."""
+"""Number of states explored between two calls of `go_on`."""
 
 GoOn = Callable[[int, int], bool]
 
 
 def search(world: Searched, go_on: GoOn | None = None) -> Found:
-    """Search a world's states, all of them or until an invariant breaks.
+    """Explore a world's states until all are explored or an invariant breaks.
 
-    `go_on` is told now and then how many states were searched and how many wait, and whether it
-    goes on is its answer.
+    `go_on` is called periodically with the numbers of explored and waiting states. The search stops
+    if it returns False.
     """
     collected = gc.isenabled()
     gc.disable()  # nothing here is garbage, and there are millions of it
@@ -109,7 +109,7 @@ class _Search:
         return None
 
     def _first_without_end(self) -> int | None:
-        # The sources of each target in one row, from `begins[target]` on, since there are millions.
+        # Each target's sources are stored in one flat array from `begins[target]`, to save memory.
         begins = array("i", bytes(4 * (len(self.states) + 1)))
         for target in self.healing_to:
             begins[target] += 1

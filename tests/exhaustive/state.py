@@ -1,4 +1,4 @@
-"""A state of the search as a value, and what may be on its way in it."""
+"""An immutable search state, and the messages that may be in flight in it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from syncpoint.coordinator.events import CommitOnePhase
 from syncpoint.coordinator.model import TransactionId, Vote, VoteKind
 
 ABSENT, WORKING, CUT, READING, PREPARED, QUARANTINED, COMMITTED, ABORTED, LEFT = range(9)
-"""A branch. CUT: its session's client is gone, and the server has not noticed. LEFT: only read."""
+"""Branch states. CUT: its client disconnected, unnoticed by the server. LEFT: read-only."""
 STATES = (
     "not begun",
     "working",
@@ -24,10 +24,10 @@ STATES = (
 )
 
 GONE, DONE, CALLS = -1, -2, -3
-"""Instead of a core: crashed; nothing left to do; has not yet asked for the key."""
+"""Markers in place of a core: crashed; finished; has not yet requested the key."""
 
 NOBODY = -1
-"""The sender of what nobody waits for any more."""
+"""The sender of an abandoned request."""
 
 YES = Vote(VoteKind.PREPARED, b"xid8")
 
@@ -35,7 +35,7 @@ NOT_TOLD, TOLD_COMMITTED, TOLD_ABORTED = range(3)
 
 
 class Mail(NamedTuple):
-    """A request on its way: an action of a core, a mark, or what a client asks for."""
+    """A request in flight: an action of a core, a completion record or a client request."""
 
     sender: int
     transaction: int
@@ -54,16 +54,16 @@ class State(NamedTuple):
     crashes: tuple[int, ...]
     faults: int
     requests: int
-    """How often a called service was asked."""
+    """Number of requests made to a called service."""
     answered: int
-    """The branch whose answer was enlisted, or -1."""
+    """The branch whose response was enlisted, or -1."""
     late: bool
     """Longer than the retention has passed since the beginning."""
     meddled: bool
 
 
 class Draft:
-    """A state while it changes."""
+    """Mutable copy of a state."""
 
     __slots__ = (
         "answered",
@@ -115,41 +115,41 @@ class Draft:
         )
 
 
-# What is asked for beside the actions of a core.
+# Requests other than the actions of a core.
 
 
 class Serve(msgspec.Struct, frozen=True):
-    """A request to a called service: work, prepare, answer with the vote."""
+    """A request to a called service: work, prepare, and respond with the vote."""
 
     request: int
 
 
 class Became(msgspec.Struct, frozen=True):
-    """What became of a one-phase commit that was not answered?"""
+    """A query for the outcome of a one-phase commit whose response was lost."""
 
     action: CommitOnePhase
 
 
 class Settle(msgspec.Struct, frozen=True):
-    """A further caller under a key wants an end of the former attempt."""
+    """A request by another caller under the key to resolve the previous attempt."""
 
     former: TransactionId
 
 
 class Name(msgspec.Struct, frozen=True):
-    """It names its own attempt."""
+    """A request by that caller to register its own attempt."""
 
     former: TransactionId
 
 
 class ReadKey(msgspec.Struct, frozen=True):
-    """After a refusal it reads who holds the key."""
+    """A query for the key's holder after a rejection."""
 
     former: TransactionId
 
 
 class Slow(msgspec.Struct, frozen=True):
-    """An answer that is on its way, where the bounds keep answers apart from effects."""
+    """A response in flight, if the bounds separate responses from effects."""
 
     request: Any
     answer: Any

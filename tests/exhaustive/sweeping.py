@@ -1,4 +1,4 @@
-"""The sweep in the search: real rules of forgetting, and anything may be due at any time."""
+"""Recovery in the search: the real purge rules, with any transaction due at any time."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ Label = tuple[Any, ...]
 
 
 class Stage(NamedTuple):
-    """Where a sweep stands, and what it remembers of what it saw.
+    """The progress of a sweep and its observations.
 
-    `flights` is what the members published when the round began, `missed` the resources that could
-    not be reached, `clears` what the others were found clear of.
+    `flights` is what the members published when the round started, `missed` the unreachable
+    resources, and `clears` the low watermarks of the others.
     """
 
     kind: str = "idle"
@@ -59,7 +59,7 @@ IDLE = Stage()
 
 
 class Sweeping(Deliveries):
-    """The sweepers' side of the world."""
+    """The part of the world that runs sweeps."""
 
     def __init__(self, bounds: Bounds, parts: Parts = Parts()) -> None:  # noqa: B008
         super().__init__(bounds, parts)
@@ -72,7 +72,7 @@ class Sweeping(Deliveries):
         self.everything_forgotten = self.horizons[-1]
 
     def note(self, *label: Any) -> Label:
-        """What is about to happen, kept for the trace of a violation in it."""
+        """Store the next event's label, for the trace of a violation during it."""
         self.last = label
         return label
 
@@ -108,33 +108,33 @@ class Sweeping(Deliveries):
             yield IDLE, "raises the horizon", draft
 
     def scans(self, state: State, stage: Stage, sender: int) -> Iterator[tuple[Stage, str, Draft]]:
-        left = [each for each in self.resources if each not in stage.scanned]
-        for resource in left:
-            found = self.listed(state, resource)
+        unscanned = [name for name in self.resources if name not in stage.scanned]
+        for resource in unscanned:
+            listed = self.listed(state, resource)
             following = stage._replace(
                 kind="scan",
                 scanned=tuple(sorted((*stage.scanned, resource))),
-                seen=tuple(sorted((*stage.seen, *found))),
+                seen=tuple(sorted((*stage.seen, *listed))),
             )
             yield following, f"scans {resource}", Draft(state)
             if self.bounds.rules:
                 missed = tuple(sorted((*stage.missed, resource)))
                 following = following._replace(seen=stage.seen, missed=missed)
                 yield following, f"cannot reach {resource}", Draft(state)
-        if not left:
+        if not unscanned:
             yield from self._judge(state, stage, sender)
 
     def glimpses(self, state: State) -> Iterator[tuple[int, ...]]:
-        """All that a round may have seen, which scanned each resource some time before now.
+        """Yield every set of branches that a round's earlier scans may have seen.
 
-        What is or was prepared may have been seen; what is prepared now may have been missed.
+        Any branch that is or was prepared may have been seen, and any prepared one missed.
         """
         open_to = [n for n, at in enumerate(state.branches) if at in (PREPARED, COMMITTED, ABORTED)]
         for size in range(len(open_to) + 1):
             yield from combinations(open_to, size)
 
     def listed(self, state: State, resource: str) -> list[int]:
-        """The branches that a scan of a resource finds and that wait for no person."""
+        """Return the branches that a scan finds and that do not need an operator."""
         return [
             place
             for place, branch in enumerate(self.branches)
@@ -142,7 +142,7 @@ class Sweeping(Deliveries):
         ]
 
     def _judge(self, state: State, stage: Stage, sender: int) -> Iterator[tuple[Stage, str, Draft]]:
-        """Anything may be due: `coordinator.sweep.Watch` only says when somebody should try."""
+        """Treat any case as due: `InDoubtTracker` only determines when recovery is attempted."""
         records = self.logs.views[state.log].records
         clears: tuple[tuple[str, TransactionId], ...] = ()
         if self.bounds.rules:
@@ -168,7 +168,7 @@ class Sweeping(Deliveries):
             yield self.house(state.log, Stage(old=stage.old, clears=clears)), "rests", Draft(state)
 
     def recovers(self, draft: Draft, sender: int, transaction: int, seen: list[int]) -> int:
-        """A core for a transaction that was found, told to abort."""
+        """Create a core for a transaction found by a sweep, and request its abort."""
         branches = [self.found(place) for place in seen]
         core = self.parts.transaction.in_doubt(IDS[transaction], branches)
         number, actions = self.cores.step(self.cores.number(core), FOUND)
@@ -188,7 +188,7 @@ class Sweeping(Deliveries):
         draft.sweepers[sweeper] = self.stage_number(stage)
 
     def sweep_misses(self, draft: Draft, sweeper: int) -> None:
-        """Its patience is for one try: it goes on with what it hears, and comes again."""
+        """Handle a timeout in a sweep, which continues and retries in a later round."""
         stage = self.stages[draft.sweepers[sweeper]]
         stage = self.follow(draft, self.originals + sweeper, stage)
         draft.sweepers[sweeper] = self.stage_number(stage)
@@ -202,7 +202,7 @@ class Sweeping(Deliveries):
         return self.house(draft.log, stage)
 
     def _look(self, state: State, stage: Stage) -> tuple[Stage, str, Draft]:
-        """After a refusal another look at each branch; what is still there is shown to a person."""
+        """Recheck each branch after a rejection, and quarantine those still prepared."""
         draft = Draft(state)
         place, rest = stage.seen[0], stage.seen[1:]
         if self.is_still_there(state, place):
@@ -220,22 +220,22 @@ class Sweeping(Deliveries):
         if self.bounds.rules:
             raise Violation("I7", f"{name} was quarantined without need")
         committed = COMMITTED in self.writers(draft, transaction)
-        told = draft.told[transaction] == TOLD_COMMITTED
-        if self.accepted(draft, place) and (committed or told):
+        reported_committed = draft.told[transaction] == TOLD_COMMITTED
+        if self.accepted(draft, place) and (committed or reported_committed):
             raise Violation("I9", f"{name} was forgotten although its transaction committed")
         draft.branches[place] = QUARANTINED
 
-    # Forgetting by the rules of `coordinator.engine.sweep`.
+    # Purging by the rules of `coordinator.engine.recovery_rules`.
 
     def house(self, log: int, stage: Stage) -> Stage:
-        """What a round does last: nothing without rules, and nothing when all is forgotten."""
+        """End a round with housekeeping, unless the rules are off or everything is purged."""
         forgotten = self.logs.registers[log].horizon >= self.everything_forgotten
         if not self.bounds.rules or forgotten:
             return IDLE
         return Stage("swept", stage.old, clears=stage.clears)
 
     def flights(self, state: State) -> Iterator[InFlightTransaction]:
-        """What living originals publish of what they drive."""
+        """Return the transactions that live original coordinators publish as running."""
         for original, core in enumerate(state.originals):
             if core >= 0:
                 phase = self.cores.cores[core].phase

@@ -1,6 +1,6 @@
-"""Every state of the real core, log and horizon within bounds; and bugs that the search must find.
+"""Exhaustive search of the real core, log and horizon, and the planted bugs that it must find.
 
-Larger bounds: `make exhaustive`.
+For larger bounds run `make exhaustive`.
 """
 
 from __future__ import annotations
@@ -30,39 +30,39 @@ Record = Callable[[str, object], None]
 
 @pytest.mark.parametrize("name", SMALL)
 def test_no_state_breaks_an_invariant(name: str, record_property: Record) -> None:
-    found = search(Searched(SMALL[name]))
-    assert found.violation is None, found.story()
-    assert found.states > 1_000
-    record_property("states", found.states)
-    print(f"{name}: {found.states} states")
+    result = search(Searched(SMALL[name]))
+    assert result.violation is None, result.story()
+    assert result.states > 1_000
+    record_property("states", result.states)
+    print(f"{name}: {result.states} states")
 
 
 def test_a_doubled_request_that_finds_no_branch_left_is_answered_too() -> None:
-    """Else its coordinator would wait in the search for ever, which looks like a broken I6."""
+    """Otherwise its coordinator would wait forever, which looks like a violation of I6."""
     places = (Place("A"), Place("r1", "remote"))
-    found = search(Searched(Bounds(places, crashes=0, sweep_crashes=0)))
-    assert found.violation is None, found.story()
+    result = search(Searched(Bounds(places, crashes=0, sweep_crashes=0)))
+    assert result.violation is None, result.story()
 
 
 @pytest.mark.parametrize("planted", PLANTED, ids=[planted.name for planted in PLANTED])
 def test_planted_bug_is_found(planted: Planted, record_property: Record) -> None:
-    found = planted.find()
-    assert found.violation is not None, f"{planted.name} is not found: {planted.rule}"
-    assert found.violation.name in INVARIANTS
-    assert found.trace[0] == "begins"
-    record_property("states", found.states)
-    record_property("invariant", found.violation.name)
+    result = planted.find()
+    assert result.violation is not None, f"{planted.name} is not found: {planted.rule}"
+    assert result.violation.name in INVARIANTS
+    assert result.trace[0] == "begins"
+    record_property("states", result.states)
+    record_property("invariant", result.violation.name)
 
 
 class Unreduced(Searched):
-    """Without all that the search leaves out because it can make no difference.
+    """The world without the search's state space reductions.
 
-    Answers are messages, nothing is over before it was received, the horizon rises and records go
-    in steps of their own, and a sweep scans resource by resource.
+    Responses are messages, no request finishes before it is received, raising the horizon and
+    purging are separate steps, and a sweep scans one resource at a time.
     """
 
     def tidy(self, draft: Draft) -> None:
-        """Nothing is put away."""
+        """Finish no request early."""
 
     def forgets(self, state: State, to: Any = None) -> Iterator[tuple[Any, bool, Draft]]:
         for name, operation in (
@@ -94,9 +94,9 @@ class Unreduced(Searched):
     ids=["one branch, a fault", "one branch, crashes", "two branches"],
 )
 def test_what_is_left_out_makes_no_difference(bounds: Bounds) -> None:
-    """The branches, the log and what clients hear take the same values in all combinations.
+    """Branches, log and client outcomes take the same combinations of values.
 
-    But for clients that have not heard yet: who hears later has heard nothing before.
+    The exception is clients without an outcome yet, which occur earlier on every path.
     """
     whole = _visible(Unreduced(bounds._replace(slow_answers=True)))
     quick = _visible(Searched(bounds))
@@ -111,7 +111,7 @@ def _visible(world: Searched) -> set[tuple[Any, ...]]:
 
 
 def _told(*arguments: str, end_by: signal.Signals | None = None) -> tuple[int, str]:
-    """The exit code of the command, and the last line that it prints."""
+    """Return the command's exit code and the last line that it prints."""
     command = [sys.executable, "-m", "tests.exhaustive", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT, text=True) as running:
         assert running.stdout is not None

@@ -1,14 +1,15 @@
-"""One world of the search as a value, and every way in which it can go on.
+"""The model of the exhaustive search: its states and the rules for their transitions.
 
-Coordinators, sweepers, the log and the branches are the real code's states by number; requests are
-on their way between them until they arrive, in any order, or get lost. An original repeats what was
-not answered, a sweep gives it up. What a process has sent outlives it: it arrives some time, or
-never.
+Coordinators, sweepers, the log and the branches are numbered states of the real code. Requests are
+in flight between them until they arrive, in any order, or are lost. An original coordinator resends
+a request without a response; a sweep abandons it. A request outlives its sender and may arrive at
+any time, or never.
 
-An answer is heard when its request takes effect, or is lost. That leaves out nothing: who hears it
-late only acts late, and all that it then sends may be late itself; whatever else it does before it
-hears it could have done before the effect; and who crashes before it hears it might as well crash
-after, with all lost that it sent. `test_exhaustive` compares the two on small worlds.
+A response is received when its request takes effect, or is lost. That omits no behaviour. A process
+that receives it late only acts late, and its later requests may be delayed anyway. Anything else
+that it does before receiving it, it could have done before the effect. A crash before receiving it
+equals a crash afterwards with all its later requests lost. `test_exhaustive` compares both models
+on small worlds.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ from tests.simulation.checkers import Violation
 
 
 class World:
-    """The rules by which states follow each other. Raises `Violation` where an invariant breaks."""
+    """The transition rules. Raises `Violation` when an invariant breaks."""
 
     def __init__(self, bounds: Bounds, parts: Parts = Parts()) -> None:  # noqa: B008
         self.bounds = bounds
@@ -66,11 +67,11 @@ class World:
         self.logs = Logs(parts.register, self.transactions)
         self.mails: list[Mail] = []
         self.waiting: list[int] = []
-        """For each mail who waits for its answer; NOBODY also where it is a mark."""
+        """The process that awaits each message's response; NOBODY for completion records."""
         self._mail_numbers: dict[Mail, int] = {}
         self.originals = len(bounds.drives)
 
-    # Beginnings.
+    # Initial states.
 
     def start(self) -> State:
         bounds = self.bounds
@@ -110,11 +111,11 @@ class World:
         return KeyAttempt(IDS[transaction], 1000, self.branches[0].xid.member)
 
     def new_core(self, transaction: int) -> int:
-        """A coordinator's core with its branches enlisted, before anything is asked for."""
+        """Create a coordinator's core with its branches enlisted and nothing requested yet."""
         handed = any(place.kind == "handed" for place in self.places)
         claims = (KEY,) if self.bounds.keyed or self.bounds.claimed else ()
         number = self.cores.number(
-            self.parts.transaction(IDS[transaction], claims=claims, handed=handed)
+            self.parts.transaction(IDS[transaction], claims=claims, votes_shared=handed)
         )
         if self.bounds.meddles or any(place.kind == "remote" for place in self.places):
             number, _ = self.cores.step(number, Published())
@@ -126,7 +127,7 @@ class World:
                 number, _ = self.cores.step(number, event)
         return number
 
-    # Mail.
+    # Messages.
 
     def mail_number(self, mail: Mail) -> int:
         number = self._mail_numbers.setdefault(mail, len(self.mails))
@@ -138,10 +139,10 @@ class World:
     def send(self, draft: Draft, mail: Mail) -> None:
         number = self.mail_number(mail)
         if number not in draft.mail or not isinstance(mail.what, CompletionMark):
-            draft.mail.append(number)  # to mark a branch twice changes nothing
+            draft.mail.append(number)  # completion records are idempotent
 
     def feed(self, draft: Draft, original: int, event: Event) -> None:
-        """Give an original an event, send what it then asks for, and note what its client hears."""
+        """Apply an event to an original coordinator, send its requests, and record the outcome."""
         core, actions = self.cores.step(draft.originals[original], event)
         draft.originals[original] = core
         transaction = self.bounds.drives[original]
@@ -163,30 +164,30 @@ class World:
             self.send(draft, Mail(sender, transaction, what))
 
     def waits(self, draft: Draft, sender: int) -> bool:
-        """Something that it asked for is not answered yet; nobody waits for a mark."""
+        """Return True if it has an outstanding request other than a completion record."""
         waiting = self.waiting
         return any(waiting[number] == sender for number in draft.mail)
 
     def rest(self, draft: Draft, original: int) -> None:
-        """A driver that has nothing left to do is dropped by its engine."""
+        """Drop a driver that has nothing left to do, as the engine does."""
         phase = self.cores.cores[draft.originals[original]].phase
         if phase in (Phase.ENDED, Phase.UNKNOWN) and not self.waits(draft, original):
             draft.originals[original] = DONE
 
-    # What must hold, whoever does it.
+    # Invariants that apply to every process.
 
-    def tell(self, draft: Draft, transaction: int, told: int) -> None:
+    def tell(self, draft: Draft, transaction: int, reported: int) -> None:
         before = draft.told[transaction]
-        if before == told:
+        if before == reported:
             return
         if before != NOT_TOLD:
             raise Violation("I4", f"transaction {transaction + 1} is told two outcomes")
-        draft.told[transaction] = told
+        draft.told[transaction] = reported
         states = self.writers(draft, transaction)
         status = self.logs.views[draft.log].statuses[transaction]
-        if told == TOLD_ABORTED and (COMMITTED in states or status == "commit"):
+        if reported == TOLD_ABORTED and (COMMITTED in states or status == "commit"):
             raise Violation("I4", "told aborted, but the commit stands")
-        if told == TOLD_COMMITTED and status != "commit":
+        if reported == TOLD_COMMITTED and status != "commit":
             alone = all(place.kind == "one phase" for place in self.places)
             if any(state not in (COMMITTED, LEFT, READING) for state in states):
                 raise Violation("I4", f"told committed, but {status} and {states}")
@@ -194,7 +195,7 @@ class World:
                 raise Violation("I4", "told committed, but an abort stands")
 
     def writers(self, draft: Draft, transaction: int) -> list[int]:
-        """The states of the branches that the client's transaction rests on."""
+        """Return the states of the branches that the client's transaction depends on."""
         return [
             state
             for number, state in enumerate(draft.branches)
@@ -202,13 +203,13 @@ class World:
         ]
 
     def accepted(self, draft: Draft, place: int) -> bool:
-        """The client's transaction rests on this branch: its coordinator has enlisted it."""
+        """Return True if the client's coordinator has enlisted this branch."""
         if self.places[place].kind != "remote":
             return True
         return draft.answered == place
 
     def change_log(self, draft: Draft, name: Any, operation: Any) -> Any:
-        """One atomic step of the log, and what must hold of any such step."""
+        """Apply one atomic log operation and check the log's invariants."""
         before = draft.log
         draft.log, answer = self.logs.step(before, name, operation)
         if draft.log != before:
@@ -266,24 +267,24 @@ class World:
             raise Violation("keys", "both attempts under one key are recorded as committed")
 
     def _check_told(self, draft: Draft, transaction: int, now: str) -> None:
-        told = draft.told[transaction]
-        if told == TOLD_ABORTED and now == "commit":
+        reported = draft.told[transaction]
+        if reported == TOLD_ABORTED and now == "commit":
             raise Violation("I4", "told aborted, and then a commit was recorded")
-        if told == TOLD_COMMITTED and now == "abort":
+        if reported == TOLD_COMMITTED and now == "abort":
             raise Violation("I4", "told committed, and then an abort was recorded")
 
     def end(self, draft: Draft, place: int, state: int, *, alone: bool = False) -> None:
-        """A branch really ends, `alone` in one phase, and what must hold then."""
+        """Complete a branch, in one phase if `alone`, and check the invariants."""
         draft.branches[place] = state
         transaction, name = self.places[place].transaction, self.places[place].name
         states = self.writers(draft, transaction)
-        told = draft.told[transaction]
+        reported = draft.told[transaction]
         if state == ABORTED:
             if not self.accepted(draft, place):
                 return
             if COMMITTED in states:
                 raise Violation("I1", f"{name} aborts, but another branch has committed")
-            if told == TOLD_COMMITTED:
+            if reported == TOLD_COMMITTED:
                 raise Violation("I4", f"{name} aborts, but committed was told")
             return
         if not alone:
@@ -294,13 +295,13 @@ class World:
             raise Violation("I1", f"{name} commits, but no client's transaction rests on it")
         if ABORTED in states:
             raise Violation("I1", f"{name} commits, but another branch has aborted")
-        if told == TOLD_ABORTED:
+        if reported == TOLD_ABORTED:
             raise Violation("I4", f"{name} commits, but aborted was told")
         if self.bounds.keyed and list(draft.branches).count(COMMITTED) > 1:
             raise Violation("keys", "both attempts under one key have committed")
 
     def check_commit(self, draft: Draft, place: int) -> None:
-        """I5: the decision stands before a branch commits."""
+        """Check I5: the decision is recorded before a branch commits."""
         transaction, kind = self.places[place].transaction, self.places[place].kind
         view, name = self.logs.views[draft.log], self.places[place].name
         record = view.records[transaction]
@@ -311,7 +312,7 @@ class World:
             raise Violation("I5", f"{name} commits, but the log says {view.statuses[transaction]}")
 
     def leave(self, draft: Draft, place: int, *, commits: bool) -> None:
-        """A branch that only read ends; committing, it sends what it had to say."""
+        """Complete a read-only branch. On commit it sends its notifications."""
         draft.branches[place] = LEFT
         transaction, name = self.places[place].transaction, self.places[place].name
         status = self.logs.views[draft.log].statuses[transaction]

@@ -20,7 +20,7 @@ from tests.simulation.world import REAL, Parts
 BUG_SEEDS_MOST = 2_000
 COMMAND = "python -m tests.simulation"
 FAILURES_MOST = 10
-"""A run goes on behind bad worlds, but not behind more than so many."""
+"""A run stops after this many failing worlds."""
 
 QUIET_SECONDS = 10.0
 _BLOCK = 100
@@ -68,7 +68,7 @@ def _parse() -> argparse.Namespace:
 
 
 def run_many(arguments: argparse.Namespace) -> int:
-    """0 when every world was good and all was reached, 1 when not, 130 when interrupted."""
+    """Return 0 if all worlds passed with full coverage, 130 if interrupted, and otherwise 1."""
     bug = arguments.bug or ""
     total = Summary()
     began = time.perf_counter()
@@ -95,9 +95,9 @@ def run_many(arguments: argparse.Namespace) -> int:
 
 
 def _work(start: int, seeds: int, bug: str, jobs: int) -> Generator[Summary, None, None]:
-    """Summaries of blocks of worlds, in the order of their seeds."""
+    """Yield summaries of blocks of worlds, in seed order."""
     end = start + seeds
-    blocks = [(each, min(each + _BLOCK, end), bug) for each in range(start, end, _BLOCK)]
+    blocks = [(first, min(first + _BLOCK, end), bug) for first in range(start, end, _BLOCK)]
     if jobs <= 1:
         yield from map(_run_block, blocks)
         return
@@ -106,7 +106,7 @@ def _work(start: int, seeds: int, bug: str, jobs: int) -> Generator[Summary, Non
 
 
 def _ignore_interrupts() -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent ends the others
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent terminates the workers
 
 
 def _run_block(block: tuple[int, int, str]) -> Summary:
@@ -167,8 +167,8 @@ def print_summary(summary: Summary) -> None:
         f"{summary.seeds / summary.seconds:.0f} a second, "
         f"{summary.events / max(summary.seeds, 1):.0f} events each"
     )
-    told = ", ".join(f"{name} {summary.share(name):.1%}" for name in sorted(summary.outcomes))
-    print(f"clients were told: {told}")
+    shares = ", ".join(f"{name} {summary.share(name):.1%}" for name in sorted(summary.outcomes))
+    print(f"clients were told: {shares}")
     for name in sorted(summary.counts):
         print(f"{summary.counts[name]:10}  {name}")
 
@@ -226,7 +226,7 @@ def print_failure(failure: Failure, parts: Parts, bug: str, *, shrunk: bool) -> 
 
 
 def find_bug(bug: Bug, most: int = BUG_SEEDS_MOST) -> tuple[int, str] | None:
-    """The seeds from the first one until the bug is found, and the invariant that found it."""
+    """Return the number of seeds needed to find the bug, and the invariant that it broke."""
     summary = run_seeds(
         range(bug.first_seed, bug.first_seed + most), bug.parts, stop_at_failure=True
     )
@@ -239,9 +239,9 @@ def bug_table() -> int:
     print("| planted bug | rule that it breaks | found by | after seeds |\n|---|---|---|---|")
     missed = 0
     for bug in BUGS:
-        found = find_bug(bug)
-        missed += found is None
-        seeds, name = found or (BUG_SEEDS_MOST, "**nothing**")
+        result = find_bug(bug)
+        missed += result is None
+        seeds, name = result or (BUG_SEEDS_MOST, "**nothing**")
         print(f"| {bug.name} | {bug.rule} | {name} | {bug.first_seed + seeds} |", flush=True)
     return 1 if missed else 0
 

@@ -1,7 +1,7 @@
 """Planted bugs: each breaks one rule of docs/design.md, and the simulation must find it.
 
-A bug replaces parts of a world by subclasses of the real ones. `BUGS` is the list; the table of
-which invariant found which bug how soon is printed by `python -m tests.simulation --bug-table`.
+A bug replaces parts of a world with subclasses of the real ones. `BUGS` lists them all. `python -m
+tests.simulation --bug-table` prints which invariant finds each bug, and how soon.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _EARLY_ENDS = {
 def _commit_at_once(self: Any) -> list[Any]:
     actions = TransactionStateMachine._on_all_voted(self)
     named = [
-        branch for each in actions if isinstance(each, Decide) for branch in each.decision.branches
+        branch for item in actions if isinstance(item, Decide) for branch in item.decision.branches
     ]
     return [*actions, *(Commit(branch) for branch in named)]
 
@@ -78,12 +78,17 @@ def _always_one_phase(self: Any, event: Any) -> list[Any]:
 
 
 def _claimed_is_private(
-    self: Any, transaction: Any, *, private: bool = True, claims: Any = (), handed: bool = False
+    self: Any,
+    transaction: Any,
+    *,
+    private: bool = True,
+    claims: Any = (),
+    votes_shared: bool = False,
 ) -> None:
     TransactionStateMachine.__init__(
-        self, transaction, private=private, claims=claims, handed=handed
+        self, transaction, private=private, claims=claims, votes_shared=votes_shared
     )
-    self._private = private and not handed
+    self._private = private and not votes_shared
 
 
 def _ask_beside_the_register(self: Any) -> list[Any]:
@@ -109,7 +114,7 @@ def _commit_all_prepared(
         branch
         for branch in self.branches
         if (self._votes.get(branch.id) is None or self._votes[branch.id].kind is VoteKind.PREPARED)
-        and branch.id not in {each.id for each in decision.branches}
+        and branch.id not in {item.id for item in decision.branches}
         and (last is None or branch.id != last.id)
     )
     wider = Decision(decision.verdict, decision.branches + extra, last)
@@ -186,18 +191,18 @@ class _HorizonFalls(LogState):
 
 class _ForgetsUnfinished(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        gone = [each for each in self._records if each < self.horizon][:limit]
-        for each in gone:
-            del self._records[each]
-        return len(gone)
+        purged = [item for item in self._records if item < self.horizon][:limit]
+        for item in purged:
+            del self._records[item]
+        return len(purged)
 
 
 class _ForgetsAboveHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
-        gone = [each for each, record in self._records.items() if record.finished][:limit]
-        for each in gone:
-            del self._records[each]
-        return len(gone)
+        purged = [item for item, record in self._records.items() if record.finished][:limit]
+        for item in purged:
+            del self._records[item]
+        return len(purged)
 
 
 class _KeysGoWithRecords(LogState):
@@ -245,7 +250,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "commit-before-decision",
         "the decision is recorded before any branch commits",
-        _core(rules=_EARLY_ENDS, _all_voted=_commit_at_once, _finished=_tolerant_finished),
+        _core(rules=_EARLY_ENDS, _on_all_voted=_commit_at_once, _on_finished=_tolerant_finished),
     ),
     Bug(
         "absent-is-permission",
@@ -262,7 +267,11 @@ BUGS: tuple[Bug, ...] = (
         "an error of the log is indefinite",
         REAL._replace(driver=around.ErrorIsAbort),
     ),
-    Bug("refused-is-abort", "refused is not abort", _core(_refused=_roll_back_when_refused)),
+    Bug(
+        "refused-is-abort",
+        "refused is not abort",
+        _core(_on_proposal_rejected=_roll_back_when_refused),
+    ),
     Bug(
         "deadline-rolls-back",
         "an abort after a commit proposal is decided by the log only",
@@ -296,7 +305,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "one-phase-published",
         "one phase only while the id is private",
-        _core(_commit_requested=_always_one_phase),
+        _core(_on_commit_requested=_always_one_phase),
     ),
     Bug("one-phase-claimed", "one phase never under a key", _core(__init__=_claimed_is_private)),
     Bug(
@@ -306,16 +315,16 @@ BUGS: tuple[Bug, ...] = (
             rules={
                 (
                     Phase.COMMIT_PROPOSED,
-                    around.Answered,
+                    around.ResourceDecided,
                 ): TransactionStateMachine._on_last_resource_result
             },
-            _all_voted=_ask_beside_the_register,
+            _on_all_voted=_ask_beside_the_register,
         ),
     ),
     Bug(
         "answer-unrecorded",
         "the last resource's answer stands before a branch is touched",
-        _core(_answered_delegated=_touch_before_the_answer_stands),
+        _core(_on_last_resource_result=_touch_before_the_answer_stands),
     ),
     Bug(
         "commit-all-prepared",
@@ -327,24 +336,28 @@ BUGS: tuple[Bug, ...] = (
         "a commit needs every vote",
         _core(
             rules={(Phase.COMMIT_PROPOSED, Voted): TransactionStateMachine._store_late_vote},
-            _voted=_believe_the_first_vote,
+            _on_voted=_believe_the_first_vote,
         ),
     ),
-    Bug("no-counts-as-reading", "one no aborts", _core(_voted=_count_no_as_read_only)),
+    Bug("no-counts-as-reading", "one no aborts", _core(_on_voted=_count_no_as_read_only)),
     Bug(
         "readers-end-early",
         "a read-only branch ends after the decision",
-        _core(rules=_EARLY_ENDS, _voted=_end_readers_with_their_vote, _finished=_tolerant_finished),
+        _core(
+            rules=_EARLY_ENDS,
+            _on_voted=_end_readers_with_their_vote,
+            _on_finished=_tolerant_finished,
+        ),
     ),
     Bug(
         "tokens-lost",
         "what a stranger needs is recorded with the decision",
-        _core(_branch=_forget_tokens),
+        _core(_get_branch=_forget_tokens),
     ),
     Bug(
         "heuristic-swallowed",
         "a heuristic ending is reported",
-        _core(_finished=_swallow_heuristics),
+        _core(_on_finished=_swallow_heuristics),
     ),
     Bug(
         "mark-before-end", "a branch is marked after it acknowledged", _core(_commit=_mark_at_once)

@@ -1,4 +1,4 @@
-"""Planted bugs around the core: in drivers, sweeps, resources, callers and services."""
+"""Planted bugs outside the core: in drivers, sweeps, resources, callers and services."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ class ErrorIsAbort(Driver):
 
 
 class ComparesBefore(Driver):
-    """Compares the horizon that it read some time ago, and writes without comparing."""
+    """Checks against a stale horizon, then writes unconditionally."""
 
     __slots__ = ()
 
     def decide(self, action: Decide) -> None:
-        stands = self.process.log.register.read(self.core.id).record
-        if stands is None and self.core.id < self.process.horizon:
+        stored = self.process.log.register.read(self.core.id).record
+        if stored is None and self.core.id < self.process.horizon:
             self.refused_at = self.process.world.now
             self.post(ProposalRejected())
             return
@@ -96,7 +96,7 @@ class BeatingIsLive(InDoubtTracker):
 
 class NeverSweeps(Sweeper):
     def start(self) -> None:
-        """There is none."""
+        """Never start a sweep."""
 
 
 class QuarantinesUnseen(Sweeper):
@@ -151,8 +151,8 @@ class TellsUnknownAsAborted(Teller):
         outcome = self.driver.outcome
         self.told = True
         self.driver.watcher = None
-        told = Outcome.ABORTED if outcome is Outcome.UNKNOWN else outcome
-        self.world.tell(self.truth, told, bool(self.driver.core.heuristic))
+        reported = Outcome.ABORTED if outcome is Outcome.UNKNOWN else outcome
+        self.world.tell(self.truth, reported, bool(self.driver.core.heuristic))
 
 
 class MovesByLease(Caller):
@@ -162,7 +162,7 @@ class MovesByLease(Caller):
 
 
 class CallsLate(Caller):
-    """Its further callers come after the record is gone; nothing wrong by itself."""
+    """Later callers arrive after the record is purged. Not a bug by itself."""
 
     def start(self) -> None:
         if self.number and self.plan.number % 2 and not self.waited:
@@ -182,8 +182,8 @@ class NamesUnderHeldKeys(LogState):
     def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
-        stands = self._attempts.get(claim)
-        if stands is not None and stands.transaction == expected:
+        stored = self._attempts.get(claim)
+        if stored is not None and stored.transaction == expected:
             self._attempts[claim] = attempt
         return KeyState(attempt=self._attempts.setdefault(claim, attempt))
 
@@ -209,7 +209,7 @@ class EnlistsBoth(RemoteClient):
 
 
 class CommitsTheWholeTransaction(RemoteClient):
-    """Ends whatever of the transaction is prepared here, not what the record names."""
+    """Commits all of the transaction's prepared branches, not only those in the record."""
 
     def obey(self, service: Any, action: Any, waiting: Any, is_ours: bool) -> None:
         super().obey(service, action, waiting, is_ours)
@@ -219,7 +219,7 @@ class CommitsTheWholeTransaction(RemoteClient):
 
 
 class OrdersBeforeTheRecord(RemoteClient):
-    """Tells the services to commit beside the proposal, to save a round trip."""
+    """Orders the services to commit concurrently with the proposal, to save a round trip."""
 
     def finish(self) -> None:
         super().finish()
@@ -236,7 +236,7 @@ class TrustsStrangers(RemoteClient):
 
 
 class EnlistsGivenUp(RemoteClient):
-    """Goes on waiting for the answer that it has already had undone."""
+    """Keeps waiting for the response to a request that it has already rolled back."""
 
     def give_up(self) -> int:
         return self.request

@@ -25,7 +25,7 @@ def _starts_nothing(self: Any) -> list[Any]:
 
 
 def _starts_by_itself(self: Any, event: Any) -> list[Any]:
-    """As if a saga were nothing that needs a record."""
+    """Commit as if starting a saga needed no record."""
     private = self._private
     actions = TransactionStateMachine._on_commit_requested(self, event)
     self._private = private
@@ -45,7 +45,7 @@ class _DelegatedBeginsAtOnce(LogState):
 
 class _TakenIdsAreNoMatter(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
-        free = tuple(each for each in proposal.sagas if self.sagas.holder(each) is None)
+        free = tuple(saga for saga in proposal.sagas if self.sagas.holder(saga) is None)
         return super().propose(structs.replace(proposal, sagas=free))
 
 
@@ -53,12 +53,12 @@ OF_SAGAS: tuple[Bug, ...] = (
     Bug(
         "saga-lost",
         "a saga's start is recorded with the commit",
-        REAL._replace(transaction=mutant(_all_voted=_starts_nothing)),
+        REAL._replace(transaction=mutant(_on_all_voted=_starts_nothing)),
     ),
     Bug(
         "saga-unrecorded",
         "a commit that starts a saga is recorded, also one that wrote nothing",
-        REAL._replace(transaction=mutant(_commit_requested=_starts_by_itself)),
+        REAL._replace(transaction=mutant(_on_commit_requested=_starts_by_itself)),
     ),
     Bug(
         "saga-before-answer",

@@ -1,4 +1,4 @@
-"""Planted bugs about servers and time: what a log, a database or a clock does to the rules."""
+"""Planted bugs in the handling of log, database and clock failures."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.simulation.world import REAL
 
 
 def _leaves_the_horizon(register: Any, to: Any) -> None:
-    """A restored log begins where its backup stood."""
+    """Leave a restored log's horizon where its backup had it."""
 
 
 class _RollsBackWhenRefused(Sweeper):
@@ -47,7 +47,7 @@ class _RollsBackWhenRefused(Sweeper):
 
 
 def _nothing(_: Any, __: Any) -> None:
-    """Nobody waits for this answer."""
+    """Ignore the response."""
 
 
 class _StopsAtDamage(Sweeper):
@@ -98,7 +98,7 @@ class _LostOnePhaseIsAbort(Driver):
 
 
 class _NamesLate(Caller):
-    """Works and prepares while its name is still being written."""
+    """Works and prepares while its attempt is still being registered."""
 
     def attempt(self, former: Any) -> None:
         super().attempt(former)
@@ -136,13 +136,17 @@ def _once_is_enough(
     self: Any, decision: Decision, ended: frozenset[Any] = frozenset()
 ) -> list[Any]:
     actions = TransactionStateMachine._commit(self, decision, ended)
-    left = [each for each in actions if not isinstance(each, Commit) or each.branch.id not in ended]
+    remaining = [
+        action
+        for action in actions
+        if not isinstance(action, Commit) or action.branch.id not in ended
+    ]
     for branch in ended:
         self._unfinished.pop(branch, None)
         self._open_requests.pop(branch, None)
-    if not left:
+    if not remaining:
         self.phase = Phase.ENDED
-    return left
+    return remaining
 
 
 OF_SERVERS: tuple[Bug, ...] = (

@@ -1,8 +1,8 @@
-"""The invariants, by the names of docs/design.md section 3. They know properties, never mechanisms.
+"""The invariants of docs/design.md section 3. They check properties, never mechanisms.
 
-The world reports what really happened: a branch ended at its resource, the register took a value,
-a record was deleted, a client was told something, a status was read. Nothing here looks at a
-coordinator. A broken property raises `Violation` with its name at the moment it is broken.
+The world reports what really happened: a branch completed, the log stored a value, a record was
+purged, a client got an outcome, a status was read. No check inspects a coordinator. A broken
+property immediately raises `Violation` with the invariant's name.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Truth:
 
     @property
     def outcome(self) -> Verdict | None:
-        """What binds the branches: the decision, or the last resource's recorded answer."""
+        """The binding verdict: the decision, or the last resource's recorded outcome."""
         if self.decision is None:
             return None
         if self.decision.verdict is Verdict.DELEGATED:
@@ -81,7 +81,7 @@ class Truth:
 
     @property
     def disturbed(self) -> bool:
-        """A person ended a branch, or its resource has undone what it had answered."""
+        """An operator completed a branch, or its resource lost acknowledged work."""
         return self.person or self.undone
 
 
@@ -89,13 +89,13 @@ _RANKS = {Status.UNDECIDED: 0, Status.ABORTED: 1, Status.COMMITTED: 1, Status.FO
 
 
 def has_begun(truth: Truth, register: LogState) -> bool:
-    """Whether the saga stands that the transaction was to start."""
-    found = None if truth.saga is None else register.sagas.find(truth.saga.saga)
-    return found is not None and found.start == truth.saga
+    """Return True if the saga that the transaction was to start is recorded."""
+    saga = None if truth.saga is None else register.sagas.find(truth.saga.saga)
+    return saga is not None and saga.start == truth.saga
 
 
 class Checker:
-    """Watches one world."""
+    """Checks the invariants of one world."""
 
     def __init__(self) -> None:
         self.truths: dict[TransactionId, Truth] = {}
@@ -104,7 +104,7 @@ class Checker:
     # Branches.
 
     def enlisted(self, slot: Slot) -> None:
-        """The client's transaction now rests on this branch."""
+        """Record that the client's transaction now depends on this branch."""
         slot.accepted = True
         if slot.state == ABORTED and slot.writes:
             slot.truth.aborted += 1
@@ -160,7 +160,7 @@ class Checker:
             return
         if truth.outcome is Verdict.ABORT:
             raise Violation("I1", f"{slot} sent what it had to say, but the transaction aborted")
-        if any(each.writes and each.accepted for each in truth.slots):
+        if any(other.writes and other.accepted for other in truth.slots):
             raise Violation("I5", f"{slot} sent what it had to say before the decision")
 
     def _key_committed(self, truth: Truth) -> None:
@@ -169,13 +169,13 @@ class Checker:
                 raise Violation("keys", f"{truth.key} committed by {other.id} and by {truth.id}")
 
     def attempt_begins(self, key: str, truth: Truth) -> None:
-        """A further attempt under a key is about to prepare: the former ones can never commit."""
+        """Check that no previous attempt under a key can commit once another one prepares."""
         attempts = self.keys.setdefault(key, [])
         truth.key = key
         attempts.append(truth)
         horizon = truth.log.horizon  # type: ignore[attr-defined]
         if truth.outcome is Verdict.ABORT or truth.id < horizon:
-            return  # it was held up for so long that it can never commit
+            return  # it was delayed for so long that it can never commit
         for former in attempts[:-1]:
             if former.outcome is Verdict.ABORT:
                 continue
@@ -188,7 +188,7 @@ class Checker:
     def touched(self, slot: Slot, log: object) -> None:
         raise Violation("I8", f"{slot} was touched for another log: {log}")
 
-    # The register.
+    # The log.
 
     def proposed(self, proposal: Proposal, answer: ProposalResult) -> None:
         truth = self.truths.get(proposal.transaction)
@@ -256,7 +256,7 @@ class Checker:
                 if slot.id in named and slot.state != COMMITTED and not undone:
                     raise Violation("I9", f"{truth.id} was deleted while {slot} had not ended")
 
-    # What people are told.
+    # Outcomes reported to clients and operators.
 
     def told(self, truth: Truth, outcome: Outcome, *, heuristic: bool = False) -> None:
         truth.heuristic_told = truth.heuristic_told or heuristic
@@ -287,14 +287,14 @@ class Checker:
             raise Violation("I4", f"{truth.id}: told aborted, its status is committed")
 
     def shown(self, slot: Slot) -> None:
-        """Shown to a person as ended against the decision: somebody must have meddled."""
+        """Check that a reported heuristic outcome was caused by outside interference."""
         slot.shown = True
         promoted = slot.timeline != slot.resource.timeline
         if not slot.truth.disturbed and not promoted:
             raise Violation("person", f"{slot} is shown to a person, but nobody meddled")
 
     def quarantined(self, slot: Slot, refused_at: float, need: str) -> None:
-        """Shown to a person as prepared and forgotten. `need` is why the world made it so."""
+        """Check a quarantined branch. `need` is the world's reason why quarantine was necessary."""
         slot.truth.quarantined += 1
         slot.shown = True
         if slot.state != PREPARED and slot.ended_at < refused_at:
@@ -305,11 +305,11 @@ class Checker:
         if slot.state == PREPARED and not need:
             raise Violation("I7", f"{slot} was quarantined without need")
 
-    # What servers undo, and what is lost with a log. From then on an outcome may be heuristic, but
-    # it is never silent, and what was lost is never decided again.
+    # Data loss in servers and logs. Afterwards an outcome may be heuristic, but it is always
+    # reported, and a lost decision is never made again.
 
     def undone(self, slot: Slot) -> None:
-        """A resource no longer knows how it ended a branch, or that it had prepared it."""
+        """Record that a resource lost a branch's outcome, or the prepared branch itself."""
         truth = slot.truth
         truth.undone = True
         if slot.state == COMMITTED and slot.writes:
@@ -320,16 +320,16 @@ class Checker:
             truth.aborted -= 1
 
     def restored(self, log: object, known: LogState, backup: LogState) -> None:
-        """A log was replaced by a backup: what was recorded since is lost, and claims with it."""
+        """Record that a log was restored from a backup, losing later records and claims."""
         then, now = known._records, backup._records
         for truth in self._of(log):
             truth.restored = True
             if truth.id in then and truth.id not in now:
                 truth.lost = True
-            elif then.get(truth.id) != now.get(truth.id):  # it is as it was
+            elif then.get(truth.id) != now.get(truth.id):  # unchanged
                 truth.deleted, truth.status = False, Status.UNDECIDED
             if has_begun(truth, known) and not has_begun(truth, backup):
-                truth.saga = None  # also where the record of the transaction was forgotten before
+                truth.saga = None  # even if the transaction's record was purged earlier
 
     def wiped(self, log: object) -> None:
         for truth in self._of(log):
@@ -345,7 +345,7 @@ class Checker:
     # The end of the world.
 
     def at_the_end(self, parked: Collection[TransactionId] = ()) -> None:
-        """After healing: everything but what is parked has ended, and the sums are right."""
+        """Check after healing that everything not parked has completed and the sums are right."""
         for truth in self.truths.values():
             if truth.id in parked:
                 continue
@@ -372,9 +372,10 @@ class Checker:
             raise Violation("I6", f"{truth.id} is decided commit, but {writers}")
 
     def _nothing_is_silent(self, truth: Truth) -> None:
-        """What was ended or lost against a commit is shown.
+        """Check that every branch rolled back or lost despite a commit is reported.
 
-        But for what a resource lost after it had acknowledged the end: nobody asks it again.
+        The exception is a loss after the resource acknowledged completion, since it is never
+        queried again.
         """
         if truth.outcome is not Verdict.COMMIT:
             return

@@ -1,8 +1,7 @@
-"""Clients: what a service's code does with a coordinator, and what it is told in the end.
+"""Simulated clients: how application code uses a coordinator, and the outcome that it gets.
 
-The rules of waiting and telling are those of `coordinator.transaction.transaction`: wait until
-every branch has ended, at the deadline ask for an abort, wait a little more, and then say what is
-known.
+They wait as `coordinator.transaction.transaction` does: until every branch has completed. At the
+deadline they request an abort, wait a little longer, and report what is known.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ if TYPE_CHECKING:
 
 
 class Plan:
-    """One client transaction, drawn before the world begins, so that dropping one moves no other.
+    """One client transaction, generated up front so that dropping it does not affect others.
 
-    `branches` are (resource, writes, refuses); `deltas` what each writing one moves.
+    `branches` holds (resource, writes, refuses), and `deltas` the amount of each writing branch.
     """
 
     __slots__ = (
@@ -82,7 +81,7 @@ class Plan:
 
     @property
     def deltas(self) -> list[int]:
-        """Amounts that sum to nothing over the writing branches."""
+        """Generate amounts that sum to zero over the writing branches."""
         writers = [index for index, (_, writes, _) in enumerate(self.branches) if writes]
         deltas = [0] * len(self.branches)
         if len(writers) > 1:
@@ -93,7 +92,7 @@ class Plan:
 
 
 class Teller:
-    """Waits for one driver as a caller of `commit()` does, and tells the client the outcome."""
+    """Waits for one driver as a caller of `commit()` does, and reports the outcome."""
 
     __slots__ = ("driver", "late", "told", "truth", "world")
 
@@ -114,7 +113,7 @@ class Teller:
         self.driver.post(AbortRequested(reason))
 
     def look(self) -> None:
-        """Something changed: tell the client once it is over, or once late and decided."""
+        """Report the outcome if the transaction is over, or is late and decided."""
         if self.told:
             return
         driver = self.driver
@@ -191,7 +190,7 @@ class Client:
             self.teller.commit(self.sagas())
 
     def sagas(self) -> tuple[SagaStart, ...]:
-        """What begins with the commit; some transactions want to start a saga of the same id."""
+        """Return the saga to start on commit. Some transactions use the same saga id."""
         if not self.plan.saga:
             return ()
         self.truth.saga = SagaStart(self.plan.saga, RunId(self.truth.id), "place_order")
@@ -210,7 +209,7 @@ class Client:
     def enlist(
         self, resource: Resource, writes: bool, refuses: bool, delta: int, last: bool = False
     ) -> bool:
-        """BEGIN and the work of one branch; False when the resource cannot be reached."""
+        """Run BEGIN and one branch's work. Return False if the resource is unreachable."""
         lacking = not self.process.has(resource)
         if resource.down or lacking or self.driver.core.phase is not Phase.ACTIVE:
             return False
@@ -221,7 +220,7 @@ class Client:
         self.driver.post(Enlisted(slot.branch, None, not last, last, carries))
         return True
 
-    # Somebody else, who learnt the id, asks for an abort: `coordinator.abort(id)`.
+    # A third party that knows the id calls `coordinator.abort(id)`.
 
     def meddle_soon(self) -> None:
         self.driver.post(Published())
@@ -238,12 +237,12 @@ class Client:
         )
 
     def _meddled(self, _: None, answer: ProposalResult | None) -> None:
-        """`coordinator.abort` tells the status that stands; the poll checks it."""
+        """Poll the recorded status, which `coordinator.abort` returns, so that it is checked."""
         self.world.poll(self.truth)
 
 
 def open_slot(process: Process, resource: Resource, truth: Truth) -> Slot:
-    """A new branch of a transaction at a resource, named by the process that will prepare it."""
+    """Create a branch at a resource, named by the process that will prepare it."""
     world = process.world
     branch_id = BranchId(f"{world.number():016x}")
     xid = Xid(process.log.id, process.member, truth.id, branch_id)
@@ -256,7 +255,7 @@ def open_slot(process: Process, resource: Resource, truth: Truth) -> Slot:
 
 
 def make(world: World, plan: Plan) -> Client:
-    """The client of a plan's shape."""
+    """Create the client for a plan's shape."""
     from tests.simulation.keys import KeyedClient
     from tests.simulation.services import HandedClient
 

@@ -1,6 +1,6 @@
-"""Two transactions that take the same two rows in opposite order, in two resources.
+"""Two transactions that lock the same two rows in opposite order, in two resources.
 
-Neither resource can see that they wait for each other: only a deadline ends it.
+Neither resource can detect the deadlock, so only a deadline resolves it.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class CrossedClient(Client):
         self.wait(place, target, self.truth.slots[-1])
 
     def wait(self, place: int, target: Resource, slot: Slot) -> None:
-        """Until nobody holds the row, or until the transaction is over."""
+        """Wait until the row is free or the transaction is over."""
         if self.driver.core.phase is not Phase.ACTIVE:
             if self.deadlocked and self.driver.outcome is Outcome.ABORTED:
                 self.world.count("S34 a deadlock across two resources is ended by a deadline")
@@ -71,7 +71,7 @@ class CrossedClient(Client):
         holder = self.rows.get(target.name)
         if holder is not None and holder.state in (WORKING, PREPARED):
             self.waits = True
-            self.deadlocked = self.deadlocked or all(each.waits for each in self.both)
+            self.deadlocked = self.deadlocked or all(client.waits for client in self.both)
             self.process.later(LOOKS_AGAIN, self.wait, place, target, slot)
             return
         self.waits = False
@@ -79,6 +79,6 @@ class CrossedClient(Client):
         if place == 0:
             self.process.later(0.05, self.lock, 1)
             return
-        if any(each.deadlocked and each is not self for each in self.both):
+        if any(client.deadlocked and client is not self for client in self.both):
             self.world.count("S34 of two in a deadlock one goes on")
         self.process.later(0.01, self.finish)

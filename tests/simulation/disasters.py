@@ -1,7 +1,7 @@
-"""What goes wrong with a whole server: a promotion, a backup, a full disk, a log that is lost.
+"""Failures of a whole server: promotion, restore, a full disk or a lost log.
 
-Each is a fault of one world, drawn like the others. Where it undoes what a resource or the log had
-promised, the checker is told so: then an outcome may be heuristic, but it is never silent.
+Each is a fault kind, generated like the others. If it undoes an acknowledged write, the checker is
+notified. An outcome may then be heuristic, but it must be reported.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _window(
     seconds: float,
     after: Callable[[], None] | None = None,
 ) -> None:
-    """A condition of a server, for a while."""
+    """Put a server into a failure condition for a while."""
     setattr(target, attribute, True)
     world.note(f"{getattr(target, 'name', target)}: {attribute.replace('_', ' ')}")
     world.at(seconds, _window_ends, target, attribute, after)
@@ -54,7 +54,7 @@ def _window_ends(target: Any, attribute: str, after: Callable[[], None] | None) 
 
 
 def sync_stalls(world: World, which: float, amount: float) -> None:
-    """The synchronous standby is away: PREPARE waits for it, its branch prepared and busy."""
+    """Disconnect the synchronous standby: PREPARE blocks, its branch prepared and busy."""
     resource = _resource(world, which)
     release = partial(resource.release_held, canceled=amount < 0.5)
     _window(world, resource, "stalled", 0.3 + 3.0 * amount, release)
@@ -65,7 +65,7 @@ def resource_full(world: World, which: float, amount: float) -> None:
 
 
 def locked_out(world: World, which: float, amount: float) -> None:
-    """The role's password was changed: sessions go on, new connections are refused."""
+    """Change the role's password: sessions continue, but new connections are rejected."""
     _window(world, _resource(world, which), "locked_out", 0.3 + 3.0 * amount)
 
 
@@ -81,7 +81,7 @@ def restore_resource(world: World, which: float, amount: float) -> None:
 
 
 def _go_back(world: World, resource: Resource, age: float, what: str) -> None:
-    """Everything that the resource did in the last `age` seconds has never happened."""
+    """Undo everything that the resource did in the last `age` seconds."""
     then = world.now - age
     world.note(f"{resource.name}: {what}, {age:.2f} s behind")
     world.count(what)
@@ -103,12 +103,12 @@ def _go_back(world: World, resource: Resource, age: float, what: str) -> None:
 
 
 def log_full(world: World, which: float, amount: float) -> None:
-    """Nothing can be written, all can be read."""
+    """Fill the log's disk: writes fail and reads succeed."""
     _window(world, _log(world, which), "full", 0.2 + 2.0 * amount)
 
 
 def log_breaks(world: World, which: float, amount: float) -> None:
-    """An fsync fails for one process: its last write may stand, and it can use the log no more."""
+    """Fail an fsync in one process. Its last write may persist, and it stops using the log."""
     process = world.processes[int(which * len(world.processes))]
     if process.alive:
         process.disk_fails = True
@@ -129,7 +129,7 @@ def log_standby_cut_off(world: World, which: float, amount: float) -> None:
 
 
 def log_restored(world: World, which: float, amount: float) -> None:
-    """A backup of the log is restored while nobody uses it; its horizon rises to the present."""
+    """Restore the log from a backup while it is unused, and raise its horizon to the present."""
     log = _log(world, which)
     if log.lost or log.down:
         return
@@ -157,7 +157,7 @@ def _stop_for_restore(world: World, log: LogServer, backup: Any) -> None:
 
 
 def _restore(world: World, log: LogServer, backup: Any) -> None:
-    """As `syncpoint log restore` does it: the horizon is raised before anything is served."""
+    """Restore like `syncpoint log restore`: raise the horizon before serving requests."""
     log.down = False
     now_ms = world.epoch_ms + int((world.now + world.fastest) * 1000)
     world.note(f"{log} is restored from a backup")
@@ -170,7 +170,7 @@ def _restore(world: World, log: LogServer, backup: Any) -> None:
 
 
 def log_wiped(world: World, which: float, amount: float) -> None:
-    """The log's file is gone; a new one, of another id, is begun in its place."""
+    """Delete the log's file, and create a new log with another id."""
     number = int(which * len(world.logs))
     log = world.logs[number]
     if log.lost or log.down:
@@ -192,7 +192,7 @@ def log_wiped(world: World, which: float, amount: float) -> None:
 
 
 def poison(world: World, which: float, amount: float) -> None:
-    """A record can be read no more: of the unfinished ones, else whichever."""
+    """Make a record unreadable, preferably an unfinished one."""
     log = _log(world, which)
     records = sorted(log.register._records.values(), key=lambda record: record.transaction)
     records = [record for record in records if not record.finished] or records
@@ -211,7 +211,7 @@ def crash_all(world: World, which: float, amount: float) -> None:
 
 
 def lacks(world: World, process: Process) -> str | None:
-    """The name of a resource that this incarnation's settings have lost, if any."""
+    """Return the name of a resource missing from this incarnation's settings, if any."""
     if world.healed or not world.options.on("participant-removed") or world.random() > 0.4:
         return None
     name: str = _resource(world, world.random()).name
@@ -232,4 +232,4 @@ DISASTERS: tuple[tuple[str, int, Callable[[World, float, float], None]], ...] = 
     ("crash-all", 2, crash_all),
     ("log-standby-cut-off", 2, log_standby_cut_off),
 )
-"""Kind of fault, how many of it a world has at most, and what it does."""
+"""Each disaster's fault kind, its maximum count per world, and its function."""

@@ -1,9 +1,8 @@
-"""Performs the actions of one real `TransactionStateMachine`, as `coordinator.engine.driver` does,
-by messages.
+"""Simulated driver: runs the actions of a real `TransactionStateMachine` through messages.
 
-The loop is the one that `coordinator.protocol` prints: an answer is an event, an event yields
-actions. Every action goes out through `Network.call` and comes back through `Process.deliver`,
-which are the points where a process may crash or be paused: before and after each effect.
+It mirrors `coordinator.engine.driver`: a response is an event, and an event yields actions.
+Requests go through `Network.call` and responses through `Process.deliver`, so a process may crash
+or pause before and after each effect.
 """
 
 from __future__ import annotations
@@ -57,9 +56,10 @@ _RESTING = (Phase.ENDED, Phase.UNKNOWN)
 
 
 class Driver:
-    """Drives one transaction in one process. `once`: the sweep's, which gives up and comes again.
+    """Drives one transaction in one process.
 
-    `watcher` is called whenever something changed; the client or the sweeper behind it looks then.
+    With `once`, as in a sweep, failed requests are left to the next round. `watcher` is called
+    after every change, so that the client or sweeper can check the state.
     """
 
     __slots__ = (
@@ -102,7 +102,7 @@ class Driver:
         return self.core.outcome or Outcome.UNKNOWN
 
     def post(self, event: Event) -> None:
-        """Feed an event and start what it calls for."""
+        """Apply an event and start the resulting actions."""
         if not self.process.alive:
             return
         world = self.process.world
@@ -123,7 +123,7 @@ class Driver:
         if self.out == 0 and self.over:
             self.process.ended(self)
 
-    # Performing actions. `out` counts those that wait for an answer.
+    # Performing actions. `out` counts those that await a response.
 
     def ask(
         self,
@@ -137,7 +137,7 @@ class Driver:
         self.process.world.network.call(self.process, server, operation, request, done, context)
 
     def _again(self, retry: Callable[[Any], None], action: Any) -> None:
-        """No answer: give up where the sweep comes again, else repeat after a growing pause."""
+        """Handle a timeout: give up in a sweep, otherwise retry with backoff."""
         self.out -= 1
         if self.once:
             self.gave_up = True
@@ -177,7 +177,7 @@ class Driver:
     def _prepared(self, slot: Slot, vote: Vote | None) -> None:
         self.out -= 1
         if self.preparing.pop(slot.id, None) is None:
-            self.wake()  # its rollback cancelled the prepare, whose answer nobody waits for
+            self.wake()  # the rollback cancelled the prepare, whose response is ignored
             return
         if vote is None:
             slot.doubt = True
@@ -203,7 +203,7 @@ class Driver:
     def _carried(self, slot: Slot, answer: Event | None) -> None:
         self.out -= 1
         if self.preparing.pop(slot.id, None) is None:
-            self.wake()  # the log has told meanwhile how it ended
+            self.wake()  # the log has reported the outcome in the meantime
             return
         slot.doubt = answer is None
         if answer is None:
@@ -213,7 +213,7 @@ class Driver:
         self.post(answer)
 
     def _comes_to_propose(self) -> bool:
-        """With all votes in hand; False if it crashes there."""
+        """Maybe crash after collecting all votes. Return False if it crashed."""
         process = self.process
         world = process.world
         self.proposed_at = world.now
@@ -243,7 +243,7 @@ class Driver:
             self._count_sleep()
 
     def _count_sleep(self) -> None:
-        """It may have slept between its proposal and the answer."""
+        """Count scenarios in which the process was paused between proposal and response."""
         if self.process.resumed_at < self.proposed_at:
             return
         world, phase = self.process.world, self.core.phase
@@ -277,7 +277,7 @@ class Driver:
         )
 
     def _one_phase(self, action: CommitOnePhase, verdict: Verdict | None) -> None:
-        """A lost reply is resolved by asking the resource, once the old session cannot act."""
+        """Resolve a lost response by querying the resource once the old session cannot act."""
         if verdict is None:
             slot = self.process.world.slots[action.branch.xid.branch]
             self.process.disconnect(slot)
@@ -353,7 +353,7 @@ class Driver:
         self.ask(slot.resource, slot.resource.rollback, request, self._rolled_back, action)
 
     def _manner(self, slot: Slot) -> str:
-        """How its own process ends a branch: on the session, or by name if PREPARE may be out."""
+        """Choose to complete on the session, or by name if PREPARE may have been sent."""
         if slot.id in self.preparing:
             slot.doubt = True
             if self.process.world.options.cancel_prepare:

@@ -1,7 +1,7 @@
-"""After healing: a bounded number of rounds, and nothing may be left.
+"""Termination checks: after healing, nothing may remain after a bounded number of rounds.
 
-First all that was begun must end while its records are kept; then time passes, fresh transactions
-must commit, and the log must have emptied itself below the horizon.
+First every transaction must complete while its record is retained. Then time passes, new
+transactions must commit, and the log must be empty below the horizon.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 SETTLE = TIMEOUT_MAX * 1.5 + 4 * SWEEP_INTERVAL + 2.0
 FORGET = RETENTION + 4.0 + 5 * SWEEP_INTERVAL
-"""How long everything may take to end, and to be forgotten: bounds, in seconds of the world."""
+"""Time limits for completing and for purging everything, in simulated seconds."""
 
 
 def require_an_end(world: World) -> None:
@@ -69,12 +69,12 @@ def _sagas_began_with_commits(world: World) -> None:
 
 
 def _parked(world: World) -> set[TransactionId]:
-    """Transactions whose record cannot be read: a person has to mend it first."""
+    """Return transactions with an unreadable record, which an operator must repair first."""
     return set[TransactionId]().union(*(log.poisoned for log in world.logs))
 
 
 def _run_while(world: World, unfinished: Callable[[World], bool], most: float) -> None:
-    """Let the world go on in small steps until it has finished, or the bound is reached."""
+    """Advance the world in small steps until it has finished or the limit is reached."""
     end = world.now + most
     while world.now < end and unfinished(world):
         world.run_until(world.now + 0.3)
@@ -117,9 +117,9 @@ def _nothing_is_left_open(world: World) -> None:
 
 
 def _let_time_pass(world: World) -> None:
-    """Nothing but time goes by: clocks move on, no event is due earlier than it was.
+    """Advance the clocks without making any event due earlier.
 
-    A log that was restored by a clock that was ahead takes no id before that clock's time.
+    A log restored by a clock that was ahead accepts no id before that clock's time.
     """
     world.epoch_ms += int((FORGET + max(world.fastest, 0.0)) * 1000)
 
@@ -134,7 +134,7 @@ def _the_log_is_empty(world: World, newest: TransactionId) -> None:
 
 
 def _remains(world: World, newest: TransactionId) -> DecisionRecord | None:
-    """A record that should have been forgotten and waits for no person."""
+    """Find a record that should have been purged and does not need an operator."""
     for log in world.logs:
         incidents = {incident.gid for incident in log.register.incidents()}
         for record in log.register.scan(None, 1000, unfinished_only=False).records:
@@ -147,7 +147,7 @@ def _remains(world: World, newest: TransactionId) -> DecisionRecord | None:
 
 
 class Probe:
-    """A fresh transaction after healing, which nothing can hinder."""
+    """A new transaction after healing, which must commit."""
 
     def __init__(self, world: World, place: int) -> None:
         self.world = world

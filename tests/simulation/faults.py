@@ -1,16 +1,16 @@
-"""What may go wrong in one world: drawn from its seed, kind by kind.
+"""The faults of one world, generated from its seed.
 
-Swarm testing: each kind of fault is on in half of the worlds, with a rate of its own, so that no
-kind always hides behind another. Everything is drawn in one fixed order; switching a kind off
-afterwards, as the shrinker does, leaves all other draws as they were.
+This is swarm testing: each kind of fault is enabled in half of the worlds, at its own rate, so that
+no kind always masks another. Values are generated in a fixed order, so disabling a kind afterwards,
+as the shrinker does, leaves all other values unchanged.
 """
 
 from __future__ import annotations
 
 from random import Random
 
-# Times in seconds of the world; only their relations matter. They keep those of `Settings`:
-# retention is more than twice the longest deadline, and members beat several times in a round.
+# Times in simulated seconds. Only their ratios matter, and they follow `Settings`: retention
+# exceeds twice the longest deadline, and members send several heartbeats per round.
 DEADLINE = 1.0
 TIMEOUT_MAX = 2.0
 RETENTION = 5.0
@@ -48,7 +48,7 @@ KINDS = (
     "short-deadline",
     "absent-sweeper",
 )
-"""Every kind of fault, in the order in which they are drawn."""
+"""Every kind of fault, in generation order."""
 
 RARE = (
     "sync-stall",
@@ -79,9 +79,10 @@ _SHAPE_WEIGHTS = (9, 2, 2, 4, 3, 3, 5)
 
 
 class Options:
-    """The drawn world: its size, the fault kinds that are on, and the rate of each.
+    """A world's generated options: its size, the enabled fault kinds and their rates.
 
-    `dropped` and `only` are what the shrinker takes away; `salt` stirs the events but not the plan.
+    The shrinker reduces a world with `dropped` and `only`. `salt` changes the events but not the
+    plan.
     """
 
     __slots__ = (
@@ -117,7 +118,7 @@ class Options:
         draw = Random(f"options {seed}")
         self.seed = seed
         self.carries = True
-        """Some databases have the log beside them."""
+        """Some databases also host the log."""
         self.transactions = transactions
         self.dropped = dropped
         self.only = only
@@ -156,11 +157,11 @@ class Options:
         return 0.0 if drawn is None else least + (most - least) * drawn * drawn
 
     def shape_at(self, drawn: float) -> str:
-        """The shape for a number drawn from 0 to 1, each by its weight."""
+        """Map a random number from 0 to 1 to a shape, by weight."""
         return self._by_weight[int(drawn * len(self._by_weight))]
 
     def command(self, bug: str = "") -> str:
-        """The line that replays exactly this world."""
+        """Return the command that replays exactly this world."""
         parts = ["python -m tests.simulation", f"--seed {self.seed}"]
         if bug:
             parts.append(f"--bug {bug}")
@@ -183,7 +184,7 @@ class Options:
         )
 
 
-# Kinds that change what a whole world can show are on less often than in half of the worlds.
+# Kinds that limit what a world can reveal are enabled in fewer than half of the worlds.
 _CHANCES = {
     "two-logs": 0.25,
     "early-horizon": 0.2,

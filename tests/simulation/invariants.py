@@ -1,4 +1,4 @@
-"""The invariants by their names, and what is raised when one does not hold."""
+"""The names of the invariants, and the exception for a violation."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Idempotency keys: several callers under one key, each at a coordinator of its own choice.
+"""Idempotency keys: several callers under one key, each at any coordinator.
 
-A key names its current attempt, written before that attempt prepares. The next attempt starts only
-when the former's abort stands recorded, by compare-and-set on the name; the claim that a commit
-takes in the register outlives its record.
+A key points to its current attempt, written before that attempt prepares. The next attempt starts,
+by compare-and-set, only after the previous one's abort is recorded. The claim that a commit takes
+in the log outlives its record.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Caller(Client):
     def ask(
         self, operation: Callable[[Any], Any], request: Any, done: Callable[[Any, Any], None]
     ) -> None:
-        """A message to the log, repeated until it is answered."""
+        """Send a request to the log, retrying until it responds."""
         self.world.network.call(
             self.process,
             self.process.log,
@@ -79,7 +79,7 @@ class Caller(Client):
             return
         done(None, answer)
 
-    # Who holds the key?
+    # Finding the key's holder.
 
     def read_name(self) -> None:
         self.ask(self.process.log.read_key, self.claim, self._name_read)
@@ -96,7 +96,7 @@ class Caller(Client):
         self.settle(state.attempt.transaction)
 
     def settle(self, former: TransactionId) -> None:
-        """Have the former attempt's end recorded, and obey what stands."""
+        """Get the previous attempt's outcome recorded, and follow the stored decision."""
         self.expected = former
         self.ask(self.process.log.propose, Proposal(former, ABORT), self._settled)
 

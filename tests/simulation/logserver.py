@@ -1,7 +1,7 @@
-"""The decision log as a server: the real `Register`, reached by messages and watched from outside.
+"""The decision log as a simulated server: the real `LogState` behind messages and checkers.
 
-Each method is one message's worth of work, so one atomic step. Answers are never None; a caller
-that gets None lost the answer, or the question, and does not know which.
+Each method handles one message atomically. Responses are never None. A caller that gets None cannot
+tell whether the request or the response was lost.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class LogServer:
         return self.register.horizon
 
     def _refuses(self, what: str) -> bool:
-        """The disk is full: nothing is written, and the caller is told so."""
+        """The disk is full: writes fail with an error."""
         if self.full:
             self.world.count(f"S14 {what} waits for space in the log")
         return self.full
@@ -80,9 +80,7 @@ class LogServer:
             self._count_loser(proposal.decision, answer.record.decision)
         if self.world.trace is not None:
             shown: object = answer
-            if isinstance(
-                answer, Recorded
-            ):  # without its set of ended branches, which has no order
+            if isinstance(answer, Recorded):  # without its unordered set of completed branches
                 shown = f"{answer.record.decision.verdict} stands, ours: {answer.created}"
             self.world.note(f"{self}: {proposal.decision.verdict} {proposal.transaction}: {shown}")
         return answer
@@ -108,8 +106,8 @@ class LogServer:
     def read_many(
         self, transactions: Sequence[TransactionId]
     ) -> list[DecisionRecord | UndecodableRecord | None]:
-        found = [self.register.read(transaction).record for transaction in transactions]
-        return [None if record is None else self._as_read(record) for record in found]
+        records = [self.register.read(transaction).record for transaction in transactions]
+        return [None if record is None else self._as_read(record) for record in records]
 
     def _as_read(
         self, record: DecisionRecord | UndecodableRecord
@@ -132,7 +130,7 @@ class LogServer:
         page = self.register.scan(after, PAGE)
         if not self.poisoned:
             return page
-        return RecordPage(tuple(self._as_read(each) for each in page.records), page.after)
+        return RecordPage(tuple(self._as_read(entry) for entry in page.records), page.after)
 
     def finish(self, marks: Sequence[CompletionMark]) -> bool | None:
         if self.full:
@@ -154,11 +152,11 @@ class LogServer:
             self.register._records[transaction] = before[transaction]
         if gone:
             left = self.register._records
-            deleted = [record for each, record in before.items() if each not in left]
+            deleted = [record for entry, record in before.items() if entry not in left]
             self.world.checker.deleted(deleted, self.register.horizon)
             self.world.count("records are forgotten", gone)
             if self.world.trace is not None:
-                self.world.note(f"{self}: forgets {[each.transaction for each in deleted]}")
+                self.world.note(f"{self}: forgets {[entry.transaction for entry in deleted]}")
         return (gone,)
 
     def swept(self, marks: Sequence[tuple[str, TransactionId, int]]) -> bool | None:
@@ -172,7 +170,7 @@ class LogServer:
         return self.register.resources()
 
     def report(self, request: tuple[Incident, Slot, float]) -> bool | None:
-        """Keep an incident, and tell the checker of a quarantine with the time of its refusal."""
+        """Store an incident, and report a quarantine to the checker with its rejection time."""
         if self._refuses("an incident"):
             return None
         incident, slot, refused_at = request

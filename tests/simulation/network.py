@@ -1,7 +1,7 @@
-"""Messages: delayed, lost before or after they took effect, delivered twice.
+"""Simulated network: messages are delayed, duplicated, or lost before or after their effect.
 
-A call is two events of the world's queue, the arrival and the answer. What is lost is known when it
-is drawn, so only one event tells the caller that it got no answer; a late answer counts as lost.
+A call is two events in the world's queue: arrival and response. Losses are determined when the
+message is sent, so a single event reports the timeout. A late response counts as lost.
 """
 
 from __future__ import annotations
@@ -58,11 +58,10 @@ class Network:
         once: bool = False,
         extra: float = 0.0,
     ) -> float:
-        """Ask a server; `done(context, answer)` follows in the process, with None for no answer.
+        """Send a request, then call `done(context, answer)` in the process, with None on timeout.
 
-        `once`: the message travels on a session of its own, so it is never delivered twice. `extra`
-        delays it.
-        Returns when it arrives, or `NEVER`.
+        With `once` the message uses a dedicated session and is never duplicated. `extra` adds
+        delay. Returns the arrival time, or `NEVER`.
         """
         if not process.alive:
             return NEVER
@@ -156,14 +155,11 @@ class Network:
     def _let_go(
         self, process: Process, done: Callable[[Any, Any], None], context: Any, answer: Any
     ) -> None:
-        """A server that kept its caller waiting answers."""
+        """Deliver the response of a server that kept its caller waiting."""
         self.world.at(0.01, process.deliver, done, context, answer)
 
     def _break_disk(self, process: Process, operation: Callable[[Any], Any], request: Any) -> None:
-        """An fsync fails: what was written may stand; the process uses its log no more, and ends.
-
-        Whoever runs it starts it again.
-        """
+        """Fail an fsync. The write may persist; the process exits and is restarted."""
         world = self.world
         process.disk_fails, process.log_broken = False, True
         world.note(f"the log breaks for {process}")
@@ -179,7 +175,7 @@ class Network:
     def _again(self, at: float, server: Any, operation: Callable[[Any], Any], request: Any) -> None:
         world = self.world
         delay = at + 0.02 - world.now
-        # By the same sum as the event's own time: a rounding less, and the world is quiet before.
+        # Use the same sum as the event's time, or rounding could make the world quiet too early.
         world.quiet_at = max(world.quiet_at, world.now + delay)
         world.at(delay, self._arrive_again, server, operation, request)
 

@@ -1,4 +1,4 @@
-"""How a bug is planted: a world in which some part of the real code, or around it, is replaced."""
+"""Helpers for planting bugs by replacing a part of a world."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from tests.simulation.world import Parts
 
 
 class Bug(NamedTuple):
-    """A planted bug: the rule that it breaks, in words, and the world that has it."""
+    """A planted bug: a description of the rule that it breaks, and the parts that have it."""
 
     name: str
     rule: str
     parts: Parts
     first_seed: int = 0
-    """Where the search begins; beyond the first worlds for what takes a rare coincidence."""
+    """The first seed to try. Nonzero for bugs that need a rare coincidence."""
 
 
 def mutant(
     rules: dict[tuple[Phase, type], Callable[..., Any]] | None = None, **methods: Any
 ) -> type[TransactionStateMachine]:
-    """The real transaction with some rules replaced, by name or by place in the table."""
+    """Subclass the real state machine, replacing rules by method name or by table entry."""
     planted = type("Mutant", (TransactionStateMachine,), {"__slots__": (), **methods})
     table = {pair: methods.get(rule.__name__, rule) for pair, rule in RULES.items()}
     table.update(rules or {})
@@ -30,7 +30,7 @@ def mutant(
     def step(self: Any, event: Any) -> Any:
         rule = table.get((self.phase, type(event)))
         if rule is None:
-            raise self._refuse(event)
+            raise self._illegal_event(event)
         return rule(self, event)
 
     planted.step = step  # type: ignore[assignment]
@@ -38,9 +38,9 @@ def mutant(
 
 
 def without(*pairs: tuple[Phase, type]) -> type[TransactionStateMachine]:
-    """The real transaction with holes in its table."""
+    """Subclass the real state machine, removing entries from its transition table."""
     return mutant({pair: lambda transaction, event: _hole(transaction, event) for pair in pairs})
 
 
 def _hole(transaction: Any, event: Any) -> Any:
-    raise transaction._refuse(event)
+    raise transaction._illegal_event(event)

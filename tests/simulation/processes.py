@@ -1,7 +1,8 @@
-"""A coordinator's process: its clocks, its running transactions, its beats; it crashes and pauses.
+"""A simulated coordinator process: its clocks, transactions, heartbeats, crashes and pauses.
 
-One `Process` is one incarnation: a restart makes another one with a fresh member id. It mirrors
-`coordinator.engine`: what it publishes and when, how it marks, when it refuses to begin.
+A `Process` is one incarnation; a restart creates another with a new member id. It mirrors
+`coordinator.engine` in what it publishes and when, how it records completions, and when it rejects
+new transactions.
 """
 
 from __future__ import annotations
@@ -64,11 +65,11 @@ class Process:
         return f"P{self.place}.{self.member[-3:]}"
 
     def has(self, resource: Resource) -> bool:
-        """Its settings name this participant."""
+        """Return True if its settings include this participant."""
         return resource.name != self.lacks
 
     def reaches(self, server: Any, operation: Callable[[Any], Any]) -> bool:
-        """It has the participant, and its log is not broken."""
+        """Return True if it has the participant and its log works."""
         if server is self.log:
             return not self.log_broken
         if getattr(server, "name", None) != self.lacks or self.lacks is None:
@@ -85,7 +86,7 @@ class Process:
         world = self.world
         return world.epoch_ms + int((world.now + world.skew[self.place]) * 1000)
 
-    # Life.
+    # Lifecycle.
 
     def start(self) -> None:
         """Join, so that the horizon waits for this clock, then learn where the horizon stands."""
@@ -109,7 +110,7 @@ class Process:
         self.seen_horizon_at = self.world.now
 
     def later(self, delay: float, call: Callable[..., None], *arguments: Any) -> None:
-        """A timer of this process: it dies with it, and waits while it is paused."""
+        """Start a timer that dies with this process and waits while it is paused."""
         self.world.at(delay, self.run, call, arguments)
 
     def run(self, call: Callable[..., None], arguments: tuple[Any, ...]) -> None:
@@ -121,7 +122,7 @@ class Process:
         call(*arguments)
 
     def deliver(self, done: Callable[[Any, Any], None], context: Any, answer: Any) -> None:
-        """The answer to a call arrives; the effect is over, and the process may crash here too."""
+        """Deliver a response. The request has taken effect, and the process may crash here too."""
         if not self.alive:
             return
         if self.paused:
@@ -144,13 +145,13 @@ class Process:
         self.world.died(self)
 
     def disconnect(self, slot: Slot, after: float = 0.05) -> None:
-        """The session ends; the server notices after all that was sent on it before."""
+        """Close the session. The server notices after handling everything sent on it before."""
         now = self.world.now
         due = now if slot.session_due == NEVER else max(now, slot.session_due)
         self.world.at(due - now + after, slot.resource.disconnect, slot)
 
     def was_awake_since(self, begun_at: float) -> bool:
-        """It lived, ran and was seen to live by all others from then until now."""
+        """Return True if it was running, and visibly alive to all others, since that time."""
         world = self.world
         awake = self.alive and not self.paused and self.resumed_at < begun_at
         return awake and not world.options.on("members-wrong") and not world.members_linger
@@ -162,7 +163,7 @@ class Process:
         if self.world.trace is not None:
             self.world.note(f"{self} is paused for {seconds:.2f} s")
         self.paused = True
-        # Who then goes on, a key's caller for instance, still waits and works for its own time.
+        # A task that resumes then, such as a key's caller, still needs its own time to finish.
         quiet_at = self.world.now + seconds + 3 * DEADLINE
         self.world.quiet_at = max(self.world.quiet_at, quiet_at)
         self.world.at(seconds, self.resume)
@@ -185,7 +186,7 @@ class Process:
     # Transactions.
 
     def begin(self, seconds: float, claims: tuple[Claim, ...] = (), **more: bool) -> Driver | None:
-        """Draw an id and start driving; None when the clock is too far behind the horizon."""
+        """Generate an id and start driving. Return None if the id is near the horizon."""
         transaction = self.world.draw_id(self)
         if self._is_near_horizon(transaction):
             self.world.count("S43 a slow clock refuses to begin")
@@ -214,7 +215,7 @@ class Process:
         return id_time_ms(transaction) < id_time_ms(self.horizon) + (margin_ms if moved else 0)
 
     def recover(self, case: RecoveryCase) -> Driver:
-        """A driver for a transaction found by the sweep, to be told to abort."""
+        """Create a driver for a transaction found by the sweep, which then requests its abort."""
         core = self.world.parts.transaction.in_doubt(case.transaction, case.branches)
         driver = self.world.parts.driver(self, core, 0.0, True)
         self.drivers[case.transaction] = driver
@@ -247,7 +248,7 @@ class Process:
         return Heartbeat(clock_ms, self._beats, in_flight)
 
     def mark(self, mark: CompletionMark) -> None:
-        """A finished mark: batched and lazy."""
+        """Queue a completion record, to be written later in a batch."""
         self._marks.append(mark)
         if not self._marking:
             self._marking = True
@@ -274,14 +275,14 @@ class Process:
 
 
 def alive(process: Process) -> dict[MemberId, Heartbeat]:
-    """What the members port answers in this process; with faults it is late, or plainly wrong."""
+    """Return this process's view of live members, which faults can make stale or wrong."""
     world = process.world
     now = world.now
     found: dict[MemberId, Heartbeat] = {}
     for member, (beat, owner, beaten_at) in world.members[process.log.id].items():
         if world.members_linger:
             if now - beaten_at > world.members_linger:
-                continue  # a store of heartbeats forgets the dead late, and the paused too
+                continue  # a heartbeat store drops dead members late, and drops paused ones too
         elif not owner.alive:
             continue
         if world.members_wrong and owner is not process and world.random() < world.members_wrong:

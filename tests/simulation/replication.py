@@ -46,26 +46,29 @@ class IsolatedPrimary:
         if name in WRITES:
             self.writes.append((operation, request))
         if name == "propose":
-            answer = self.visible.propose(request)
-            if isinstance(answer, Recorded) and answer.created:
+            response = self.visible.propose(request)
+            if isinstance(response, Recorded) and response.created:
                 self.decided.add(request.transaction)
                 self.log.world.count("a decision is visible but not replicated")
                 return None
-            found = [request.transaction]
+            transactions = [request.transaction]
         elif name in WRITES:
             return None
         elif name == "scan":
-            answer = self.visible.scan(request, 1000)
-            found = [record.transaction for record in answer.records]
+            response = self.visible.scan(request, 1000)
+            transactions = [record.transaction for record in response.records]
         elif name == "read_many":
-            answer, found = [self.visible.read(each).record for each in request], request
+            response, transactions = (
+                [self.visible.read(transaction).record for transaction in request],
+                request,
+            )
         elif name == "read":
-            answer, found = self.visible.read(request), [request]
+            response, transactions = self.visible.read(request), [request]
         else:
-            answer, found = operation(request), []
-        if self.decided.intersection(found):
+            response, transactions = operation(request), []
+        if self.decided.intersection(transactions):
             self.log.world.count("a request finds an unreplicated decision")
-        return None if self.confirms_reads else answer
+        return None if self.confirms_reads else response
 
     def reconnect_standby(self) -> None:
         self.log.isolated = None

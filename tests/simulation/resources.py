@@ -1,9 +1,9 @@
-"""Resources with the semantics of PostgreSQL, as `docs/` and the live tests have measured them.
+"""Simulated resources with the PostgreSQL semantics measured in `docs/` and the live tests.
 
-A branch is a session's work, then prepared, then ended. A PREPARE may arrive after its rollback, an
-unknown name is finished for a rollback, and for a commit the resource itself says what became of
-it. A restart loses what only worked and keeps what is prepared. An operation that returns None did
-not succeed for now, and is tried again by whoever called it.
+A branch is active on a session, then prepared, then completed. A PREPARE may arrive after its
+rollback. Rolling back an unknown name succeeds; for a commit the resource reports the actual
+outcome. A restart loses active branches and keeps prepared ones. An operation that returns None
+failed transiently and is retried by its caller.
 """
 
 from __future__ import annotations
@@ -50,16 +50,16 @@ PROMOTED = BranchOutcome(
 )
 
 HANGS = object()
-"""The answer of a server that keeps its caller waiting; it calls `answer` when it is released."""
+"""Result of a server that keeps its caller waiting. It calls `answer` when released."""
 
 NO_LIMIT = 1_000_000
 
-# How the caller of a rollback stands to the branch.
+# The relationship of a rollback's caller to the branch.
 SESSION, DOUBT, STRANGER = "session", "doubt", "stranger"
 
 
 class Slot:
-    """One branch as it really is, whatever anybody believes of it."""
+    """The true state of one branch, whatever the coordinators believe."""
 
     __slots__ = (
         "accepted",
@@ -116,7 +116,7 @@ class Slot:
         self.accepted = False
         self.by_person = False
         self.called: Any = None
-        """The client whose called service has prepared it, and ends it when told to."""
+        """The client whose called service prepared it and completes it on request."""
         self.may_stay = self.carried = False
         """Its commit may record the decision; it is doing so, or has."""
         self.came_back = False
@@ -140,7 +140,7 @@ class Slot:
         self.session_due = now
 
     def named_in(self, decision: Decision | None) -> bool:
-        return decision is not None and any(each.id == self.id for each in decision.branches)
+        return decision is not None and any(listed.id == self.id for listed in decision.branches)
 
     def __repr__(self) -> str:
         kind = "last resource" if self.last else "writing" if self.writes else "reading"
@@ -206,7 +206,7 @@ class Resource:
         return vote
 
     def release_held(self, *, canceled: bool) -> None:
-        """The wait for the standby is over: confirmed, or cancelled by somebody, with a warning."""
+        """End the wait for the standby: confirmed, or cancelled with a warning."""
         for slot in self.slots.values():
             slot.held = False
             answer, slot.answer = slot.answer, None
@@ -254,9 +254,9 @@ class Resource:
         return Verdict.COMMIT if slot.state == COMMITTED else Verdict.ABORT
 
     def what_became(self, slot: Slot) -> Verdict | None:
-        """The status of a session's xid; no answer while it is in progress.
+        """Return the status of a session's xid, or None while it is in progress.
 
-        DELEGATED stands for a server that has lost track, since it was promoted or has crashed.
+        DELEGATED means that the server lost the outcome in a promotion or crash.
         """
         if slot.timeline != self.timeline:
             return Verdict.DELEGATED
@@ -268,16 +268,16 @@ class Resource:
             return Verdict.ABORT if state == ABORTED else None
         if owner is not slot:
             self.world.count("the xid of a lost commit is committed by another transaction")
-        token = self.world.parts.volatile_xid.of(slot.xid8, greeting(slot.crashes))
+        token = self.world.parts.volatile_xid.from_server(slot.xid8, greeting(slot.crashes))
         is_ours = token.is_valid_on(greeting(self.xids.crashes))
         return Verdict.COMMIT if is_ours else Verdict.DELEGATED
 
     def disconnect(self, slot: Slot) -> None:
-        """The server notices that the session's client is gone; what was sent before came first."""
+        """Notice that the session's client disconnected, after handling its earlier requests."""
         if slot.state == WORKING:
             self._end(slot, ABORTED)
 
-    # The second phase, by anybody.
+    # Phase two, from any process.
 
     def commit(self, request: tuple[Branch, LogServer, str]) -> BranchOutcome | None:
         branch, log, _ = request
@@ -320,7 +320,7 @@ class Resource:
         if slot.state == PREPARED or (slot.state == WORKING and manner is SESSION):
             self._end(slot, ABORTED)
         elif slot.state == WORKING and manner is DOUBT:
-            # The name is unknown while its PREPARE may still land: its xid8 is in progress.
+            # The name is unknown while its PREPARE may still arrive: its xid8 is in progress.
             self.world.count("a rollback waits for a PREPARE under way")
             return None
         slot.rolled_back_at = self.world.now
@@ -335,12 +335,12 @@ class Resource:
         """The prepared branches that carry the log's id."""
         if self.locked_out:
             return None
-        found = [slot.full for slot in self.prepared.values() if slot.log is log]
-        if len(found) < len(self.prepared):
+        branches = [slot.full for slot in self.prepared.values() if slot.log is log]
+        if len(branches) < len(self.prepared):
             self.world.count("S18 a sweep passes over another log's branches")
-        return found
+        return branches
 
-    # What happens to it.
+    # Faults.
 
     def restart(self) -> None:
         if self.prepared:
@@ -353,7 +353,7 @@ class Resource:
                 self._end(slot, ABORTED)
 
     def person_rolls_back(self) -> None:
-        """Somebody runs ROLLBACK PREPARED by hand on the oldest prepared branch."""
+        """Run ROLLBACK PREPARED manually on the oldest prepared branch."""
         slot = next((s for s in self.prepared.values() if not s.shown), None)
         if slot is None:
             return
@@ -362,7 +362,7 @@ class Resource:
         self._end(slot, ABORTED)
 
     def lose(self, slot: Slot) -> None:
-        """The branch was prepared, or more, and is not known here any more."""
+        """Lose a branch that was prepared or completed."""
         self.prepared.pop(slot.id, None)
         promised = slot.state == PREPARED
         self.world.checker.undone(slot)
@@ -372,7 +372,7 @@ class Resource:
         self.world.note(f"{self.name}: lost {slot}")
 
     def bring_back(self, slot: Slot) -> None:
-        """The branch had ended, and is prepared again."""
+        """Return a completed branch to the prepared state."""
         self.world.checker.undone(slot)
         self.world.count("S29 a branch that had ended is prepared again")
         slot.state, slot.came_back = PREPARED, True
@@ -392,7 +392,7 @@ class Resource:
 
 
 class LastResource(Resource):
-    """One that cannot prepare: asked to end, it answers how it ended, for ever the same."""
+    """Resource that cannot prepare. Every completion request returns the same outcome."""
 
     def prepare(self, slot: Slot) -> Vote:
         if slot.state != WORKING:
@@ -408,7 +408,7 @@ class LastResource(Resource):
         return Verdict.COMMIT if slot.state == COMMITTED else Verdict.ABORT
 
     def disconnect(self, slot: Slot) -> None:
-        """An open transaction of a dead producer stays open until somebody asks."""
+        """Keep a dead producer's transaction open until it is queried."""
 
     def rollback(self, request: tuple[Branch, LogServer, str]) -> BranchOutcome | None:
         slot = self.slots[request[0].xid.branch]

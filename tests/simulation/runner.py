@@ -24,7 +24,7 @@ class Failure(NamedTuple):
 
 
 class Summary:
-    """What many worlds came to."""
+    """Aggregated results of many worlds."""
 
     def __init__(self) -> None:
         self.seeds = 0
@@ -35,7 +35,7 @@ class Summary:
         self.failures: list[tuple[int, str, str]] = []
 
     def add(self, other: Summary) -> None:
-        """Ctrl-C may come in the middle: then no bad world is hidden, and `seeds` are run again."""
+        """Merge another summary. If interrupted, no failure is hidden and `seeds` are rerun."""
         self.failures += other.failures
         self.events += other.events
         for mine, theirs in ((self.counts, other.counts), (self.outcomes, other.outcomes)):
@@ -44,7 +44,7 @@ class Summary:
         self.seeds += other.seeds
 
     def share(self, outcome: str) -> float:
-        """The part of all told outcomes that were this one."""
+        """Return this outcome's share of all reported outcomes."""
         return self.outcomes.get(outcome, 0) / max(sum(self.outcomes.values()), 1)
 
 

@@ -1,9 +1,9 @@
-"""What the worlds must reach, and how often: coverage of faults, not of lines.
+"""The scenarios that the worlds must reach, and how often: coverage of faults, not of lines.
 
-`Sxx` is the number of a failure scenario of one log and PostgreSQL. It is counted where it really
-happened: by what a server did, by what a coordinator then found, never because a fault was drawn.
-`FLOORS` are for 2,500 worlds, and grow and shrink with their number; `OFTEN` is the floor of all
-others.
+`Sxx` numbers a failure scenario for one log and PostgreSQL. It is counted when it really occurs, in
+a server's action or a coordinator's observation, never merely because a fault was generated.
+`FLOORS` are minimum counts per 2,500 worlds and scale with the number of worlds. `OFTEN` is the
+minimum for all other scenarios.
 """
 
 from __future__ import annotations
@@ -121,17 +121,17 @@ FLOORS = {
 }
 
 SHARES = {"committed": 0.25, "aborted": 0.15, "unknown": 0.005, "heuristic": 0.002}
-"""The least part of all outcomes told that each must be."""
+"""The minimum share of each outcome among all reported outcomes."""
 
 
 def missed(summary: Summary) -> list[str]:
-    """What was reached too rarely in those worlds: one line for each."""
+    """Return one line for each scenario that was reached too rarely."""
     lines = []
     for scenario in SCENARIOS:
         floor = FLOORS.get(scenario, OFTEN) * summary.seeds // FLOOR_SEEDS
-        found = summary.counts.get(scenario, 0)
-        if found < floor:
-            lines.append(f"{scenario}: {found} times in {summary.seeds} worlds, expected {floor}")
+        count = summary.counts.get(scenario, 0)
+        if count < floor:
+            lines.append(f"{scenario}: {count} times in {summary.seeds} worlds, expected {floor}")
     for outcome, share in SHARES.items():
         if summary.share(outcome) < share:
             lines.append(f"{outcome} told: {summary.share(outcome):.1%}, expected {share:.1%}")

@@ -1,9 +1,9 @@
-"""Transactions across processes: called services with unasked votes, and votes handed on.
+"""Transactions across processes: called services that vote unprompted, and handed-over votes.
 
-A called service prepares by itself and its vote rides back on the answer. A request without an
-answer is given up: the service is asked to roll back what it prepared, and a further request is
-made under another branch. In the handed shape the preparer keeps no driver: it hands the votes to
-one coordinator, and after a silence to a second one, which may then both drive.
+A called service prepares by itself and returns its vote with the response. A request without a
+response is abandoned: the service is asked to roll back, and the request is repeated with another
+branch. In the handed shape the preparer has no driver. It passes the votes to one coordinator and,
+after a timeout, to a second, so both may drive the transaction.
 """
 
 from __future__ import annotations
@@ -41,12 +41,13 @@ if TYPE_CHECKING:
 ANSWER_WITHIN = 0.25
 REQUESTS_MOST = 3
 HASTY, SLEEPY, STALKED = 3, 4, 5
-"""Each so many-th transaction commits before its last call has answered; is served by somebody who
-sleeps before the answer; is known to a stranger who sends orders."""
+"""Every nth transaction respectively commits before its last call returns, is served by a process
+that pauses before responding, or receives orders from an untrusted party.
+"""
 
 
 class Wire:
-    """What lies between two processes; it is never down, though messages on it get lost."""
+    """The link between two processes. It is never down, but may lose messages."""
 
     down = False
 
@@ -55,11 +56,11 @@ WIRE = Wire()
 
 
 def _nothing(_: Any, __: Any) -> None:
-    """Nobody waits for this answer."""
+    """Ignore the response."""
 
 
 class Waiting:
-    """A driver that has given an order; the first answer counts, or its absence."""
+    """A driver's pending order. Only the first response or timeout counts."""
 
     __slots__ = ("action", "driver")
 
@@ -69,7 +70,7 @@ class Waiting:
 
     def take(self, ending: BranchOutcome | None) -> None:
         action, self.action = self.action, None
-        if isinstance(action, Rollback):  # what it did not reach is left to the service's sweep
+        if isinstance(action, Rollback):  # an undelivered order is left to the service's sweep
             self.driver._rolled_back(action, ending or FINISHED)
         elif action is not None and ending is not None:
             self.driver._committed(action, ending)
@@ -80,7 +81,7 @@ class Waiting:
             )
 
     def _read(self, action: Commit, reading: ReadResult | None) -> None:
-        """The service is away for now, or for good: its sweep may have done it meanwhile."""
+        """Check the record, since an unreachable service may have completed the branch."""
         record = None if reading is None else reading.record
         if reading is not None and (record is None or action.branch.id in record.ended):
             self.driver._committed(action, FINISHED)
@@ -91,17 +92,17 @@ class Waiting:
         )
 
     def _looked(self, action: Commit, incidents: Sequence[Incident] | None) -> None:
-        """The service's sweep may have found that a person is needed."""
+        """Check whether the service's sweep has raised an incident for the branch."""
         gid = str(action.branch.xid)
-        found = [each for each in incidents or () if each.gid == gid]
-        kind = (found[0].kind or BranchOutcomeKind.HEURISTIC_HAZARD) if found else None
+        matching = [incident for incident in incidents or () if incident.gid == gid]
+        kind = (matching[0].kind or BranchOutcomeKind.HEURISTIC_HAZARD) if matching else None
         self.driver._committed(
-            action, None if kind is None else BranchOutcome(kind, found[0].evidence)
+            action, None if kind is None else BranchOutcome(kind, matching[0].evidence)
         )
 
 
 Order = tuple[Process, Commit | Rollback, Waiting | None, bool]
-"""To whom, what, who waits for the answer, and whether it carries the cluster's signature."""
+"""The recipient, the action, the waiter, and whether it has the cluster's signature."""
 
 
 class RemoteClient(Client):
@@ -157,7 +158,7 @@ class RemoteClient(Client):
         self.process.later(0.05, self.send_again, self.give_up(), repeat + 1)
 
     def give_up(self) -> int:
-        """From here on an answer that still comes is dropped."""
+        """Abandon the request, so that a late response is dropped."""
         self.request += 1
         return self.request
 
@@ -170,7 +171,7 @@ class RemoteClient(Client):
         return True
 
     def take_vote(self, request: int, slot: Slot, vote: Vote) -> None:
-        """Enlist exactly one answer of a request; answers to what was given up are dropped."""
+        """Enlist exactly one response per request, and drop responses to abandoned requests."""
         if request != self.request or self.driver.core.phase is not Phase.ACTIVE:
             self.world.count("S48 an answer comes too late to be enlisted")
             return
@@ -214,8 +215,8 @@ class RemoteClient(Client):
             service.disconnect(slot)
             return
         if vote.kind is VoteKind.READ_ONLY:
-            # The session would have to wait for a decision that nobody brings: end it with the
-            # request, as a service does whose branch only read.
+            # No decision would ever reach the session, so end it with the request, as a service
+            # does for a read-only branch.
             service.disconnect(slot)
         if self.plan.number % SLEEPY == 0:
             self.world.count("a called service sleeps between its PREPARE and the answer")
@@ -234,7 +235,7 @@ class RemoteClient(Client):
     # The second phase goes to the service that was called.
 
     def order(self, driver: Driver, action: Commit | Rollback) -> None:
-        """Have the service end a branch, and wait for its answer for a while."""
+        """Order the service to complete a branch, and wait a while for its response."""
         slot = self.world.slots[action.branch.xid.branch]
         driver.out += 1
         waiting = Waiting(driver, action)
@@ -249,7 +250,7 @@ class RemoteClient(Client):
     def obey(
         self, service: Process, action: Commit | Rollback, waiting: Waiting | None, is_ours: bool
     ) -> None:
-        """In the service: end what the caller's decision says, and nothing that a stranger says."""
+        """In the service: apply the caller's decision, and ignore unsigned orders."""
         if not is_ours:
             self.world.count("an order of a stranger is refused")
             return
@@ -338,7 +339,8 @@ class HandedClient(Client):
             return
         kinds = [vote.kind for _, vote in self.votes.values()]
         if len(kinds) < len(self.plan.branches) or VoteKind.ABORTED in kinds:
-            # Never handed on and never proposed: it cannot commit. The sweep ends what stands.
+            # Never handed over and never proposed, so it cannot commit. The sweep resolves its
+            # branches.
             self.world.tell(self.truth, Outcome.ABORTED, False)
             return
         self.hand(CommitRequested())
@@ -373,7 +375,7 @@ class HandedClient(Client):
         transaction: TransactionId = self.truth.id
         if not to.ready or transaction in to.drivers:
             return
-        driver = to.drive(transaction, self.plan.seconds, (), handed=True)
+        driver = to.drive(transaction, self.plan.seconds, (), votes_shared=True)
         teller = HandedTeller(driver, self.truth, lambda: self.tell_back(to))
         for slot, vote in self.votes.values():
             driver.post(Enlisted(slot.branch, vote))
@@ -385,7 +387,7 @@ class HandedClient(Client):
 
 
 class HandedTeller(Teller):
-    """Tells the preparer as well, so that it need not ask another coordinator."""
+    """Also notifies the preparer, so that it need not contact another coordinator."""
 
     __slots__ = ("tell_back",)
 

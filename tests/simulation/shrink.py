@@ -1,7 +1,7 @@
-"""Makes a failing world small: fewer transactions, fewer kinds of faults, a shorter history.
+"""Shrink a failing world: fewer transactions, fewer kinds of faults and a shorter history.
 
-What is left must break the same invariant. Taking something away shifts the events that follow, so
-each smaller world is tried with a few stirrings of them (`salt`).
+The result must break the same invariant. Removing anything shifts later events, so each smaller
+world is tried with several salts.
 """
 
 from __future__ import annotations
@@ -26,12 +26,15 @@ def shrink(options: Options, name: str, parts: Parts) -> Options:
     smaller: Options | None = best
     while smaller is not None and budget[0] > 0:
         best = smaller
-        smaller = next((each for each in _smaller(best) if _fails(each, name, parts, budget)), None)
+        smaller = next(
+            (candidate for candidate in _smaller(best) if _fails(candidate, name, parts, budget)),
+            None,
+        )
     return best
 
 
 def _smaller(options: Options) -> Iterator[Options]:
-    """Smaller worlds, the boldest first, each with several salts."""
+    """Yield smaller worlds, largest reduction first, each with several salts."""
     for candidate in _steps(options):
         for salt in range(SALTS):
             yield _with(candidate, salt=salt)

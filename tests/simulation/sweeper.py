@@ -1,9 +1,9 @@
-"""The sweep, round by round, in the order of effects of `coordinator.engine.recovery`.
+"""The simulated sweep, with the same order of effects as `coordinator.engine.recovery`.
 
-members.alive, incidents, the participants' scans, the records, members.alive once more, judge,
-drive; after a refusal a second look and quarantine; then the clear marks, the horizon, forgetting.
-Between any two of them the process may crash, be paused or sleep, and other sweepers work at the
-same time.
+A round reads the live members, the incidents, the participants' branches, the records and the live
+members again, then selects cases and drives them. After a rejection it rechecks and quarantines.
+Finally it updates the low watermarks and the horizon, and purges. Between any two steps the process
+may crash or pause, and other sweepers run concurrently.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Sweeper:
         self.process.later(SWEEP_INTERVAL * (0.8 + 0.4 * self.world.random()), self.begin_round)
 
     def _step(self, following: Callable[..., None], *arguments: Any) -> None:
-        """Go on, or first sleep for as long as this world's sleepy sweepers do."""
+        """Continue with the next step, after a delay if this world has slow sweepers."""
         world = self.world
         if world.sleepy and world.random() < world.sleepy:
             world.count("a sweeper sleeps in the middle of its round")
@@ -103,7 +103,7 @@ class Sweeper:
             return
         self.quarantined = frozenset(incident.gid for incident in incidents)
         self.began_ms = self.clock_ms()
-        resources = [each for each in self.world.resources if self.process.has(each)]
+        resources = [item for item in self.world.resources if self.process.has(item)]
         self.waiting = len(resources)
         for resource in resources:
             self.world.network.call(
@@ -162,7 +162,7 @@ class Sweeper:
             self.records[record.transaction] = record
 
     def _seen(self) -> list[Branch]:
-        """What was found and does not wait for a person."""
+        """Return the branches found that do not need an operator."""
         return [
             branch
             for branches in self.found.values()
@@ -180,7 +180,7 @@ class Sweeper:
             for transaction, record in self.records.items()
             if transaction not in in_sight and self._is_parked(record)
         ]
-        cases = self.watch.judge(
+        cases = self.watch.select_cases(
             now=self.process.monotonic(),
             alive=alive(self.process),
             seen=seen,
@@ -226,7 +226,7 @@ class Sweeper:
             self._case_done()
 
     def _look_again(self, driver: Driver, branches: list[Branch]) -> None:
-        """The log has forgotten the id: quarantine only what is still there at a second look."""
+        """The log has purged the id: quarantine only branches that a second scan still finds."""
         if not branches:
             self._case_done()
             return
@@ -243,7 +243,7 @@ class Sweeper:
     def _seen_again(self, context: tuple[Driver, list[Branch]], found: list[Branch] | None) -> None:
         driver, branches = context
         branch = branches.pop(0)
-        if found is None or all(each.id != branch.id for each in found):
+        if found is None or all(item.id != branch.id for item in found):
             self._look_again(driver, branches)
             return
         slot = self.world.slots[branch.xid.branch]
@@ -266,7 +266,7 @@ class Sweeper:
         if self.waiting == 0:
             self._step(self._keep_house)
 
-    # Forgetting.
+    # Purging.
 
     def _keep_house(self) -> None:
         self.rounds += 1

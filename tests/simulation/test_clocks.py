@@ -1,6 +1,6 @@
-"""Two stories of a slow clock, told to the simulated world step by step.
+"""Two scripted scenarios with a slow clock, in the simulated world.
 
-Drawn worlds meet them too, once in fifty thousand. What is told does not depend on what is drawn.
+Random worlds reach them only once in fifty thousand. The scripts do not depend on the seed.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ def run_until(world: World, condition: Callable[[], object]) -> None:
 
 
 def run_until_swept(world: World) -> None:
-    """Until somebody has published what a scan saw."""
+    """Run until a sweeper has published the result of a scan."""
     before = world.logs[0].register.resources()
     run_until(world, lambda: world.logs[0].register.resources() != before)
 
 
 def leave_a_branch(world: World) -> None:
-    """The slow one prepares, and dies; its database goes away until the horizon may have passed.
+    """Let the slow coordinator prepare and die, then restart it with a corrected clock.
 
-    It starts again with its clock corrected.
+    Its database is unreachable until the horizon may have passed.
     """
     slow, gone = world.processes[1], world.resources[0]
     run_until(world, lambda: slow.ready)
@@ -62,7 +62,7 @@ def leave_a_branch(world: World) -> None:
     world.crash_at_decision, world.skew[1] = 0.0, 0.0
     (left,) = gone.prepared.values()
     gone.down = True
-    Probe(world, 0).begin_now()  # the horizon stays below the newest id that was drawn
+    Probe(world, 0).begin_now()  # the horizon stays below the newest generated id
     world.run_until(world.now + 2.0 * RETENTION)
     gone.down = False
     run_until(world, lambda: left.state == ABORTED)
@@ -77,7 +77,7 @@ def joins_after_the_scan(parts: Parts) -> None:
 
 
 def is_far_behind(parts: Parts) -> None:
-    """By more than the retention, but everybody has known it for long enough."""
+    """The clock lags by more than the retention, which all members have known long enough."""
     world = quiet_world(parts, 1.8 * RETENTION)
     world.boot(0)
     world.boot(1)

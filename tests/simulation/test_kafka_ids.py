@@ -1,4 +1,4 @@
-"""Transactional ids are used again while processes die, pause and take each other for dead."""
+"""Transactional ids are reused while processes die, pause and are wrongly considered dead."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ GENERATIONS, PROCESSES, CLIENTS, TRANSACTIONS = 2, 4, 2, 8
 
 
 async def live(village: Village) -> None:
-    """Processes come and go; then one sweeps what all of them have left."""
+    """Start and kill processes, then let one recover everything that they left."""
     await village.open()
 
     async def work(process: Process) -> None:
@@ -51,7 +51,7 @@ async def live(village: Village) -> None:
 
     for _ in range(GENERATIONS):
         await asyncio.gather(*(generation() for _ in range(PROCESSES)))
-    await asyncio.sleep(2)  # whatever is late has arrived
+    await asyncio.sleep(2)  # all delayed messages have arrived
     heir = village.start()
     for _ in range(2):
         await heir.sweep(())
@@ -60,7 +60,7 @@ async def live(village: Village) -> None:
 
 
 async def check(village: Village) -> None:
-    """Readers got what the log has committed, once, and nothing else; and ids were used again."""
+    """Check that readers got exactly the committed records, once, and that ids were reused."""
     committed = set()
     async for record in scan_all_records(village.log, unfinished_only=False):
         assert not isinstance(record, UndecodableRecord)
@@ -69,7 +69,7 @@ async def check(village: Village) -> None:
     ended = village.broker.ended
     assert {whose for whose, is_committed in ended if is_committed} == committed
     assert set(ended.values()) == {1}
-    assert not any(each.open for each in village.broker.ids.values())
+    assert not any(state.open for state in village.broker.ids.values())
     assert len(village.broker.ids) <= 4 * PROCESSES * CLIENTS
 
 
@@ -98,7 +98,7 @@ def test_every_transaction_ends_as_its_record_says(
 
 
 class Place:
-    """Processes of which all know who lives."""
+    """Processes with perfect failure detection."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.village = Village(0, EPOCH_MOST)
@@ -110,7 +110,7 @@ class Place:
         return Xid(self.village.log_id, process.member, transaction, BranchId(uuid7().hex[:16]))
 
     async def take(self, process: Process) -> tuple[Xid, PooledTransactionalId, Branch]:
-        """The branch as others find it in the log."""
+        """Return the branch as other members read it from the log."""
         xid = self.new_xid(process)
         taken = await process.ids.acquire(xid, FOR_EVER_MS, 5.0, None)
         assert taken is not None
@@ -127,7 +127,7 @@ async def test_who_has_just_come_is_not_taken_for_dead(monkeypatch: pytest.Monke
     place = Place(monkeypatch)
     await place.village.open()
     first = place.village.start()
-    await place.begin(first)  # it looks who lives
+    await place.begin(first)  # it reads the live members
     xid, _ = await place.begin(place.village.start())
     await place.begin(first)
     assert (await place.village.log.read(xid.transaction)).record is None
@@ -159,7 +159,7 @@ async def test_a_late_end_of_a_branch_that_sent_nothing_ends_no_other(
     await asyncio.sleep(1)
     later, _ = await place.begin(process)
     await other.finisher.rollback(branch)
-    assert [each.open for each in place.village.broker.ids.values()] == [later.transaction]
+    assert [state.open for state in place.village.broker.ids.values()] == [later.transaction]
 
 
 async def _always(self: object, *arguments: Any, **options: Any) -> bool:
@@ -180,10 +180,10 @@ PLANTED: dict[str, tuple[type, str, Callable[..., Any]]] = {
     "an id is taken over before its branch has ended": (LogBackedMetadata, "has_ended", _always),
     "an id is taken over with the producer of the dead": (
         TransactionalIdPool,
-        "_raised",
+        "_bump_epoch",
         _as_it_is,
     ),
-    "nobody looks whether an id was given on": (KafkaBranchCompleter, "_is_given_on", _never),
+    "nobody looks whether an id was given on": (KafkaBranchCompleter, "_is_reassigned", _never),
 }
 
 

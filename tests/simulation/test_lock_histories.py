@@ -1,6 +1,7 @@
-"""Locks while processes pause, are taken for dead, and have wrong clocks; and without each rule.
+"""Locks under pauses, false failure detection and clock skew, with and without each rule.
 
-The real code takes, gives back and compares. The log is slow and loses answers; time is virtual.
+The real code acquires, releases and compares. The log is slow and loses responses, and time is
+virtual.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ NAME = "stock"
 
 
 class World:
-    """One log, one number that everybody adds to under the lock, and those that do."""
+    """One log, a counter that is incremented under the lock, and the processes that do so."""
 
     def __init__(self, seed: int, register: type[LogState], compares: bool) -> None:
         self.random = Random(seed)
@@ -48,13 +49,13 @@ class World:
         self.compares = compares
         self.greatest = self.number = self.added = 0
         self.holders: list[int] = []
-        """The tokens in the order in which the log has named them."""
+        """The tokens in the order in which the log granted them."""
 
     async def pause(self, most: float) -> None:
         await asyncio.sleep(self.random.random() * most)
 
     def arrive(self, token: int) -> int:
-        """What a resource does first in each of its transactions."""
+        """Check the fencing token, as a resource does at the start of each transaction."""
         if self.compares and token < self.greatest:
             raise LockLost(NAME, "the resource has seen a later holder")
         self.greatest = max(self.greatest, token)
@@ -65,7 +66,7 @@ class World:
             self.holders.append(id_time_ms(attempt.transaction))
 
     def forget(self) -> None:
-        """The log is so old by now that the name of a free lock goes."""
+        """Age the log so that the name of a free lock is purged."""
         attempt = self.register._attempts.get(Claim("lock", NAME))
         if attempt is not None and not attempt.timeout_ms:
             self.register.raise_horizon(id_floor(id_time_ms(attempt.transaction) + 1))
@@ -73,7 +74,7 @@ class World:
 
 
 class Log(MemoryLog):
-    """Slow, and sometimes silent about what it has done."""
+    """Slow log that sometimes loses the response to an applied write."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world.register)
@@ -98,7 +99,7 @@ class Log(MemoryLog):
 
 
 class Process:
-    """In the place of a coordinator and its engine."""
+    """Stand-in for a coordinator and its engine."""
 
     blocking = None
     is_heartbeat_failing = False
@@ -125,7 +126,7 @@ class Process:
     def clock_ms(self) -> int:
         return self.world.start_ms + self.skew_ms + int(self.loop.time() * 1000)
 
-    def draw(self) -> TransactionId:
+    def generate_id(self) -> TransactionId:
         digits = f"{self.world.random.getrandbits(48):012x}"
         return TransactionId(id_floor(self.clock_ms)[:-12] + digits)
 
@@ -137,7 +138,7 @@ class Process:
 
     async def find_holder(self, member: MemberId) -> Heartbeat | None:
         await self.world.pause(0.01)
-        wrong = self.world.random.random() < 0.02  # somebody living is taken for dead
+        wrong = self.world.random.random() < 0.02  # a live member is considered dead
         return None if wrong else Heartbeat(self.clock_ms, 1)
 
     async def work(self) -> None:
@@ -163,8 +164,8 @@ class Process:
         await self.world.pause(4 * TTL_SECONDS if self.world.random.random() < 0.3 else 0.05)
 
     async def _commit(self, lock: AsyncLock) -> None:
-        """Something that compares no token; the decision does."""
-        transaction = rules.ticket_after(self.draw(), self.world.register.horizon)
+        """Commit to a resource that checks no token, so that only the decision checks it."""
+        transaction = rules.ticket_after(self.generate_id(), self.world.register.horizon)
         held = tuple(lock.held)
         proposal = Proposal(transaction, Decision(Verdict.COMMIT), locks=held)
         answer = await self.log.propose(proposal)
@@ -215,7 +216,7 @@ def _without_the_horizon(patch: pytest.MonkeyPatch) -> None:
 
 
 def _nothing(patch: pytest.MonkeyPatch) -> None:
-    """The rest of the world is as it should be."""
+    """Patch nothing."""
 
 
 BUGS: dict[str, tuple[type[LogState], bool, Callable[[pytest.MonkeyPatch], None]]] = {

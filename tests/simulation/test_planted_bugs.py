@@ -1,4 +1,4 @@
-"""Every planted bug is found, so every checker is known to see; and the finding can be replayed."""
+"""Every planted bug is found, which proves that the checkers work, and can be replayed."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ EXPECTED_MOST = 2_000
 
 @pytest.mark.parametrize("bug", BUGS, ids=[bug.name for bug in BUGS])
 def test_bug_is_found(bug: Bug, record_property: Callable[[str, object], None]) -> None:
-    found = find_bug(bug, EXPECTED_MOST)
-    assert found is not None, f"{bug.name} is not found in {EXPECTED_MOST} seeds: {bug.rule}"
-    seeds, invariant = found
+    result = find_bug(bug, EXPECTED_MOST)
+    assert result is not None, f"{bug.name} is not found in {EXPECTED_MOST} seeds: {bug.rule}"
+    seeds, invariant = result
     assert invariant in INVARIANTS
     record_property("seeds", seeds)
     record_property("invariant", invariant)

@@ -1,7 +1,7 @@
-"""2,500 simulated worlds, none of which breaks an invariant, and what they must have reached.
+"""2,500 simulated worlds break no invariant and reach the required scenarios.
 
-`SYNCPOINT_SEED` (a number, for instance of a CI run) chooses other worlds; without it they are the
-same in every run. A million: `make simulate SEEDS=1000000`.
+Set `SYNCPOINT_SEED` to a number, such as that of a CI run, to choose other worlds. Otherwise they
+are the same in every run. For a million worlds run `make simulate SEEDS=1000000`.
 """
 
 from __future__ import annotations
@@ -102,8 +102,9 @@ def test_a_block_whose_counting_is_interrupted_is_run_again() -> None:
 
 @pytest.mark.parametrize("seed", [656_954, 803_451])
 def test_a_world_that_was_bad_once_stays_good(seed: int) -> None:
-    """The one in which a delegation was forgotten before its branch had ended, the other that was
-    taken for quiet just before a message came twice."""
+    """In one world a delegation was purged before its branch completed. The other was considered
+    quiet just before a duplicate message arrived.
+    """
     World(Options(seed)).run()
 
 

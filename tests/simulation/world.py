@@ -1,7 +1,7 @@
-"""One world: real protocol code, simulated everything else, one seed, one thread, one queue.
+"""A simulated world: real protocol code in a simulated environment, with one seed and one queue.
 
-First a safety phase with faults, of random length; then everything heals, whoever was down comes
-back, and all that was begun must end. The same options give the same history, event by event.
+It starts with a safety phase of random length, with faults. Then everything heals and restarts, and
+every transaction must complete. The same options give the same history, event by event.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ SKEW_MOST = 4.0
 
 
 def read_status(world: World, truth: Truth, reading: ReadResult) -> Status:
-    """What `Coordinator.status` makes of a linearizable read."""
+    """Derive the status from a linearizable read, as `Coordinator.status` does."""
     if reading.record is None:
         return Status.FORGOTTEN if truth.id < reading.horizon else Status.UNDECIDED
     verdict = reading.record.answer or reading.record.decision.verdict
@@ -59,7 +59,7 @@ def read_status(world: World, truth: Truth, reading: ReadResult) -> Status:
 
 
 class Parts(NamedTuple):
-    """What a world is built of; a planted bug puts something else in one of the places."""
+    """The components of a world. A planted bug replaces one of them."""
 
     transaction: Any = TransactionStateMachine
     register: Any = LogState
@@ -84,7 +84,7 @@ REAL = Parts()
 
 
 class World:
-    """Everything that exists between one seed and its verdict."""
+    """The whole state of one simulation run."""
 
     def __init__(
         self, options: Options, parts: Parts = REAL, trace: list[str] | None = None
@@ -161,7 +161,7 @@ class World:
             call(*arguments)
         self.now = end
 
-    # What happened: counters for coverage, and lines for people when a failure is replayed.
+    # Observations: counters for coverage, and trace lines for replaying a failure.
 
     def count(self, what: str, by: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + by
@@ -192,16 +192,16 @@ class World:
             self.at(delay, self.poll, truth)
 
     def poll(self, truth: Truth) -> None:
-        """Somebody reads the status, linearizably."""
+        """Read the status linearizably."""
         log: LogServer = truth.log  # type: ignore[assignment]
         reading = log.register.read(truth.id)
         self.checker.status_read(truth, self.parts.status(self, truth, reading))
 
     def tell(self, truth: Truth, outcome: Outcome, heuristic: bool) -> None:
-        told = "heuristic" if heuristic else outcome.value
-        self.outcomes[told] = self.outcomes.get(told, 0) + 1
+        label = "heuristic" if heuristic else outcome.value
+        self.outcomes[label] = self.outcomes.get(label, 0) + 1
         if self.trace is not None:
-            self.note(f"the client of {truth.id} is told {told}")
+            self.note(f"the client of {truth.id} is told {label}")
         self.checker.told(truth, outcome, heuristic=heuristic)
 
     def quarantined(self, slot: Slot, refused_at: float) -> None:
@@ -213,13 +213,13 @@ class World:
         self.checker.quarantined(slot, refused_at, self._need(slot))
 
     def _need(self, slot: Slot) -> str:
-        """Why the world made a quarantine necessary; empty when nothing did.
+        """Return the reason why a quarantine was unavoidable, or an empty string.
 
-        No scan counts as clear, and no horizon passes, what is younger than the retention by the
-        smallest clock of the living. So it takes somebody who raised the horizon by hand, or a
-        transaction that is so old, by the fastest clock that there was, when its PREPARE comes.
-        Where its coordinator lived and said what it drove, its clock was counted from the moment
-        when it joined, and the transaction must have been so old then: by its clock alone.
+        Neither a low watermark nor the horizon passes an id that is younger than the retention by
+        the slowest live clock. So either the horizon was raised manually, or the transaction
+        exceeded that age, by the fastest clock ever, when its PREPARE arrived. If its coordinator
+        was alive and published its transactions, its clock counted from when it joined, and the
+        transaction must already have been that old by that clock alone.
         """
         if self.early_horizon_used:
             return "the horizon was raised early"
@@ -298,7 +298,7 @@ class World:
             self.boot(dead.place)
 
     def some_process(self, place: int) -> Process | None:
-        """A coordinator that answers a client now, looked for from a place on."""
+        """Find a coordinator that can serve a client now, starting at the given index."""
         for offset in range(len(self.processes)):
             process = self.processes[(place + offset) % len(self.processes)]
             if process.alive and process.ready and not process.paused:
@@ -307,27 +307,33 @@ class World:
 
     def key_process(self, first: int, place: int) -> Process | None:
         """A coordinator on the log of the key's first caller."""
-        found = [
-            each
-            for each in self.processes
-            if each.log is self.log_of(first) and each.alive and each.ready and not each.paused
+        candidates = [
+            candidate
+            for candidate in self.processes
+            if candidate.log is self.log_of(first)
+            and candidate.alive
+            and candidate.ready
+            and not candidate.paused
         ]
-        return found[place % len(found)] if found else None
+        return candidates[place % len(candidates)] if candidates else None
 
     def other_process(self, process: Process) -> Process | None:
-        found = [
-            each
-            for each in self.processes
-            if each.log is process.log and each.alive and each.ready and each is not process
+        candidates = [
+            candidate
+            for candidate in self.processes
+            if candidate.log is process.log
+            and candidate.alive
+            and candidate.ready
+            and candidate is not process
         ]
-        if not found:
+        if not candidates:
             return process if process.alive else None
-        return found[int(self.random() * len(found))]
+        return candidates[int(self.random() * len(candidates))]
 
     # The two phases.
 
     def run(self) -> None:
-        """The whole history. Raises `Violation` at the moment an invariant breaks."""
+        """Run the whole history. Raises `Violation` as soon as an invariant breaks."""
         options = self.options
         draw = Random(f"plans {options.seed}")
         for place in range(options.processes):
@@ -362,7 +368,7 @@ class World:
             times = [(draw.random(), draw.random(), draw.random()) for _ in range(most)]
             for number, (at, which, amount) in enumerate(times):
                 if options.on(kind) and number <= options.rates[kind] * most:
-                    # A backup is restored late, when much has been forgotten since it was taken.
+                    # A backup is restored late, when much has been purged since it was taken.
                     when = at**0.25 if kind == "resource-restored" else at
                     self.at(when * safety, fault, which, amount)
 
@@ -406,7 +412,7 @@ class World:
         self.fastest = max(self.fastest, *self.skew)
 
     def _early_horizon(self, which: float, amount: float) -> None:
-        """Somebody raises the horizon by hand, past what lives: agreement must not mind."""
+        """Raise the horizon manually past running transactions. Agreement must still hold."""
         log = self.logs[int(which * len(self.logs))]
         to = id_floor(self.epoch_ms + int((self.now + 1.0 - 3.0 * amount * amount) * 1000))
         self.early_horizon_used = True
@@ -418,7 +424,7 @@ class World:
         self.resources[int(which * len(self.resources))].person_rolls_back()
 
     def _heal(self) -> None:
-        """No more faults; who is down comes back, who sleeps wakes in its own time."""
+        """Stop all faults and restart what is down. Paused processes resume on schedule."""
         self.note("everything heals")
         self.healed = True
         self.crash_rate = self.crash_at_decision = self.pause_at_decision = 0.0

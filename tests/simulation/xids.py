@@ -27,14 +27,14 @@ class Xids:
         self.flushed = len(self.owners)
 
     def crash(self, later_commits: int) -> None:
-        """Recover, then let other applications commit so many transactions."""
+        """Recover, then let other applications commit the given number of transactions."""
         self.crashes += 1
         self.owners[self.flushed :] = [None] * later_commits
         self.flush()
 
 
 def greeting(crashes: int) -> PostgresServerInfo:
-    """Identify the server after so many backend crashes, which leave its postmaster running."""
+    """Identify the server after some backend crashes, which leave its postmaster running."""
     return PostgresServerInfo(
         False, 1, 1, "on", 100, "simulated", 1, 1, incarnation=1, stats_reset_us=1 + crashes
     )

@@ -1,4 +1,4 @@
-"""What many unit tests work on; a file with a `shop` of its own uses that."""
+"""Fixtures shared by many unit tests. A module may override `shop` with its own."""
 
 from __future__ import annotations
 

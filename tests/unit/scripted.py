@@ -1,4 +1,4 @@
-"""A participant that does what the test tells it, and a log whose answers can be held back."""
+"""Test doubles: a scripted participant, and a log whose responses can be delayed or lost."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ QUICK = Settings(
 
 
 class Scripted:
-    """Votes, ends and recovers as told; `calls` is what was asked, in order."""
+    """Participant with scripted votes and outcomes. `calls` lists its requests in order."""
 
     def __init__(self, name: str, vote: Vote = PREPARED) -> None:
         self.name = name
@@ -55,7 +55,7 @@ class Scripted:
         self.opened = False
 
     def hold(self, verb: str) -> asyncio.Event:
-        """Make the verb wait until the returned event is set."""
+        """Block the given method until the returned event is set."""
         self.gates[verb] = asyncio.Event()
         return self.gates[verb]
 
@@ -102,7 +102,7 @@ class OnePhaseScripted(Scripted):
 
 
 class SlowLog(MemoryLog):
-    """A memory log that can lose answers, hold them back, or not answer at all."""
+    """In-memory log that can lose responses, delay them or stop responding."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -122,7 +122,7 @@ class SlowLog(MemoryLog):
 
 
 class Bench:
-    """An engine without a facade, and scopes on it."""
+    """A bare engine without a `Coordinator`, with helpers that create transaction scopes."""
 
     def __init__(
         self, engine: TransactionEngine, log: Log, table: dict[MemberId, Heartbeat]
@@ -132,7 +132,7 @@ class Bench:
         self._table = table
 
     def other_member_beats(self, member: MemberId, beat: Heartbeat) -> None:
-        """Another coordinator of the cluster says that it lives."""
+        """Send a heartbeat for another member of the cluster."""
         self._table[member] = beat
 
     def other_member_dies(self, member: MemberId) -> None:
@@ -142,8 +142,8 @@ class Bench:
         return TransactionScope(lambda: self.engine, TransactionOptions(timeout=timeout))
 
     def transactional(self, function: F, **how: Any) -> F:
-        """The function, decorated for this engine."""
-        home: Any = self  # a coroutine function needs no home
+        """Decorate a function to run in a transaction of this engine."""
+        home: Any = self  # a coroutine function needs no runner
         return decorate(
             function, TransactionalOptions(timeout=5.0, **how), lambda: self.engine, home
         )

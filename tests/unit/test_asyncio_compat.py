@@ -26,7 +26,9 @@ def run(request):
 def test_running_loop_works_with_and_without_the_private_function(run, monkeypatch, is_missing):
     if is_missing:
         monkeypatch.delattr(asyncio, "_get_running_loop")
-    running_loop = runpy.run_path(asyncio_compat.__file__)["running_loop"]
+    running_loop = runpy.run_path(asyncio_compat.__file__, run_name=asyncio_compat.__name__)[
+        "running_loop"
+    ]
 
     async def check():
         assert running_loop() is asyncio.get_running_loop()

@@ -1,4 +1,4 @@
-"""The synchronous face: the same rules in threads, and the mistakes that only threads can make."""
+"""The synchronous API: transaction rules in threads, and mistakes specific to threads."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def test_a_block_that_is_left_in_another_context_commits(shop: Coordinator, stoc
         block.__enter__()
         stock.blocking.put("a", 1)
 
-    # As FastAPI does with a dependency that is a generator: each half in a thread's own context.
+    # FastAPI runs each half of a generator dependency in a separate thread context.
     contextvars.copy_context().run(begin)
     contextvars.copy_context().run(block.__exit__, None, None, None)
     assert stock.committed == {"a": 1}
@@ -169,7 +169,7 @@ def test_hooks_run_in_the_thread_of_the_body(shop: Coordinator) -> None:
     assert ran == [threading.get_ident(), "committed"]
 
 
-# The two faces.
+# Mixing the synchronous and asynchronous APIs.
 
 
 async def test_the_loop_of_an_open_coordinator_serves_its_threads(

@@ -1,4 +1,4 @@
-"""Asynchronous verbs in the wrong place say so when they are called: nobody may ever await them."""
+"""Misplaced asynchronous methods raise when called, because they may never be awaited."""
 
 from __future__ import annotations
 
@@ -34,10 +34,12 @@ def test_in_a_synchronous_transaction_they_abort_it(verb: Callable[[], Any]) -> 
 
     @coordinator.transactional
     def sell() -> None:
-        verb()  # a coroutine that nobody awaits would do nothing, and the rest would commit
+        verb()  # an unawaited coroutine would do nothing, and the rest would commit
 
     try:
-        with pytest.raises(TransactionError, match=r"is asynchronous.*use the verbs of `blocking`"):
+        with pytest.raises(
+            TransactionError, match=r"is asynchronous.*use the methods of `blocking`"
+        ):
             sell()
     finally:
         coordinator.blocking.close()

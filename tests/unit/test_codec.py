@@ -1,4 +1,4 @@
-"""Records survive the way to bytes and back; what cannot be read says so."""
+"""Decision records survive encoding and decoding, and unreadable bytes raise a clear error."""
 
 from __future__ import annotations
 
@@ -104,7 +104,7 @@ def verdict_and_log(data: bytes, *, log: LogId, transaction: TransactionId) -> o
 def test_a_record_under_another_id_is_refused() -> None:
     data = codec.encode(ABORT, b"", log=LOG, transaction=TRANSACTION)
     other = TransactionId(TRANSACTION[:-1] + "2")
-    with pytest.raises(ValueError, match=f"{other} is damaged: its checksum"):
+    with pytest.raises(ValueError, match=f"{other} is damaged: checksum mismatch"):
         codec.decode(data, log=LOG, transaction=other)
 
 
@@ -115,7 +115,7 @@ def test_a_record_is_small() -> None:
 
 
 def laid_out(*fields: object) -> bytes:
-    """A record with any fields, and the checksum of them."""
+    """Encode a record with arbitrary fields and a valid checksum."""
     data = (b"\x01" + msgspec.msgpack.encode([*fields, bytes(4)]))[:-4]
     return data + codec.checksum(data, TRANSACTION)
 

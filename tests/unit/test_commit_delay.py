@@ -1,4 +1,4 @@
-"""How long a log's write waits for others: by turns of the event loop, and never for long."""
+"""Group commit delay: measured in event loop iterations, and bounded in time."""
 
 from __future__ import annotations
 
@@ -25,7 +25,9 @@ async def test_who_is_alone_never_waits() -> None:
 
 
 async def test_the_more_came_last_time_the_longer_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 0.0)  # turns may be long here
+    monkeypatch.setattr(
+        asyncio.get_running_loop(), "time", lambda: 0.0
+    )  # loop iterations may be slow here
     delay, waited = CommitDelay(), []
     for delay.siblings in (0, 1, 2, 100, 1_000):
         waited.append(await turns_waited(delay))

@@ -1,4 +1,4 @@
-"""Programs from a channel of conda's, and what is said when they cannot be had."""
+"""Installing programs from a conda channel, and the errors when that fails."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def cache(tmp_path: Path) -> Path:
 
 @pytest.fixture(autouse=True)
 def channel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The only one there is, with two versions of a database."""
+    """The only configured channel, with two versions of a database package."""
     folder = tmp_path / "channel"
     for version in ("18.1", "18.2", "19.0"):
         add(folder, "db", version, "serve", f"#!/bin/sh\necho {version} in {PLACE}\n")
@@ -41,7 +41,7 @@ def test_the_newest_of_a_release_is_installed_once(
     cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = conda.ensure_installed("db", "18", cache)
-    # It knows by name the folder where it stands, and not the one where it was unpacked.
+    # The program refers to its final directory, not the one where it was unpacked.
     assert (folder / "bin" / "serve").read_text() == f"#!/bin/sh\necho 18.2 in {folder}\n"
     assert "downloading db 18 from " in capsys.readouterr().err
     assert conda.ensure_installed("db", "18", cache) == folder
@@ -54,15 +54,15 @@ async def test_an_event_loop_of_the_caller_is_no_hindrance(cache: Path) -> None:
 
 
 def test_what_the_channel_does_not_have_is_named(cache: Path) -> None:
-    with pytest.raises(ConfigurationError, match=r"gives no db 20: ") as told:
+    with pytest.raises(ConfigurationError, match=r"could not install db 20 from .*: ") as raised:
         conda.ensure_installed("db", "20", cache)
-    assert "\n" not in str(told.value)
+    assert "\n" not in str(raised.value)
     assert left_in(cache) == []
 
 
 def test_a_package_that_came_broken_leaves_nothing(channel: Path, cache: Path) -> None:
     (channel / "noarch" / "db-19.0-0.tar.bz2").write_bytes(b"half of it")
-    with pytest.raises(ConfigurationError, match=r"gives no db 19: "):
+    with pytest.raises(ConfigurationError, match=r"could not install db 19 from .*: "):
         conda.ensure_installed("db", "19", cache)
     assert left_in(cache) == []
 

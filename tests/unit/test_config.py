@@ -1,4 +1,4 @@
-"""`syncpoint.toml`: every key that is mistyped is answered with the right one."""
+"""Validation of `syncpoint.toml`, including suggestions for mistyped keys."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.coordinator import config
-from syncpoint.coordinator.config import KEYS, ServerConfig, Settings
+from syncpoint.coordinator.config import FORMER_SETTING_NAMES, KEYS, ServerConfig, Settings
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 
@@ -20,7 +20,7 @@ KINDS = {
 
 
 def mistyped(word: str) -> str:
-    """Without a letter in its middle."""
+    """Drop a letter from the middle of the word."""
     middle = len(word) // 2
     return word[:middle] + word[middle + 1 :]
 
@@ -127,7 +127,10 @@ ACCOUNTS = '[participants.accounts]\nkind = "postgresql"\nurl = "postgresql://ap
         ("", 'cluster is missing: write the name of your group of services, such as cluster = "sh'),
         ('cluster = "shop"', 'log is missing: write where the decision log is, such as log = "sql'),
         ('cluster = " "\nlog = "memory:"', "cluster is ' ': write the name of your group"),
-        (ACCOUNTS + TOP, "cluster stands below [participants.accounts] and belongs to that table"),
+        (
+            ACCOUNTS + TOP,
+            "cluster appears below [participants.accounts] and so belongs to that table",
+        ),
         (TOP + '[settings]\ncluster = "x"', "'settings.cluster': write it above the first [table]"),
         ("cluster = shop", 'A line is written like cluster = "shop", with text in straight quotes'),
         ("CLUSTER = 'shop'", "unknown key 'CLUSTER': did you mean 'cluster'?"),
@@ -161,7 +164,7 @@ def test_what_is_missing_misplaced_or_of_the_wrong_kind(
 
 
 def test_files_as_other_editors_save_them(tmp_path: Path) -> None:
-    """With a mark before the text, and with the line ends of other systems."""
+    """Accept a byte order mark and the line endings of other platforms."""
     secret = tmp_path / "url"
     secret.write_bytes(b"\xef\xbb\xbfpostgresql://app@db1/accounts\r\n")
     file = tmp_path / "syncpoint.toml"
@@ -176,20 +179,22 @@ def test_files_as_other_editors_save_them(tmp_path: Path) -> None:
 @pytest.mark.parametrize("value", [float("inf"), 1e12, float("nan"), 0])
 def test_a_time_that_nobody_can_wait_for_is_refused(value: float) -> None:
     fix = "give at most 946080000 seconds" if value > 1 else "give seconds above 0"
+    standard_names = {former: name for name, former in FORMER_SETTING_NAMES.items()}
     for field in Settings.__struct_fields__:
         if field in ("unenlisted_work", "detect_missing_await", "detect_saga_io"):
             continue
-        expected = "whole number" if field in ("active_most", "saga_threads") else fix
+        name = standard_names.get(field, field)
+        expected = "whole number" if name in ("max_concurrency", "saga_threads") else fix
         with pytest.raises(ConfigurationError) as raised:
             Settings(**{field: value}).validate()
-        assert f"setting {field} is {value}: give" in str(raised.value)
+        assert f"setting {name} is {value}: give" in str(raised.value)
         assert expected in str(raised.value)
 
 
 def test_a_log_in_a_file_is_beside_the_configuration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whoever types a command elsewhere must not be told that an empty log has nothing in doubt."""
+    """A command run from another directory must not find an empty log with nothing in doubt."""
     file = tmp_path / "syncpoint.toml"
     for log, located in (
         ("sqlite:///log.db", f"sqlite:///{tmp_path}/log.db"),

@@ -1,4 +1,4 @@
-"""`@coordinator.transactional`: kinds of functions, repeated attempts, mistakes named at once."""
+"""`@coordinator.transactional`: supported callables, retries and early errors for misuse."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class SerializationFailure(Exception):
 
 
 class Wrapped(Exception):
-    """As SQLAlchemy's DBAPIError: the driver's error is in `orig`."""
+    """Mimics SQLAlchemy's DBAPIError, which has the driver's error in `orig`."""
 
     def __init__(self, orig: Exception) -> None:
         super().__init__("wrapped")
@@ -137,7 +137,7 @@ async def test_attempts_are_one_unless_asked_for_and_ignored_when_joining(
     assert len(calls) == 2
 
 
-# What can be decorated.
+# Supported callables.
 
 
 class Service:
@@ -206,7 +206,7 @@ async def test_what_has_no_body_of_its_own_is_refused(
 
 
 def plain(function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
-    """A decorator that hides what it decorates, as many do."""
+    """Hide the type of the wrapped function, as many decorators do."""
 
     def wrapper(*args: Any) -> Any:
         return function(*args)
@@ -235,7 +235,7 @@ def test_a_function_that_returns_a_generator_aborts(make: Callable[[], object]) 
 
 async def test_an_ordinary_function_on_the_loop_is_refused_at_once(shop: Coordinator) -> None:
     ran = []
-    with pytest.raises(ConfigurationError, match=r"ordinary function.*async def"):
+    with pytest.raises(ConfigurationError, match=r"not a coroutine function.*async def"):
         shop.transactional(lambda: ran.append(1))()
     assert not ran
 
@@ -248,7 +248,7 @@ async def test_an_ordinary_function_on_the_loop_is_refused_at_once(shop: Coordin
         ({"timeout": 0}, "timeout is 0"),
         ({"timeout": "10"}, "timeout is '10'"),
         ({"timeout": timedelta(seconds=10)}, "timeout is datetime"),
-        ({"timeout": 1e9}, "timeout_max"),
+        ({"timeout": 1e9}, "max_timeout"),
         ({"idempotency_key": "order"}, "idempotency_key is 'order'"),
         ({"record_result": True}, "give a key"),
         ({"idempotency_key": str, "propagation": "supports"}, "'supports' never begins"),

@@ -1,4 +1,4 @@
-"""Decorators of frameworks above and below ours: either order works, or the right one is named."""
+"""Framework decorators and ours: either order works, or the error gives the right one."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def shop(stock: Memory) -> Coordinator:
 
 
 class Task:
-    """As libraries make it of a function."""
+    """Task object such as task queue libraries create from a function."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self.fn = function
@@ -41,7 +41,7 @@ class Task:
         return self.fn(*values)
 
     def send(self, *values: Any) -> None:
-        """To a worker, which calls it."""
+        """Send the task to a worker, which calls the function."""
         self(*values)
 
 
@@ -141,7 +141,7 @@ async def test_who_opens_for_every_call_hears_what_to_do(shop: Coordinator) -> N
             await handle()
         with ThreadPoolExecutor(1) as threads:
             error = threads.submit(asyncio.run, handle()).exception()
-    assert "write ordinary functions (`def`), which work in any thread" in str(error)
+    assert "write synchronous functions (`def`), which work in any thread" in str(error)
 
 
 async def test_of_threads_that_open_it_at_once_one_gets_it(

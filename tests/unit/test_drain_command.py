@@ -1,4 +1,4 @@
-"""`syncpoint drain` beside a participant that lists its branches and ends none."""
+"""`syncpoint drain` with a participant that lists its branches but never completes them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.unit.scripted import QUICK, Scripted
 
 
 class Hanging(Scripted):
-    """Holds a branch that a dead member left, whose rollback never gets an answer."""
+    """Holds a dead member's branch, whose rollback never returns."""
 
     async def open(self, binding: ParticipantBinding) -> str:
         transaction = TransactionId(id_floor(now_ms()))
@@ -35,5 +35,5 @@ def test_its_time_bounds_a_round_too(capsys: pytest.CaptureFixture[str]) -> None
     began = time.monotonic()
     assert run(coordinator, timeout=0, as_json=True) == EXIT_PENDING
     assert time.monotonic() - began < settings.timeout_max / 2, "it was not waited for"
-    told: dict[str, Any] = json.loads(capsys.readouterr().out)
-    assert [each["phase"] for each in told["left"]] == ["rolling back"]
+    report: dict[str, Any] = json.loads(capsys.readouterr().out)
+    assert [entry["phase"] for entry in report["left"]] == ["rolling back"]

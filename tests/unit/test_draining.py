@@ -1,4 +1,4 @@
-"""Draining: who obeys which order, what may still begin, and the pages for it."""
+"""Draining: which order a member applies, what may still start, and the dashboard pages."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ def test_of_two_orders_given_at_once_one_is_obeyed_and_both_are_answered() -> No
     other = DrainOrder(1, False, "bob", "it is needed", 0)
     duty, ann, bob = DrainState(HERE), DrainState(THERE), DrainState(ELSEWHERE)
     ann.issued_orders[HERE], bob.issued_orders[HERE] = DRAIN, other
-    told = {
+    responses = {
         THERE: Heartbeat(0, 1, orders=ann.issued_orders),
         ELSEWHERE: Heartbeat(0, 1, orders=bob.issued_orders),
     }
-    assert duty.update(told)
+    assert duty.update(responses)
     assert duty.current_order in (DRAIN, other)
-    assert not duty.update(told), "it has obeyed already"
-    for each in (ann, bob):
-        assert not each.update({HERE: Heartbeat(0, 1)}) and each.issued_orders, (
+    assert not duty.update(responses), "it has obeyed already"
+    for order in (ann, bob):
+        assert not order.update({HERE: Heartbeat(0, 1)}) and order.issued_orders, (
             "it has not answered yet"
         )
         assert (
-            not each.update({HERE: Heartbeat(0, 2, obeys=duty.current_order)})
-            and not each.issued_orders
+            not order.update({HERE: Heartbeat(0, 2, obeys=duty.current_order)})
+            and not order.issued_orders
         )
 
 
@@ -85,8 +85,8 @@ async def test_a_member_is_drained_from_its_page_and_taken_back(
     member = place.coordinator.engine().member
     browser = await place.house.browser(Role.OPERATOR)
     assert f'href="/members/{member}"' in (await browser.get("/members")).text
-    for action, told, drained in (
-        ("drain", "begins nothing more", True),
+    for action, message, drained in (
+        ("drain", "is draining, with", True),
         ("resume", "begins transactions again", False),
     ):
         page = (await browser.get(f"/members/{member}")).text
@@ -97,7 +97,7 @@ async def test_a_member_is_drained_from_its_page_and_taken_back(
         assert "Nothing has been changed yet" in preview.text
         assert place.coordinator.is_drained is not drained
         sure = form | {"reason": "a new release", "dry_run": "false"}
-        assert told in (await browser.post(path, data=sure)).text
+        assert message in (await browser.post(path, data=sure)).text
         assert place.coordinator.is_drained is drained
     (_, line) = (await place.get("/audit", limit=2)).json()["entries"]
     assert (line["action"], line["target"]) == ("resume-member", member)
@@ -106,11 +106,11 @@ async def test_a_member_is_drained_from_its_page_and_taken_back(
 async def test_a_daemon_and_a_stranger_are_not_drained(place: Place) -> None:
     engine = place.coordinator.engine()
     body = {"reason": "a new release", "version": "0", "dry_run": False}
-    answer = await place.post(f"/members/{ELSEWHERE}/drain", body)
-    assert answer.status_code == 404
+    response = await place.post(f"/members/{ELSEWHERE}/drain", body)
+    assert response.status_code == 404
     assert (await place.post(f"/members/{engine.member}/resume", body)).status_code == 409
     engine.is_daemon = True
     await engine.members.send_heartbeat(engine._build_heartbeat())
-    answer = await place.post(f"/members/{engine.member}/drain", body)
-    assert answer.status_code == 409 and "stop its process" in answer.json()["next_step"]
+    response = await place.post(f"/members/{engine.member}/drain", body)
+    assert response.status_code == 409 and "stop its process" in response.json()["next_step"]
     assert (await place.get(f"/members/{engine.member}")).json()["options"] == []

@@ -1,4 +1,4 @@
-"""Exceptions as other processes get them: pickled by a pool, or copied."""
+"""Exceptions survive pickling, as in a process pool, and copying."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who counts as alive, from what the keys of members look like from look to look."""
+"""Failure detection from the revisions of member keys across successive polls."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.virtual import virtual
 
 
 def keys(**revisions: int) -> list[KeyValue]:
-    """Each member's key, at the revision of its last change."""
+    """Build each member's key at the revision of its last change."""
     return [KeyValue(name.encode(), b"", 1, revision, 1) for name, revision in revisions.items()]
 
 
@@ -48,7 +48,7 @@ def test_who_was_only_paused_is_back_with_its_next_pulse() -> None:
 
 
 def test_nobody_dies_while_nobody_can_write() -> None:
-    """A full etcd, and one without a leader, let no time pass."""
+    """Time does not count while etcd is full or has no leader."""
     lookout = FailureDetector()
     for _ in range(100):
         lookout.observe(keys(a=1, b=1), 0.0)
@@ -98,7 +98,7 @@ def test_it_is_sure_of_whom_it_saw_writing() -> None:
 
 
 class BusyStore(MemoryStore):
-    """As under the first requests of many processes: it answers those that have patience."""
+    """Store under startup load from many processes: only requests with long timeouts succeed."""
 
     async def perform(
         self, step: KVTransaction, *, adds: bool = False, seconds: float | None = None
@@ -121,7 +121,7 @@ async def test_a_process_joins_while_many_others_do() -> None:
 
 @virtual
 async def test_a_beat_is_a_pulse_too() -> None:
-    """Else idle processes write, and read of each other, half as often again."""
+    """Otherwise idle processes would write and read 50% more often."""
     shelf = Shelf()
     members = KVMembership("log", lambda: MemoryStore(shelf))
     await members.join(MemberId("a" * 16), Heartbeat(clock_ms=1, count=1))

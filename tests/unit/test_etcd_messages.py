@@ -1,4 +1,4 @@
-"""What is sent to etcd and read from it is what the general library makes of it."""
+"""The hand-written etcd codec agrees with the protobuf library."""
 
 from __future__ import annotations
 
@@ -113,15 +113,15 @@ def test_the_answer_to_a_get_is_read_as_it_was_meant(reply: GetResult) -> None:
 
 def test_the_status_of_a_member_is_read() -> None:
     header = message("ResponseHeader")(cluster_id=1, member_id=2, raft_term=3, revision=100)
-    said = {"header": header, "version": "3.7.3", "dbSize": 20480, "leader": 2, "raftTerm": 3}
-    said["raftAppliedIndex"] = 90
+    fields = {"header": header, "version": "3.7.3", "dbSize": 20480, "leader": 2, "raftTerm": 3}
+    fields["raftAppliedIndex"] = 90
     alarms = ["etcdserver: no leader", "memberID:2 alarm:NOSPACE "]
-    full = message("StatusResponse")(**said, errors=alarms, dbSizeQuota=1 << 31)
+    full = message("StatusResponse")(**fields, errors=alarms, dbSizeQuota=1 << 31)
     expected = EtcdMemberStatus(
         "a:1", "3.7.3", 1, 2, 2, 3, 20480, 1 << 31, tuple(alarms), surplus=-10
     )
     assert messages.decode_status("a:1", full.SerializeToString()) == expected
-    older = message("StatusResponse")(**said).SerializeToString()
+    older = message("StatusResponse")(**fields).SerializeToString()
     assert messages.decode_status("a:1", older).quota is None
 
 

@@ -1,4 +1,4 @@
-"""The URL of an etcd: what it says, and what a wrong one is told."""
+"""Parsing of etcd URLs, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -41,19 +41,19 @@ def test_user_password_and_prefix_may_be_any_text(user: str, password: str, pref
 def test_nobody_is_shown_a_password() -> None:
     place = EtcdURL.parse("etcds://app:secret@a,b/shop")
     assert str(place) == "etcds://a:2379,b:2379/shop"
-    assert repr(place) == "<EtcdPlace etcds://a:2379,b:2379/shop>"
+    assert repr(place) == "<EtcdURL etcds://a:2379,b:2379/shop>"
 
 
 @pytest.mark.parametrize(
     ("url", "said"),
     [
-        ("http://a/shop", "begins with etcd://"),
-        ("a:2379/shop", "begins with etcd://"),
+        ("http://a/shop", "must begin with etcd://"),
+        ("a:2379/shop", "must begin with etcd://"),
         ("etcd://a", "no prefix"),
         ("etcd://a//", "no prefix"),
-        ("etcd:///shop", "'' in the URL of etcd is no endpoint"),
-        ("etcd://a,,b/shop", "'' in the URL of etcd is no endpoint"),
-        ("etcd://a:port/shop", "'a:port' in the URL of etcd is no endpoint"),
+        ("etcd:///shop", "'' in the etcd URL is not a valid endpoint"),
+        ("etcd://a,,b/shop", "'' in the etcd URL is not a valid endpoint"),
+        ("etcd://a:port/shop", "'a:port' in the etcd URL is not a valid endpoint"),
         ("etcd://a:0/shop", "'a:0'"),
         ("etcd://a:65536/shop", "'a:65536'"),
         ("etcd://::1/shop", "'::1'"),
@@ -78,9 +78,9 @@ def test_a_wrong_url_is_told_which_part_and_the_fix(url: str, said: str) -> None
 
 @given(texts, texts)
 def test_no_error_has_any_part_of_a_password(password: str, rest: str) -> None:
-    said = ""
+    message = ""
     try:
         EtcdURL.parse(f"etcd://app:<{password}>@a/{rest}")
     except ConfigurationError as error:
-        said = f"{error} {error.__cause__ or ''}"
-    assert "<" not in said
+        message = f"{error} {error.__cause__ or ''}"
+    assert "<" not in message

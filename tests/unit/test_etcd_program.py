@@ -1,4 +1,4 @@
-"""Where the program etcd comes from, and what is said when it cannot be had."""
+"""Locating or building the etcd binary, and the errors when that fails."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ esac
 
 @pytest.fixture
 def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The only folder of the PATH beside the one with the shell's tools, and an empty cache."""
+    """The only PATH directory besides that of the shell tools. The cache is empty."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     for variable in ("SYNCPOINT_ETCD", "SYNCPOINT_ETCD_3_4"):
         monkeypatch.delenv(variable, raising=False)
@@ -62,9 +62,9 @@ def test_modules_that_cannot_be_had_for_a_moment_are_asked_for_again(programs: P
 def test_without_any_way_all_are_named(programs: Path) -> None:
     with pytest.raises(ConfigurationError) as caught:
         find_etcd()
-    said = str(caught.value)
-    assert "there is no program `go`" in said and "no Debian" in said
-    assert "install Go" in said and "SYNCPOINT_ETCD" in said
+    message = str(caught.value)
+    assert "there is no program `go`" in message and "dpkg-deb are not available" in message
+    assert "install Go" in message and "SYNCPOINT_ETCD" in message
     write(programs / "go", "#!/bin/sh\necho needs a newer Go >&2; exit 1")
     with pytest.raises(ConfigurationError, match="needs a newer Go"):
         find_etcd()

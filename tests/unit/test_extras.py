@@ -1,4 +1,4 @@
-"""Every hint to install something names a command that works where it is read."""
+"""Installation hints give a command that works for this installation."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ ROOT = Path(__file__).parents[2]
 
 
 def installed_from(monkeypatch: pytest.MonkeyPatch, source: object) -> None:
-    told = None if source is None else json.dumps(source)
-    found = SimpleNamespace(read_text=lambda name: told)
-    monkeypatch.setattr(extras, "distribution", lambda name: found)
+    direct_url = None if source is None else json.dumps(source)
+    distribution = SimpleNamespace(read_text=lambda name: direct_url)
+    monkeypatch.setattr(extras, "distribution", lambda name: distribution)
 
 
 def test_the_command_names_where_this_installation_came_from(
@@ -56,7 +56,10 @@ def test_a_module_without_its_packages_names_them(monkeypatch: pytest.MonkeyPatc
 
 def test_the_documentation_says_the_same() -> None:
     folders = (ROOT / name for name in ("docs", "docker", "examples"))
-    pages = [ROOT / "README.md", *(path for each in folders for path in each.rglob("*.*"))]
+    pages = [
+        ROOT / "README.md",
+        *(path for directory in folders for path in directory.rglob("*.*")),
+    ]
     texts = [page.read_text("utf-8") for page in pages if page.suffix not in (".png", ".pyc")]
     hints = re.findall(r"pip install (?:-\S+ )*'([^'\[]*)\[", "\n".join(texts))
     assert len(hints) > 5 and {*hints} == {INDEX_NAME or "."}

@@ -1,7 +1,7 @@
-"""Both faces have the same verbs with the same parameters: the public names are compared.
+"""The synchronous and asynchronous APIs have the same public methods and parameters.
 
-A pair is one line. What differs on purpose stands in `EXCEPTIONS`, each with its reason; one that
-is not needed any more is a failure.
+Intended differences are listed in `EXCEPTIONS` with their reasons. An obsolete entry fails the
+test.
 """
 
 from __future__ import annotations
@@ -43,35 +43,35 @@ PORT = ("open", "close", "prepare", "commit", "rollback", "commit_one_phase", "r
 PROMPT = ("prepare_at_once", "commit_at_once")
 CARRIER = ("identity", "may_carry", "stay_at_once", "prepare_or_stay", "commit_carrying")
 EXCEPTIONS: dict[tuple[type, str], str] = {
-    (Coordinator, "from_config"): "makes a coordinator, which then has both faces",
-    (Coordinator, "options"): "internal: checks the arguments of both faces",
-    (Coordinator, "lock_times"): "internal: checks the arguments of both faces",
-    (Coordinator, "refuse_lock"): "internal: checks what both faces ask",
-    (Coordinator, "is_closed"): "the same coordinator, whichever face is used",
-    (Coordinator, "is_drained"): "the same process, whichever face is used",
-    (Coordinator, "loop"): "there is one loop, whichever face is used",
-    (Coordinator, "unreachable"): "the same objects, whichever face is used",
-    (Coordinator, "latest_round"): "the same sweep, whichever face is used",
-    (Coordinator, "participants"): "the same objects, whichever face is used",
+    (Coordinator, "from_config"): "creates a coordinator, which then has both APIs",
+    (Coordinator, "options"): "internal: checks the arguments of both APIs",
+    (Coordinator, "lock_times"): "internal: checks the arguments of both APIs",
+    (Coordinator, "refuse_lock"): "internal: validates requests of both APIs",
+    (Coordinator, "is_closed"): "the same coordinator, whichever API is used",
+    (Coordinator, "is_drained"): "the same process, whichever API is used",
+    (Coordinator, "loop"): "there is one loop, whichever API is used",
+    (Coordinator, "unreachable"): "the same objects, whichever API is used",
+    (Coordinator, "latest_round"): "the same sweep, whichever API is used",
+    (Coordinator, "participants"): "the same objects, whichever API is used",
     (Coordinator, "open.sweep"): "for a recovery run, which is asynchronous",
     (Coordinator, "open.tolerate_unreachable"): "for commands, which are asynchronous",
-    (BlockingCoordinator, "run"): "internal: the port of a synchronous scope",
+    (BlockingCoordinator, "run"): "internal: the interface of a synchronous scope",
     (BlockingCoordinator, "how_to_close"): "internal: for messages",
-    (PostgreSQL, "is_apart_from"): "internal: the port of a coordinator",
-    (PostgreSQL, "meet"): "internal: the port of a coordinator",
-    (Memory, "committed"): "a plain value, whoever asks",
-    (Memory, "name"): "a plain value, whoever asks",
-    (PostgreSQL, "name"): "a plain value, whoever asks",
-    (PostgreSQL, "pool_size"): "a plain value, whoever asks",
-    (PostgreSQL, "at_once"): "a plain value, whoever asks",
-    (PostgreSQL, "idle_timeout"): "a plain value, whoever asks",
-    (PostgreSQL, "prepared_slots"): "a plain value, whoever asks",
+    (PostgreSQL, "is_apart_from"): "internal: the interface of a coordinator",
+    (PostgreSQL, "meet"): "internal: the interface of a coordinator",
+    (Memory, "committed"): "a plain value in both APIs",
+    (Memory, "name"): "a plain value in both APIs",
+    (PostgreSQL, "name"): "a plain value in both APIs",
+    (PostgreSQL, "pool_size"): "a plain value in both APIs",
+    (PostgreSQL, "at_once"): "a plain value in both APIs",
+    (PostgreSQL, "idle_timeout"): "a plain value in both APIs",
+    (PostgreSQL, "prepared_slots"): "a plain value in both APIs",
     (PostgreSQL, "check"): "for the command line, which is asynchronous",
     (PostgreSQL, "waiting"): "for the command line, which is asynchronous",
-    (PostgreSQL, "waits_of"): "the port, which a deadline asks on the event loop",
+    (PostgreSQL, "waits_of"): "participant interface, which a deadline asks on the event loop",
     (PostgreSQL, "role_sql"): "needs no loop and no transaction",
-    (PostgreSQL, "recall"): "the port, which the sweep calls on its loop",
-    (PostgreSQL, "has_lost"): "the port, which the sweep calls on its loop",
+    (PostgreSQL, "recall"): "participant interface, which the sweep calls on its loop",
+    (PostgreSQL, "has_lost"): "participant interface, which the sweep calls on its loop",
     **{
         (PostgreSQL, name): "participant interface, called by recovery on its event loop"
         for name in ("find_lost", "timeline", "read_clock")
@@ -81,25 +81,25 @@ EXCEPTIONS: dict[tuple[type, str], str] = {
     (
         ManagedAsyncConnection,
         "wait.interval",
-    ): "of psycopg, whose two faces have different defaults",
+    ): "from psycopg, whose two APIs have different defaults",
     **{
-        (each, name): "the port, which the engine calls on its event loop"
+        (each, name): "participant interface, which the engine calls on its event loop"
         for each in (Memory, PostgreSQL)
         for name in PORT
     },
     **{
-        (PostgreSQL, name): "the port, which the engine calls on its loop"
+        (PostgreSQL, name): "participant interface, which the engine calls on its loop"
         for name in (*PROMPT, *CARRIER)
     },
 }
 
 
-def verbs(face: type) -> dict[str, object]:
-    """The public names that a face defines, also those by which `with` works."""
+def verbs(api: type) -> dict[str, object]:
+    """Return the public names that a class defines, including the context manager methods."""
     found: dict[str, object] = {}
-    for each in reversed(face.__mro__):
-        if each.__module__.startswith("syncpoint."):
-            found |= {name: value for name, value in vars(each).items() if is_public(name)}
+    for base in reversed(api.__mro__):
+        if base.__module__.startswith("syncpoint."):
+            found |= {name: value for name, value in vars(base).items() if is_public(name)}
     return {name.replace("__a", "__"): value for name, value in found.items()}
 
 
@@ -108,37 +108,43 @@ def is_public(name: str) -> bool:
 
 
 def parameters(verb: object) -> dict[str, tuple[object, object]] | None:
-    """Each parameter's kind and default, as users see them; None for what is no function."""
+    """Return each parameter's kind and default, or None if the member is not a function."""
     if not callable(verb):
         return None
-    seen = get_overloads(verb) or [verb]
-    found = [each for shape in seen for each in inspect.signature(shape).parameters.values()]
-    return {each.name: (each.kind, each.default) for each in found}
+    signatures = get_overloads(verb) or [verb]
+    all_parameters = [
+        parameter
+        for shape in signatures
+        for parameter in inspect.signature(shape).parameters.values()
+    ]
+    return {parameter.name: (parameter.kind, parameter.default) for parameter in all_parameters}
 
 
 def differences(first: type, second: type) -> set[tuple[type, str]]:
-    """The verbs, and `verb.parameter`s, that only one of the faces has, or has otherwise."""
+    """Return the methods and `method.parameter` names that differ between the two APIs."""
     ours, theirs = verbs(first), verbs(second)
-    found = {(first, name) for name in ours.keys() - theirs.keys()}
-    found |= {(second, name) for name in theirs.keys() - ours.keys()}
+    mismatches = {(first, name) for name in ours.keys() - theirs.keys()}
+    mismatches |= {(second, name) for name in theirs.keys() - ours.keys()}
     for name in ours.keys() & theirs.keys():
         mine, its = parameters(ours[name]), parameters(theirs[name])
         if mine is None or its is None:
-            found |= {(first, name)} if mine != its else set()
+            mismatches |= {(first, name)} if mine != its else set()
             continue
-        only_mine = {each for each in mine if its.get(each) != mine[each]}
-        only_its = {each for each in its if mine.get(each) != its[each]} - only_mine
-        found |= {(first, f"{name}.{each}") for each in only_mine}
-        found |= {(second, f"{name}.{each}") for each in only_its}
-    return found
+        only_mine = {parameter for parameter in mine if its.get(parameter) != mine[parameter]}
+        only_its = {
+            parameter for parameter in its if mine.get(parameter) != its[parameter]
+        } - only_mine
+        mismatches |= {(first, f"{name}.{parameter}") for parameter in only_mine}
+        mismatches |= {(second, f"{name}.{parameter}") for parameter in only_its}
+    return mismatches
 
 
 @pytest.mark.parametrize("pair", PAIRS, ids=lambda pair: pair[0].__name__)
 def test_both_faces_have_the_same_verbs(pair: tuple[type, type]) -> None:
-    found = differences(*pair)
-    assert found - EXCEPTIONS.keys() == set()
-    allowed = {(face, name) for face, name in EXCEPTIONS if face in pair}
-    assert allowed - found == set(), "no longer needs its exception"
+    mismatches = differences(*pair)
+    assert mismatches - EXCEPTIONS.keys() == set()
+    allowed = {(api, name) for api, name in EXCEPTIONS if api in pair}
+    assert allowed - mismatches == set(), "no longer needs its exception"
 
 
 @pytest.mark.parametrize("pair", FUNCTIONS, ids=lambda pair: pair[0].__name__)

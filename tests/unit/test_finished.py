@@ -1,4 +1,4 @@
-"""Finished records, read backwards from a log that is read forwards only."""
+"""Iterating finished records newest first over a log that only scans forwards."""
 
 from __future__ import annotations
 
@@ -21,13 +21,15 @@ async def test_every_record_comes_once_wherever_they_are_dense(
     monkeypatch.setattr(history, "PAGE_SIZE", page)
     log = MemoryLog()
     await log.open()
-    assert [each async for each in iter_finished_records(log, None)] == []
-    began_ms = now_ms() + 10_000  # a log that is new refuses what is older
+    assert [record async for record in iter_finished_records(log, None)] == []
+    began_ms = now_ms() + 10_000  # a new log rejects older ids
     gaps = [1] * 50 + [7_000, 20, DAY_MS, 3, 2, 2, 90_000] + [40] * 30
     ids: list[TransactionId] = []
     for number, gap in enumerate(gaps, 1):
         began_ms += gap
         ids.append(TransactionId(f"{id_floor(began_ms)[:-12]}{number:012x}"))
         await log.propose(Proposal(ids[-1], ABORT))
-    assert [each.transaction async for each in iter_finished_records(log, None)] == ids[::-1]
-    assert [each.transaction async for each in iter_finished_records(log, ids[60])] == ids[59::-1]
+    assert [record.transaction async for record in iter_finished_records(log, None)] == ids[::-1]
+    assert [record.transaction async for record in iter_finished_records(log, ids[60])] == ids[
+        59::-1
+    ]

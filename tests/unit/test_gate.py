@@ -1,4 +1,4 @@
-"""The gate, in virtual time: order, deadlines, cancellation, lent places, a random walk."""
+"""The concurrency limiter in virtual time: order, deadlines, cancellation and idle slots."""
 
 from __future__ import annotations
 
@@ -22,24 +22,24 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
-def names(gate: ConcurrencyLimiter) -> list[str]:
-    return [name for name, _ in gate.holders()]
+def names(limiter: ConcurrencyLimiter) -> list[str]:
+    return [name for name, _ in limiter.holders()]
 
 
-def taken(gate: ConcurrencyLimiter, name: str) -> ConcurrencySlot:
-    token = gate.try_acquire(name)
+def taken(limiter: ConcurrencyLimiter, name: str) -> ConcurrencySlot:
+    token = limiter.try_acquire(name)
     assert token is not None
     return token
 
 
 def queued(
-    gate: ConcurrencyLimiter, name: str, until: float = FOR_EVER
+    limiter: ConcurrencyLimiter, name: str, until: float = FOR_EVER
 ) -> asyncio.Task[ConcurrencySlot]:
-    return asyncio.get_running_loop().create_task(gate.acquire(name, until))
+    return asyncio.get_running_loop().create_task(limiter.acquire(name, until))
 
 
 async def settle() -> None:
-    """Let every task that can run do so, without time passing."""
+    """Run all ready tasks without advancing time."""
     for _ in range(5):
         await asyncio.sleep(0)
 
@@ -53,202 +53,204 @@ async def work(token: ConcurrencySlot, statements: int, seconds: float) -> None:
 
 @virtual
 async def test_who_finds_room_is_not_suspended() -> None:
-    gate = ConcurrencyLimiter(1, max_slots=4)
+    limiter = ConcurrencyLimiter(1, max_slots=4)
     with pytest.raises(StopIteration) as returned:
-        gate.acquire("a", FOR_EVER).send(None)
-    assert isinstance(returned.value.value, ConcurrencySlot) and names(gate) == ["a"]
-    assert gate.try_acquire("b") is None
+        limiter.acquire("a", FOR_EVER).send(None)
+    assert isinstance(returned.value.value, ConcurrencySlot) and names(limiter) == ["a"]
+    assert limiter.try_acquire("b") is None
 
 
 @virtual
 async def test_leaving_lets_in_exactly_the_first_who_waits() -> None:
-    gate = ConcurrencyLimiter(2, max_slots=4)
-    first, second = taken(gate, "first"), taken(gate, "second")
+    limiter = ConcurrencyLimiter(2, max_slots=4)
+    first, second = taken(limiter, "first"), taken(limiter, "second")
     first.busy(), second.busy()
-    waiting = [queued(gate, name) for name in "abc"]
+    waiting = [queued(limiter, name) for name in "abc"]
     await settle()
     first.release()
-    assert gate.try_acquire("pushes in") is None
+    assert limiter.try_acquire("pushes in") is None
     await settle()
     assert [task.done() for task in waiting] == [True, False, False]
-    assert names(gate) == ["second", "a"]
+    assert names(limiter) == ["second", "a"]
     for task in waiting[1:]:
         task.cancel()
 
 
 @virtual
 async def test_leaving_twice_frees_one_place_only() -> None:
-    gate = ConcurrencyLimiter(2, max_slots=4)
-    first = taken(gate, "first")
-    taken(gate, "second")
+    limiter = ConcurrencyLimiter(2, max_slots=4)
+    first = taken(limiter, "first")
+    taken(limiter, "second")
     first.release()
     first.release()
-    taken(gate, "third")
-    assert gate.try_acquire("fourth") is None
+    taken(limiter, "third")
+    assert limiter.try_acquire("fourth") is None
 
 
 @virtual
 async def test_who_gave_up_waiting_is_passed_over() -> None:
-    gate = ConcurrencyLimiter(1, max_slots=1)
-    holder = taken(gate, "holder")
-    gone, next_one = queued(gate, "gone"), queued(gate, "next")
+    limiter = ConcurrencyLimiter(1, max_slots=1)
+    holder = taken(limiter, "holder")
+    gone, next_one = queued(limiter, "gone"), queued(limiter, "next")
     await settle()
     gone.cancel()
     holder.release()
     assert (await next_one).name == "next" and gone.cancelled()
-    assert names(gate) == ["next"]
+    assert names(limiter) == ["next"]
 
 
 @virtual
 async def test_a_place_given_in_the_moment_of_a_cancellation_is_passed_on() -> None:
-    gate = ConcurrencyLimiter(1, max_slots=1)
-    holder = taken(gate, "holder")
-    gone, next_one = queued(gate, "gone"), queued(gate, "next")
+    limiter = ConcurrencyLimiter(1, max_slots=1)
+    holder = taken(limiter, "holder")
+    gone, next_one = queued(limiter, "gone"), queued(limiter, "next")
     await settle()
     holder.release()
     gone.cancel()
     assert (await next_one).name == "next" and gone.cancelled()
-    assert names(gate) == ["next"]
+    assert names(limiter) == ["next"]
 
 
 @virtual
 async def test_a_wait_ends_at_its_deadline_and_names_who_is_inside() -> None:
-    gate = ConcurrencyLimiter(2, max_slots=2)
-    holder = taken(gate, "reports")
+    limiter = ConcurrencyLimiter(2, max_slots=2)
+    holder = taken(limiter, "reports")
     await asyncio.sleep(1.0)
-    taken(gate, "import")
-    began = now()
+    taken(limiter, "import")
+    started = now()
     with pytest.raises(TimeoutError) as raised:
-        await gate.acquire("late", began + 0.5)
-    assert now() - began == pytest.approx(0.5)
+        await limiter.acquire("late", started + 0.5)
+    assert now() - started == pytest.approx(0.5)
     assert str(raised.value) == (
-        "no turn at the databases within 0.5 s: 2 transactions may work there at once, "
-        "and now these do: reports for 1.5 s, import for 0.5 s"
+        "timed out after 0.5 s waiting for a transaction slot (concurrency limit: 2). "
+        "Slots are held by: reports for 1.5 s, import for 0.5 s"
     )
     holder.release()
-    assert names(gate) == ["import"]
-    taken(gate, "the place is free")
+    assert names(limiter) == ["import"]
+    taken(limiter, "the place is free")
 
 
 @virtual
 async def test_a_message_names_only_the_oldest_of_many() -> None:
-    gate = ConcurrencyLimiter(8, max_slots=8)
+    limiter = ConcurrencyLimiter(8, max_slots=8)
     for number in range(8):
-        taken(gate, f"t{number}")
-    with pytest.raises(TimeoutError, match=r"now these do: t0 for 0 s, .*t4 for 0 s and 3 others$"):
-        await gate.acquire("late", now())
+        taken(limiter, f"t{number}")
+    with pytest.raises(
+        TimeoutError, match=r"Slots are held by: t0 for 0 s, .*t4 for 0 s and 3 others$"
+    ):
+        await limiter.acquire("late", now())
 
 
 @virtual
 async def test_the_place_of_a_body_that_does_not_work_is_lent_when_somebody_waits() -> None:
-    gate = ConcurrencyLimiter(2, max_slots=10)
-    calls, works = taken(gate, "calls somebody"), taken(gate, "works")
+    limiter = ConcurrencyLimiter(2, max_slots=10)
+    calls, works = taken(limiter, "calls somebody"), taken(limiter, "works")
     works.busy()
     await asyncio.sleep(1.0)
-    assert gate.try_acquire("nothing is lent before somebody waits") is None
-    began = now()
-    borrower = await gate.acquire("borrower", FOR_EVER)
-    assert now() - began < 2 * MIN_IDLE_SECONDS
+    assert limiter.try_acquire("nothing is lent before somebody waits") is None
+    started = now()
+    borrower = await limiter.acquire("borrower", FOR_EVER)
+    assert now() - started < 2 * MIN_IDLE_SECONDS
     borrower.busy()
-    calls.busy()  # at once, though there are three now
-    waiting = queued(gate, "waits for two to leave")
+    calls.busy()  # immediately, although there are now three
+    waiting = queued(limiter, "waits for two to leave")
     await asyncio.sleep(1.0)
     borrower.release()
     await asyncio.sleep(1.0)
     assert not waiting.done()
     works.release()
     await waiting
-    assert names(gate) == ["calls somebody", "waits for two to leave"]
+    assert names(limiter) == ["calls somebody", "waits for two to leave"]
 
 
 @virtual
 async def test_no_more_places_are_lent_than_somebody_waits_for() -> None:
-    gate = ConcurrencyLimiter(3, max_slots=10)
+    limiter = ConcurrencyLimiter(3, max_slots=10)
     for name in "abc":
-        taken(gate, name)
+        taken(limiter, name)
     await asyncio.sleep(1.0)
-    await gate.acquire("d", FOR_EVER)
-    assert gate.try_acquire("e") is None
+    await limiter.acquire("d", FOR_EVER)
+    assert limiter.try_acquire("e") is None
 
 
 @virtual
 async def test_the_place_of_who_has_not_worked_for_longest_is_lent() -> None:
-    gate = ConcurrencyLimiter(2, max_slots=10)
-    worked_later, long_ago = taken(gate, "a"), taken(gate, "b")
+    limiter = ConcurrencyLimiter(2, max_slots=10)
+    worked_later, long_ago = taken(limiter, "a"), taken(limiter, "b")
     await work(worked_later, 1, 0.5)
     await asyncio.sleep(1.0)
-    borrower = await gate.acquire("c", FOR_EVER)
+    borrower = await limiter.acquire("c", FOR_EVER)
     worked_later.busy()
     borrower.release()
-    taken(gate, "d")
+    taken(limiter, "d")
     long_ago.busy()
-    assert gate.try_acquire("there are three now") is None
+    assert limiter.try_acquire("there are three now") is None
 
 
 @virtual
 async def test_after_its_end_a_token_counts_no_more_whatever_its_owner_says() -> None:
-    gate = ConcurrencyLimiter(1, max_slots=10)
-    lent = taken(gate, "a")
-    borrower = await gate.acquire("b", FOR_EVER)
+    limiter = ConcurrencyLimiter(1, max_slots=10)
+    lent = taken(limiter, "a")
+    borrower = await limiter.acquire("b", FOR_EVER)
     lent.release()
     lent.busy()
     borrower.release()
-    taken(gate, "c")
+    taken(limiter, "c")
 
 
 @virtual
 async def test_no_more_are_inside_than_the_smallest_pool_has_connections() -> None:
-    gate = ConcurrencyLimiter(2, max_slots=3)
-    idle = [taken(gate, "a"), taken(gate, "b"), await gate.acquire("c", FOR_EVER)]
-    waiting = queued(gate, "d")
+    limiter = ConcurrencyLimiter(2, max_slots=3)
+    idle = [taken(limiter, "a"), taken(limiter, "b"), await limiter.acquire("c", FOR_EVER)]
+    waiting = queued(limiter, "d")
     await asyncio.sleep(10.0)
-    assert names(gate) == ["a", "b", "c"] and not waiting.done()
+    assert names(limiter) == ["a", "b", "c"] and not waiting.done()
     idle[0].release()
     await waiting
 
 
 @virtual
 async def test_a_smaller_pool_lowers_the_limit_and_a_larger_one_lets_in_who_waits() -> None:
-    gate = ConcurrencyLimiter(8, max_slots=1)
-    taken(gate, "a").busy()
-    waiting = queued(gate, "b")
+    limiter = ConcurrencyLimiter(8, max_slots=1)
+    taken(limiter, "a").busy()
+    waiting = queued(limiter, "b")
     await asyncio.sleep(1.0)
-    assert gate.limit == 1 and not waiting.done()
-    gate.max_slots = 2
+    assert limiter.limit == 1 and not waiting.done()
+    limiter.max_slots = 2
     await waiting
 
 
 @virtual
 async def test_who_waits_is_let_in_before_who_comes_when_the_limit_was_raised() -> None:
-    gate = ConcurrencyLimiter(8, max_slots=1)
-    taken(gate, "a").busy()
-    waiting = queued(gate, "b")
+    limiter = ConcurrencyLimiter(8, max_slots=1)
+    taken(limiter, "a").busy()
+    waiting = queued(limiter, "b")
     await settle()
-    gate.max_slots = 2
-    assert gate.try_acquire("pushes in") is None
+    limiter.max_slots = 2
+    assert limiter.try_acquire("pushes in") is None
     await waiting
 
 
 @virtual
 async def test_a_lent_place_counts_when_the_smallest_pool_becomes_smaller() -> None:
-    gate = ConcurrencyLimiter(2, max_slots=3)
-    idle, works = taken(gate, "a"), taken(gate, "b")
+    limiter = ConcurrencyLimiter(2, max_slots=3)
+    idle, works = taken(limiter, "a"), taken(limiter, "b")
     works.busy()
-    (await gate.acquire("c", FOR_EVER)).busy()
-    waiting = queued(gate, "d")
-    gate.max_slots = 2
+    (await limiter.acquire("c", FOR_EVER)).busy()
+    waiting = queued(limiter, "d")
+    limiter.max_slots = 2
     works.release()
     await asyncio.sleep(1.0)
-    assert names(gate) == ["a", "c"] and not waiting.done()
+    assert names(limiter) == ["a", "c"] and not waiting.done()
     idle.release()
     await waiting
 
 
 @virtual
 async def test_a_body_that_goes_from_statement_to_statement_keeps_its_place() -> None:
-    gate = ConcurrencyLimiter(1, max_slots=10)
-    token = taken(gate, "works")
-    waiting = queued(gate, "waits")
+    limiter = ConcurrencyLimiter(1, max_slots=10)
+    token = taken(limiter, "works")
+    waiting = queued(limiter, "waits")
     for _ in range(100):
         token.busy()
         await asyncio.sleep(MIN_IDLE_SECONDS * 3)
@@ -261,12 +263,12 @@ async def test_a_body_that_goes_from_statement_to_statement_keeps_its_place() ->
 
 @virtual
 async def test_while_one_of_two_statements_runs_the_body_works() -> None:
-    gate = ConcurrencyLimiter(1, max_slots=10)
-    token = taken(gate, "works")
+    limiter = ConcurrencyLimiter(1, max_slots=10)
+    token = taken(limiter, "works")
     token.busy()
     token.busy()
     token.idle()
-    waiting = queued(gate, "waits")
+    waiting = queued(limiter, "waits")
     await asyncio.sleep(1.0)
     assert not waiting.done()
     token.idle()
@@ -289,19 +291,19 @@ async def test_nobody_stands_in_a_line_after_a_wait_that_failed() -> None:
 @virtual
 async def test_a_line_that_is_closed_refuses_all_who_wait() -> None:
     line: WaitQueue[str] = WaitQueue(undo=lambda item: None)
-    waiting = [asyncio.create_task(line.wait(each, FOR_EVER, str)) for each in "ab"]
+    waiting = [asyncio.create_task(line.wait(waiter, FOR_EVER, str)) for waiter in "ab"]
     await settle()
     line.reject_all("closed")
-    for each in waiting:
+    for waiter in waiting:
         with pytest.raises(TimeoutError, match="closed"):
-            await each
+            await waiter
     assert not line.waiters and line.wake_next() is None
 
 
 class Walk:
-    """Clients that come, work, wait for something else, are cancelled, and give up, at random.
+    """Clients that randomly arrive, work, wait elsewhere, are cancelled and time out.
 
-    A statement takes little enough for the patience to be the least, always the same.
+    Statements are short enough to keep the idle threshold constant at its minimum.
     """
 
     def __init__(self, seed: int) -> None:
@@ -311,7 +313,7 @@ class Walk:
         self.gate = ConcurrencyLimiter(self.limit, max_slots=self.most)
         self.pools = [asyncio.Semaphore(self.most) for _ in range(2)]
         self.seen: dict[str, float | None] = {}
-        """Who is inside: None while a statement runs, else since when none does."""
+        """For each slot holder: None while a statement runs, otherwise the time it became idle."""
         self.arrived = 0
         self.ended: list[str] = []
 
@@ -335,7 +337,7 @@ class Walk:
             token.release()
 
     async def cross(self, name: str, token: ConcurrencySlot) -> None:
-        """Take a connection of each pool, in any order; there is always one."""
+        """Take a connection from each pool, in any order. One is always available."""
         draw = self.draw
         held = draw.sample(self.pools, 2)
         for number, pool in enumerate(held):

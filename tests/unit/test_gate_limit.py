@@ -1,4 +1,4 @@
-"""How the gate follows the time of statements: its patience and its limit, in virtual time."""
+"""The limiter adapts its idle threshold and its limit to statement latency, in virtual time."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ MS = 0.001
 
 @virtual
 async def test_patience_follows_the_time_of_statements() -> None:
-    gate = ConcurrencyLimiter(1, max_slots=1)
-    assert gate.idle_timeout == MIN_IDLE_SECONDS
-    token = taken(gate, "a")
+    limiter = ConcurrencyLimiter(1, max_slots=1)
+    assert limiter.idle_timeout == MIN_IDLE_SECONDS
+    token = taken(limiter, "a")
     await work(token, 500, 20 * MS)
-    assert gate.idle_timeout == pytest.approx(80 * MS, rel=0.01)
+    assert limiter.idle_timeout == pytest.approx(80 * MS, rel=0.01)
     await work(token, 100, 60.0)
-    assert gate.idle_timeout == MAX_IDLE_SECONDS
+    assert limiter.idle_timeout == MAX_IDLE_SECONDS
 
 
 class Work:
-    """The processor's time, as the test says."""
+    """CPU time controlled by the test."""
 
     def __init__(self) -> None:
         self.seconds = 0.0
@@ -48,20 +48,20 @@ async def test_more_are_let_in_where_the_database_is_far(
     latency: float, most: int, limit: int
 ) -> None:
     clock = Work()
-    gate = ConcurrencyLimiter(8, max_slots=most, cpu_clock=clock)
-    token = taken(gate, "a")
+    limiter = ConcurrencyLimiter(8, max_slots=most, cpu_clock=clock)
+    token = taken(limiter, "a")
     await work(token, WINDOW_STATEMENTS - 1, latency)
-    assert gate.limit == min(8, most)
+    assert limiter.limit == min(8, most)
     clock.seconds += 0.1 * MS * WINDOW_STATEMENTS
     await work(token, 1, latency * 50)
-    assert gate.limit == pytest.approx(limit, abs=1)
+    assert limiter.limit == pytest.approx(limit, abs=1)
 
 
 @virtual
 async def test_each_window_counts_by_itself() -> None:
     clock = Work()
-    gate = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
-    token = taken(gate, "a")
+    limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
+    token = taken(limiter, "a")
     for latency, work_seconds, limit in (
         (20 * MS, 0.1 * MS, 400),
         (20 * MS, 0.5 * MS, 80),
@@ -69,14 +69,14 @@ async def test_each_window_counts_by_itself() -> None:
     ):
         clock.seconds += work_seconds * WINDOW_STATEMENTS
         await work(token, WINDOW_STATEMENTS, latency)
-        assert gate.limit == pytest.approx(limit, abs=1)
+        assert limiter.limit == pytest.approx(limit, abs=1)
 
 
 @virtual
 async def test_the_time_of_statements_side_by_side_is_that_of_all() -> None:
     clock = Work()
-    gate = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
-    token = taken(gate, "a")
+    limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
+    token = taken(limiter, "a")
     clock.seconds += 0.1 * MS * WINDOW_STATEMENTS
     for _ in range(WINDOW_STATEMENTS):
         token.busy()
@@ -85,30 +85,30 @@ async def test_the_time_of_statements_side_by_side_is_that_of_all() -> None:
         token.idle()
         await asyncio.sleep(0.1 * MS)
         token.idle()
-    assert gate.limit == pytest.approx(402, abs=1)
+    assert limiter.limit == pytest.approx(402, abs=1)
 
 
 @virtual
 async def test_one_quick_statement_is_enough_to_lower_the_limit_again() -> None:
     clock = Work()
-    gate = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
-    token = taken(gate, "a")
+    limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
+    token = taken(limiter, "a")
     clock.seconds += 0.1 * MS * WINDOW_STATEMENTS
     await work(token, WINDOW_STATEMENTS, 20 * MS)
-    assert gate.limit > 100
+    assert limiter.limit > 100
     await work(token, 1, 0.3 * MS)
-    assert gate.limit == 8
+    assert limiter.limit == 8
 
 
 @virtual
 async def test_a_queue_for_the_processor_does_not_ask_for_more_of_itself() -> None:
-    """Everybody takes turns, so that every statement takes as long as there are others."""
+    """Tasks share the CPU, so statement latency grows with their number."""
     clock = Work()
-    gate = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
+    limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
     processor = asyncio.Lock()
 
     async def body(name: str) -> None:
-        token = await gate.acquire(name, FOR_EVER)
+        token = await limiter.acquire(name, FOR_EVER)
         for _ in range(1000):
             token.busy()
             async with processor:
@@ -120,4 +120,4 @@ async def test_a_queue_for_the_processor_does_not_ask_for_more_of_itself() -> No
     async with asyncio.TaskGroup() as group:
         for number in range(24):
             group.create_task(body(str(number)))
-    assert gate.limit == 8
+    assert limiter.limit == 8

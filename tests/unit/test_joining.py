@@ -1,4 +1,4 @@
-"""What can be a participant, and that no mistake shows a password: arguments are easily swapped."""
+"""Validation of participants. Arguments are easily swapped, so no error may show a password."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ def test_a_url_in_the_place_of_the_name(kind: Any, given: str) -> None:
 def test_a_url_in_another_wrong_place(given: Any) -> None:
     mistakes: list[tuple[str, Callable[[], object]]] = [
         ("is not a participant", lambda: Coordinator("memory:", cluster="s", participants=[given])),
-        ("is no address", lambda: Kafka("events", given)),
-        ("is text such as", lambda: Kafka("events", {"url": given})),
+        ("is not an address", lambda: Kafka("events", given)),
+        ("must be a string such as", lambda: Kafka("events", {"url": given})),
         ("takes first the name", lambda: Kafka("events", "b", mode="outbox", outbox=given)),
         ("outbox is", lambda: Kafka("events", "b", mode="outbox", outbox=[given])),
     ]

@@ -1,7 +1,7 @@
-"""What `syncpoint check` makes of what was read of Kafka, for brokers that cannot be started here.
+"""Findings of `syncpoint check` for Kafka clusters that cannot be started in tests.
 
-Clusters of other versions, of three brokers with one that is set differently, and of old
-transactions. What real brokers answer is in `tests/integration/kafka/test_kafka_check.py`.
+Covers other versions, clusters with one differently configured broker, and old transactions. Real
+brokers are tested in `tests/integration/kafka/test_kafka_check.py`.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ TOPIC = {
 
 
 def broker(number: int, version: int | None = 2, **settings: str) -> BrokerInfo:
-    """`version` is the greatest of ListTransactions; settings have `_` for a dot."""
+    """Describe a broker. `version` is its highest ListTransactions; `_` in settings means a dot."""
     versions = {} if version is None else {LIST_TRANSACTIONS_KEY: (0, version)}
     return BrokerInfo(number, f"kafka{number}:9092", versions, BROKER | dotted(settings))
 
@@ -75,17 +75,19 @@ GOOD = KafkaClusterInfo(
 
 
 def judged(
-    seen: KafkaClusterInfo,
+    cluster_info: KafkaClusterInfo,
     mode: KafkaMode = KafkaMode.PREPARED,
     log: LogId | None = LOG,
     **settings: float,
 ) -> dict[str, Finding]:
-    """The findings by their subjects; whatever is not well says what to do."""
-    found = list(KafkaCheckRules(seen, SERVERS, mode, log, Settings(**settings)).findings())
-    assert len({each.subject for each in found}) == len(found)
-    for each in found:
-        assert each.fix or each.level is OK
-    return {each.subject: each for each in found}
+    """Return the findings by subject, and assert that every problem has a fix."""
+    findings = list(
+        KafkaCheckRules(cluster_info, SERVERS, mode, log, Settings(**settings)).findings()
+    )
+    assert len({finding.subject for finding in findings}) == len(findings)
+    for finding in findings:
+        assert finding.fix or finding.level is OK
+    return {finding.subject: finding for finding in findings}
 
 
 def with_brokers(*brokers: BrokerInfo) -> KafkaClusterInfo:
@@ -102,48 +104,48 @@ def with_open(*transactions: OpenKafkaTransaction) -> KafkaClusterInfo:
 
 @pytest.mark.parametrize("mode", KafkaMode)
 def test_a_cluster_that_is_as_it_should_be(mode: KafkaMode) -> None:
-    found = judged(GOOD, mode)
-    assert {each.level for each in found.values()} == {OK}
-    assert found["connection"].message == f"3 brokers at {SERVERS}, 2 topics; mode {mode}"
+    findings = judged(GOOD, mode)
+    assert {finding.level for finding in findings.values()} == {OK}
+    assert findings["connection"].message == f"3 brokers at {SERVERS}, 2 topics; mode {mode}"
 
 
 def test_one_old_broker_decides() -> None:
-    found = judged(with_brokers(broker(1), broker(2, version=1), broker(3)))["version"]
-    assert found.level is MUST and found.message.startswith("broker 2 is older than Kafka 4.1")
-    assert "last_resource" in found.fix and "outbox" in found.fix
+    finding = judged(with_brokers(broker(1), broker(2, version=1), broker(3)))["version"]
+    assert finding.level is MUST and finding.message.startswith("broker 2 is older than Kafka 4.1")
+    assert "last_resource" in finding.fix and "outbox" in finding.fix
     older = with_brokers(broker(1, version=1), broker(2, version=0))
     assert judged(older)["version"].message.startswith("brokers 1, 2 are older than Kafka 4.1")
     assert judged(older, KafkaMode.LAST_RESOURCE)["version"].level is OK
     oldest = with_brokers(broker(1), broker(2, version=None))
     for mode in KafkaMode:
-        found = judged(oldest, mode)["version"]
-        assert found.level is MUST and "broker 2 is older than Kafka 3.0" in found.message
+        finding = judged(oldest, mode)["version"]
+        assert finding.level is MUST and "broker 2 is older than Kafka 3.0" in finding.message
 
 
 def test_a_broker_that_cannot_be_reached_where_it_says_that_it_is() -> None:
-    away = BrokerInfo(2, "inside:9092", error="the name 'inside' is unknown")
-    found = judged(with_brokers(broker(1), away, broker(3)))["brokers"]
-    assert found.level is MUST and "2 at inside:9092: the name 'inside'" in found.message
-    assert "advertised.listeners" in found.fix
+    unreachable = BrokerInfo(2, "inside:9092", error="the name 'inside' is unknown")
+    finding = judged(with_brokers(broker(1), unreachable, broker(3)))["brokers"]
+    assert finding.level is MUST and "2 at inside:9092: the name 'inside'" in finding.message
+    assert "advertised.listeners" in finding.fix
 
 
 def test_the_broker_with_the_shortest_timeout_decides() -> None:
     stock = with_brokers(broker(1), broker(2, transaction_max_timeout_ms="900000"), broker(3))
-    found = judged(stock)["transaction.max.timeout.ms"]
-    assert found.level is MUST and "it is 15 min (900000 ms) on broker 2:" in found.message
-    assert "transaction.max.timeout.ms=2147483647 in server.properties" in found.fix
-    assert 'mode="last_resource" or "outbox"' in found.fix
-    # One less than for ever is aborted like any other.
+    finding = judged(stock)["transaction.max.timeout.ms"]
+    assert finding.level is MUST and "it is 15 min (900000 ms) on broker 2:" in finding.message
+    assert "transaction.max.timeout.ms=2147483647 in server.properties" in finding.fix
+    assert 'mode="last_resource" or "outbox"' in finding.fix
+    # A timeout just below the maximum aborts like any other.
     nearly = with_brokers(broker(1, transaction_max_timeout_ms="2147483646"))
     assert judged(nearly)["transaction.max.timeout.ms"].level is MUST
     assert judged(stock, KafkaMode.LAST_RESOURCE)["transaction.max.timeout.ms"].level is OK
-    found = judged(stock, KafkaMode.LAST_RESOURCE, timeout_max=901, retention=2000)[
+    finding = judged(stock, KafkaMode.LAST_RESOURCE, max_timeout=901, retention=2000)[
         "transaction.max.timeout.ms"
     ]
-    assert found.level is NOTE and "timeout_max (901 s)" in found.message
+    assert finding.level is NOTE and "max_timeout (901 s)" in finding.message
     tiny = with_brokers(broker(1, transaction_max_timeout_ms="9999"))
-    found = judged(tiny, KafkaMode.LAST_RESOURCE)["transaction.max.timeout.ms"]
-    assert found.level is MUST and found.fix.startswith("transaction.max.timeout.ms=900000")
+    finding = judged(tiny, KafkaMode.LAST_RESOURCE)["transaction.max.timeout.ms"]
+    assert finding.level is MUST and finding.fix.startswith("transaction.max.timeout.ms=900000")
 
 
 @pytest.mark.parametrize(
@@ -166,44 +168,46 @@ def test_copies_that_do_not_outlive_a_broker(
     replicas: int, in_sync: str, said: str, fixed: str
 ) -> None:
     weak = {"replicas": replicas, "min_insync_replicas": in_sync}
-    found = judged(with_topics(topic("__transaction_state"), topic("a"), topic("b", **weak)))
-    assert found["transaction log"].level is OK
-    assert found["replicas"].level is NOTE
-    assert found["replicas"].message.startswith("b with ") and said in found["replicas"].message
-    assert fixed in found["replicas"].fix
+    findings = judged(with_topics(topic("__transaction_state"), topic("a"), topic("b", **weak)))
+    assert findings["transaction log"].level is OK
+    assert findings["replicas"].level is NOTE
+    assert (
+        findings["replicas"].message.startswith("b with ") and said in findings["replicas"].message
+    )
+    assert fixed in findings["replicas"].fix
     add = "--add-config min.insync.replicas=2"
-    assert f"--entity-type topics --entity-name b {add}" in found["replicas"].fix
-    found = judged(with_topics(topic("__transaction_state", **weak), topic("a")))
-    assert found["replicas"].level is OK
-    assert found["transaction log"].level is NOTE and said in found["transaction log"].message
-    assert f"--entity-name __transaction_state {add}" in found["transaction log"].fix
+    assert f"--entity-type topics --entity-name b {add}" in findings["replicas"].fix
+    findings = judged(with_topics(topic("__transaction_state", **weak), topic("a")))
+    assert findings["replicas"].level is OK
+    assert findings["transaction log"].level is NOTE and said in findings["transaction log"].message
+    assert f"--entity-name __transaction_state {add}" in findings["transaction log"].fix
 
 
 def test_a_transaction_log_that_is_not_there_yet_will_be_as_the_settings_say() -> None:
     assert judged(with_topics())["transaction log"].level is OK
     weak = broker(2, transaction_state_log_min_isr="1")
-    found = judged(msgspec.structs.replace(with_brokers(broker(1), weak), topics=()))
-    assert found["transaction log"].level is NOTE
-    assert "transaction.state.log.min.isr=2" in found["transaction log"].fix
-    assert "--entity-name" not in found["transaction log"].fix
+    findings = judged(msgspec.structs.replace(with_brokers(broker(1), weak), topics=()))
+    assert findings["transaction log"].level is NOTE
+    assert "transaction.state.log.min.isr=2" in findings["transaction log"].fix
+    assert "--entity-name" not in findings["transaction log"].fix
 
 
 def test_an_unclean_election_takes_back_what_was_acknowledged() -> None:
     name = "unclean.leader.election.enable"
-    found = judged(with_brokers(broker(1), broker(2, unclean_leader_election_enable="true")))
-    assert found[name].level is MUST and "true on broker 2" in found[name].message
-    assert f"--entity-type brokers --entity-default --add-config {name}=false" in found[name].fix
-    found = judged(with_topics(topic("a"), topic("b", unclean_leader_election_enable="true")))
-    assert found[name].level is MUST and "it is true for b" in found[name].message
-    assert f"--entity-name b --add-config {name}=false" in found[name].fix
+    findings = judged(with_brokers(broker(1), broker(2, unclean_leader_election_enable="true")))
+    assert findings[name].level is MUST and "true on broker 2" in findings[name].message
+    assert f"--entity-type brokers --entity-default --add-config {name}=false" in findings[name].fix
+    findings = judged(with_topics(topic("a"), topic("b", unclean_leader_election_enable="true")))
+    assert findings[name].level is MUST and "it is true for b" in findings[name].message
+    assert f"--entity-name b --add-config {name}=false" in findings[name].fix
 
 
 def test_how_long_an_ended_transaction_is_known() -> None:
     name = "transactional.id.expiration.ms"
     short = with_brokers(broker(1), broker(2, transactional_id_expiration_ms="899999"))
-    found = judged(short)[name]
-    assert found.level is MUST and "the setting retention, 15 min" in found.message
-    assert found.fix.startswith(f"{name}={DAYS_7_MS} in server.properties")
+    finding = judged(short)[name]
+    assert finding.level is MUST and "the setting retention, 15 min" in finding.message
+    assert finding.fix.startswith(f"{name}={DAYS_7_MS} in server.properties")
     day = with_brokers(broker(1, transactional_id_expiration_ms="86400000"))
     assert judged(day)[name].level is NOTE
     assert judged(day, absence_limit=86_400)[name].level is OK
@@ -211,94 +215,99 @@ def test_how_long_an_ended_transaction_is_known() -> None:
 
 def test_what_it_costs_where_ids_are_not_used_again() -> None:
     for version, level in ((0, NOTE), (1, NOTE), (2, OK), (3, OK)):
-        seen = msgspec.structs.replace(GOOD, transaction_version=version)
-        found = judged(seen)["transactional ids"]
-        assert found.level is level
-        assert found.message.startswith(f"transaction.version is {version}: ")
-    found = judged(msgspec.structs.replace(GOOD, transaction_version=1))["transactional ids"]
-    assert "keep in memory for 7 d" in found.message
-    assert found.message.endswith("10 transactions a second take 6 GB")
-    assert found.fix.endswith(f"{SERVERS} upgrade --feature transaction.version=2")
+        cluster_info = msgspec.structs.replace(GOOD, transaction_version=version)
+        finding = judged(cluster_info)["transactional ids"]
+        assert finding.level is level
+        assert finding.message.startswith(f"transaction.version is {version}: ")
+    finding = judged(msgspec.structs.replace(GOOD, transaction_version=1))["transactional ids"]
+    assert "keep in memory for 7 d" in finding.message
+    assert finding.message.endswith("10 transactions a second take 6 GB")
+    assert finding.fix.endswith(f"{SERVERS} upgrade --feature transaction.version=2")
 
 
 def test_how_long_a_group_keeps_its_place() -> None:
     day = with_brokers(broker(1, offsets_retention_minutes="1440"))
-    found = judged(day)["offsets.retention.minutes"]
-    assert found.level is NOTE and "24 h (86400000 ms)" in found.message
-    assert found.fix.startswith("offsets.retention.minutes=10080 in server.properties")
+    finding = judged(day)["offsets.retention.minutes"]
+    assert finding.level is NOTE and "24 h (86400000 ms)" in finding.message
+    assert finding.fix.startswith("offsets.retention.minutes=10080 in server.properties")
     assert judged(day, absence_limit=86_400)["offsets.retention.minutes"].level is OK
 
 
 def test_records_that_are_deleted_before_their_decision() -> None:
     hour, minute = topic("a", retention_ms="3600000"), topic("b", retention_ms="60000")
     kept = topic("c", retention_ms="-1"), topic("d", cleanup_policy="compact", retention_ms="1")
-    found = judged(with_topics(hour, minute, *kept))["retention"]
-    assert found.level is NOTE and "b 60 s (60000 ms), a 60 min (3600000 ms)." in found.message
-    assert f"--entity-name b --add-config retention.ms={DAYS_7_MS}" in found.fix
+    findings = judged(with_topics(hour, minute, *kept))["retention"]
+    assert (
+        findings.level is NOTE and "b 60 s (60000 ms), a 60 min (3600000 ms)." in findings.message
+    )
+    assert f"--entity-name b --add-config retention.ms={DAYS_7_MS}" in findings.fix
     assert judged(with_topics(*kept))["retention"].level is OK
     assert judged(with_topics(hour), absence_limit=3600)["retention"].level is OK
-    found = judged(with_topics(topic("a", retention_bytes="1000"), *kept))
-    assert found["retention"].level is OK
-    assert found["retention by size"].level is NOTE
-    assert "--entity-name a --add-config retention.bytes=-1" in found["retention by size"].fix
+    findings = judged(with_topics(topic("a", retention_bytes="1000"), *kept))
+    assert findings["retention"].level is OK
+    assert findings["retention by size"].level is NOTE
+    assert "--entity-name a --add-config retention.bytes=-1" in findings["retention by size"].fix
 
 
 def test_many_topics_are_not_all_named() -> None:
     short = [topic(f"t{number}", 1, retention_ms="1000") for number in range(9)]
-    found = judged(with_topics(*short))
+    findings = judged(with_topics(*short))
     for subject in ("replicas", "retention"):
-        assert "t4" in found[subject].message and "t5" not in found[subject].message
-        assert "and 4 more" in found[subject].message
+        assert "t4" in findings[subject].message and "t5" not in findings[subject].message
+        assert "and 4 more" in findings[subject].message
 
 
 def test_what_is_open_and_whose_it_is() -> None:
     ours, other = OpenKafkaTransaction(gid(LOG), 2.0), OpenKafkaTransaction(gid(OTHER_LOG), 1.0)
-    found = judged(with_open(ours, other, OpenKafkaTransaction("stream-1", None)))
-    assert found["open transactions"].message == (
+    findings = judged(with_open(ours, other, OpenKafkaTransaction("stream-1", None)))
+    assert findings["open transactions"].message == (
         "3 transactions open: 1 ours, 1 of other decision logs, 1 of others; the oldest for 0:00:02"
     )
-    assert not found.keys() & {"old transactions", "foreign transactions"}
-    found = judged(with_open(ours, other), log=None)
-    assert "2 of decision logs" in found["open transactions"].message
+    assert not findings.keys() & {"old transactions", "foreign transactions"}
+    findings = judged(with_open(ours, other), log=None)
+    assert "2 of decision logs" in findings["open transactions"].message
     assert judged(GOOD)["open transactions"].message == "0 transactions open"
 
 
 def test_old_ones_hold_readers_up() -> None:
     ours, other = OpenKafkaTransaction(gid(LOG), 301.0), OpenKafkaTransaction(gid(OTHER_LOG), 299.0)
-    found = judged(with_open(ours, other))
+    findings = judged(with_open(ours, other))
     assert (
-        found["old transactions"].level is NOTE and "0:05:01" in found["old transactions"].message
+        findings["old transactions"].level is NOTE
+        and "0:05:01" in findings["old transactions"].message
     )
-    assert "`syncpoint recover`" in found["old transactions"].fix
-    assert "foreign transactions" not in found
-    found = judged(
+    assert "`syncpoint recover`" in findings["old transactions"].fix
+    assert "foreign transactions" not in findings
+    findings = judged(
         with_open(OpenKafkaTransaction("a", 400.0), OpenKafkaTransaction("stream-1", 900.0))
     )
-    assert "old transactions" not in found
-    told = found["foreign transactions"]
-    assert told.level is NOTE and "'stream-1', for 0:15:00" in told.message
-    assert "recover" not in told.fix, "those of others are not ours to end"
+    assert "old transactions" not in findings
+    finding = findings["foreign transactions"]
+    assert finding.level is NOTE and "'stream-1', for 0:15:00" in finding.message
+    assert "recover" not in finding.fix, "those of others are not ours to end"
 
 
 def test_markers_that_were_lost_are_named_with_the_way_out() -> None:
     lost = [
         HangingTransaction("orders", number, 120, gid(LOG), "CompleteCommit") for number in range(7)
     ]
-    found = judged(msgspec.structs.replace(GOOD, hanging=lost))["lost markers"]
-    assert found.level is MUST
-    assert f"orders 4 at offset 120 ({gid(LOG)}, CompleteCommit) and 2 others" in found.message
-    assert "--topic orders --partition 0 --start-offset 120;" in found.fix
+    finding = judged(msgspec.structs.replace(GOOD, hanging=lost))["lost markers"]
+    assert finding.level is MUST
+    assert f"orders 4 at offset 120 ({gid(LOG)}, CompleteCommit) and 2 others" in finding.message
+    assert "--topic orders --partition 0 --start-offset 120;" in finding.fix
     assert "lost markers" not in judged(GOOD)
 
 
 def test_what_may_not_be_read_is_said_and_not_guessed() -> None:
     hidden = BrokerInfo(1, "kafka1:9092", {LIST_TRANSACTIONS_KEY: (0, 2)})
     topics = [TopicInfo("__transaction_state", True, 3, None), TopicInfo("orders", False, 1, None)]
-    found = judged(KafkaClusterInfo([hidden], topics, [], ["DESCRIBE on this", "DESCRIBE on that"]))
-    assert "lacks DESCRIBE on this and DESCRIBE on that:" in found["rights"].message
-    assert found["rights"].level is MUST and "--role-sql" in found["rights"].fix
-    assert found["settings"].level is NOTE
-    assert "of 1 broker and of 2 topics may not be read" in found["settings"].message
-    assert found.keys() == {"connection", "version", "rights", "settings", "open transactions"}
-    found = judged(with_topics(topic("__transaction_state"), topics[1]))
-    assert "settings of 1 topic may not be read" in found["settings"].message
+    findings = judged(
+        KafkaClusterInfo([hidden], topics, [], ["DESCRIBE on this", "DESCRIBE on that"])
+    )
+    assert "lacks DESCRIBE on this and DESCRIBE on that:" in findings["rights"].message
+    assert findings["rights"].level is MUST and "--role-sql" in findings["rights"].fix
+    assert findings["settings"].level is NOTE
+    assert "of 1 broker and of 2 topics may not be read" in findings["settings"].message
+    assert findings.keys() == {"connection", "version", "rights", "settings", "open transactions"}
+    findings = judged(with_topics(topic("__transaction_state"), topics[1]))
+    assert "settings of 1 topic may not be read" in findings["settings"].message

@@ -1,4 +1,4 @@
-"""Messages of flexible versions, as KIP-482 has them: byte by byte, and there and back."""
+"""Encoding and decoding of flexible-version messages (KIP-482)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ FIELDS = {"name": TEXT, "rows": [{"at": INT64, "is_new": BOOLEAN}], "codes": [IN
 ECHO = define_message(1, 2, FIELDS, FIELDS)
 NUMBER = b"\0\0\x12\x67"
 TAGS = b"\x02" + b"\x00\x03abc" + b"\x81\x01\x00"
-"""Two that we do not know: number 0 with three bytes, number 129 with none."""
+"""Two unknown tagged fields: tag 0 with three bytes, and tag 129 with none."""
 
 
 def test_what_is_written() -> None:
@@ -28,15 +28,15 @@ def test_what_is_written() -> None:
 
 @pytest.mark.parametrize("length", [0, 1, 126, 127, 128, 16382, 16383, 100_000])
 def test_lengths_of_every_size(length: int) -> None:
-    answer = ECHO.read(NUMBER + b"\0" + ECHO.write("x" * length, [], [3] * length))
-    assert answer == ("x" * length, [], [3] * length)
+    response = ECHO.read(NUMBER + b"\0" + ECHO.write("x" * length, [], [3] * length))
+    assert response == ("x" * length, [], [3] * length)
 
 
 def test_tags_are_passed_over_wherever_they_stand() -> None:
     row = (7).to_bytes(8) + b"\1" + TAGS
-    answer = ECHO.read(NUMBER + TAGS + b"\x02a" + b"\x03" + row + row + b"\0" + TAGS)
-    assert answer.name == "a" and answer.codes is None
-    assert [(each.at, each.is_new) for each in answer.rows] == [(7, True), (7, True)]
+    response = ECHO.read(NUMBER + TAGS + b"\x02a" + b"\x03" + row + row + b"\0" + TAGS)
+    assert response.name == "a" and response.codes is None
+    assert [(each.at, each.is_new) for each in response.rows] == [(7, True), (7, True)]
 
 
 def test_a_request_has_all_of_its_fields() -> None:

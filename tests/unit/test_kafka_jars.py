@@ -1,4 +1,4 @@
-"""Where the jars and the Java of embedded brokers come from, and what is said when they are not."""
+"""Obtaining the jars and Java for embedded brokers, and the errors when that fails."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ JARS = tuple(
 
 class Quiet(SimpleHTTPRequestHandler):
     failures = 0
-    """So many of the next requests fail."""
+    """Number of upcoming requests that fail."""
 
     def do_GET(self) -> None:
         if Quiet.failures:
@@ -41,12 +41,12 @@ class Quiet(SimpleHTTPRequestHandler):
             super().do_GET()
 
     def log_message(self, *what: object) -> None:
-        """Requests are not told."""
+        """Do not log requests."""
 
 
 @pytest.fixture
 def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A folder that is served as a Maven repository with `JARS`, and the mirror to be used."""
+    """Serve a directory as a Maven repository with `JARS`, and configure it as the mirror."""
     root = tmp_path / "repository"
     for name, content in CONTENT.items():
         folder = root / "org" / "example" / name / "1.0"
@@ -59,14 +59,14 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
         yield root
         server.shutdown()
         thread.join()
-    with warnings.catch_warnings():  # jgo leaves an answer open that is not what it wanted
+    with warnings.catch_warnings():  # jgo leaves an unexpected response unclosed
         warnings.simplefilter("ignore", ResourceWarning)
         gc.collect()
 
 
 @pytest.fixture
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The user's cache, empty, and a list of two jars to be had."""
+    """An empty user cache, and a jar list with two entries."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.delenv(jars.DIRECTORY_VARIABLE, raising=False)
     monkeypatch.setattr(jars, "required_jars", lambda: JARS)
@@ -79,67 +79,67 @@ def left_in(cache: Path) -> list[str]:
 
 
 class TestJars:
-    def test_the_list_names_each_file_once_and_in_order(self) -> None:
+    def test_jar_list_is_sorted_and_unique(self) -> None:
         names = [jar.file_name for jar in jars.required_jars()]
         assert len(set(names)) == len(names) == 45
         assert {"kafka_2.13-4.4.0.jar", "log4j-slf4j-impl-2.25.5.jar"} < set(names)
         assert list(map(str, jars.required_jars())) == sorted(map(str, jars.required_jars()))
 
-    def test_they_are_downloaded_once(
+    def test_jars_are_downloaded_once(
         self, repository: Path, cache: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         class_path = jars.class_path()
-        found = [Path(each).read_bytes() for each in class_path.split(os.pathsep)]
-        assert found == list(CONTENT.values())
+        contents = [Path(jar_path).read_bytes() for jar_path in class_path.split(os.pathsep)]
+        assert contents == list(CONTENT.values())
         assert "downloading Apache Kafka 4.4.0" in capsys.readouterr().err
         for path in repository.rglob("*.jar"):
             path.unlink()
         assert jars.class_path() == class_path
         assert capsys.readouterr().err == ""
 
-    def test_a_repository_that_fails_for_a_moment_is_asked_again(
+    def test_transient_repository_failure_is_retried(
         self, repository: Path, cache: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(Quiet, "failures", 2)
-        found = [Path(each).read_bytes() for each in jars.class_path().split(os.pathsep)]
-        assert found == list(CONTENT.values())
+        contents = [Path(jar_path).read_bytes() for jar_path in jars.class_path().split(os.pathsep)]
+        assert contents == list(CONTENT.values())
 
-    def test_another_file_is_refused_and_nothing_is_kept(
+    def test_checksum_mismatch_is_rejected_and_not_cached(
         self, repository: Path, cache: Path
     ) -> None:
         (repository / "org/example/second/1.0/second-1.0.jar").write_bytes(b"classes of")
-        with pytest.raises(ConfigurationError, match=r"org.example:second:1.0 came with the SHA"):
+        with pytest.raises(ConfigurationError, match=r"org.example:second:1.0 has SHA-256"):
             jars.class_path()
         assert left_in(cache) == []
 
-    def test_one_that_is_missing_is_named_with_the_ways_out(
-        self, repository: Path, cache: Path
-    ) -> None:
+    def test_missing_jar_is_reported_with_fixes(self, repository: Path, cache: Path) -> None:
         (repository / "org/example/second/1.0/second-1.0.jar").unlink()
-        with pytest.raises(ConfigurationError, match=r"org.example:second:1.0 cannot be") as told:
+        with pytest.raises(ConfigurationError, match=r"org.example:second:1.0 cannot be") as raised:
             jars.class_path()
-        assert jars.DIRECTORY_VARIABLE in str(told.value)
-        assert jars.MIRROR_VARIABLE in str(told.value)
-        assert "\n" not in str(told.value)
+        assert jars.DIRECTORY_VARIABLE in str(raised.value)
+        assert jars.MIRROR_VARIABLE in str(raised.value)
+        assert "\n" not in str(raised.value)
         assert left_in(cache) == []
 
-    def test_nobody_there_is_told_too(self, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_unreachable_repository_is_reported(
+        self, cache: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setenv(jars.MIRROR_VARIABLE, "http://127.0.0.1:9")
         with pytest.raises(ConfigurationError, match=r"from http://127\.0\.0\.1:9: .*refused"):
             jars.class_path()
 
-    def test_a_folder_may_be_named_instead(
+    def test_jar_directory_can_be_configured(
         self, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv(jars.DIRECTORY_VARIABLE, str(tmp_path))
-        with pytest.raises(ConfigurationError, match=r"where no jar kafka_2"):
+        with pytest.raises(ConfigurationError, match=r"contains no kafka_2"):
             jars.class_path()
         for name in ("kafka_2.13-4.4.0.jar", "a.jar"):
             (tmp_path / name).touch()
         expected = f"{tmp_path}/a.jar{os.pathsep}{tmp_path}/kafka_2.13-4.4.0.jar"
         assert jars.class_path() == expected
 
-    def test_a_cache_that_cannot_be_made_is_named(
+    def test_cache_creation_failure_is_reported(
         self, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         (tmp_path / "file").touch()
@@ -149,14 +149,14 @@ class TestJars:
 
 
 class TestClassArchive:
-    """`java_command` keeps what a recording wrote, and does without when it wrote nothing."""
+    """`java_command` caches the recorded class archive, and works without one."""
 
     @pytest.fixture(autouse=True)
     def kafka(self, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / "kafka_2.13-4.4.0.jar").touch()
         monkeypatch.setenv(jars.DIRECTORY_VARIABLE, str(tmp_path))
 
-    def test_it_is_recorded_once(self, cache: Path) -> None:
+    def test_archive_is_recorded_once(self, cache: Path) -> None:
         recorded: list[str] = []
 
         def record(command: tuple[str, ...], java_option: str) -> None:
@@ -168,7 +168,7 @@ class TestClassArchive:
         assert len(recorded) == 1
         assert re.search(f"={cache}/kafka-classes-[0-9a-f]{{16}} ", " ".join(first))
 
-    def test_a_recording_that_fails_leaves_nothing_and_is_not_tried_again(self) -> None:
+    def test_failed_recording_leaves_no_files_and_is_not_retried(self) -> None:
         tries: list[str] = []
 
         def fail(command: tuple[str, ...], java_option: str) -> None:
@@ -179,9 +179,9 @@ class TestClassArchive:
         command = java_command(fail)
         assert java_command(fail) == command
         assert len(tries) == 1
-        assert not any("kafka-classes" in each for each in command)
+        assert not any("kafka-classes" in argument for argument in command)
 
-    def test_a_cache_that_cannot_be_written_to_is_no_error(
+    def test_read_only_cache_is_tolerated(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         (tmp_path / "file").touch()
@@ -207,7 +207,7 @@ class TestJava:
         program.chmod(0o755)
         return program
 
-    def test_the_one_of_java_home_goes_first(
+    def test_java_home_takes_precedence(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         self.install(tmp_path / "path", "21.0.1")
@@ -215,32 +215,31 @@ class TestJava:
         program = self.install(tmp_path / "home" / "bin", "17.0.15")
         assert find_java().program == str(program)
 
-    def test_one_that_is_too_old_is_passed_over(
-        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_too_old_java_is_skipped(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("JAVA_HOME", str(tmp_path / "home"))
         self.install(tmp_path / "home" / "bin", "1.8.0_402")
         program = self.install(tmp_path / "path", "17")
         assert find_java().program == str(program)
 
-    def test_conda_forge_serves_where_the_machine_has_none(self, tmp_path: Path) -> None:
+    def test_conda_forge_is_fallback_without_system_java(self, tmp_path: Path) -> None:
         script = "#!/bin/sh\necho 'openjdk version \"25.0.2-internal\"'\n"
         add(tmp_path / "channel", "openjdk", "25.0.2", "java", script)
-        found = find_java()
-        assert found.program == str(tmp_path / "cache/syncpoint/openjdk-25/bin/java")
-        assert 'version "25' in found.version
+        runtime = find_java()
+        assert runtime.program == str(tmp_path / "cache/syncpoint/openjdk-25/bin/java")
+        assert 'version "25' in runtime.version
 
-    def test_none_at_all_is_told_with_the_ways_out(
+    def test_missing_java_is_reported_with_fixes(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         with pytest.raises(
-            ConfigurationError, match=r"and there is none: .*JAVA_HOME.* gives no openjdk 25: "
+            ConfigurationError,
+            match=r"and there is none: .*JAVA_HOME.* could not install openjdk 25 ",
         ):
             find_java()
         monkeypatch.setenv("JAVA_HOME", str(tmp_path / "home"))
         self.install(tmp_path / "path", "11.0.2")
         with pytest.raises(
             ConfigurationError, match=r"of JAVA_HOME does not run: .*; .*of PATH is Java 11: "
-        ) as told:
+        ) as raised:
             find_java()
-        assert "\n" not in str(told.value)
+        assert "\n" not in str(raised.value)

@@ -1,4 +1,4 @@
-"""The arguments of `Kafka(...)`: what is taken, and what each mistake is answered with."""
+"""Arguments of `Kafka(...)`: accepted values, and the error for each mistake."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ def test_addresses(given: Any, servers: object) -> None:
         ("", "is empty"),
         (" , ", "is empty"),
         ([], "is empty"),
-        (None, "is text such as"),
-        (9092, "is text such as"),
-        ([9092], "is text such as"),
-        ("broker:http", "'broker:http' in bootstrap_servers is no address"),
-        ("broker:0", "is no address"),
-        ("broker:65536", "is no address"),
-        ("kafka://broker:9092", "is no address"),
-        ("user@broker", "is no address"),
-        (":9092", "is no address"),
-        ("::1:9092", "is no address"),
-        ("[::1", "is no address"),
-        ("[::1]9092", "is no address"),
-        ("two words:9092", "is no address"),
+        (None, "must be a string such as"),
+        (9092, "must be a string such as"),
+        ([9092], "must be a string such as"),
+        ("broker:http", "'broker:http' in bootstrap_servers is not an address"),
+        ("broker:0", "is not an address"),
+        ("broker:65536", "is not an address"),
+        ("kafka://broker:9092", "is not an address"),
+        ("user@broker", "is not an address"),
+        (":9092", "is not an address"),
+        ("::1:9092", "is not an address"),
+        ("[::1", "is not an address"),
+        ("[::1]9092", "is not an address"),
+        ("two words:9092", "is not an address"),
     ],
 )
 def test_addresses_that_are_none(given: Any, part: str) -> None:
@@ -56,7 +56,7 @@ def test_addresses_that_are_none(given: Any, part: str) -> None:
 
 @pytest.mark.parametrize("given", [0, -1, 601, "5", None])
 def test_a_request_timeout_that_is_none(given: Any) -> None:
-    with pytest.raises(ConfigurationError, match="request_timeout is seconds"):
+    with pytest.raises(ConfigurationError, match="request_timeout must be a number of seconds"):
         KafkaConnectionConfig.from_options("events", "broker", request_timeout=given)
 
 
@@ -64,7 +64,7 @@ def test_a_request_timeout_that_is_none(given: Any) -> None:
     ("options", "part"),
     [
         ({"acks": 1}, "unknown option 'acks'"),
-        ({"security_protocol": "TLS"}, "there are PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL"),
+        ({"security_protocol": "TLS"}, "expected one of PLAINTEXT, SSL, SASL_PLAINTEXT, SASL_SSL"),
         ({"sasl_plain_username": "app"}, "set it to SASL_PLAINTEXT or SASL_SSL"),
         ({"ssl_cafile": "ca.pem"}, "set it to SSL or SASL_SSL"),
         ({"security_protocol": "SSL", "ssl_cafile": "/nowhere.pem"}, "ssl_cafile cannot be used"),
@@ -76,7 +76,7 @@ def test_a_request_timeout_that_is_none(given: Any) -> None:
         ),
         (
             {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "MD5"},
-            "there are PLAIN, SCRAM-SHA-256",
+            "expected one of PLAIN, SCRAM-SHA-256",
         ),
         (
             {"security_protocol": "SASL_PLAINTEXT", "sasl_mechanism": "OAUTHBEARER"},
@@ -133,5 +133,5 @@ def test_a_file_that_is_no_certificate(tmp_path: Path) -> None:
 
 def test_modes() -> None:
     assert KafkaMode.parse("events", "last_resource") is KafkaMode.LAST_RESOURCE
-    with pytest.raises(ConfigurationError, match="there are prepared, last_resource, outbox"):
+    with pytest.raises(ConfigurationError, match="expected one of prepared, last_resource, outbox"):
         KafkaMode.parse("events", "exactly_once")

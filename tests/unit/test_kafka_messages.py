@@ -1,4 +1,4 @@
-"""Requests are sent in the version that was chosen, or not at all; answers' codes are all found."""
+"""Requests use exactly the chosen version, and all error codes in responses are found."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken, W
 
 
 def test_a_version_is_never_negotiated() -> None:
-    """A broker that prefers EndTxn v5 is sent v0, and one that has lost v0 nothing."""
+    """A broker that prefers EndTxn v5 receives v0; one without v0 receives nothing."""
     request = requests.end_transaction("sp:x", 17, 3, commit=True)
     assert request.codec.version == 0
     request.check_supported({26: (0, 5)})
@@ -32,7 +32,7 @@ def test_codes_are_found_however_they_are_nested() -> None:
     described = SimpleNamespace(transaction_states=[(15, "sp:x", "", 0, 0, 0, 0, [])])
     listed = SimpleNamespace(error_code=14, transaction_states=[("sp:x", 17, "Ongoing")])
     taken = SimpleNamespace(errors=[("a", [(0, 22)])])
-    answers = (
+    responses = (
         codec.EndTxnResponse(51),
         codec.InitProducerIdResponse(16, -1, -1),
         added,
@@ -40,11 +40,18 @@ def test_codes_are_found_however_they_are_nested() -> None:
         listed,
         taken,
     )
-    assert [error_codes(each) for each in answers] == [[51], [16], [0, 3, 16], [15], [14], [22]]
+    assert [error_codes(response) for response in responses] == [
+        [51],
+        [16],
+        [0, 3, 16],
+        [15],
+        [14],
+        [22],
+    ]
 
 
 def test_the_hash_that_brokers_place_ids_by() -> None:
-    """As Kafka's `Utils.abs("...".hashCode())` computes it: half of all texts have a minus."""
+    """Match Kafka's `Utils.abs("...".hashCode())`. Half of all strings have a negative hash."""
     assert cluster._java_string_hash("hello") == 99162322
     assert cluster._java_string_hash("events") == 1291329255
     assert cluster._java_string_hash("polygenelubricants") == 0

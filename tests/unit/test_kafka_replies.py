@@ -1,4 +1,4 @@
-"""What a coordinator's answers mean, also those that a live broker gives too rarely to wait for."""
+"""Interpretation of transaction coordinator responses, including rare ones."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def test_another_epoch_is_a_strangers(state: str, raised: int) -> None:
 
 @pytest.mark.parametrize("most_ms", [900_000, 60_000, 10_000, 2**31 - 1])
 def test_an_abort_by_timeout_of_kafka_4_0_0(most_ms: int) -> None:
-    """It raises the epoch by two, as a stranger's producer does; the timeout tells whose it was."""
+    """It raises the epoch by two, like a foreign producer. The timeout distinguishes them."""
     for wanted_ms in (5_000, 41_234, 8_000_000):
         ours = marked_timeout(wanted_ms, most_ms)
         assert min(wanted_ms, most_ms) - 1000 < ours <= min(wanted_ms, most_ms)
@@ -101,8 +101,8 @@ def test_an_abort_by_timeout_of_kafka_4_0_0(most_ms: int) -> None:
 
 def test_another_producer_id_tells_nothing() -> None:
     for state in ("Ongoing", "CompleteCommit", "CompleteAbort", "Empty"):
-        found = described(state, producer_id=18, timeout_ms=FENCE_TIMEOUT_MS)
-        assert transaction_status(found, SAVED) is KafkaTransactionStatus.UNKNOWN
+        description = described(state, producer_id=18, timeout_ms=FENCE_TIMEOUT_MS)
+        assert transaction_status(description, SAVED) is KafkaTransactionStatus.UNKNOWN
 
 
 def test_what_is_still_open_is_asked_again() -> None:
@@ -146,8 +146,8 @@ def test_only_a_risen_epoch_stops_a_producer() -> None:
 
 
 def test_evidence_is_one_line_with_all_that_is_known() -> None:
-    told = format_evidence("sp:x", SAVED, described("CompleteAbort", 4), 47, "it was aborted")
-    assert told == (
+    evidence = format_evidence("sp:x", SAVED, described("CompleteAbort", 4), 47, "it was aborted")
+    assert evidence == (
         "transactional id sp:x: voted with producer id 17, epoch 3, found state CompleteAbort, "
         "producer id 17, epoch 4, timeout 60000 ms, EndTxn answered INVALID_PRODUCER_EPOCH (47): "
         "it was aborted"
@@ -163,7 +163,7 @@ def test_codes_have_names() -> None:
 
 
 class EarlierToken(msgspec.Struct, frozen=True, array_like=True):
-    """As release 0.1.0 reads it."""
+    """The token as release 0.1.0 decodes it."""
 
     producer_id: int
     epoch: int
@@ -171,7 +171,7 @@ class EarlierToken(msgspec.Struct, frozen=True, array_like=True):
 
 
 def test_tokens_beside_an_earlier_release() -> None:
-    """It reads those of branches that it can end, and leaves the others alone."""
+    """The earlier release decodes tokens of branches that it can complete, and skips the rest."""
     written = (WrittenRange("orders", 0, 7, 1),)
     earlier = EarlierToken(17, 3, written)
     assert KafkaBranchToken.decode(msgspec.msgpack.encode(earlier)) == KafkaBranchToken(

@@ -1,4 +1,4 @@
-"""What is decided about records without a broker: arguments, batches, order, and refusals."""
+"""Producer logic that needs no broker: arguments, batching, ordering and errors."""
 
 from __future__ import annotations
 
@@ -31,72 +31,72 @@ def record(value: bytes = b"x" * 50) -> Any:
 
 
 def lane_with(records: int) -> tuple[PartitionQueue, list[Any]]:
-    lane = PartitionQueue("t", 0)
-    return lane, [lane.append(record(), OPTIONS) for _ in range(records)]
+    queue = PartitionQueue("t", 0)
+    return queue, [queue.append(record(), OPTIONS) for _ in range(records)]
 
 
 async def test_a_full_batch_is_followed_by_another() -> None:
-    lane, _ = lane_with(5)
-    assert [parcel.batch.record_count() for parcel in lane.batches] == [2, 2, 1]
-    first = lane.encode_next(7, 0)
-    assert lane.encode_next(7, 0) is first, "it goes again as it went"
-    lane.append(record(), OPTIONS)
-    assert [parcel.batch.record_count() for parcel in lane.batches] == [2, 2, 2]
+    queue, _ = lane_with(5)
+    assert [parcel.batch.record_count() for parcel in queue.batches] == [2, 2, 1]
+    first = queue.encode_next(7, 0)
+    assert queue.encode_next(7, 0) is first, "it goes again as it went"
+    queue.append(record(), OPTIONS)
+    assert [parcel.batch.record_count() for parcel in queue.batches] == [2, 2, 2]
 
 
 async def test_a_batch_that_is_on_its_way_takes_nothing_more() -> None:
-    lane, _ = lane_with(1)
-    lane.encode_next(7, 0)
-    lane.append(record(), OPTIONS)
-    assert [parcel.batch.record_count() for parcel in lane.batches] == [1, 1]
+    queue, _ = lane_with(1)
+    queue.encode_next(7, 0)
+    queue.append(record(), OPTIONS)
+    assert [parcel.batch.record_count() for parcel in queue.batches] == [1, 1]
 
 
 async def test_every_record_gets_its_offset_and_the_lane_its_result() -> None:
-    lane, sent = lane_with(3)
-    assert lane.result is None
-    assert lane.acknowledge(10, -1, NO_LOG_START) == ""
-    assert lane.acknowledge(15, 99, NO_LOG_START) == ""
-    found = [(each.result().offset, each.result().timestamp) for each in sent]
-    assert found == [(10, 1), (11, 1), (15, 99)]
-    assert lane.result is not None
-    assert (lane.result.offset, lane.result.count) == (10, 3)
+    queue, sent = lane_with(3)
+    assert queue.result is None
+    assert queue.acknowledge(10, -1, NO_LOG_START) == ""
+    assert queue.acknowledge(15, 99, NO_LOG_START) == ""
+    results = [(future.result().offset, future.result().timestamp) for future in sent]
+    assert results == [(10, 1), (11, 1), (15, 99)]
+    assert queue.result is not None
+    assert (queue.result.offset, queue.result.count) == (10, 3)
 
 
 async def test_an_offset_that_nobody_knows_is_told_as_such() -> None:
-    """The broker has the batch already, and says no more than that (46)."""
-    lane, sent = lane_with(2)
-    assert lane.acknowledge(UNKNOWN_OFFSET, -1, NO_LOG_START) == ""
-    assert [each.result().offset for each in sent] == [UNKNOWN_OFFSET] * 2
-    assert lane.result is not None
-    assert (lane.result.offset, lane.result.count) == (UNKNOWN_OFFSET, 2)
+    """The broker reports only that the batch is a duplicate (error 46)."""
+    queue, sent = lane_with(2)
+    assert queue.acknowledge(UNKNOWN_OFFSET, -1, NO_LOG_START) == ""
+    assert [future.result().offset for future in sent] == [UNKNOWN_OFFSET] * 2
+    assert queue.result is not None
+    assert (queue.result.offset, queue.result.count) == (UNKNOWN_OFFSET, 2)
 
 
 async def test_offsets_that_go_back_tell_that_records_are_lost() -> None:
-    lane, _ = lane_with(3)
-    assert lane.acknowledge(10, -1, NO_LOG_START) == ""
-    assert "made anew" in lane.acknowledge(11, -1, NO_LOG_START)
+    queue, _ = lane_with(3)
+    assert queue.acknowledge(10, -1, NO_LOG_START) == ""
+    assert "was recreated" in queue.acknowledge(11, -1, NO_LOG_START)
 
 
 async def test_a_failure_reaches_every_future_and_nobody_has_to_look() -> None:
-    lane, sent = lane_with(3)
+    queue, sent = lane_with(3)
     sent[1].cancel()
-    lane.fail(TransactionAborted("why", retryable=True))
-    assert not lane.batches
-    for each in (sent[0], sent[2]):
+    queue.fail(TransactionAborted("why", retryable=True))
+    assert not queue.batches
+    for future in (sent[0], sent[2]):
         with pytest.raises(TransactionAborted, match="why") as raised:
-            each.result()
+            future.result()
         assert raised.value.retryable
 
 
 async def test_records_do_not_enter_a_batch_that_was_given() -> None:
-    lane, _ = lane_with(0)
+    queue, _ = lane_with(0)
     batch = Batch(OPTIONS)
     batch.append(value=b"a")
     batch.append(value=b"b")
-    whole = lane.append_batch(batch)
-    lane.append(record(), OPTIONS)
-    assert [parcel.batch.record_count() for parcel in lane.batches] == [2, 1]
-    assert lane.acknowledge(4, -1, NO_LOG_START) == ""
+    whole = queue.append_batch(batch)
+    queue.append(record(), OPTIONS)
+    assert [parcel.batch.record_count() for parcel in queue.batches] == [2, 1]
+    assert queue.acknowledge(4, -1, NO_LOG_START) == ""
     assert whole.result().offset == 4
 
 
@@ -105,7 +105,7 @@ def test_a_batch_takes_what_fits_and_is_given_away_once() -> None:
     assert batch.append(key=b"large", value=b"x" * 900) is not None, "the first always has room"
     assert batch.append(value=b"y") is None and batch.closed()
     assert batch.record_count() == 1 and batch.size() > 900
-    with pytest.raises(TransactionError, match="value is bytes or None, not a str"):
+    with pytest.raises(TransactionError, match="value must be bytes or None, not a str"):
         Batch(OPTIONS).append(value="text")  # type: ignore[arg-type]
     batch.give_away()
     with pytest.raises(TransactionError, match="was sent before"):
@@ -154,7 +154,7 @@ def test_a_definite_no_decides_and_else_it_goes_again() -> None:
         (KafkaErrorCode.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "prefix 'sp:'", False),
         (KafkaErrorCode.INVALID_PRODUCER_EPOCH, "was ended, or lost", True),
         (KafkaErrorCode.PRODUCER_FENCED, "was ended, or lost", True),
-        (KafkaErrorCode.ILLEGAL_GENERATION, "no member of its group", False),
+        (KafkaErrorCode.ILLEGAL_GENERATION, "no longer a member of its group", False),
         (12345, "error 12345", False),
     ],
 )
@@ -169,5 +169,5 @@ def test_options_are_checked_together(monkeypatch: pytest.MonkeyPatch) -> None:
     assert ProducerOptions().check("events").codec == 0
     assert ProducerOptions(compression_type="gzip").check("events").codec == 1
     monkeypatch.setattr(aiokafka_compat, "can_compress", lambda kind: False)
-    with pytest.raises(ConfigurationError, match="zstd: pip install"):
+    with pytest.raises(ConfigurationError, match="zstd compression is not installed: pip install"):
         ProducerOptions(compression_type="zstd").check("events")

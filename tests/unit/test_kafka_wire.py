@@ -1,4 +1,4 @@
-"""What is written and read by hand is what aiokafka writes and reads."""
+"""The hand-written Kafka codecs agree with aiokafka's."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def test_requests(request_: KafkaRequest, same: Any) -> None:
 
 
 def test_a_request_of_a_flexible_version() -> None:
-    """Whose header has tags."""
+    """Its header has tagged fields."""
     request = messages.describe_transactions(["sp:x"])
     body = b"\x02\x05sp:x\x00"
     expected = b"\x00\x41\x00\x00" + NUMBER.to_bytes(4) + b"\x00\x09syncpoint\x00" + body

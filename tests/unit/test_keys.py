@@ -1,4 +1,4 @@
-"""Idempotency keys: one key commits once, repeats are told so, failures free the key."""
+"""Idempotency keys: a key commits once, duplicates are reported, and failures free the key."""
 
 from __future__ import annotations
 
@@ -200,7 +200,7 @@ async def test_a_former_attempt_below_the_horizon_is_judged_by_the_claim(
 async def test_who_took_over_cannot_be_overtaken_by_the_former_attempt(
     shop: Coordinator, stock: Memory
 ) -> None:
-    """The former one slept; its abort stands recorded before the next one began."""
+    """The previous attempt was paused. Its abort was recorded before the next one started."""
     engine = engine_of(shop)
     with pytest.raises(TransactionAborted):
         async with shop.transaction(key="a", timeout=20) as former:

@@ -1,4 +1,4 @@
-"""What a caller is told when a deadline passes and no server can say why."""
+"""The cause reported for a missed deadline when no server can explain it."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def test_a_loop_that_stood_still_names_the_line(
     monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.01)
 
     def fetch_exchange_rate() -> None:
-        while not watchdog.get_blocking_location(loop, 0.0):  # it is seen after the deadline only
+        while not watchdog.get_blocking_location(loop, 0.0):  # noticed only after the deadline
             time.sleep(0.01)
         time.sleep(0.1)
 
@@ -48,8 +48,8 @@ async def test_a_loop_that_stood_still_names_the_line(
         with pytest.raises(TransactionAborted) as raised:
             await write()
     assert re.fullmatch(
-        r"the deadline of 0\.05 s passed: the event loop stood still in fetch_exchange_rate\(\) at "
-        rf"{HERE}:\d+, for \d\.\d s and more\. Call what blocks it with `await asyncio\.to_thr.*",
+        r"the deadline of 0\.05 s passed: the event loop was blocked in fetch_exchange_rate\(\) at "
+        rf"{HERE}:\d+, for at least \d\.\d s\. Call what blocks it with `await asyncio\.to_thr.*",
         str(raised.value),
     )
     assert stock.committed == {}
@@ -77,7 +77,7 @@ async def test_a_thread_whose_loop_stood_still_names_the_line_too(
         while not began.is_set():
             await asyncio.sleep(0)
         fetch_exchange_rate()
-        with pytest.raises(TransactionAborted, match=r"stood still in fetch_exchange_rate\(\) at "):
+        with pytest.raises(TransactionAborted, match=r"was blocked in fetch_exchange_rate\(\) at "):
             await writing
 
 
@@ -95,7 +95,7 @@ async def test_what_awaits_something_else_names_the_line(shop: Coordinator, stoc
 
 
 def test_a_thread_that_does_something_else_names_the_line(shop: Coordinator) -> None:
-    """Also when it has returned without an error, long after the deadline."""
+    """Also if it returns without an error long after the deadline."""
     over = threading.Event()
 
     @shop.transactional(timeout=0.05)
@@ -108,13 +108,13 @@ def test_a_thread_that_does_something_else_names_the_line(shop: Coordinator) -> 
 
 
 class Slow(Memory):
-    """Never votes, and knows why."""
+    """Participant that never votes."""
 
     async def prepare(self, xid: object) -> object:
         return await asyncio.Event().wait()
 
     def prepare_at_once(self, xid: object) -> None:
-        """As `prepare`."""
+        """Decline the fast path, so that `prepare` is used."""
 
 
 class Telling(Slow):
@@ -136,7 +136,7 @@ async def test_what_has_not_voted_is_named(kind: type[Memory], said: str, stock:
 
 
 async def test_a_vote_that_comes_at_the_last_moment_counts(stock: Memory) -> None:
-    """While participants are asked what is waited for, the transaction may still commit."""
+    """The transaction may still commit while participants are queried about their waits."""
     voted = asyncio.Event()
 
     class LateVoter(Telling):

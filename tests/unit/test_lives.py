@@ -1,4 +1,4 @@
-"""What is concluded from the numbers that a server gave out in each of its lives."""
+"""Conclusions from the xids that a server assigned in each of its incarnations."""
 
 from __future__ import annotations
 
@@ -28,32 +28,36 @@ def token(number: int, life: int, timeline: int = 1) -> PostgresBranchToken:
 def lives(
     *greetings: PostgresServerInfo, promised: PostgresBranchToken | None = None
 ) -> IncarnationTracker:
-    """As one process has seen them; what it was promised came after the first."""
-    found = IncarnationTracker()
+    """Build one process's view of the incarnations. Its branches voted in the first."""
+    tracker = IncarnationTracker()
     for number, each in enumerate(greetings):
-        found.observe(each)
+        tracker.observe(each)
         if number == 0 and promised is not None:
-            found.record_prepared(promised)
-    return found
+            tracker.record_prepared(promised)
+    return tracker
 
 
 @pytest.mark.parametrize(
     ("voted", "now", "lost"),
     [
-        (token(120, life=1), greeting(1, 100), False),  # it runs on, and made no checkpoint since
-        (token(120, life=1), greeting(2, 121), False),  # it was started again
+        (token(120, life=1), greeting(1, 100), False),  # still running, with no checkpoint since
+        (token(120, life=1), greeting(2, 121), False),  # restarted
         (token(120, life=1), greeting(2, 120), True),
         (token(120, life=1), greeting(2, 90), True),
-        (token(120, life=1), greeting(2, 90, timeline=2), False),  # promoted: told otherwise
+        (
+            token(120, life=1),
+            greeting(2, 90, timeline=2),
+            False,
+        ),  # promoted: detected by other means
         (token(120, life=0), greeting(2, 90), False),  # voted under an earlier version
-        (token(120, life=1), greeting(0, 0), False),  # the role may not ask
+        (token(120, life=1), greeting(0, 0), False),  # the role lacks the privilege to query it
     ],
 )
 def test_what_a_server_never_had(
     voted: PostgresBranchToken, now: PostgresServerInfo, lost: bool
 ) -> None:
-    found = lives(greeting(2, 500), now) if now.incarnation == 2 else lives(now)
-    assert found.has_lost(voted, now) is lost
+    tracker = lives(greeting(2, 500), now) if now.incarnation == 2 else lives(now)
+    assert tracker.has_lost(voted, now) is lost
 
 
 def test_what_the_log_keeps_tells_a_later_process() -> None:
@@ -66,16 +70,17 @@ def test_what_the_log_keeps_tells_a_later_process() -> None:
     assert lives(greeting(0, 0)).recall(kept) == (kept, False)
     after, is_behind = lives(greeting(2, 90)).recall(kept)
     assert is_behind
-    # It is told once. Who comes later, after more checkpoints, still knows where that life began.
+    # Stored once. A process that starts after more checkpoints still knows where that incarnation
+    # began.
     late = lives(greeting(2, 700))
     assert not late.has_lost(token(120, life=1), greeting(2, 700))
     assert not late.recall(after)[1] and late.has_lost_on_latest(token(120, life=1))
-    # A process that has not noticed yet that the server is another one changes nothing.
+    # A process that has not yet noticed the new incarnation changes nothing.
     assert lives(greeting(1, 100)).recall(after) == (after, False)
-    # Another one has missed a short life in between, and was the first to tell of the next.
+    # Another process missed a short incarnation, and was the first to report the next one.
     kept = lives(greeting(1, 100), greeting(3, 140)).recall(kept)[0]
     assert lives(greeting(1, 100), greeting(2, 130), greeting(3, 140)).recall(kept) == (kept, False)
-    # One that was there all the time needs no log to notice it.
+    # A process that was running throughout detects it without the log.
     assert lives(greeting(1, 100), greeting(2, 90), promised=token(120, life=1)).recall("")[1]
     assert not lives(greeting(2, 90)).recall("damaged")[1]
 
@@ -85,10 +90,10 @@ def test_what_the_log_keeps_tells_a_later_process() -> None:
     [
         ([1, 1], [2], True),
         ([1, 1], [1], False),
-        ([1, 2], [2], False),  # one server, which was started again meanwhile
+        ([1, 2], [2], False),  # the same server, restarted in between
         ([1, 2, 3], [1, 3], False),
         ([1, 3, 3], [2, 2], True),
-        ([0, 0], [0], None),  # a role may not ask
+        ([0, 0], [0], None),  # a role lacks the privilege to query it
         ([1, 1], [0], None),
     ],
 )

@@ -167,7 +167,7 @@ async def test_release_is_retried_without_blocking_the_caller(pair, monkeypatch)
 
 async def test_waiter_outlasts_the_last_failed_heartbeat_of_an_outage(pair):
     one, _ = pair
-    one.engine()._unheard = LogUnavailable("the log was down")
+    one.engine()._heartbeat_error = LogUnavailable("the log was down")
     async with one.lock("a", wait=10) as lock:
         assert lock.token
 
@@ -184,7 +184,7 @@ async def test_release_retries_end_with_the_ttl(pair):
 
 async def test_saga_does_not_reuse_a_lock_that_it_is_releasing(pair):
     one, other = pair
-    engine, run = one.engine(), RunId(one.engine().draw())
+    engine, run = one.engine(), RunId(one.engine().generate_id())
     async with other.lock("b"):
         with failing_writes(one, after=1) as attempts:
             with pytest.raises(LockTimeout):

@@ -1,4 +1,4 @@
-"""Locks on a log in memory: tokens only grow, and whoever has lost one is told."""
+"""Locks on an in-memory log: tokens only increase, and a holder learns when it loses its lock."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 async def pair() -> AsyncIterator[tuple[Coordinator, Coordinator]]:
-    """Two processes, as it were, that share a log."""
+    """Two coordinators that share a log, like two processes."""
     name = f"memory:locks{time.monotonic_ns()}"
     async with Coordinator(name, cluster="a") as one, Coordinator(name, cluster="a") as other:
         yield one, other
@@ -47,7 +47,7 @@ async def test_one_at_a_time_has_it_and_the_others_are_told_who(
             async with other.lock("stock/17"):
                 pass
         assert refused.value.retryable and refused.value.since_ms == lock.token
-        with pytest.raises(ProtocolError, match="hand the lock object on"):
+        with pytest.raises(ProtocolError, match="pass the lock object on"):
             async with one.lock("a", "stock/17", wait=5):
                 pass
         waiting = asyncio.create_task(_token(other, "stock/17"))
@@ -64,7 +64,7 @@ async def _token(coordinator: Coordinator, name: str, wait: float = 5) -> int:
 
 
 async def test_several_names_are_taken_in_one_order(pair: tuple[Coordinator, Coordinator]) -> None:
-    """Else two that name them differently would wait for each other."""
+    """Otherwise two callers that list them in different orders would deadlock."""
 
     async def work(coordinator: Coordinator, *names: str) -> None:
         for _ in range(20):
@@ -83,7 +83,7 @@ async def test_a_lock_whose_time_is_over_is_taken_over_unless_it_is_renewed(
         async with one.lock("a", ttl=0.05) as lock:
             taking_over = asyncio.create_task(_token(other, "a"))
             until = time.monotonic() + 0.2
-            while time.monotonic() < until:  # it is renewed for longer than it lasts
+            while time.monotonic() < until:  # renewed for longer than its ttl
                 await lock.renew()
                 await asyncio.sleep(0)
             assert not taking_over.done()
@@ -119,7 +119,7 @@ async def test_an_exception_of_the_block_is_not_hidden(
 async def test_tokens_grow_whatever_the_clocks_say(
     pair: tuple[Coordinator, Coordinator], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also if hands change more than a thousand times a second."""
+    """Also if the holder changes more than a thousand times per second."""
     draw, tokens = engine.uuid7, []
     for number in range(1_000):
         skew = (-5, 5, 0)[number % 3] * HOUR_MS
@@ -137,7 +137,7 @@ async def test_tokens_grow_whatever_the_clocks_say(
 async def test_a_forgotten_name_gives_no_smaller_token(
     pair: tuple[Coordinator, Coordinator], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It goes between the moment at which it is read and that at which it is taken."""
+    """The name is purged between being read and being acquired."""
     one, other = pair
     log = one.engine().log
     former = await _token(one, "a")
@@ -242,7 +242,7 @@ async def test_a_function_runs_under_the_lock_that_it_names() -> None:
 
         @coordinator.transactional(lock=lambda sku: f"stock/{sku}")
         async def inner(sku: str) -> None:
-            """Joins, since the lock is there."""
+            """Join the transaction, since the lock is held."""
 
         await asyncio.gather(*(take(sku) for sku in "abc"))
         with pytest.raises(TransactionError, match="needs the lock 'stock/a'"):
@@ -268,8 +268,8 @@ async def test_a_function_runs_under_the_lock_that_it_names() -> None:
 
 
 async def _state(coordinator: Coordinator, name: str) -> acquire.KeyAttempt:
-    found = await coordinator.engine().log.attempts("lock", "", 10)
-    return found[name]
+    attempts = await coordinator.engine().log.attempts("lock", "", 10)
+    return attempts[name]
 
 
 @pytest.mark.parametrize("name", ["", " a", "a\n", "a\tb", "a" * 513, "\ud800", 17, None])
@@ -277,7 +277,7 @@ async def test_a_wrong_name_is_refused_before_anything_begins(name: object) -> N
     coordinator = Coordinator("memory:", cluster="a")
     with pytest.raises(ConfigurationError):
         coordinator.lock(name)  # type: ignore[arg-type]
-    with pytest.raises(ConfigurationError, match="has a name"):
+    with pytest.raises(ConfigurationError, match="needs a name"):
         coordinator.lock()
 
 

@@ -1,6 +1,6 @@
-"""What happened to a transaction is told again from its log records alone, and is the truth.
+"""The log records of a transaction are enough to reconstruct what really happened to it.
 
-Each scenario runs on participants in memory that keep what they were asked and what they answered.
+Each scenario runs on in-memory participants that record their requests and responses.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ def shop() -> WitnessedShop:
 
 
 def levels(records: Records, transaction: str) -> dict[str, int]:
-    """What was said above DEBUG, each word with its level."""
-    loud = [each for each in records.of(transaction) if each.levelno > logging.DEBUG]
-    return {each.what: each.levelno for each in loud}
+    """Return the level of each event logged above DEBUG."""
+    above_debug = [record for record in records.of(transaction) if record.levelno > logging.DEBUG]
+    return {record.what: record.levelno for record in above_debug}
 
 
 async def test_a_commit(shop: WitnessedShop, records: Records) -> None:
     async with shop.coordinator:
         await shop.sell()
         assert await shop.verdict() == "commit"
-    told = records.told(shop.id)
+    timeline = records.told(shop.id)
     heard = ("committed", None)
-    assert told == shop.truth(["commit"], [("commit", True)], "committed", heard)
-    assert told.votes == {"stock": "prepared", "ledger": "prepared"}
-    assert told.ended == {"stock": "finished", "ledger": "finished"}
+    assert timeline == shop.truth(["commit"], [("commit", True)], "committed", heard)
+    assert timeline.votes == {"stock": "prepared", "ledger": "prepared"}
+    assert timeline.ended == {"stock": "finished", "ledger": "finished"}
     assert records.whats(shop.id)[:5] == [
         "begun", "published", "enlisted", "enlisted", "commit-requested",
     ]  # fmt: skip
@@ -80,9 +80,9 @@ async def test_an_abort_by_a_vote(shop: WitnessedShop, records: Records) -> None
             await shop.sell()
         assert await shop.verdict() is None
     heard = ("aborted", "TransactionAborted")
-    told = records.told(shop.id)
-    assert told == shop.truth([], [], "aborted", heard)
-    assert told.votes["ledger"] == "aborted" and told.ended["stock"] == "finished"
+    timeline = records.told(shop.id)
+    assert timeline == shop.truth([], [], "aborted", heard)
+    assert timeline.votes["ledger"] == "aborted" and timeline.ended["stock"] == "finished"
     assert [e.retryable for e in records.of(shop.id) if getattr(e, "vote", "") == "aborted"] == [
         True
     ]
@@ -107,7 +107,9 @@ async def test_a_doomed_transaction(shop: WitnessedShop, records: Records) -> No
                 shop.id = transaction.id
                 transaction.abort("enough")
     assert records.told(shop.id) == shop.truth([], [], "aborted", ("aborted", "TransactionAborted"))
-    assert records.one("abort-requested").reason == "it is doomed by TransactionAborted"
+    assert (
+        records.one("abort-requested").reason == "it is rollback-only because of TransactionAborted"
+    )
 
 
 async def test_a_deadline(shop: WitnessedShop, records: Records) -> None:
@@ -165,10 +167,10 @@ async def test_retries_of_a_branch_are_warnings_now_and_then(
     async with shop.coordinator:
         with lose_answer(shop.ledger, "commit", times=11):
             await shop.sell()
-    retries = [each for each in records.of(shop.id) if each.what == "retry"]
-    loud = [each.attempt for each in retries if each.levelno == logging.WARNING]
-    assert ([each.attempt for each in retries], loud) == (list(range(1, 12)), [1, 10])
-    assert {each.asked for each in retries} == {"ledger"}
+    retries = [record for record in records.of(shop.id) if record.what == "retry"]
+    above_debug = [record.attempt for record in retries if record.levelno == logging.WARNING]
+    assert ([record.attempt for record in retries], above_debug) == (list(range(1, 12)), [1, 10])
+    assert {record.asked for record in retries} == {"ledger"}
     assert records.told(shop.id).ended == {"stock": "finished", "ledger": "finished"}
 
 
@@ -178,8 +180,11 @@ async def test_a_participant_that_does_not_answer_prepare(
     async with shop.coordinator:
         with lose_answer(shop.ledger, "prepare"), pytest.raises(TransactionAborted):
             await shop.sell()
-    told = records.told(shop.id)
-    assert told.votes["ledger"] == "aborted" and told.heard == ("aborted", "TransactionAborted")
+    timeline = records.told(shop.id)
+    assert timeline.votes["ledger"] == "aborted" and timeline.heard == (
+        "aborted",
+        "TransactionAborted",
+    )
     silence = records.one("no-answer")
     assert (silence.participant, silence.error) == ("ledger", "AnswerLost")
     assert silence.place.endswith(" lost")
@@ -203,7 +208,7 @@ async def test_a_silent_log(
     shop: WitnessedShop, records: Records, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.transaction.transaction.GRACE_SECONDS", 0.05)
-    # A sweep that saw the branches just before they ended would propose once more.
+    # A sweep that saw the branches just before they completed would propose again.
     await shop.coordinator.open(sweep=False)
     try:
         with unreachable(shop.coordinator), pytest.raises(OutcomeUnknown):
@@ -214,12 +219,15 @@ async def test_a_silent_log(
         await assert_atomic(shop.coordinator)
     finally:
         await shop.coordinator.close()
-    told = records.told(shop.id)
-    assert told.heard == ("unknown", "OutcomeUnknown")
-    assert told.proposed == ["commit", "abort"]
-    assert set(told.decided) == {(stands, True)}, "whichever of our proposals came first"
-    found = levels(records, shop.id)
-    assert (found["told"], found["abort-requested"]) == (logging.WARNING, logging.INFO)
+    timeline = records.told(shop.id)
+    assert timeline.heard == ("unknown", "OutcomeUnknown")
+    assert timeline.proposed == ["commit", "abort"]
+    assert set(timeline.decided) == {(stands, True)}, "whichever of our proposals came first"
+    event_levels = levels(records, shop.id)
+    assert (event_levels["told"], event_levels["abort-requested"]) == (
+        logging.WARNING,
+        logging.INFO,
+    )
 
 
 @pytest.mark.parametrize(
@@ -248,17 +256,17 @@ async def test_a_recovery_after_a_crash(
     records.all.clear()
 
     await assert_atomic(shop.coordinator)
-    told = records.told(shop.id)
-    assert told.ended == {"stock": "finished", "ledger": "finished"}
-    assert told.ended == shop.truth([], [], None, None).ended
-    assert told.proposed == ["abort"] and told.heard is None
-    assert [verdict for verdict, _ in told.decided] == after
-    assert [ours for _, ours in told.decided] == [after == ["abort"]]
+    timeline = records.told(shop.id)
+    assert timeline.ended == {"stock": "finished", "ledger": "finished"}
+    assert timeline.ended == shop.truth([], [], None, None).ended
+    assert timeline.proposed == ["abort"] and timeline.heard is None
+    assert [verdict for verdict, _ in timeline.decided] == after
+    assert [ours for _, ours in timeline.decided] == [after == ["abort"]]
     seen, driven = records.one("seen", shop.id), records.one("driven", shop.id)
     assert seen.participants == ["ledger", "stock"]
     assert seen.verdict == (None if after == ["abort"] else "commit")
     assert driven.reason == "its owner is dead"
-    assert (records.one("recovered", shop.id).outcome, told.outcome) == (outcome, outcome)
+    assert (records.one("recovered", shop.id).outcome, timeline.outcome) == (outcome, outcome)
     assert levels(records, shop.id) == {"recovered": logging.INFO}
 
 
@@ -267,14 +275,14 @@ async def test_a_heuristic_outcome(shop: WitnessedShop, records: Records) -> Non
     async with crash_at(shop.coordinator, "commit:before"):
         await shop.sell()
     records.all.clear()
-    shop.ledger.store.prepared.clear()  # somebody rolled it back
+    shop.ledger.store.prepared.clear()  # rolled back externally
     async with shop.coordinator:
         while "recovered" not in records.whats(shop.id):
             await asyncio.sleep(0.01)
-    told = records.told(shop.id)
-    assert told.decided == [("commit", False)]
-    assert told.ended == shop.truth([], [], None, None).ended
-    assert told.ended == {"stock": "finished", "ledger": "heuristic rollback"}
+    timeline = records.told(shop.id)
+    assert timeline.decided == [("commit", False)]
+    assert timeline.ended == shop.truth([], [], None, None).ended
+    assert timeline.ended == {"stock": "finished", "ledger": "heuristic rollback"}
     error = records.one("heuristic")
     assert (error.participant, error.ending) == ("ledger", "heuristic rollback")
     assert "holds no branch" in error.evidence
@@ -289,9 +297,9 @@ async def test_a_heuristic_outcome_that_the_caller_hears(
     async with shop.coordinator:
         with pytest.raises(HeuristicOutcome):
             await shop.sell()
-    told = records.told(shop.id)
-    assert told.heard == ("committed", "HeuristicOutcome")
-    assert told.ended == {"stock": "finished", "ledger": "heuristic hazard"}
+    timeline = records.told(shop.id)
+    assert timeline.heard == ("committed", "HeuristicOutcome")
+    assert timeline.ended == {"stock": "finished", "ledger": "heuristic hazard"}
     assert levels(records, shop.id) == {"heuristic": logging.ERROR}
 
 

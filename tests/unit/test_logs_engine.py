@@ -1,4 +1,4 @@
-"""What is logged of opening, closing and the work in the background."""
+"""Logging of opening, closing and background work."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def test_who_is_not_let_in_in_time(records: Records) -> None:
             async with bench.scope() as transaction:
                 await transaction.admit()
                 assert transaction.token is not None
-                transaction.token.busy()  # the place of one that waits would be lent
+                transaction.token.busy()  # an idle holder's slot would be lent
                 inside.set()
                 await over.wait()
                 transaction.token.idle()
@@ -136,4 +136,7 @@ async def test_who_is_not_let_in_in_time(records: Records) -> None:
         await holder
     refused = records.one("not-admitted")
     assert [refused.transaction] == ids
-    assert "no turn" in refused.reason and refused.reason in refused.getMessage()
+    assert (
+        "waiting for a transaction slot" in refused.reason
+        and refused.reason in refused.getMessage()
+    )

@@ -1,4 +1,4 @@
-"""What users work with is never logged, and nothing is made where nobody listens."""
+"""User data is never logged, and no records are built while logging is disabled."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ async def test_nobody_reads_what_users_work_with(shop: WitnessedShop, records: R
                 await part()
     assert records.one("call-failed").error == "ValueError"
     assert records.one("call-failed").place.endswith(" fail")
-    assert {"voted", "no-answer", "told"} <= {vars(each)["what"] for each in records.all}
+    assert {"voted", "no-answer", "told"} <= {vars(record)["what"] for record in records.all}
     assert canary not in records.texts()
 
 

@@ -1,4 +1,4 @@
-"""Records as people and programs see them: the page that lists them, the formats, the options."""
+"""Log output: the documented events, the formats and the command line options."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ ROW = re.compile(r"^\| `(syncpoint\.\w+)` \| ([A-Z, ]+) \| (.+?) \| .+ \| .*\|$"
 
 
 def documented() -> set[tuple[str, str, str]]:
-    """Logger, level and word of every row."""
+    """Return the logger, level and event of every documented row."""
     return {
         (logger, level, what)
         for logger, levels, whats in ROW.findall(PAGE)
@@ -39,8 +39,10 @@ def documented() -> set[tuple[str, str, str]]:
 
 
 def sources() -> str:
-    packages = (ROOT / each for each in ("coordinator", "participants", "saga"))
-    return "\n".join(path.read_text("utf-8") for each in packages for path in each.rglob("*.py"))
+    packages = (ROOT / package for package in ("coordinator", "participants", "saga"))
+    return "\n".join(
+        path.read_text("utf-8") for package in packages for path in package.rglob("*.py")
+    )
 
 
 def test_the_page_lists_all_loggers_and_no_other() -> None:
@@ -50,17 +52,18 @@ def test_the_page_lists_all_loggers_and_no_other() -> None:
 
 
 def test_every_word_of_the_page_is_said_somewhere_and_no_other() -> None:
-    said = set(
+    logged = set(
         re.findall(
-            r"""(?x) \b(?:log_transaction|log_event|log_branch|say|note|_note|_say)\(\s*
+            r"""(?x)
+            \b(?:log(?:_transaction|_event|_branch)?|_log(?:_debug|_decision|_failure)?)\(\s*
             (?:[\w.]+(?:\([\w.+\ ]*\))?,\s*|\*\w+,\s*)*
             "([a-z]+(?:-[a-z]+)*)" \s*,""",
             sources(),
         )
     )
-    words = {what for _, _, what in documented()}
-    assert words - said == set(), "the page lists what nobody says"
-    assert said - words == set(), "the page does not list it"
+    events = {what for _, _, what in documented()}
+    assert events - logged == set(), "documented events that are never logged"
+    assert logged - events == set(), "the page does not list it"
 
 
 async def test_the_levels_of_the_page_are_those_of_the_records() -> None:
@@ -68,8 +71,8 @@ async def test_the_levels_of_the_page_are_those_of_the_records() -> None:
         shop = WitnessedShop()
         async with shop.coordinator:
             await shop.sell()
-    found = {(each.name, each.levelname, vars(each)["what"]) for each in records.all}
-    assert found - documented() == set() and len(found) > 8
+    emitted = {(record.name, record.levelname, vars(record)["what"]) for record in records.all}
+    assert emitted - documented() == set() and len(emitted) > 8
 
 
 @pytest.mark.parametrize("form", ["stdlib", "structlog"])
@@ -94,8 +97,8 @@ async def test_the_page_shows_how_to_render_them(
         message = f"transaction {shop.id}: commit requested"
         assert lines == [f"DEBUG {shop.id} {message}"]
         return
-    (shown,) = [json.loads(line) for line in lines]
-    assert (shown["transaction"], shown["what"]) == (shop.id, "commit-requested")
+    (output,) = [json.loads(line) for line in lines]
+    assert (output["transaction"], output["what"]) == (shop.id, "commit-requested")
 
 
 def test_json_is_an_object_a_line_with_every_field() -> None:
@@ -105,10 +108,10 @@ def test_json_is_an_object_a_line_with_every_field() -> None:
     )  # fmt: skip
     line = log_setup._create_json_formatter().format(record)
     assert "\n" not in line
-    shown = json.loads(line)
-    assert re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:.]+Z", shown.pop("time"))
-    assert "ZeroDivisionError: boom" in shown.pop("exception")
-    assert shown == {
+    output = json.loads(line)
+    assert re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:.]+Z", output.pop("time"))
+    assert "ZeroDivisionError: boom" in output.pop("exception")
+    assert output == {
         "level": "warning", "logger": "syncpoint.trial", "message": "é\nit",
         "transaction": "t", "what": "seen", "participants": ["a"], "verdict": None,
     }  # fmt: skip
@@ -145,7 +148,7 @@ def test_a_command_logs_json_to_stderr(tmp_path: Path) -> None:
     )
     json.loads(output)
     shown = [json.loads(line) for line in errors.splitlines()]
-    assert [(each["logger"], each["level"], each["what"]) for each in shown] == [
+    assert [(record["logger"], record["level"], record["what"]) for record in shown] == [
         ("syncpoint.coordinator", "info", "opened"),
         ("syncpoint.coordinator", "info", "closed"),
     ]

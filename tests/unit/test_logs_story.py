@@ -1,4 +1,4 @@
-"""The story of the protocol core: rarer events, and that telling never changes what is done."""
+"""Logging of the protocol's rarer events. Logging never changes behaviour."""
 
 from __future__ import annotations
 
@@ -72,8 +72,10 @@ def test_a_last_resource(records: Records) -> None:
     tell(story, Enlisted(A), Enlisted(B, last_resource=True), CommitRequested())
     tell(story, Voted(A.id, PREPARED), Voted(B.id, PREPARED), Decided(DELEGATED))
     tell(story, ResourceDecided(Verdict.COMMIT), Resolved(Verdict.COMMIT), Finished(A.id))
-    asked = [(each.participant, each.verb) for each in records.of(ID) if each.what == "asked"]
-    assert asked == [
+    requests = [
+        (record.participant, record.verb) for record in records.of(ID) if record.what == "asked"
+    ]
+    assert requests == [
         ("stock", "prepare"), ("broker", "prepare"), ("broker", "commit and decide"),
         ("stock", "commit"),
     ]  # fmt: skip
@@ -112,8 +114,12 @@ def test_an_unknown_outcome_is_a_warning_also_where_no_story_is_told(records: Re
     story.caller_result(None)
     story.caller_result(ValueError())
     story.caller_result(OutcomeUnknown("silence", transaction_id=ID))
-    told = records.one("told")
-    assert (told.levelno, told.outcome, told.phase) == (logging.WARNING, "unknown", "active")
+    outcome_record = records.one("told")
+    assert (outcome_record.levelno, outcome_record.outcome, outcome_record.phase) == (
+        logging.WARNING,
+        "unknown",
+        "active",
+    )
 
 
 def test_telling_changes_nothing_and_never_fails(records: Records) -> None:
@@ -124,10 +130,10 @@ def test_telling_changes_nothing_and_never_fails(records: Records) -> None:
         Enlisted(A, one_phase=True), Enlisted(A), Enlisted(B, last_resource=True), Enlisted(B),
         Enlisted(B, vote=PREPARED), Published(), CommitRequested(), AbortRequested("enough"),
         ProposalRejected(), ClaimConflict(KEY, OTHER), NotRecorded("full"),
-        *(Voted(each.id, vote) for each in (A, B) for vote in votes),
-        *(Decided(each) for each in decisions),
+        *(Voted(item.id, vote) for item in (A, B) for vote in votes),
+        *(Decided(item) for item in decisions),
         *(kind(verdict) for kind in (ResourceDecided, Resolved) for verdict in Verdict),
-        *(Finished(each.id, ending) for each in (A, B) for ending in (heuristic, BranchOutcome())),
+        *(Finished(item.id, ending) for item in (A, B) for ending in (heuristic, BranchOutcome())),
     ]  # fmt: skip
     phases = set()
     for seed in range(400):

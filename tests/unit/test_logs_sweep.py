@@ -1,4 +1,4 @@
-"""What is logged of idempotency keys, of the sweep, and of opening and closing."""
+"""Logging of idempotency keys and of recovery."""
 
 from __future__ import annotations
 
@@ -161,4 +161,4 @@ async def test_a_sweep_that_fails(records: Records, monkeypatch: pytest.MonkeyPa
 
 
 class Silent(MemoryLog):
-    """It was never opened, so it does not answer."""
+    """Log that was never opened, so it does not respond."""

@@ -1,4 +1,4 @@
-"""What `syncpoint list` and the dashboard gather, at once and by looking again and again."""
+"""Snapshots for `syncpoint list` and the dashboard, taken once or incrementally."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def test_a_participant_that_cannot_list_its_branches_is_named() -> None:
 
 
 async def test_who_still_works_on_what_was_aborted_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It keeps its locks, so that nobody may read that it has ended."""
+    """The branch still holds its locks, so it must not be displayed as finished."""
     monkeypatch.setattr(engine, "PUBLISH_AFTER_SECONDS", 0.0)
     stock = Memory("stock")
     async with testing.coordinator(stock) as coordinator:
@@ -46,8 +46,10 @@ async def test_who_still_works_on_what_was_aborted_is_told(monkeypatch: pytest.M
                     while not (await take_snapshot(coordinator)).views:
                         await asyncio.sleep(0.01)
                 order = parse_order(transaction.id, "abort", None, "it blocks others", by="ann")
-                said = (await resolve(coordinator, order)).said
-                assert "its owner keeps its locks until its function returns, for at most" in said
+                message = (await resolve(coordinator, order)).said
+                assert (
+                    "its owner keeps its locks until its function returns, for at most" in message
+                )
                 (view,) = (await take_snapshot(coordinator)).views
                 assert (view.state, view.phase) == (TransactionViewState.IN_FLIGHT, "aborted")
                 assert [(each.participant, each.state) for each in view.branches] == [
@@ -57,19 +59,19 @@ async def test_who_still_works_on_what_was_aborted_is_told(monkeypatch: pytest.M
                 assert shown is not None and "Its owner keeps its locks until" in shown.next.text
                 assert (shown.next.actor, shown.decision) == (NextActor.OWNER, "abort")
         async with asyncio.timeout(20):
-            while (await take_snapshot(coordinator)).views:  # until it has said so itself
+            while (await take_snapshot(coordinator)).views:  # until its owner has reported that
                 await asyncio.sleep(0.01)
 
 
 class Troubled:
-    """A place where all that a look can notice happens, by a seed."""
+    """Seeded generator of every situation that a snapshot can detect."""
 
     def __init__(self, place: Place, seed: int) -> None:
         self.place, self.random = place, random.Random(seed)
         self.members = place.coordinator.engine().member, DEAD
 
     async def change(self) -> None:
-        """One thing happens."""
+        """Cause one random event."""
         stock, bins = self.place.stock, self.place.bins
         held = [*stock.prepared.values(), *bins.prepared.values()]
         log, what = self.place.coordinator.engine().log, self.random.randrange(8)
@@ -83,15 +85,17 @@ class Troubled:
         if what == 3:
             await log.propose(Proposal(transaction, ABORT))
         elif what == 4:
-            named = tuple(each for each in held if each.xid.transaction == transaction)
+            named = tuple(item for item in held if item.xid.transaction == transaction)
             await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, named)))
         elif what == 5:
             await log.report(Incident(str(branch.xid), branch.participant, None, "old", 0))
         elif what == 6:
-            stock.failures["recover"] = 2  # for the look and for the one that it is compared with
+            stock.failures["recover"] = (
+                2  # for the incremental snapshot and the full one that it is compared with
+            )
         else:
-            for each in (stock, bins):
-                each.prepared.pop(str(branch.xid), None)
+            for item in (stock, bins):
+                item.prepared.pop(str(branch.xid), None)
             await log.finish([CompletionMark(transaction, branch.id)])
 
 
@@ -101,13 +105,13 @@ async def test_looking_again_tells_the_same_as_for_the_first_time(
 ) -> None:
     place = Place(tmp_path)
     await place.coordinator.open(sweep=False)
-    troubled, former, seen = Troubled(place, seed), ClusterSnapshot(), set[TransactionViewState]()
+    troubled, previous, seen = Troubled(place, seed), ClusterSnapshot(), set[TransactionViewState]()
     for _ in range(60):
         await troubled.change()
-        found = await take_snapshot(place.coordinator, previous=former)
-        assert found.views == (await take_snapshot(place.coordinator)).views
-        former = found
-        seen |= {each.state for each in found.views}
+        snapshot = await take_snapshot(place.coordinator, previous=previous)
+        assert snapshot.views == (await take_snapshot(place.coordinator)).views
+        previous = snapshot
+        seen |= {view.state for view in snapshot.views}
     assert seen == {*TransactionViewState} - {TransactionViewState.FINISHED}
     await place.coordinator.close()
 
@@ -119,11 +123,11 @@ async def test_what_is_counted_along_the_way_is_what_there_is(tmp_path: Path) ->
     for _ in range(100):
         await troubled.change()
         await place.look()
-        sight = place.house.desk.poller.latest
-        found = Counter(each.state for each in sight.views)
-        assert sight.counts == {state: found[state] for state in TransactionViewState}
-        assert sight.in_doubt_counts == Counter(
-            name for each in sight.views for name in each.unresolved_participants
+        poll_result = place.house.desk.poller.latest
+        counts = Counter(view.state for view in poll_result.views)
+        assert poll_result.counts == {state: counts[state] for state in TransactionViewState}
+        assert poll_result.in_doubt_counts == Counter(
+            name for view in poll_result.views for name in view.unresolved_participants
         )
     await place.coordinator.close()
 
@@ -155,7 +159,7 @@ async def test_a_daemon_looks_only_while_somebody_watches(
     assert looks == 1 and ours.history.spans
     left = place.leave(place.stock, ago_ms=60_000)
     assert left in (await place.get("/transactions")).text, "who asks gets a sight of now"
-    await until(lambda: looks > 5)  # in case that more is asked
+    await until(lambda: looks > 5)  # in case there are further requests
     monkeypatch.setattr(poller, "ACTIVE_SECONDS", 0.0)
     await until(lambda: ours._is_idle)
     stream = ours.subscribe(1.0)

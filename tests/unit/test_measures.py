@@ -1,4 +1,4 @@
-"""What a coordinator counts and times, and that it costs nothing to speak of."""
+"""The coordinator's counters and timings, and their overhead."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def test_a_question_that_is_cancelled_before_it_began_leaves_nothing_behin
     identity = await log.open()
     measured = CoordinatorStats()
     log.watch = measured.time_log_request
-    with warnings.catch_warnings(record=True) as said:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         asked = asyncio.ensure_future(log.propose(Proposal(id_floor(identity.created_ms), ABORT)))
         asked.cancel()
@@ -63,7 +63,7 @@ async def test_a_question_that_is_cancelled_before_it_began_leaves_nothing_behin
             await asked
         del asked
         gc.collect()
-    assert not said
+    assert not caught
     assert not measured.log["decide"].count and not measured.log_failures["decide"]
 
 
@@ -178,7 +178,7 @@ async def test_a_commit_takes_few_instructions_for_it(shop: WitnessedShop) -> No
     finally:
         sys.settrace(former)
     await shop.coordinator.close()
-    # The least of them: a member's beat, or another's work for the log, may fall into a sale.
+    # Take the minimum: a heartbeat or other background work may run during a sale.
     calls, instructions = min(counted, key=lambda each: each[0])
     assert 0 < calls <= CALLS_MAX
     assert 0 < instructions[True] <= INSTRUCTIONS_MAX

@@ -1,4 +1,4 @@
-"""Names and values: what is written is read back, and what is not ours is seen not to be."""
+"""Identifiers and value types: they round-trip, and foreign names are recognized."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The lock for tasks: one holder, in order, and never lost to who is cancelled."""
+"""The task mutex: exclusive, FIFO, and never lost through a cancellation."""
 
 from __future__ import annotations
 

@@ -7,16 +7,16 @@ from syncpoint.participants.postgres.connection.capacity import ColocatedDatabas
 
 def test_those_of_one_server_are_neighbours_and_copies_of_it_are_not() -> None:
     servers = {"a": (7, 1), "b": (7, 1), "copy": (7, 2), "late": (7, 3)}
-    found = {name: ColocatedDatabases(size) for size, name in enumerate(servers)}
-    for name, each in found.items():
-        each.set_candidates([other for other in found.values() if other is not each])
+    databases = {name: ColocatedDatabases(size) for size, name in enumerate(servers)}
+    for name, database in databases.items():
+        database.set_candidates([other for other in databases.values() if other is not database])
         if name != "late":
-            each.register(lambda name=name: servers[name])
+            database.register(lambda name=name: servers[name])
 
     def beside(name: str) -> list[int]:
-        return sorted(each.pool_size for each in found[name].group)
+        return sorted(database.pool_size for database in databases[name].group)
 
-    assert [beside(name) for name in found] == [[0, 1], [0, 1], [2], [3]]
-    servers |= {"a": (7, 3), "b": (7, 3)}  # it was started anew
-    found["late"].register(lambda: servers["late"])
-    assert [beside(name) for name in found] == [[0, 1, 3], [0, 1, 3], [2], [0, 1, 3]]
+    assert [beside(name) for name in databases] == [[0, 1], [0, 1], [2], [3]]
+    servers |= {"a": (7, 3), "b": (7, 3)}  # restarted
+    databases["late"].register(lambda: servers["late"])
+    assert [beside(name) for name in databases] == [[0, 1, 3], [0, 1, 3], [2], [0, 1, 3]]

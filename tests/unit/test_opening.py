@@ -1,4 +1,4 @@
-"""An opening that fails leaves nothing open behind it, not even the first one of a process."""
+"""A failed open leaks no resources, even if it is the first in the process."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from syncpoint.participants.memory import Memory
 
 
 class Watched(Memory):
-    """Knows whether it was closed."""
+    """Participant that records whether it was closed."""
 
     is_closed = False
 
@@ -24,7 +24,7 @@ class Watched(Memory):
 
 
 class Wrong(Memory):
-    """Cannot be opened."""
+    """Participant that cannot be opened."""
 
     async def open(self, binding: ParticipantBinding) -> str:
         raise ConfigurationError("its settings are wrong")
@@ -37,7 +37,7 @@ async def test_a_failed_opening_closes_what_was_opened(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="its settings are wrong"):
         await coordinator.open()
     assert stock.is_closed
-    assert [each.name for each in threading.enumerate() if "syncpoint.db" in each.name] == []
+    assert [thread.name for thread in threading.enumerate() if "syncpoint.db" in thread.name] == []
 
 
 async def test_of_two_openings_at_once_one_is_refused_and_changes_nothing() -> None:

@@ -1,7 +1,7 @@
-"""A synchronous body that runs on after its deadline: no thread can be stopped from outside.
+"""A synchronous body that keeps running after its deadline, since threads cannot be stopped.
 
-Its transaction is over by then. What it still calls must not commit by itself, since the caller is
-told that nothing was done.
+Its transaction is over by then. Its later calls must not commit independently, because the caller
+is told that nothing was done.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def shop(stock: Memory) -> Iterator[Coordinator]:
 
 
 def outlive_the_deadline() -> None:
-    """Return when the transaction that runs here has been rolled back, behind its body's back."""
+    """Block until the current transaction has been rolled back by its deadline."""
     transaction = current()
     assert transaction is not None
     give_up = time.monotonic() + SECONDS_MAX
@@ -139,7 +139,7 @@ def test_what_asks_to_be_independent_is(shop: Coordinator, stock: Memory) -> Non
 
 
 def test_a_thread_that_outlives_the_body_is_on_its_own(shop: Coordinator, stock: Memory) -> None:
-    """Its transaction has returned to its caller: what it does now is nobody's part."""
+    """Its transaction has returned to the caller, so its later work belongs to no transaction."""
     left = threading.Event()
     write = shop.transactional(lambda: stock.blocking.put("later", 1))
 

@@ -1,4 +1,4 @@
-"""The pool by itself, in virtual time: who gets a connection, and which are given back."""
+"""The connection pool in virtual time: who gets a connection, and which ones are closed."""
 
 from __future__ import annotations
 
@@ -19,21 +19,21 @@ FOR_EVER = 1e6
 
 
 class Session:
-    """As much of a connection as a pool looks at."""
+    """The part of a connection that the pool uses."""
 
     found_dead = False
     is_clean = True
     is_closed = False
 
     def __init__(self) -> None:
-        self.born = now()
+        self.opened_at = now()
 
     def close(self) -> None:
         self.is_closed = True
 
 
 class Server:
-    """Has `room` for sessions; one too many is refused, or waits where it `queues` them."""
+    """Server with `room` sessions. Further ones are rejected, or wait if `queues` is set."""
 
     def __init__(self, room: int, *, queues: bool = False, seconds: float = 0.01) -> None:
         self.room, self.queues, self.seconds = room, queues, seconds
@@ -41,7 +41,7 @@ class Server:
 
     @property
     def used(self) -> int:
-        return sum(not each.is_closed for each in self.sessions)
+        return sum(not item.is_closed for item in self.sessions)
 
     async def open(self) -> ServerConnection:
         await asyncio.sleep(self.seconds)
@@ -59,12 +59,12 @@ def now() -> float:
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> None:
-    for each in (module, capacity):
-        monkeypatch.setattr(each, "monotonic", now)
+    for item in (module, capacity):
+        monkeypatch.setattr(item, "monotonic", now)
 
 
 async def settled(condition: Callable[[], bool], seconds: float) -> bool:
-    """Whether it comes true within so many seconds."""
+    """Return True if the condition becomes true in time."""
     until = now() + seconds
     while not condition() and now() < until:
         await asyncio.sleep(0.01)
@@ -103,7 +103,7 @@ async def test_closed_it_has_nothing_left_on_the_loop() -> None:
             await asyncio.sleep(FOR_EVER)
             raise AssertionError
         finally:
-            await asyncio.sleep(0)  # as one that takes its socket off the loop
+            await asyncio.sleep(0)  # like a connection that removes its socket from the loop
             half_open.pop()
 
     pool = PostgresPool(open_slowly, size=3)
@@ -125,8 +125,8 @@ async def test_a_server_without_room_lowers_what_is_asked_of_it() -> None:
     pool = PostgresPool(Server(3).open, size=8)
     assert pool.capacity.limit == 8
     tried: Any = (pool.acquire(FOR_EVER) for _ in range(5))
-    got = await asyncio.gather(*tried, return_exceptions=True)
-    assert [isinstance(each, psycopg.Error) for each in got] == [False] * 3 + [True] * 2
+    results = await asyncio.gather(*tried, return_exceptions=True)
+    assert [isinstance(item, psycopg.Error) for item in results] == [False] * 3 + [True] * 2
     assert pool.capacity.limit == 3
     await asyncio.sleep(capacity.GROWTH_INTERVAL * 2)
     assert pool.capacity.limit == 5
@@ -163,8 +163,8 @@ async def test_one_that_comes_in_the_moment_of_a_cancellation_is_not_lost() -> N
 async def test_connections_that_nobody_needs_are_closed() -> None:
     server = Server(9)
     pool = PostgresPool(server.open, size=3)
-    for each in [await pool.acquire(FOR_EVER) for _ in range(3)]:
-        pool.release(each)
+    for item in [await pool.acquire(FOR_EVER) for _ in range(3)]:
+        pool.release(item)
     for _ in range(100):  # one is in use all the time
         await asyncio.sleep(DEFAULT_IDLE_TIMEOUT / 50)
         pool.release(await pool.acquire(FOR_EVER))
@@ -177,15 +177,15 @@ async def test_connections_that_nobody_needs_are_closed() -> None:
 async def test_one_that_ends_branches_behind_a_pooler_stays_open() -> None:
     server = Server(9)
     pool = PostgresPool(server.open, size=3, min_idle=1)
-    for each in [await pool.acquire(FOR_EVER) for _ in range(3)]:
-        pool.release(each)
+    for item in [await pool.acquire(FOR_EVER) for _ in range(3)]:
+        pool.release(item)
     await asyncio.sleep(DEFAULT_IDLE_TIMEOUT * 3)
     assert server.used == 1 and pool.acquire_idle() is not None
 
 
 @virtual
 async def test_who_comes_after_an_outage_asks_the_server_anew() -> None:
-    server = Server(9, seconds=100)  # what is sent to it now is lost
+    server = Server(9, seconds=100)  # requests sent to it now are lost
     pool = PostgresPool(server.open, size=8)
     for _ in range(2):
         with pytest.raises(TimeoutError):
@@ -200,8 +200,8 @@ async def test_those_of_a_pooler_are_given_back_soon() -> None:
     mine, others = PostgresPool(server.open, size=8), PostgresPool(server.open, size=8)
     for pool in (mine, others):
         pool.enable_pooler_mode()
-    for each in [await mine.acquire(FOR_EVER) for _ in range(4)]:
-        mine.release(each)
+    for item in [await mine.acquire(FOR_EVER) for _ in range(4)]:
+        mine.release(item)
     assert await others.acquire(now() + 2.0), "though the first pool has them all, idle"
 
 
@@ -221,8 +221,8 @@ async def test_a_busy_process_shares_the_connections_of_a_pooler() -> None:
     working = [asyncio.create_task(work()) for _ in range(8)]
     await asyncio.sleep(1.0)
     assert await others.acquire(now() + 3.0)
-    for each in working:
-        each.cancel()
+    for item in working:
+        item.cancel()
 
 
 @virtual
@@ -233,7 +233,7 @@ async def test_the_silence_of_a_pooler_counts_as_a_refusal() -> None:
     assert pool.capacity.limit == capacity.INITIAL_POOLER_LIMIT
     waiting = [asyncio.create_task(pool.acquire(FOR_EVER)) for _ in range(5)]
     await asyncio.sleep(1.0)
-    assert sum(each.done() for each in waiting) == 3 == pool.capacity.limit
+    assert sum(item.done() for item in waiting) == 3 == pool.capacity.limit
     pool.close()
     await asyncio.wait(waiting)
 

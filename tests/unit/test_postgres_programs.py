@@ -1,4 +1,4 @@
-"""Where the programs of embedded PostgreSQL servers come from, and what is said without them."""
+"""Obtaining the binaries for embedded PostgreSQL servers, and the errors when that fails."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.channel import add
 
 @pytest.fixture(autouse=True)
 def nothing_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No installation, an empty cache, and a channel that has PostgreSQL 17 alone."""
+    """No installation, an empty cache, and a channel that has only PostgreSQL 17."""
     add(tmp_path / "channel", "postgresql", "17.2", "postgres", answer(17))
     monkeypatch.setattr(conda, "CHANNEL", (tmp_path / "channel").as_uri())
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
@@ -34,23 +34,25 @@ def answer(major: int) -> str:
 
 
 def package(folder: Path, major: int) -> Path:
-    """As Debian would install it."""
-    found = folder / "packaged" / str(major) / "bin"
-    found.mkdir(parents=True)
-    (found / "postgres").write_text(answer(major))
-    (found / "postgres").chmod(0o755)
-    return found
+    """Create an installation in Debian's layout."""
+    bin_directory = folder / "packaged" / str(major) / "bin"
+    bin_directory.mkdir(parents=True)
+    (bin_directory / "postgres").write_text(answer(major))
+    (bin_directory / "postgres").chmod(0o755)
+    return bin_directory
 
 
 def test_they_are_installed_into_the_cache(tmp_path: Path) -> None:
-    found = find_binaries(17)
-    assert found == tmp_path / "cache" / "syncpoint" / "postgresql-17" / "bin"
-    assert read_major_version(found) == 17
+    bin_directory = find_binaries(17)
+    assert bin_directory == tmp_path / "cache" / "syncpoint" / "postgresql-17" / "bin"
+    assert read_major_version(bin_directory) == 17
 
 
 def test_a_folder_may_be_named_instead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SYNCPOINT_POSTGRESQL_17", str(tmp_path))
-    with pytest.raises(ConfigurationError, match=r"SYNCPOINT_POSTGRESQL_17 is .* no program"):
+    with pytest.raises(
+        ConfigurationError, match=r"SYNCPOINT_POSTGRESQL_17 is .* no `postgres` program"
+    ):
         find_binaries(17)
     monkeypatch.setenv("SYNCPOINT_POSTGRESQL_17", str(package(tmp_path, 17)))
     assert find_binaries(17) == tmp_path / "packaged" / "17" / "bin"
@@ -63,22 +65,27 @@ def test_what_the_machine_has_serves_where_nothing_can_be_downloaded(
         package(tmp_path, major)
     assert read_major_version(find_binaries()) == 15
     assert "using the PostgreSQL of" in capsys.readouterr().err
-    # Whoever asks for a version gets no other.
+    # An explicitly requested version is never replaced by another.
     assert read_major_version(find_binaries(14)) == 14
-    with pytest.raises(ConfigurationError, match=r"no PostgreSQL 16 can be had here: .*_16$"):
+    with pytest.raises(
+        ConfigurationError, match=r"PostgreSQL 16 is not available: .*_16 to the bin"
+    ):
         find_binaries(16)
 
 
 def test_one_that_is_too_old_does_not_serve(tmp_path: Path) -> None:
     package(tmp_path, 12)
-    with pytest.raises(ConfigurationError, match=r"no PostgreSQL 18 .* SYNCPOINT_POSTGRESQL_18$"):
+    with pytest.raises(
+        ConfigurationError,
+        match=r"PostgreSQL 18 is not available: .* SYNCPOINT_POSTGRESQL_18 to the bin",
+    ):
         find_binaries()
 
 
 def test_a_server_that_may_not_enter_the_cache_gets_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Root's own is closed to the user whom the server runs as."""
+    """Root's cache is not accessible to the user that runs the server."""
     monkeypatch.setattr(binaries, "server_user", lambda: 65534)
     monkeypatch.setattr(binaries, "is_world_accessible", lambda path: "cache of root" in str(path))
     assert find_binaries(17) == tmp_path / "cache of root" / "postgresql-17" / "bin"

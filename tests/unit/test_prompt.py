@@ -1,10 +1,11 @@
-"""Requests that a participant sends without a task, and what becomes of their driver."""
+"""The fast path: requests that a participant sends without a task, and their driver's lifetime."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
@@ -30,7 +31,7 @@ NO = Vote(VoteKind.ABORTED, reason="a says no")
 
 
 class PromptScripted(Scripted):
-    """Sends at once what is named in `verbs`; the test answers by calling `answers`."""
+    """Uses the fast path for the methods in `verbs`. The test responds through `answers`."""
 
     def __init__(self, name: str, *verbs: str) -> None:
         super().__init__(name)
@@ -56,8 +57,8 @@ class PromptScripted(Scripted):
 
 async def run(bench: Bench, *participants: Scripted) -> None:
     async with bench.scope() as transaction:
-        for each in participants:
-            await transaction.enlist(each)
+        for participant in participants:
+            await transaction.enlist(participant)
 
 
 async def test_votes_and_commits_without_a_task() -> None:
@@ -69,8 +70,8 @@ async def test_votes_and_commits_without_a_task() -> None:
             (driver,) = bench.engine.drivers.values()
             await until(lambda driver=driver: not driver._tasks)
             assert driver._fast_path_pending == 2
-            for each in (a, b):
-                each.answers[verb](answer)
+            for participant in (a, b):
+                participant.answers[verb](answer)
         await running
         assert a.calls == b.calls == ["prepare at once", "commit at once"]
         assert not bench.engine.drivers
@@ -100,7 +101,7 @@ async def test_a_commit_that_is_to_be_looked_into_is_sent_again() -> None:
 async def test_an_answer_after_the_rollback(
     monkeypatch: pytest.MonkeyPatch, late: Vote | Exception
 ) -> None:
-    """The rollback does not wait for it for ever, and the driver goes only when it has come."""
+    """The rollback stops waiting for the vote, but the driver stays until it arrives."""
     monkeypatch.setattr("syncpoint.coordinator.engine.driver.PREPARE_GRACE_SECONDS", 0.01)
     a, b = Scripted("a", NO), PromptScripted("b", "prepare")
     async with engine_with(a, b) as bench:
@@ -111,7 +112,7 @@ async def test_an_answer_after_the_rollback(
         assert driver.is_done
         b.answers["prepare"](late)
         await until(lambda: not bench.engine.drivers)
-        again = ["rollback"] if late is PREPARED else []  # it stands on the server now
+        again = ["rollback"] if late is PREPARED else []  # the branch is now prepared on the server
         assert b.calls == ["prepare at once", "rollback", *again]
 
 
@@ -131,7 +132,7 @@ async def test_an_answer_while_the_rollback_waits_for_it() -> None:
 async def test_a_late_votes_rollback_is_not_cancelled_by_the_one_that_waits_for_its_prepare(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It may take longer than what is left of the time for which the first one waits."""
+    """It may outlast the remaining time that the first rollback waits."""
     monkeypatch.setattr("syncpoint.coordinator.engine.driver.PREPARE_GRACE_SECONDS", 0.05)
     a, b = Scripted("a", NO), Scripted("b")
     prepare, rollback = b.hold("prepare"), b.hold("rollback")
@@ -140,7 +141,7 @@ async def test_a_late_votes_rollback_is_not_cancelled_by_the_one_that_waits_for_
         await until(lambda: "rollback" in a.calls and "prepare" in b.calls)
         prepare.set()
         await until(lambda: "rollback" in b.calls)
-        await asyncio.sleep(0.1)  # longer than the time for which the prepare is waited for
+        await asyncio.sleep(0.1)  # longer than the wait for the prepare
         rollback.set()
         async with asyncio.timeout(QUICK.timeout / 2):
             with pytest.raises(TransactionAborted, match="a says no"):
@@ -150,7 +151,7 @@ async def test_a_late_votes_rollback_is_not_cancelled_by_the_one_that_waits_for_
 
 
 async def test_two_rollbacks_of_a_branch_come_one_after_the_other() -> None:
-    """Side by side the second one would find the branch busy."""
+    """If they ran concurrently, the second would find the branch busy."""
     a, b = Scripted("a", NO), Scripted("b")
     prepare, rollback = b.hold("prepare"), b.hold("rollback")
     async with engine_with(a, b) as bench:
@@ -169,7 +170,7 @@ async def test_two_rollbacks_of_a_branch_come_one_after_the_other() -> None:
 
 
 class Raising(PromptScripted):
-    """Raises for what is named in `verbs`: when it is asked, or when it is to be sent."""
+    """Raises for the methods in `verbs`, either when called or when the request is sent."""
 
     def __init__(self, name: str, *verbs: str, sends: bool) -> None:
         super().__init__(name, *verbs)
@@ -195,7 +196,10 @@ async def test_a_participant_that_raises_is_asked_in_the_ordinary_way(
     a, b = Raising("a", verb, sends=sends), Scripted("b")
     async with engine_with(a, b) as bench:
         async with asyncio.timeout(QUICK.timeout / 2):
-            if (verb, sends) == ("prepare", True):  # it may have left: it is not asked for twice
+            if (verb, sends) == (
+                "prepare",
+                True,
+            ):  # the request may have been sent, so it is not repeated
                 with pytest.raises(TransactionAborted, match="a did not answer prepare") as no:
                     await run(bench, a, b)
                 assert no.value.retryable and a.calls == ["rollback"]
@@ -204,14 +208,14 @@ async def test_a_participant_that_raises_is_asked_in_the_ordinary_way(
                 assert a.calls == ["prepare", "commit"]
         await until(lambda: not bench.engine.drivers)
         assert not b.prepared
-    said = records.one("not-at-once")
-    assert (said.levelno, said.participant) == (logging.WARNING, "a")
-    assert said.error == "RuntimeError" and "test_prompt.py" in said.place
+    record = records.one("not-at-once")
+    assert (record.levelno, record.participant) == (logging.WARNING, "a")
+    assert record.error == "RuntimeError" and Path(__file__).name in record.place
     assert "has a bug" not in records.texts()
 
 
 async def test_an_answer_after_the_engine_has_stopped_changes_nothing() -> None:
-    """Others may have ended its branches by then."""
+    """Other members may have completed its branches by then."""
     a, b, log = PromptScripted("a", "prepare"), Scripted("b"), SlowLog()
     async with engine_with(a, b, log=log, settings=replace(QUICK, drain_timeout=0.01)) as bench:
         running = asyncio.create_task(run(bench, a, b))
@@ -232,9 +236,10 @@ async def test_recovery_ends_when_the_last_answer_comes_behind_what_was_given_up
         engine, name = bench.engine, bench.engine.generate_id()
         branches = tuple(
             Branch(
-                Xid(engine.identity.id, engine.member, name, BranchId(each.name * 16)), each.name
+                Xid(engine.identity.id, engine.member, name, BranchId(participant.name * 16)),
+                participant.name,
             )
-            for each in (a, b)
+            for participant in (a, b)
         )
         record = DecisionRecord(name, Decision(Verdict.COMMIT, branches))
         recovery = asyncio.create_task(

@@ -49,13 +49,13 @@ async def test_each_kind_inside_and_outside(
     async def seen() -> str:
         outer = current()
         try:
-            found = await write()
+            result = await write()
         except TransactionError as error:
             return "raises" if f"write() has the propagation '{propagation}'" in str(error) else ""
         assert current() is outer
-        if found is None:
+        if result is None:
             return "without"
-        return "joins" if found is outer else "begins"
+        return "joins" if result is outer else "begins"
 
     assert await seen() == outside
     async with shop.transaction():
@@ -194,6 +194,6 @@ async def test_a_generator_that_is_closed_in_its_transaction_says_what_it_undoes
                 if works:
                     await inner(shop, stock, "required")()
                 break
-    said = [each for each in records.all if each.levelno >= logging.ERROR]
-    assert [vars(each)["what"] for each in said] == ["generator-closed"] * works
+    errors = [record for record in records.all if record.levelno >= logging.ERROR]
+    assert [vars(record)["what"] for record in errors] == ["generator-closed"] * works
     assert stock.committed == {}

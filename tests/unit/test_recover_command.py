@@ -1,4 +1,4 @@
-"""What `syncpoint recover` tells of a log that did not answer."""
+"""Output of `syncpoint recover` when the log did not respond."""
 
 from __future__ import annotations
 

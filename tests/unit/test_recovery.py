@@ -1,4 +1,4 @@
-"""The sweep's rounds over the real engine: what they end, leave alone, quarantine and forget."""
+"""Recovery rounds on the real engine: what they resolve, skip, quarantine and purge."""
 
 from __future__ import annotations
 
@@ -50,14 +50,14 @@ _numbers = itertools.count()
 
 
 def drawn(ago_ms: int = -10) -> TransactionId:
-    """An id a little above a new log's horizon, unless it is to be older."""
+    """Generate an id slightly above a new log's horizon, unless an older one is requested."""
     return id_floor(now_ms() - ago_ms)
 
 
 def leave_prepared(
     bench: Bench, participant: Scripted, transaction: TransactionId, member: MemberId = DEAD
 ) -> Branch:
-    """What a coordinator that is gone, or slow, left in a participant."""
+    """Leave a prepared branch in a participant, as a dead or slow coordinator would."""
     number = BranchId(f"{next(_numbers):016x}")
     xid = Xid(bench.engine.identity.id, member, transaction, number)
     branch = Branch(xid, participant.name)
@@ -248,7 +248,7 @@ async def test_a_silent_log_presumes_nothing() -> None:
 
 
 class Damaged(MemoryLog):
-    """Some of its records cannot be read, though they stand; with `silent` it does not answer."""
+    """Log in which some stored records are unreadable. With `silent` it does not respond."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -269,7 +269,7 @@ class Damaged(MemoryLog):
 
 
 async def test_a_finished_record_that_cannot_be_read_parks_its_own_transaction_only() -> None:
-    """A scan of the unfinished does not show it; the branch that it is about does."""
+    """A scan of unfinished records misses it; it is found through its prepared branch."""
     a = Scripted("a")
     log = Damaged()
     async with engine_with(a, log=log) as bench:
@@ -309,7 +309,7 @@ async def test_finished_records_below_the_horizon_are_forgotten_and_unfinished_k
 
 
 async def test_a_sweep_is_timed_by_the_smallest_clock_of_the_living() -> None:
-    """Who is an hour behind begins ids of an hour ago, and no scan may count them as clear."""
+    """A member that is an hour behind generates old ids, which no scan may count as clear."""
     async with engine_with(Scripted("a")) as bench:
         behind = now_ms() - 3_600_000
         bench.other_member_beats(OTHER, Heartbeat(behind, 1))
@@ -320,20 +320,20 @@ async def test_a_sweep_is_timed_by_the_smallest_clock_of_the_living() -> None:
 
 
 async def test_a_round_forgets_more_than_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or a log that serves more than a page of transactions between two rounds grows for ever."""
+    """Otherwise a log with more than a page of transactions per round grows indefinitely."""
     monkeypatch.setattr("syncpoint.coordinator.engine.recovery.PAGE_SIZE", 3)
     a = Scripted("a")
     hour_ago = now_ms() - 3_600_000
     log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), hour_ago)))
     async with engine_with(a, log=log) as bench:
         old = [id_floor(hour_ago + 1000 + number) for number in range(10)]
-        for number, each in enumerate(old):
-            xid = Xid(bench.engine.identity.id, DEAD, each, BranchId(f"{number:016x}"))
-            await record(bench, each, Branch(xid, "a"))
-            await bench.log.finish([CompletionMark(each, xid.branch)])
+        for number, item in enumerate(old):
+            xid = Xid(bench.engine.identity.id, DEAD, item, BranchId(f"{number:016x}"))
+            await record(bench, item, Branch(xid, "a"))
+            await bench.log.finish([CompletionMark(item, xid.branch)])
         bench.engine.newest_id = drawn()
         await RecoveryLoop(bench.engine, {}).sweep()
-        assert [await settle(bench, a, each) for each in old] == [None] * len(old)
+        assert [await settle(bench, a, item) for item in old] == [None] * len(old)
 
 
 async def test_who_would_draw_an_id_near_the_horizon_refuses_to_begin() -> None:
@@ -399,7 +399,7 @@ def test_member_ids_differ() -> None:
 
 
 async def test_a_clock_that_was_set_back_begins_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What our beats said before may have let the horizon rise beyond the ids of now."""
+    """Our earlier heartbeats may have let the horizon rise above the current ids."""
     async with engine_with(Scripted("a")) as bench:
         engine = bench.engine
         ahead_ms = int(time.time() * 1000) + int(engine.settings.retention * 1000)
@@ -415,10 +415,10 @@ async def test_every_record_is_read_page_by_page(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("syncpoint.coordinator.log.base.PAGE_SIZE", 2)
     async with engine_with(Scripted("a")) as bench:
         ids = [bench.engine.generate_id() for _ in range(5)]
-        for each in reversed(ids):
-            await bench.log.propose(Proposal(each, ABORT))
+        for item in reversed(ids):
+            await bench.log.propose(Proposal(item, ABORT))
         read = [
-            each.transaction async for each in scan_all_records(bench.log, unfinished_only=False)
+            item.transaction async for item in scan_all_records(bench.log, unfinished_only=False)
         ]
         assert read == sorted(ids)
-        assert [each async for each in scan_all_records(bench.log)] == []
+        assert [item async for item in scan_all_records(bench.log)] == []

@@ -1,4 +1,4 @@
-"""A used idempotency key: what is the same request as before, and what is another one."""
+"""Request fingerprints: when a reused idempotency key is a duplicate, and when a conflict."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from syncpoint.participants.memory import Memory
 
 
 class Client:
-    """As a session or a connection is: its repr has an address, and it is never equal."""
+    """Mimics a session or connection: its repr has an address, and it equals no other object."""
 
 
 class Share(float):
-    """As numbers of numpy are: their repr is more than the number."""
+    """Mimics numpy numbers, whose repr contains more than the value."""
 
     def __repr__(self) -> str:
         return f"Share({float(self)})"
@@ -61,7 +61,7 @@ class Order(BaseModel):
 
 
 class Open(BaseModel, extra="allow"):
-    """Takes fields that it does not know."""
+    """Model that accepts unknown fields."""
 
 
 @dataclass
@@ -112,16 +112,18 @@ async def test_another_request_under_a_used_key_is_refused(
     async def refund(key: str, who: str, amount: int) -> str:
         return "refunded"
 
-    pays, refunds = (keyed(shop, each, record_result=records) for each in (pay, refund))
+    pays, refunds = (keyed(shop, item, record_result=records) for item in (pay, refund))
     first, *others = await asyncio.gather(
         *(pays("key-1", who) for who in ("ann", "bob", "cat")), return_exceptions=True
     )
     assert first == "paid"
-    assert [type(each) for each in others] == [IdempotencyKeyConflict] * 2, (
+    assert [type(item) for item in others] == [IdempotencyKeyConflict] * 2, (
         "who came second waited for it"
     )
-    told = r'key-1.* pay\(who="ann"\) has .* pay\(who="bob", amount=500\) was not .*who, amount dif'
-    with pytest.raises(IdempotencyKeyConflict, match=told) as refused:
+    pattern = (
+        r'key-1.* pay\(who="ann"\) has .* pay\(who="bob", amount=500\) was not .*who, amount dif'
+    )
+    with pytest.raises(IdempotencyKeyConflict, match=pattern) as refused:
         await pays("key-1", "bob", amount=500)
     assert refused.value.key == "key-1"
     assert isinstance(refused.value.__cause__, AlreadyDecided)

@@ -1,4 +1,4 @@
-"""What a repeat under an idempotency key is given, and which results are refused for that."""
+"""Results returned to duplicate calls under an idempotency key, and which results are rejected."""
 
 from __future__ import annotations
 

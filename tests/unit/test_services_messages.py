@@ -1,4 +1,4 @@
-"""Messages between services: what is signed comes back, and nothing else is read."""
+"""Signed messages between services round-trip, and anything else is rejected."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_no_letter_of_it_can_be_changed(
 
 def test_a_secret_of_bytes_is_not_called_short() -> None:
     secret: Any = b"sixteen or more letters"
-    with pytest.raises(ConfigurationError, match="is of type bytes: give it as text"):
+    with pytest.raises(ConfigurationError, match="is of type bytes: it must be a str"):
         MessageSigner(secret)
 
 

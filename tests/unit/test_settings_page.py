@@ -1,4 +1,4 @@
-"""The page of all settings names each one, with the default that the code has."""
+"""The settings page lists every setting with the default that the code has."""
 
 from __future__ import annotations
 
@@ -24,10 +24,12 @@ NO_DEFAULT = (None, inspect.Parameter.empty, "", ())
 
 
 def _defaults(function: Any) -> dict[str, Any]:
-    """Of every argument that has a meaning of its own: not `self`, nor a participant's name."""
+    """Return the default of every argument except `self` and a participant's name."""
     parameters = inspect.signature(function).parameters.values()
-    named = (each for each in parameters if each.kind is not inspect.Parameter.VAR_KEYWORD)
-    return {each.name: each.default for each in named if each.name != "name"}
+    named = (
+        parameter for parameter in parameters if parameter.kind is not inspect.Parameter.VAR_KEYWORD
+    )
+    return {parameter.name: parameter.default for parameter in named if parameter.name != "name"}
 
 
 def _fields(struct: Any) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What a dead member left is divided among the living, and nothing of it is left to nobody."""
+"""A dead member's transactions are divided among live members, and none is left unassigned."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def left_in(participant: str, owner: MemberId = DEAD) -> list[RecoveryCase]:
 
 
 def beats(*members: MemberId, sweeps: tuple[str, ...] = ("accounts",)) -> dict[MemberId, Heartbeat]:
-    return {each: Heartbeat(0, 1, (), sweeps) for each in members}
+    return {member: Heartbeat(0, 1, (), sweeps) for member in members}
 
 
 def test_each_case_has_one_heir_and_the_shares_are_even() -> None:

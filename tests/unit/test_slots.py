@@ -1,4 +1,4 @@
-"""The slots for prepared branches: the share, order, deadlines, cancellation."""
+"""Slots for prepared branches: each member's share, order, deadlines and cancellation."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def queued(slots: PreparedSlots, branch: BranchId) -> asyncio.Task[None]:
 
 
 async def settle() -> None:
-    """Let every task that can run do so."""
+    """Run all ready tasks."""
     for _ in range(5):
         await asyncio.sleep(0)
 

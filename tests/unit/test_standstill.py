@@ -1,4 +1,4 @@
-"""A thread and an event loop that wait for each other, and a thread that is interrupted."""
+"""Deadlocks between a thread and the event loop, and interrupted threads."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ async def test_a_commit_that_the_loop_does_not_get_to_is_an_unknown_outcome(
             await asyncio.to_thread(written.wait)
             go_on.set()
             error = task.exception(10)
-        assert isinstance(error, OutcomeUnknown) and "stood still" in str(error)
+        assert isinstance(error, OutcomeUnknown) and "has been blocked" in str(error)
         await until(lambda: not shop.engine().drivers)
         assert await shop.abort(error.transaction_id) is Status.ABORTED
     assert stock.committed == {}

@@ -1,4 +1,4 @@
-"""The pure rules of the sweep: what a scan leaves clear, and how far the horizon may rise."""
+"""Pure recovery rules: the low watermark of a scan, and how far the horizon may rise."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def mark_after(
 
 
 def test_a_scan_that_sees_nothing_is_clear_of_what_can_prepare_no_more() -> None:
-    """Who is younger than the retention may prepare after the scan."""
+    """A transaction younger than the retention may still prepare after the scan."""
     assert mark_after([]) == CLEAR
 
 
@@ -73,7 +73,7 @@ def test_a_branch_without_a_record_holds_the_mark_back() -> None:
 
 
 def test_a_named_branch_of_a_commit_does_not() -> None:
-    """Its record stays by itself, so one dead database never holds up forgetting."""
+    """Its record is retained anyway, so one dead database never blocks purging."""
     named = branch(OLD, 1)
     record = DecisionRecord(OLD, Decision(Verdict.COMMIT, (named,)))
     assert mark_after([named], record) == CLEAR
@@ -85,7 +85,7 @@ def test_a_branch_that_the_commit_does_not_name_does() -> None:
 
 
 def test_a_branch_of_a_delegation_does_until_a_commit_is_its_answer() -> None:
-    """An abort as the answer lets the record go while the branch may still be prepared."""
+    """If the outcome is abort, the record may be purged while the branch is still prepared."""
     named, last = branch(OLD, 1), branch(OLD, 2)
     delegation = Decision(Verdict.DELEGATED, (named,), last)
     for answer, mark in ((None, OLD), (Verdict.ABORT, OLD), (Verdict.COMMIT, CLEAR)):
@@ -93,7 +93,7 @@ def test_a_branch_of_a_delegation_does_until_a_commit_is_its_answer() -> None:
 
 
 def test_a_branch_that_had_ended_and_is_there_again_does() -> None:
-    """A restored database brings it back; its record goes as if nothing were left."""
+    """A restored database brings the branch back, while its record counts as finished."""
     named = branch(OLD, 1)
     record = DecisionRecord(OLD, Decision(Verdict.COMMIT, (named,)), ended=frozenset({named.id}))
     assert mark_after([named], record) == OLD
@@ -140,14 +140,14 @@ def test_a_resource_that_stays_away_for_too_long_is_waited_for_no_more() -> None
 
 
 def test_a_sweep_by_a_clock_that_was_far_ahead_does_not_stop_forgetting() -> None:
-    """To the log every other scan is an older one, so that mark stands until its time comes."""
+    """The log treats all other scans as older, so that watermark stays until its time comes."""
     far_ahead = SCAN_MS + 10_001
     assert candidate(clear=OLD, swept_ms=far_ahead) == id_floor(SCAN_MS - 100)
     assert candidate(clear=OLD, swept_ms=far_ahead - 1) == OLD, "an hour is waited for"
 
 
 def test_absence_is_measured_by_the_smallest_clock() -> None:
-    """A sweeper whose clock runs ahead must not take a resource for absent."""
+    """A sweeper whose clock is ahead must not consider a resource absent."""
     behind = SCAN_MS - 5_000
     assert candidate(clear=OLD, swept_ms=behind - 10_000, clock_ms=behind) == min(
         OLD, id_floor(behind - 100)

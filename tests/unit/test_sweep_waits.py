@@ -1,4 +1,4 @@
-"""A participant that hangs, or is away, holds up nobody who has nothing to do with it."""
+"""A hanging or unreachable participant does not delay recovery of unrelated branches."""
 
 from __future__ import annotations
 
@@ -46,7 +46,9 @@ async def test_unavailable_participant_commits_in_a_later_round() -> None:
     away, works = Scripted("away"), Scripted("works")
     async with engine_with(away, works) as bench:
         transaction = drawn()
-        branches = [leave_prepared(bench, each, transaction) for each in (away, works)]
+        branches = [
+            leave_prepared(bench, participant, transaction) for participant in (away, works)
+        ]
         await record(bench, transaction, *branches)
         away.failures.update(recover=1, commit=1)
         sweep = RecoveryLoop(bench.engine, {})
@@ -71,7 +73,7 @@ async def test_who_joins_while_a_round_looks_around_is_no_dead_member() -> None:
 
 
 class Last(Scripted):
-    """Its own commit is the decision."""
+    """Last resource: its own commit is the decision."""
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
         await self._did("ask")
@@ -83,7 +85,9 @@ async def test_a_last_resource_that_is_away_is_asked_when_it_is_back() -> None:
     first, last = Scripted("first"), Last("last")
     async with engine_with(first, last) as bench:
         transaction = drawn()
-        named, delegate = (leave_prepared(bench, each, transaction) for each in (first, last))
+        named, delegate = (
+            leave_prepared(bench, participant, transaction) for participant in (first, last)
+        )
         decision = Decision(Verdict.DELEGATED, (named,), delegate)
         await bench.log.propose(Proposal(transaction, decision))
         last.failures.update(recover=1, ask=1)
@@ -108,7 +112,7 @@ async def test_closing_waits_for_what_the_sweep_is_ending() -> None:
 
 
 class Late(Memory):
-    """Refuses to be opened so many times."""
+    """Participant that fails to open a given number of times."""
 
     def __init__(self, name: str, refusals: int) -> None:
         super().__init__(name)
@@ -150,9 +154,9 @@ async def test_who_was_away_at_the_start_takes_part_later(
         assert seen.clean
     finally:
         await coordinator.close()
-    said = [each.participant for each in records.all if each.what == "joined"]
-    assert sorted(said) == ["late", "slow"]
-    complaints = [each.reason for each in records.all if each.what == "complaint"]
+    joined = [entry.participant for entry in records.all if entry.what == "joined"]
+    assert sorted(joined) == ["late", "slow"]
+    complaints = [entry.reason for entry in records.all if entry.what == "complaint"]
     assert "late is away" in complaints
 
 

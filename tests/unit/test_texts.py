@@ -1,4 +1,4 @@
-"""Texts of others as people see them: in commands, logs and exceptions."""
+"""Sanitizing untrusted text for command output, logs and exceptions."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ LEGAL = [
 
 def test_what_cannot_be_seen_is_escaped_and_nothing_else() -> None:
     assert escape_text(ODD) == SHOWN == escape_text(SHOWN)
-    assert [escape_text(each) for each in LEGAL] == LEGAL
+    assert [escape_text(value) for value in LEGAL] == LEGAL
     left = [
-        each
-        for each in map(chr, range(sys.maxunicode + 1))
-        if unicodedata.category(each) in ("Cc", "Cf", "Cs", "Zl", "Zp")
-        and escape_text(each) == each
+        value
+        for value in map(chr, range(sys.maxunicode + 1))
+        if unicodedata.category(value) in ("Cc", "Cf", "Cs", "Zl", "Zp")
+        and escape_text(value) == value
     ]
-    marks = ("ARABIC", "SYRIAC", "KAITHI", "EGYPTIAN")  # which are drawn around digits and letters
+    marks = ("ARABIC", "SYRIAC", "KAITHI", "EGYPTIAN")  # these enclose digits and letters
     assert [x for x in left if not unicodedata.name(x, "").startswith(marks)] == ["\t"]
     for hidden in ("ad\u200dmin", "a\ufe0f", "😀\ufe01\ufe02", "\u200dم", "م\u200c"):
         assert escape_text(hidden).count("\\u") == 1

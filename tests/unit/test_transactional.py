@@ -1,4 +1,4 @@
-"""What a caller sees: outcomes, deadlines, cancellation, joining, doom."""
+"""Transactions from the caller's side: outcomes, deadlines, cancellation and nesting."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ async def test_the_deadline_is_named_whatever_the_body_makes_of_its_cancellation
                 try:
                     await asyncio.Event().wait()
                 except asyncio.CancelledError:
-                    if says:  # as the use of a connection does in a `finally:`
+                    if says:  # as when a connection is used in a `finally:` block
                         raise LookupError(says) from None
         assert raised.value.retryable
         assert str(raised.value.__cause__ or "") == says

@@ -1,4 +1,4 @@
-"""The URLs of decision logs as people type and save them."""
+"""Decision log URLs with the variations and mistakes of hand-written input."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from syncpoint.coordinator.log import open_log
     ],
 )
 def test_it_is_the_same_log(typed: str, clean: str) -> None:
-    places = [open_log(url)[0].place for url in (typed, clean)]  # type: ignore[attr-defined]
-    assert str(places[0]) == str(places[1])
+    locations = [open_log(url)[0].location for url in (typed, clean)]  # type: ignore[attr-defined]
+    assert str(locations[0]) == str(locations[1])
     for part in ("conninfo", "password", "prefix", "databases"):
-        assert getattr(places[0], part, None) == getattr(places[1], part, None)
+        assert getattr(locations[0], part, None) == getattr(locations[1], part, None)
 
 
 @pytest.mark.parametrize(
@@ -39,11 +39,11 @@ def test_it_is_the_same_log(typed: str, clean: str) -> None:
         ("postgresql://log:secret@db:port/shop", "from 1 to 65535"),
         ("postgresql://log:secret@db:99999/shop", "from 1 to 65535"),
         ("paxos://log:secret@a,b/shop", "names 2"),
-        ("paxos://log:secret@a,log:secret@b,log:secret@c/shop", "the login stands once"),
+        ("paxos://log:secret@a,log:secret@b,log:secret@c/shop", "give the login once"),
         ("paxos://log:secret@a:1:2,b,c/shop", "from 1 to 65535"),
-        ("zookeeper://a/shop//log", "no path"),
-        ("zookeeper://a/zookeeper", "no path"),
-        ("zookeeper://a/../shop", "no path"),
+        ("zookeeper://a/shop//log", "not a valid znode path"),
+        ("zookeeper://a/zookeeper", "not a valid znode path"),
+        ("zookeeper://a/../shop", "not a valid znode path"),
     ],
 )
 def test_a_wrong_one_is_told_the_fix_and_shows_no_password(url: str, said: str) -> None:

@@ -1,7 +1,6 @@
-"""What became of a transaction of which the log knows nothing, where its id is known all the same.
+"""Status of a one-phase transaction that has no log record but whose id is known.
 
-Its one branch was committed in one phase. Whoever asks its process by the id is told the truth, and
-no abort is recorded that would mean nothing.
+Its own process reports the true outcome for the id, and no meaningless abort is recorded.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ async def work(bench: Bench, a: OnePhaseScripted, timeout: float = 5.0) -> Globa
 
 
 async def asked(bench: Bench, transaction: TransactionId) -> set[Status]:
-    """What both questions are answered."""
+    """Return the results of both queries."""
     return {
         await status.request_abort(bench.engine, transaction),
         await status.get_status(bench.engine, transaction),
@@ -112,7 +111,7 @@ async def test_a_caller_who_waited_in_vain_is_told_later() -> None:
 
 
 async def test_a_database_that_has_lost_track() -> None:
-    """Nobody will ever know, and an abort in the log would say that somebody does."""
+    """The outcome can never be known, and an abort in the log would claim otherwise."""
     a, log = OnePhaseScripted("a"), SlowLog()
     a.failures["commit_one_phase"] = 1
     async with engine_with(a, log=log) as bench:
@@ -128,7 +127,7 @@ async def test_only_the_last_ones_are_remembered(monkeypatch: pytest.MonkeyPatch
     a = OnePhaseScripted("a")
     async with engine_with(a) as bench:
         ids = [(await work(bench, a)).id for _ in range(3)]
-        await work(bench, a)  # nobody reads its id, so it takes no place
-        for each in ids[1:]:
-            assert await status.get_status(bench.engine, each) is Status.COMMITTED
+        await work(bench, a)  # its id is never read, so it uses no cache entry
+        for transaction_id in ids[1:]:
+            assert await status.get_status(bench.engine, transaction_id) is Status.COMMITTED
         assert await status.get_status(bench.engine, ids[0]) is Status.UNDECIDED
