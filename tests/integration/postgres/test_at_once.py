@@ -1,4 +1,4 @@
-"""The fast path votes in one round trip: which branches use it, and that their votes are the same."""
+"""The fast path votes in one round trip: eligible branches and their votes."""
 
 from __future__ import annotations
 
@@ -245,7 +245,7 @@ async def test_behind_a_pooler_never(database: str) -> None:
 
 
 async def test_where_no_role_may_see_when_a_session_began_never(database: str) -> None:
-    """Without the start time, the participant cannot tell whether the preparing session has ended."""
+    """Without the start time, the end of the preparing session cannot be verified."""
     with other_role(database) as url:
         query(database, "ALTER ROLE app SET role = 'tenant'")
         await is_asked_first_at(url)

@@ -138,7 +138,7 @@ async def test_a_late_prepare_never_outlives_its_rollback(
 async def test_a_session_that_may_not_be_looked_at_is_not_taken_for_gone(
     proxy: Holding, database: str
 ) -> None:
-    """The role that sessions switch to may not see the start time of their login role's sessions."""
+    """The role that sessions switch to may not see when their login role's sessions started."""
 
     async def configure(connection: AsyncConnection[Any]) -> None:
         await connection.execute("SET ROLE tenant")

@@ -163,7 +163,7 @@ async def test_the_server_ends_a_sleeper_at_its_deadline(
 
 
 async def two_at_the_same_time(accounts: PostgreSQL, database: str) -> None:
-    """The second attempt gets the result, even where the default isolation level is serializable."""
+    """The second attempt gets the result, even where transactions default to serializable."""
     strict = f"{database}?options=-c%20default_transaction_isolation%3Dserializable"
     barrier = await accounts.barriers.barrier(ROW, timeout=SECONDS)
     async with connected(strict) as connection:

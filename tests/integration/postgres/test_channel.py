@@ -252,7 +252,7 @@ async def test_a_session_that_the_server_ends_in_the_pool_is_replaced(
             "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity "
             "WHERE application_name = 'syncpoint' AND datname = current_database()",
         )
-        # A dead socket is not watched for ever.
+        # A dead socket is not watched indefinitely.
         await until(lambda: not any(connection.channel._is_attached for connection in idle))
         await _transfer(bank)
         assert bank.balances() == (98, 102)

@@ -114,7 +114,7 @@ _request: ContextVar[object] = ContextVar("request", default=None)
 async def test_each_exchange_goes_on_in_the_context_of_who_began_it(
     database: str, second_database: str
 ) -> None:
-    """No registration retains that context, which may hold all of an application's request state."""
+    """No registration retains that context, which may hold an application's request state."""
     requests: list[object] = []
     notice_sql = "DO $$ BEGIN PERFORM pg_sleep(0.02); RAISE NOTICE 'heard'; END $$"
 

@@ -150,7 +150,7 @@ async def findings(url: str) -> dict[str, Finding]:
 
 
 async def test_the_pooler_is_like_one(database: str) -> None:
-    """In transaction mode two idle clients share a backend, whose pid neither handshake reported."""
+    """In transaction mode two idle clients share a backend, whose pid neither was given."""
     async with (
         pooled(database, "transaction") as url,
         await psycopg.AsyncConnection.connect(url, autocommit=True) as first,

@@ -243,7 +243,7 @@ async def test_branches_of_ours_of_other_logs_and_of_others(fresh: str) -> None:
 async def test_old_branches_are_told_with_the_way_to_end_them(fresh: str) -> None:
     for name in (gid(LOG), gid(OTHER_LOG), "somebody"):
         prepare(fresh, name)
-    findings = await look(fresh, settings=Settings(timeout_max=0.000001))
+    findings = await look(fresh, settings=Settings(max_timeout=0.000001))
     assert findings["old branches"].level is findings["foreign branches"].level is NOTE
     assert findings["old branches"].message.startswith("1 of ours are prepared for longer")
     assert "syncpoint recover" in findings["old branches"].fix
@@ -424,7 +424,7 @@ async def test_a_database_without_an_encoding_is_read_too(
             connection.pgconn.exec_(b"BEGIN; SELECT pg_current_xact_id()")
             connection.pgconn.exec_(b"PREPARE TRANSACTION 'caf\xe9'")
         for address in (url, fresh):  # all databases of a server show all branches
-            findings = await look(address, settings=Settings(timeout_max=0.000001))
+            findings = await look(address, settings=Settings(max_timeout=0.000001))
             assert wrong(findings) == set() and "of others" in findings["branches"].message
         with psycopg.connect(url, autocommit=True) as connection:
             connection.pgconn.exec_(b"ROLLBACK PREPARED 'caf\xe9'")
@@ -437,7 +437,7 @@ async def test_a_branch_whose_role_was_dropped(fresh: str) -> None:
     for name in (gid(LOG), "somebody"):
         prepare(as_role(fresh, "leaver"), name)
         query(fresh, "DROP ROLE leaver")
-    findings = await look(as_role(fresh, "stays"), settings=Settings(timeout_max=0.000001))
+    findings = await look(as_role(fresh, "stays"), settings=Settings(max_timeout=0.000001))
     assert wrong(findings) == {"dropped role"}
     assert "by a role that was dropped since" in findings["foreign branches"].message
     assert "url of a superuser" in findings["dropped role"].fix

@@ -24,7 +24,9 @@ from syncpoint.coordinator.model import id_floor
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import gids, query
 
-QUICK = Settings(timeout=10, timeout_max=20, retention=60, sweep_interval=0.05, beat_interval=0.05)
+QUICK = Settings(
+    timeout=10, max_timeout=20, retention=60, sweep_interval=0.05, heartbeat_interval=0.05
+)
 
 
 class Bank:
@@ -263,8 +265,8 @@ def test_two_participants_of_one_name_are_refused(database: str) -> None:
         ({"participants": ["accounts"]}, "'accounts' is not a participant"),
         ({"participants": [PostgreSQL]}, "is not a participant"),
         ({"settings": {"timeout": 5}}, "give Settings"),
-        ({"settings": Settings(timeout=400)}, "timeout is 400 s, above timeout_max"),
-        ({"settings": Settings(retention=600)}, "more than twice timeout_max"),
+        ({"settings": Settings(timeout=400)}, "timeout is 400 s, above max_timeout"),
+        ({"settings": Settings(retention=600)}, "more than twice max_timeout"),
         ({"settings": Settings(sweep_interval=0)}, "sweep_interval is 0"),
     ],
 )

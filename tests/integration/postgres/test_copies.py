@@ -116,7 +116,7 @@ async def test_a_url_that_leads_to_the_other_one_later_is_noticed(shards: Shards
             await bank.transfer()
             before = shards.bank().balances()  # not through the proxy, which is on this loop
             proxy.lead_to(first.port)
-            with pytest.raises(ConfigurationError, match="leads to the server of 'accounts' now"):
+            with pytest.raises(ConfigurationError, match="now leads to the server of 'accounts'"):
                 await bank.transfer()
             proxy.lead_to(second.port)
             assert shards.bank().balances() == before

@@ -80,7 +80,7 @@ class Places:
         query(self.near, "SELECT pg_reload_conf()")
 
     def notes(self) -> list[object]:
-        """What was written in the far database."""
+        """Return the notes in the foreign database."""
         return [note for (note,) in query(self.far, "SELECT note FROM entry")]
 
 

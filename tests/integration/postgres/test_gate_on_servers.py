@@ -23,7 +23,7 @@ Shop = Callable[..., AbstractAsyncContextManager[tuple[Coordinator, PostgreSQL, 
 def shop(database: str, second_database: str) -> Shop:
     @asynccontextmanager
     async def opened(
-        pool_size: int, active_most: int = 8
+        pool_size: int, max_concurrency: int = 8
     ) -> AsyncIterator[tuple[Coordinator, PostgreSQL, PostgreSQL]]:
         accounts = PostgreSQL("accounts", database, pool_size=pool_size)
         ledger = PostgreSQL("ledger", second_database, pool_size=pool_size)
@@ -31,7 +31,7 @@ def shop(database: str, second_database: str) -> Shop:
             "memory:",
             cluster="gate",
             participants=[accounts, ledger],
-            settings=Settings(active_most=active_most),
+            settings=Settings(max_concurrency=max_concurrency),
         )
         async with coordinator:
             yield coordinator, accounts, ledger
@@ -65,7 +65,7 @@ async def test_transactions_that_cross_two_pools_do_not_wait_for_each_other(
 
 
 async def test_nesting_inside_every_place_does_not_deadlock(shop: Shop, database: str) -> None:
-    async with shop(pool_size=3, active_most=3) as (coordinator, accounts, _):
+    async with shop(pool_size=3, max_concurrency=3) as (coordinator, accounts, _):
         inside = asyncio.Barrier(3)
 
         @coordinator.transactional(timeout=20)
@@ -85,7 +85,7 @@ async def test_nesting_inside_every_place_does_not_deadlock(shop: Shop, database
 async def test_a_body_that_waits_for_something_else_starves_nobody(
     shop: Shop, database: str
 ) -> None:
-    async with shop(pool_size=4, active_most=1) as (coordinator, accounts, _):
+    async with shop(pool_size=4, max_concurrency=1) as (coordinator, accounts, _):
         came = asyncio.Event()
 
         @coordinator.transactional(timeout=20)
@@ -133,7 +133,7 @@ async def test_where_a_server_has_no_room_transactions_wait_instead_of_failing(
 ) -> None:
     monkeypatch.setattr(capacity, "GROWTH_INTERVAL", 3600.0)
     accounts = PostgreSQL("accounts", of_limited_role(database, 6))
-    settings = Settings(beat_interval=0.05)
+    settings = Settings(heartbeat_interval=0.05)
     coordinator = Coordinator("memory:", cluster="c", participants=[accounts], settings=settings)
 
     async def write() -> None:

@@ -234,7 +234,7 @@ async def test_a_full_disk_is_told_at_once(postgres_server: EmbeddedServer, url:
                 f"CREATE TRIGGER full_disk BEFORE INSERT ON {schema}.log "
                 f"EXECUTE FUNCTION {schema}.full()"
             )
-            with pytest.raises(LogFull, match="make room"):
+            with pytest.raises(LogFull, match="free some space"):
                 await log.propose(Proposal(place.draw(), COMMIT))
             connection.execute(f"DROP TRIGGER full_disk ON {schema}.log")
         assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)

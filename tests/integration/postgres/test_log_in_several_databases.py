@@ -310,7 +310,7 @@ async def test_two_restored_ones_need_a_person(paxos: Servers, url: str) -> None
         await asyncio.to_thread(restore)
     with pytest.raises(ConfigurationError, match="syncpoint log restored"):
         await open_log(url)[0].open()
-    await open_log(url)[0].restored()  # type: ignore[attr-defined]
+    await open_log(url)[0].mark_restored()  # type: ignore[attr-defined]
     async with opened(url) as (log, _):
         assert isinstance(await log.propose(Proposal(undecided, COMMIT)), BelowHorizon)
 

@@ -47,7 +47,7 @@ async def use(url: str) -> None:
 
 
 async def rows_read(server: EmbeddedServer, schema: str, table: str) -> int:
-    """Return the rows read by sequential scans, after the sessions have reported their statistics."""
+    """Return the rows read by sequential scans, once the sessions have reported them."""
     others = f"SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%{schema}%'"
     async with asyncio.timeout(30):
         while query(server.url(), f"{others} AND pid <> pg_backend_pid()") != [(0,)]:

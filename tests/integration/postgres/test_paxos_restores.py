@@ -184,7 +184,7 @@ async def test_restore_of_all_members_seen_by_one_process_is_remembered(cluster)
             await log.propose(Proposal(transaction, ABORT))
     with pytest.raises(ConfigurationError, match="syncpoint log restored"):
         await open_log(cluster.url)[0].open()
-    await open_log(cluster.url)[0].restored()
+    await open_log(cluster.url)[0].mark_restored()
     async with opened(cluster.url) as (log, _):
         assert isinstance(await log.propose(Proposal(transaction, ABORT)), BelowHorizon)
 

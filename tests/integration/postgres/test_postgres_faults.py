@@ -302,7 +302,7 @@ async def test_rolling_back_an_idle_session_in_a_black_hole_gives_up_quickly(
 async def test_the_server_itself_drops_a_session_that_vanished(
     database: str, postgres_server: EmbeddedServer
 ) -> None:
-    """BEGIN carries a limit for idling, so that locks do not outlive a caller for ever."""
+    """BEGIN sets an idle timeout, so that a dead caller does not hold locks indefinitely."""
     participant = PostgreSQL("accounts", database)
     await participant.open(binding())
     try:

@@ -1,4 +1,4 @@
-"""Another process, such as a sweep or another worker, may resolve a branch that this one prepared."""
+"""Another process, such as a sweep, may resolve a branch that this one prepared."""
 
 from __future__ import annotations
 

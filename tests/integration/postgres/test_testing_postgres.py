@@ -1,4 +1,4 @@
-"""`coordinator.testing` on real servers: several transactions at once when a coordinator dies."""
+"""`coordinator.testing` on real servers: a coordinator crashes with concurrent transactions."""
 
 from __future__ import annotations
 

@@ -209,7 +209,7 @@ def test_a_server_that_does_not_answer_raises_without_the_password(database: str
 
 
 def test_a_queue_that_bites_its_tail_comes_to_an_end() -> None:
-    """Sessions can appear to block each other when parallel workers are reported as their leader."""
+    """Sessions can seem to block each other when parallel workers count as their leader."""
     gid = str(branch(1).xid)
     held = [(gid, "ExclusiveLock")]
     queue = [

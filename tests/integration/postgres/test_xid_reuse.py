@@ -192,7 +192,7 @@ async def test_pooler_switch_to_another_cluster_is_refused(
         proxy.lead_to(other.port)
         await until_pooler_reconnects(participant)
         _, vote = await vote_after(participant, UPDATE)
-        assert vote.kind is VoteKind.ABORTED and "another PostgreSQL cluster" in vote.reason
-        with pytest.raises(ConfigurationError, match="another PostgreSQL cluster"):
+        assert vote.kind is VoteKind.ABORTED and "a different PostgreSQL cluster" in vote.reason
+        with pytest.raises(ConfigurationError, match="a different PostgreSQL cluster"):
             await participant.recover()
     assert gids(second_database) == []
