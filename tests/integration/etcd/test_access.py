@@ -88,7 +88,7 @@ class TestTLS:
             error = refusal_to_open(wrong)
             assert error.startswith("ConfigurationError: ") and expected in error
         plain = url.replace("etcds://", "etcd://")
-        assert "as one with TLS (etcds://) does" in refusal_to_open(plain)
+        assert "as a server with TLS (etcds://) does" in refusal_to_open(plain)
 
 
 def test_tls_with_a_server_that_has_none(etcd: EmbeddedEtcd) -> None:

@@ -150,7 +150,7 @@ async def test_nothing_is_ended_while_a_partition_has_no_leader(
             other_completer.resolve_last_resource(kept, commit=False),
             other_completer.rollback(dropped),
         ):
-            with pytest.raises(KafkaUnavailable, match=f"{place.topic}/0 has no leader"):
+            with pytest.raises(KafkaUnavailable, match=f"{place.topic}/0 currently has no leader"):
                 await call
         for recent in (False, True):
             with pytest.raises(

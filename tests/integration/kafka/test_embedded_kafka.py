@@ -108,7 +108,7 @@ def test_brokers_end_with_the_process_that_started_them() -> None:
     program = (
         "from syncpoint.participants.kafka.embedded import Brokers\n"
         "brokers = Brokers().start()\n"
-        "print(brokers[0].process_id, brokers[0]._folder, flush=True)\n"
+        "print(brokers[0].process_id, brokers[0]._directory, flush=True)\n"
         "input()\n"
     )
     owner = subprocess.Popen(

@@ -33,7 +33,7 @@ async def store(broker: Brokers) -> AsyncIterator[Store]:
 @pytest.mark.parametrize(
     ("options", "part"),
     [
-        ({"mode": "fast"}, "unknown mode 'fast': there are prepared, last_resource, outbox"),
+        ({"mode": "fast"}, "unknown mode 'fast': expected one of prepared, last_resource, outbox"),
         ({"mode": "outbox"}, "outbox="),
         ({"outbox": "ledger"}, "outbox has no effect in mode prepared"),
         ({"max_batch_size": 0}, "max_batch_size must be a number of bytes"),
@@ -213,7 +213,7 @@ async def test_a_participant_of_another_coordinator_is_refused(store: Store) -> 
 
 
 async def test_it_is_opened_once_at_a_time(store: Store) -> None:
-    with pytest.raises(ConfigurationError, match="is already open"):
+    with pytest.raises(ConfigurationError, match="is open already"):
         await store.events.open(binding())
 
 

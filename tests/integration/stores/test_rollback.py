@@ -190,7 +190,7 @@ async def test_declared_restore_raises_the_horizon(backend, request):
     await harness.open()
     undecided = harness.draw()
     await harness.close()
-    await open_log(url)[0].restored()
+    await open_log(url)[0].mark_restored()
     restored = await harness.open()
     assert isinstance(await restored.propose(Proposal(undecided, ABORT)), BelowHorizon)
     await harness.close()
