@@ -58,7 +58,7 @@ def test_create_makes_the_table_once_and_without_brokers(
     assert outbox(config, "create", "events") == 0
     created, again = capsys.readouterr().out.splitlines()
     assert created == f"Created table {TABLE} in ledger."
-    assert again == f"It is there already: table {TABLE} in ledger."
+    assert again == f"Already exists: table {TABLE} in ledger."
     asyncio.run(send(Shop(database), "t"))
     assert len(rows(database)) == len(SENT)
     assert not (tmp_path / "log.db").exists()
