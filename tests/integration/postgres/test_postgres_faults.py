@@ -334,7 +334,7 @@ async def test_a_url_that_leads_to_another_cluster_later_is_noticed(
                 connection.execute(f"ALTER ROLE postgres PASSWORD '{first.password}'".encode())
             proxy._server_port = second.port
             proxy.cut()
-            with pytest.raises(ConfigurationError, match="another PostgreSQL cluster"):
+            with pytest.raises(ConfigurationError, match="a different PostgreSQL cluster"):
                 async with asyncio.timeout(10):
                     await until_ended(lambda: participant.commit(branch))
         finally:
