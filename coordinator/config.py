@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from importlib.metadata import EntryPoint, entry_points
 from ipaddress import IPv4Network, IPv6Network, ip_network
+from operator import attrgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, get_args, get_type_hints
 
@@ -41,19 +42,18 @@ FORMER_SETTING_NAMES = {
 }
 """Maps each renamed setting to its name in releases 0.1.0 and 0.2.0. Both names are accepted.
 
-Both are fields of `Settings`, because `msgspec.structs.replace` accepts only fields. The value is
-stored once, under the former name, so that encoded settings keep their keys. The field with the
-standard name forwards to it.
+The struct fields keep the former names, so that `msgspec.structs.asdict`, `replace` and encoded
+settings work as they did in those releases. The standard names are keywords and properties.
 """
-_FORWARDED: Any = msgspec.UNSET
 
 
 def _merge_setting_names(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings under the names that store them; reject names that disagree."""
     merged = dict(given)
     for name, former in FORMER_SETTING_NAMES.items():
-        if (value := merged.pop(name, _FORWARDED)) is _FORWARDED:
+        if name not in merged:
             continue
+        value = merged.pop(name)
         if former in merged and merged[former] != value:
             raise ConfigurationError(
                 f"setting {name} is {value!r}, but its former name {former} is "
@@ -64,7 +64,7 @@ def _merge_setting_names(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class _SettingsMeta(msgspec.StructMeta):
-    """Checks the keywords of `Settings(...)`; `__post_init__` cannot tell which were given."""
+    """Lets `Settings(...)` accept the standard names of renamed settings."""
 
     if not TYPE_CHECKING:  # Type checkers derive the signature from the fields.
 
@@ -123,24 +123,17 @@ class Settings(
     detect_saga_io: bool = True
     """Whether I/O in a running saga function is rejected; uses process-wide hooks."""
 
-    # These fields have the values and defaults of their former names; see `FORMER_SETTING_NAMES`.
-    max_timeout: float = _FORWARDED
-    """The largest timeout a transaction may request. Must be the same throughout a cluster."""
-    heartbeat_interval: float = _FORWARDED
-    """How often a member sends a heartbeat, which lists its in-flight transactions."""
-    max_concurrency: int = _FORWARDED
-    """How many transactions may use the databases concurrently. Grows with database latency."""
-    initial_backoff: float = _FORWARDED
-    """The initial backoff before a failed phase two is retried. Doubles each time, with jitter."""
-    max_backoff: float = _FORWARDED
-    """The maximum backoff between such retries."""
-
-    def __post_init__(self) -> None:
-        # `msgspec.structs.replace` and `msgspec.convert` fill slots without calling the class.
-        for name, slot in _FORWARDING_SLOTS.items():
-            if (value := slot.__get__(self)) is not _FORWARDED:
-                msgspec.structs.force_setattr(self, FORMER_SETTING_NAMES[name], value)
-                slot.__set__(self, _FORWARDED)
+    if TYPE_CHECKING:  # At run time these are properties; see `FORMER_SETTING_NAMES`.
+        max_timeout: float = 300.0
+        """The largest timeout a transaction may request. Must be the same throughout a cluster."""
+        heartbeat_interval: float = 0.5
+        """How often a member sends a heartbeat, which lists its in-flight transactions."""
+        max_concurrency: int = 20
+        """How many transactions may use the databases concurrently. Grows with database latency."""
+        initial_backoff: float = 0.05
+        """The first backoff before a failed phase two is retried. It doubles, with jitter."""
+        max_backoff: float = 5.0
+        """The maximum backoff between such retries."""
 
     def __repr__(self) -> str:
         fields = ", ".join(f"{name}={getattr(self, name)!r}" for name in _standard_fields(self))
@@ -203,15 +196,14 @@ class Settings(
         return self
 
 
-_FORWARDING_SLOTS = {name: vars(Settings)[name] for name in FORMER_SETTING_NAMES}
 for _name, _former in FORMER_SETTING_NAMES.items():
-    setattr(Settings, _name, vars(Settings)[_former])
+    setattr(Settings, _name, property(attrgetter(_former)))
 
 
 def _standard_fields(settings: Settings) -> list[str]:
-    """Return the names of the fields, without the former names."""
-    former = FORMER_SETTING_NAMES.values()
-    return [name for name in settings.__struct_fields__ if name not in former]
+    """Return the standard name of each field."""
+    standard = {former: name for name, former in FORMER_SETTING_NAMES.items()}
+    return [standard.get(field, field) for field in settings.__struct_fields__]
 
 
 def enabled_checks(settings: Settings) -> frozenset[str]:
@@ -448,15 +440,20 @@ def _parse(path: Path, raw: dict[str, Any]) -> Config:
 
 
 def _parse_settings(raw: dict[str, Any]) -> Settings:
-    settings = _parse_table("settings", raw, Settings)
+    table = raw.get("settings", {})
+    if not isinstance(table, dict):
+        raise ConfigurationError(f"settings is {table!r}: write a table [settings]")
+    _reject_unknown_keys("settings.", table, (*Settings.__struct_fields__, *FORMER_SETTING_NAMES))
     # Convert each key separately, so that "5" from the environment equals 5 under the other name.
-    _merge_setting_names(
-        {
-            key: getattr(_parse_table("settings", {"settings": {key: value}}, Settings), key)
-            for key, value in raw.get("settings", {}).items()
-        }
-    )
-    return settings.validate()
+    values = {}
+    for key, value in table.items():
+        field = FORMER_SETTING_NAMES.get(key, key)
+        try:
+            parsed = _parse_table("settings", {"settings": {field: value}}, Settings)
+        except ConfigurationError as error:
+            raise ConfigurationError(str(error).replace(field, key, 1)) from error
+        values[key] = getattr(parsed, field)
+    return Settings(**values).validate()
 
 
 def _parse_serve(path: Path, raw: dict[str, Any]) -> ServerConfig:

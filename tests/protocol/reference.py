@@ -309,7 +309,8 @@ def _attributes(name: str, cls: type) -> Iterator[tuple[str, str, str]]:
     constructors = [
         node for node in tree.body if isinstance(node, ast.FunctionDef) and node.name == "__init__"
     ]
-    for body in (tree.body, *(node.body for node in constructors)):
+    typing_only = [node for node in tree.body if isinstance(node, ast.If)]
+    for body in (tree.body, *(node.body for node in (*typing_only, *constructors))):
         for target, kind, doc in _documented(body):
             if not target.startswith("_") and target not in INTERNAL.get(name, set()):
                 yield target, kind, doc

@@ -180,7 +180,7 @@ def test_files_as_other_editors_save_them(tmp_path: Path) -> None:
 def test_a_time_that_nobody_can_wait_for_is_refused(value: float) -> None:
     fix = "give at most 946080000 seconds" if value > 1 else "give seconds above 0"
     standard_names = {former: name for name, former in FORMER_SETTING_NAMES.items()}
-    for field in Settings.__struct_fields__:
+    for field in (*Settings.__struct_fields__, *FORMER_SETTING_NAMES):
         if field in ("unenlisted_work", "detect_missing_await", "detect_saga_io"):
             continue
         name = standard_names.get(field, field)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator, Sagas, Settings
-from syncpoint.coordinator.config import ServerConfig
+from syncpoint.coordinator.config import FORMER_SETTING_NAMES, ServerConfig
 from syncpoint.http import Services
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka import config
@@ -38,7 +38,8 @@ def _fields(struct: Any) -> dict[str, Any]:
 
 SECTIONS: dict[str, Mapping[str, Any]] = {
     "Coordinator": _defaults(Coordinator),
-    "Settings": _fields(Settings),
+    "Settings": _fields(Settings)
+    | {name: getattr(Settings(), name) for name in FORMER_SETTING_NAMES},
     "PostgreSQL": _defaults(PostgreSQL),
     "Kafka": _defaults(Kafka) | dict.fromkeys(config._SECURITY_OPTIONS),
     "Services": _defaults(Services),

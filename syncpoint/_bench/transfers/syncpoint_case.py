@@ -46,7 +46,7 @@ class SyncpointCase(BenchCase):
             log = f"sqlite:///{self._stack.enter_context(directory)}/syncpoint.db"
         settings = Settings()
         if self._max_concurrency is not None:
-            settings = replace(settings, max_concurrency=self._max_concurrency)
+            settings = replace(settings, active_most=self._max_concurrency)
         if self._retention is not None:
             settings = replace(settings, retention=self._retention)
         first, second = [

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import pickle
 from importlib import import_module
 from pathlib import Path
@@ -126,11 +127,9 @@ def test_setting_accepts_either_keyword(name: str, former: str) -> None:
 
 
 @renamed_settings
-def test_setting_can_be_replaced_under_either_name(name: str, former: str) -> None:
-    settings = Settings(**{name: 1})
-    for value, key in enumerate((former, name, former), 2):
-        settings = msgspec.structs.replace(settings, **{key: value})
-        assert getattr(settings, name) == getattr(settings, former) == value
+def test_setting_is_replaced_under_its_field_name(name: str, former: str) -> None:
+    settings = msgspec.structs.replace(Settings(**{name: 1}), **{former: 2})
+    assert getattr(settings, name) == getattr(settings, former) == 2
     with pytest.raises(AttributeError):
         setattr(settings, name, 1)
 
@@ -140,6 +139,7 @@ def test_setting_survives_copying_and_keeps_its_encoded_key(name: str, former: s
     settings = Settings(**{name: valid_value(name)})
     encoded = msgspec.to_builtins(settings)
     assert former in encoded and name not in encoded
+    assert json.loads(json.dumps(msgspec.structs.asdict(settings))) == encoded
     assert msgspec.convert(encoded, Settings) == settings
     assert Settings(**msgspec.structs.asdict(settings)) == settings
     assert pickle.loads(pickle.dumps(settings)) == copy.deepcopy(settings) == settings
