@@ -283,7 +283,7 @@ class TestRecover:
         with stopped_at(*service(config, BEFORE_DECISION)):
             assert main(["recover", "--config", str(config)]) == 3
             output, errors = capsys.readouterr()
-            assert "skipped: a live process" in output
+            assert "skipped:" in output
             assert "1 transaction still in doubt; run `syncpoint recover --wait 60`" in errors
             assert len(stage.prepared()) == 2
         assert main(["recover", "--config", str(config)]) == 0

@@ -164,6 +164,6 @@ def test_a_log_that_is_away_at_the_start_and_later_is_waited_for(config: Path) -
             fcntl.flock(held, fcntl.LOCK_EX)
             response = running.get("/readyz", running.reader)
             assert response.status_code == 503
-            assert response.json()["problems"] == ["the decision log did not answer within 2 s"]
+            assert response.json()["problems"] == ["the decision log did not respond within 2 s"]
             fcntl.flock(held, fcntl.LOCK_UN)
             running.wait_until_ready()
