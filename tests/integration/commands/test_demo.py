@@ -63,13 +63,17 @@ class TestDemo:
             assert re.search(rf"In doubt in {participant}:\s+sp:[0-9a-f]{{16}}:", between)
         assert "1 committed, 0 rolled back, 0 still in doubt" in between
         assert re.search(r"Recovered in [0-9.]+ s\. Total balance: 40,000", between)
-        assert re.search(r"Consumers of the topic see 41 records, this\s+one among them", between)
+        assert "Consumers of the topic see 41 records, this one among them" in " ".join(
+            between.split()
+        )
 
     def test_before_the_decision_it_is_rolled_back(self, told: str) -> None:
         earlier = told[told.index("Killed a little earlier") : told.index("Summary of the crashes")]
         assert len(re.findall(r"In doubt in \w+:\s+sp:", earlier)) == 3
         assert "0 committed, 1 rolled back, 0 still in doubt" in earlier
-        assert re.search(r"Consumers of the topic see 42 records, this\s+one not among", earlier)
+        assert "Consumers of the topic see 42 records, this one not among" in " ".join(
+            earlier.split()
+        )
 
     def test_an_order_is_undone_and_another_one_finished_by_somebody_else(self, told: str) -> None:
         text = " ".join(told[told.index("An order over three services") :].split())
