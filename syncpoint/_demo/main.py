@@ -151,7 +151,7 @@ def _print_comparison(reporter: DemoReporter, crashes: list[CrashResult]) -> Non
         row("seconds to recover", *recovered),
         row("money at the end", *at_the_end),
         *([row("visible records", *records)] if handwritten.final.topic else []),
-        row("branches still in doubt", *(len(crash.final.branches) for crash in crashes)),
+        row("branches in doubt", *(len(crash.final.branches) for crash in crashes)),
         row("locks still held", *(crash.orphaned_locks for crash in crashes)),
         row("the next transfer", *(crash.next_transfer for crash in crashes)),
     ]

@@ -86,7 +86,7 @@ class TestDemo:
             told.index("Summary of the crashes") : told.index("An order over three services")
         ]
         rows = {cells[0]: cells[1:] for cells in re.findall(r"^  (\w.*?)   +(.*)$", table, re.M)}
-        assert rows["branches still in doubt"][0].split() == ["1", "0", "0"]
+        assert rows["branches in doubt"][0].split() == ["1", "0", "0"]
         assert rows["money before the crash"][0].split() == ["40,000"] * 3
         assert rows["money after the crash"][0].split() == ["39,900", "39,900", "40,000"]
         assert re.findall(r"\d+ of \d+", rows["visible records"][0]) == [
