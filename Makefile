@@ -4,8 +4,8 @@ PYTHON ?= python3
 PARALLEL ?= 3
 BIN := .venv/bin
 INSTALLED := .venv/.installed
-ON_15 := $(foreach each,answers checks postgres_faults barrier* session_failures coordinator \
-	gate_on_servers,$(wildcard tests/integration/postgres/test_$(each).py))
+ON_15 := $(foreach each,postgres_votes postgres_preflight postgres_faults barrier* session_failures coordinator \
+	limiter_on_servers,$(wildcard tests/integration/postgres/test_$(each).py))
 
 # Keep the directory order: the fastest tests come last, so that all workers finish together.
 PYTEST = $(BIN)/python -m pytest -q -n $(PARALLEL) --dist loadfile --no-loadscope-reorder

@@ -171,7 +171,6 @@ OperationAlreadyFinished.__name__ = "OperationOver"
 
 # Aliases for the names of earlier releases.
 OperationOver = OperationAlreadyFinished
-OperationAlreadyFinished.__name__ = "OperationOver"  # Saga journals and logs record the class name.
 Effect = BarrierEffect
 Barriers = BarrierStore
 HasBarriers = BarrierProvider

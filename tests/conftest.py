@@ -48,10 +48,10 @@ def default_interrupt_handler() -> None:
 
 
 def pytest_collection_finish() -> None:
-    _settle()
+    _collect_and_freeze()
 
 
-def _settle() -> None:
+def _collect_and_freeze() -> None:
     """Collect garbage, and exclude the surviving objects from later collections."""
     gc.collect()
     gc.freeze()
@@ -70,11 +70,11 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 
 @pytest.fixture(autouse=True, scope="module")
-def new_memory() -> Iterator[None]:
+def reset_memory_logs() -> Iterator[None]:
     """Clear the named in-memory logs, so that a module's second run, on uvloop, starts empty."""
     log._named_memory_logs.clear()
     yield
-    _settle()  # report a module's leaks in that module, not in a later one
+    _collect_and_freeze()  # report a module's leaks in that module, not in a later one
 
 
 __all__ = [

@@ -24,7 +24,7 @@ from syncpoint.coordinator.log.sqlite.migrate import KEYSPACE, open_importer
 from syncpoint.coordinator.model import LogId, id_floor
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.log_speed import BigZooKeeper
-from tests.support.clusters import CLUSTERS, IN_A_DATABASE, MEMBERS, STORES
+from tests.support.clusters import CLUSTERS, MEMBERS, POSTGRESQL_STORE, STORES
 from tests.support.job_costs import DAY_MS, Cost, History, grow, measure
 from tests.support.postgres import new_log
 
@@ -35,7 +35,7 @@ ROUNDS = 3
 
 def start_store(kind: str, stack: ExitStack) -> str:
     """Start the servers for a log, and return its URL."""
-    if kind == IN_A_DATABASE:
+    if kind == POSTGRESQL_STORE:
         return new_log(stack.enter_context(EmbeddedServer()))
     servers = {**CLUSTERS, "zookeeper": BigZooKeeper}[kind](MEMBERS if kind == "paxos" else 1)
     return stack.enter_context(servers).url("shop")

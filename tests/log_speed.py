@@ -28,7 +28,7 @@ class BigZooKeeper(EmbeddedZooKeeper):
     flags = ("-Xmx1g",)  # the usual heap; each znode takes 600 bytes
 
 
-def started(name: str, stack: ExitStack) -> LogFactory:
+def start_cluster(name: str, stack: ExitStack) -> LogFactory:
     kinds = {
         **CLUSTERS,
         "paxos": partial(EmbeddedDatabases, settings={"fsync": "on"}),
@@ -46,7 +46,7 @@ def main() -> int:
     options = parser.parse_args()
     for name in options.logs.split(","):
         with ExitStack() as stack:
-            logs = {} if name == POSTGRESQL else {name: started(name, stack)}
+            logs = {} if name == POSTGRESQL else {name: start_cluster(name, stack)}
             failed = runner.run(
                 clients=[CLIENTS],
                 rounds=options.rounds,

@@ -20,14 +20,14 @@ from pathlib import Path
 from playwright.sync_api import Page, sync_playwright
 
 from syncpoint import Sagas
-from syncpoint._demo.apps.transfer import open_service
+from syncpoint._demo.apps.transfer import build_service
 from syncpoint._demo.environment import ACCOUNTS, start_environment
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.browser import MILLISECONDS_MAX, chromium, log_in, page_of
+from tests.support.browser import PAGE_TIMEOUT_MS, chromium, log_in, open_page
 from tests.support.daemon import Daemon, daemon
-from tests.support.left import leave
+from tests.support.left import leave_prepared
 
-FOLDER = Path(__file__).parents[1] / "docs/dashboard"
+OUTPUT_DIRECTORY = Path(__file__).parents[1] / "docs/dashboard"
 QUERY = "UPDATE account SET balance = balance + 1 WHERE id = 1 /* month-end interest */"
 PARKED, LEFT_ACCOUNT = "order-1041", 1
 
@@ -38,7 +38,7 @@ class OutOfStock(Exception):
 
 async def work(config: Path) -> None:
     """Run a service with occasional transfers and one order saga."""
-    coordinator, transfer = open_service(config)
+    coordinator, transfer = build_service(config)
     sagas = Sagas(coordinator)
 
     @sagas.step(compensation_attempts=3)
@@ -93,12 +93,12 @@ def blocked_session(url: str) -> Iterator[None]:
         process.kill()
 
 
-def take(page: Page, name: str, path: str) -> None:
+def take_screenshot(page: Page, name: str, path: str) -> None:
     """Save a screenshot of the whole page once it has loaded."""
     page.goto(path)
     page.wait_for_load_state("load")
     page.wait_for_timeout(1000)  # for the first live update
-    page.screenshot(path=FOLDER / f"{name}.png", full_page=True)
+    page.screenshot(path=OUTPUT_DIRECTORY / f"{name}.png", full_page=True)
 
 
 def drain_one(page: Page) -> None:
@@ -111,23 +111,23 @@ def drain_one(page: Page) -> None:
     page.get_by_text("Done", exact=True).wait_for()
 
 
-def take_all(running: Daemon, orphan: str) -> None:
+def take_all_screenshots(running: Daemon, orphan: str) -> None:
     with (
         sync_playwright() as playwright,
         playwright.chromium.launch(executable_path=chromium()) as browser,
-        page_of(browser, running.url, height=800) as page,
+        open_page(browser, running.url, height=800) as page,
     ):
-        page.set_default_timeout(MILLISECONDS_MAX)
+        page.set_default_timeout(PAGE_TIMEOUT_MS)
         log_in(page, running.token("ada", Role.ADMIN))
         drain_one(page)
-        take(page, "overview", "/")
-        take(page, "transactions", "/transactions")
-        take(page, "transaction", f"/transactions/{orphan}")
-        take(page, "needs", "/needs")
-        take(page, "saga", f"/sagas/{PARKED}")
-        take(page, "participants", "/participants")
-        take(page, "members", "/members")
-        take(page, "audit", "/audit")
+        take_screenshot(page, "overview", "/")
+        take_screenshot(page, "transactions", "/transactions")
+        take_screenshot(page, "transaction", f"/transactions/{orphan}")
+        take_screenshot(page, "needs", "/needs")
+        take_screenshot(page, "saga", f"/sagas/{PARKED}")
+        take_screenshot(page, "participants", "/participants")
+        take_screenshot(page, "members", "/members")
+        take_screenshot(page, "audit", "/audit")
 
 
 def main() -> None:
@@ -145,9 +145,11 @@ def main() -> None:
         running.wait_until_ready()
         stack.enter_context(services(config, 2))
         time.sleep(60 * options.minutes)
-        orphan, _ = leave(config, *environment.databases, account=LEFT_ACCOUNT, forgotten=True)
+        orphan, _ = leave_prepared(
+            config, *environment.databases, account=LEFT_ACCOUNT, forgotten=True
+        )
         stack.enter_context(blocked_session(environment.accounts.url))
-        take_all(running, orphan.transaction)
+        take_all_screenshots(running, orphan.transaction)
 
 
 if __name__ == "__main__":

@@ -16,11 +16,11 @@ import sys
 import time
 from contextlib import suppress
 
-from tests.support.pausing import children_of
+from tests.support.pausing import child_pids
 
 WORKERS = 2
-STALL_SECONDS_MAX = 0.5
-PAUSE_SECONDS_MAX = 0.4
+MAX_STALL_SECONDS = 0.5
+MAX_SECONDS_BETWEEN_STALLS = 0.4
 
 
 def main(arguments: list[str]) -> int:
@@ -29,9 +29,9 @@ def main(arguments: list[str]) -> int:
     with subprocess.Popen([*pytest, *chosen]) as running:
         while running.poll() is None:
             with suppress(OSError):  # the process has just exited
-                for worker in children_of(running.pid):
-                    _stall(worker, random.uniform(0, STALL_SECONDS_MAX))
-            time.sleep(random.uniform(0, PAUSE_SECONDS_MAX))
+                for worker in child_pids(running.pid):
+                    _stall(worker, random.uniform(0, MAX_STALL_SECONDS))
+            time.sleep(random.uniform(0, MAX_SECONDS_BETWEEN_STALLS))
     return running.returncode
 
 

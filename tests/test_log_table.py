@@ -7,12 +7,12 @@ from pathlib import Path
 
 TESTS = Path(__file__).parent
 CONSENSUS = "etcd, ZooKeeper, Consul"
-ELECTION = "a_fallen_leader_changes_no_decision a_killed_server_costs_no_decision"
-MEMBER_COPIED = "a_restored_database_is_copied_anew"
-HELD_BY = {
-    ("crash", "SQLite"): "what_was_answered_before_a_kill_stands",
+ELECTION = "leader_failover_changes_no_decision server_kill_loses_no_decision"
+MEMBER_COPIED = "restored_database_is_resynchronized"
+COVERED_BY = {
+    ("crash", "SQLite"): "acknowledged_decisions_survive_kill",
     ("crash", "PostgreSQL"): (
-        "a_killed_server_keeps_what_it_answered "
+        "killed_server_keeps_acknowledged_decisions "
         "crash_that_loses_unflushed_revisions_is_not_a_restore"
     ),
     ("crash", "Paxos"): "killed_databases_cost_no_decision",
@@ -28,7 +28,7 @@ HELD_BY = {
     ),
     ("asynchronous failover", "Paxos"): MEMBER_COPIED,
     ("restore", "SQLite"): (
-        "a_restore an_older_copy_in_place_of_the_log_is_refused "
+        "restore_safety older_copy_of_log_is_rejected "
         "sqlite_copy_in_place_of_an_open_log_stays_refused"
     ),
     ("restore", "PostgreSQL"): (
@@ -37,16 +37,16 @@ HELD_BY = {
     ),
     ("restore", "Paxos"): (
         "older_copy_of_primary_changes_no_decision check_reports_and_repairs_stale_member "
-        "two_restored_ones_need_a_person"
+        "two_restored_databases_need_operator"
     ),
-    ("restore", "etcd"): "nothing_that_was_decided_after_the_snapshot_is_decided_again",
+    ("restore", "etcd"): "decision_lost_in_restore_is_not_made_again",
     ("restore", "ZooKeeper, Consul"): (
         "zookeeper_backup_is_recorded_through_a_new_session "
         "consul_snapshot_is_recorded_by_an_idle_process declared_restore_raises_the_horizon"
     ),
     ("pooler switch", "PostgreSQL"): "pooler_does_not_hide_replaced_server",
     ("pooler switch", "Paxos"): "copy_behind_pooler_refuses_requests_of_open_session",
-    ("pooler switch", "etcd"): "after_a_restore_the_horizon_is_raised_before_anything_is_decided",
+    ("pooler switch", "etcd"): "restore_raises_horizon_before_any_decision",
 }
 
 
@@ -54,7 +54,7 @@ def test_every_guarantee_has_an_existing_test():
     page = (TESTS.parent / "docs" / "log.md").read_text()
     table = page.partition("| event | log | guarantee |")[2].partition("\n\n")[0]
     rows = [[cell.strip() for cell in line.split("|")[1:4]] for line in table.splitlines()[2:]]
-    assert {(event, log) for event, log, promise in rows if promise != "none"} == HELD_BY.keys()
+    assert {(event, log) for event, log, promise in rows if promise != "none"} == COVERED_BY.keys()
     sources = "".join(path.read_text() for path in TESTS.rglob("test_*.py"))
     defined = set(re.findall(r"def test_(\w+)\(", sources))
-    assert set(" ".join(HELD_BY.values()).split()) - defined == set()
+    assert set(" ".join(COVERED_BY.values()).split()) - defined == set()

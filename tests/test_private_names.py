@@ -17,7 +17,15 @@ LIBRARIES = {
     "sqlalchemy": "participants/postgres/orm/sqlalchemy_compat.py",
     "aiokafka": "participants/kafka/client/aiokafka_compat.py",
 }
-OF_OTHERS = {"_getframe", "_current_frames", "_exit", "_mapping", "_meta", "_fields", "_conn"}
+ALLOWED_FOREIGN_NAMES = {
+    "_getframe",
+    "_current_frames",
+    "_exit",
+    "_mapping",
+    "_meta",
+    "_fields",
+    "_conn",
+}
 """Documented names of `sys`, `os`, rows, models and named tuples, and one of psycopg's cursors."""
 HOOKS = {"_autobegin_t", "_timer_handle_cancelled", "_connection_record"}
 """Names that a subclass defines for the library to use, so that they look like our own."""
@@ -62,7 +70,7 @@ def scanned_modules():
 
 @cache
 def allowed_names():
-    return OF_OTHERS.union(*(defined for defined, _, _ in scanned_modules().values()))
+    return ALLOWED_FOREIGN_NAMES.union(*(defined for defined, _, _ in scanned_modules().values()))
 
 
 def violations(scanned, library):

@@ -9,7 +9,7 @@ ROOT = Path(__file__).parent.parent
 PACKAGES = ("coordinator", "participants", "saga")
 
 
-def test_the_tree_names_every_folder_and_no_other() -> None:
+def test_contributing_tree_lists_every_package() -> None:
     tree = (ROOT / "CONTRIBUTING.md").read_text("utf-8").split("```")[1]
     listed, top = set(), ""
     for indent, folder in re.findall(r"^( *)([a-z_]+)/", tree, re.MULTILINE):

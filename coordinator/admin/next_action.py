@@ -123,7 +123,7 @@ def incident_choices(
         return []
     if incident.kind is not None or gone:
         return [IncidentChoice("forget")]
-    verdicts = ("commit", "rollback") if decision is None else (_verb(decision),)
+    verdicts = ("commit", "rollback") if decision is None else (_decision_verb(decision),)
     return [IncidentChoice(verb, xid.branch) for verb in verdicts]
 
 
@@ -131,7 +131,7 @@ def forget_command(transaction: TransactionId) -> str:
     return f"syncpoint forget {transaction} --reason TEXT"
 
 
-def _verb(decision: Word) -> str:
+def _decision_verb(decision: Word) -> str:
     return "commit" if decision.verdict is Verdict.COMMIT else "rollback"
 
 

@@ -34,7 +34,8 @@ def find_etcd(version: str = CURRENT) -> Path:
     if configured := os.environ.get(variable):
         if not os.access(configured, os.X_OK) or not Path(configured).is_file():
             raise ConfigurationError(
-                f"{variable} is {configured!r}, which is no program: name etcd's"
+                f"{variable} is {configured!r}, which is not an executable: set it to the "
+                "path of etcd"
             )
         return Path(configured)
     cache = cache_directory()
@@ -51,8 +52,8 @@ def find_etcd(version: str = CURRENT) -> Path:
             except (OSError, ConfigurationError) as error:
                 failures.append(one_line(error))
     raise ConfigurationError(
-        f"no etcd {version} can be had here ({'; '.join(failures)}): install Go and let this "
-        f"machine reach its module proxy once, or name the program etcd in {variable}"
+        f"cannot obtain etcd {version} ({'; '.join(failures)}): install Go and let this "
+        f"machine reach its module proxy once, or set {variable} to the path of etcd"
     )
 
 

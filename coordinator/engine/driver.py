@@ -239,7 +239,7 @@ class ActionExecutor:
     async def _ask_last_resource(self, action: AskLastResource) -> Event:
         participant = self._get_participant(action.branch)
         if not isinstance(participant, LastResource):
-            raise ProtocolError(f"{action.branch.participant} is no last resource")
+            raise ProtocolError(f"{action.branch.participant} is not a last resource")
         ask = partial(participant.ask, action.branch, commit=action.commit)
         return ResourceDecided(await self._retry(action.branch.participant, ask))
 

@@ -185,7 +185,11 @@ class DebugTransactionLogger(TransactionLogger):
             case ClaimConflict(claim=claim, holder=holder):
                 message = "not recorded: %s %r is held by %s"
                 fields = {"key": claim.key, "holder": holder}
-                arguments = claim.space, claim.key, holder or "nobody here any more"
+                arguments = (
+                    claim.space,
+                    claim.key,
+                    holder or "a transaction that is no longer running here",
+                )
                 self.log(DEBUG, "claim-held", message, *arguments, **fields)
             case NotRecorded(reason=reason):
                 self.log(DEBUG, "not-recorded", "the commit is not recorded: %s", reason)

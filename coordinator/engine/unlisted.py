@@ -41,7 +41,7 @@ class UnlistedParticipant:
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
         def ask_last_resource(participant: Participant) -> Awaitable[Verdict]:
             if not isinstance(participant, LastResource):
-                raise ProtocolError(f"{branch.participant} is no last resource")
+                raise ProtocolError(f"{branch.participant} is not a last resource")
             return participant.ask(branch, commit=commit)
 
         return await self._request(ask_last_resource)

@@ -141,12 +141,12 @@ class LockAcquisition:
             clock_ms = heartbeat.clock_ms
             if not heartbeat.count:  # estimated from other clocks, and this machine's may be ahead
                 clock_ms = min(clock_ms, self._engine.clock.now_ms())
-            self._expires_at = self._observe(
+            self._expires_at = self._remember_expiry(
                 current, now + rules.seconds_remaining(current, clock_ms)
             )
         return now >= self._expires_at
 
-    def _observe(self, held: KeyAttempt, expires: float) -> float:
+    def _remember_expiry(self, held: KeyAttempt, expires: float) -> float:
         """Remember when a lock expires, and return the earliest estimate of all callers.
 
         A ticket that is ahead of its holder's clock always shows the whole ttl as remaining. A

@@ -139,8 +139,8 @@ def to_saga_events(
 def _describe_failures(lra: LongRunningAction) -> str:
     failed = [participant.name for participant in lra.participants if participant.has_failed]
     return (
-        f"{', '.join(failed)} could not do it, and will not be asked again. Mend by hand what it "
-        "has left behind, then let the action go on, which ends it"
+        f"{', '.join(failed)} failed and will not be called again. Repair its data manually, "
+        "then resume the action, which ends it"
     )
 
 

@@ -73,7 +73,7 @@ class LRAManager:
         engine = coordinator.engine()
         if not isinstance(engine.log, Journal):
             scheme = coordinator.log_url.partition(":")[0]
-            raise ConfigurationError(f"a log of the kind {scheme}: keeps no actions")
+            raise ConfigurationError(f"a {scheme}: log cannot store long running actions")
         self.member: MemberId = engine.member
         self.actions = LRAStore(engine.log)
         self.caller = caller

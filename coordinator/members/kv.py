@@ -211,7 +211,7 @@ class KVMembership:
         """Return the live members, after waiting for a sign of life from unconfirmed ones."""
         self._check_not_forked()
         if self._store is not None:
-            seconds = self._prompt_wait() if promptly else None
+            seconds = self._remaining_join_wait() if promptly else None
             result = await self._watch(self._store, self._detector, seconds)
             self._reported_keys = {self._key(member) for member in result}
             return result
@@ -222,7 +222,7 @@ class KVMembership:
         finally:
             await store.close()
 
-    def _prompt_wait(self) -> float:
+    def _remaining_join_wait(self) -> float:
         """Return the seconds left until twice the default failure timeout after joining."""
         return max(
             self._joined_at + 2 * MIN_FAILURE_TIMEOUT - asyncio.get_running_loop().time(), 0.0
@@ -260,7 +260,7 @@ class KVMembership:
     ) -> Heartbeat | None:
         registration = await self._holders.read(store, member)
         if registration is None:  # it has left, or runs release 0.2.0
-            seconds = self._prompt_wait() if detector is self._detector else None
+            seconds = self._remaining_join_wait() if detector is self._detector else None
             return (await self._watch(store, detector, seconds)).get(member)
         if has_exited(registration.process):
             return None

@@ -259,7 +259,9 @@ class AuditLog:
         except OSError as error:
             raise self._read_error(error) from error
         if not has_known:
-            problems.append(f"no line has the hash {known}: lines were taken away, or all changed")
+            problems.append(
+                f"no line has the hash {known}: lines were removed, or all were rewritten"
+            )
         return AuditVerification(count, previous, tuple(problems))
 
     def _read_error(self, error: OSError) -> ConfigurationError:

@@ -49,7 +49,9 @@ def check_key(key: object) -> str:
     try:
         size = len(key.encode())
     except UnicodeEncodeError as error:
-        raise ConfigurationError(f"idempotency key {key!r:.80} is no text: {error}") from None
+        raise ConfigurationError(
+            f"idempotency key {key!r:.80} is not valid text: {error}"
+        ) from None
     if not 1 <= size <= MAX_KEY_BYTES:
         raise ConfigurationError(
             f"an idempotency key has 1 to {MAX_KEY_BYTES} bytes, this one {size}: {key!r:.80}"
@@ -123,7 +125,8 @@ async def begin_with_key(engine: TransactionEngine, key: str, timeout: float) ->
             return await _begin_queued(engine, key, timeout, deadline)
     except TimeoutError as error:
         raise LogUnavailable(
-            f"the log did not answer within {timeout:g} s, so nothing was begun under idempotency "
+            f"the log did not answer within {timeout:g} s, so nothing was started under "
+            "idempotency "
             f"key {key!r}"
         ) from error
 

@@ -34,10 +34,10 @@ _ZONE, _ZONE_NAME, _FOLD, _FLAGS = "$zone", "$zone_name", "$fold", "$flags"
 
 def is_scalar(cls: type) -> bool:
     """Return whether this module converts instances of exactly `cls`."""
-    return cls in MSGSPEC_SCALARS or cls in _OTHER_CLASSES or _is_text(cls)
+    return cls in MSGSPEC_SCALARS or cls in _OTHER_CLASSES or _is_stored_as_text(cls)
 
 
-def _is_text(cls: type) -> bool:
+def _is_stored_as_text(cls: type) -> bool:
     """Return whether instances of `cls` are stored as their `str()`."""
     is_url = is_from_pydantic(cls) and hasattr(cls, "unicode_string")
     return is_url or issubclass(cls, _TEXT_CLASSES)

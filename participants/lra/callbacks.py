@@ -194,4 +194,3 @@ PermanentFailure.__name__ = "NeverPossible"
 
 # Aliases for the names of earlier releases.
 NeverPossible = PermanentFailure
-PermanentFailure.__name__ = "NeverPossible"  # Saga journals and logs record the class name.

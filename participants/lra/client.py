@@ -238,7 +238,7 @@ def _read_status(response: httpx.Response) -> str:
     return response.text.strip().strip('"')
 
 
-def _is_untrusted(error: httpx.HTTPError) -> bool:
+def _is_certificate_error(error: httpx.HTTPError) -> bool:
     """Return whether the server's TLS certificate failed verification."""
     return "CERTIFICATE_VERIFY_FAILED" in str(error)
 
@@ -246,7 +246,7 @@ def _is_untrusted(error: httpx.HTTPError) -> bool:
 def _is_retryable(request: httpx.Request, error: httpx.HTTPError) -> bool:
     """Return whether a retry is safe and can help. Only starting an action is not idempotent."""
     is_safe = request.method != "POST" or isinstance(error, httpx.ConnectError)
-    return is_safe and not _is_untrusted(error)
+    return is_safe and not _is_certificate_error(error)
 
 
 def _response_error(response: httpx.Response, summary: str) -> ActionRefused:
@@ -260,5 +260,5 @@ def _transport_error(request: httpx.Request, error: httpx.HTTPError) -> Transact
     message = (
         f"the coordinator did not respond to {request.method} {url}: {type(error).__name__} {error}"
     )
-    hint = ": for a private certificate authority, set `ca`" if _is_untrusted(error) else ""
+    hint = ": for a private certificate authority, set `ca`" if _is_certificate_error(error) else ""
     return ActionRefused(503, message.strip() + hint)

@@ -54,7 +54,7 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
                 "a step is a pivot or retriable: steps that can only succeed come after the pivot"
             )
         if self.pivot and self.harmless:
-            refuse("a harmless step is no point of no return: leave out pivot or harmless")
+            refuse("a harmless step cannot be a pivot: leave out pivot or harmless")
         if self.transactional and self.barrier is not None:
             refuse("transactional commits with the step's record, so it needs no barrier")
         if self.barrier is not None and not isinstance(getattr(self.barrier, "name", None), str):

@@ -118,7 +118,7 @@ class SagaEngine:
         log = self.engine.log
         if not isinstance(log, Journal):
             raise ConfigurationError(
-                f"the log {coordinator.log_url.partition(':')[0]}: keeps no sagas yet: use sqlite:"
+                f"the log {coordinator.log_url.partition(':')[0]}: cannot store sagas: use sqlite:"
             )
         self.journal = with_payload_codec(log, coordinator.payloads)
         self.threads = SagaThreadPool(self.engine.settings.saga_threads)

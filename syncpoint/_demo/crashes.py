@@ -18,7 +18,7 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS, open_service
+from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS, build_service
 from syncpoint._demo.environment import ACCOUNTS, DemoEnvironment, DemoSnapshot
 from syncpoint._demo.kill import kill_at
 from syncpoint._demo.output import DemoReporter, pluralize
@@ -31,7 +31,7 @@ SEED = 1
 
 async def run_traffic(config: Path, transfers: int, advance: Callable[[], None]) -> float:
     """Run the transfers, calling `advance` after each, and return the elapsed seconds."""
-    coordinator, transfer = open_service(config)
+    coordinator, transfer = build_service(config)
     pending = islice(generate_transfers(), transfers)
 
     async def work() -> None:
@@ -50,7 +50,7 @@ async def run_traffic(config: Path, transfers: int, advance: Callable[[], None])
 
 async def transfer_once(config: Path, account: int, amount: int) -> float:
     """Run one transfer and return the elapsed seconds."""
-    coordinator, transfer = open_service(config)
+    coordinator, transfer = build_service(config)
     loop = asyncio.get_running_loop()
     async with coordinator:
         started = loop.time()

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import psycopg
 
-from syncpoint._demo.apps.order import CardDeclined, open_service
+from syncpoint._demo.apps.order import CardDeclined, build_service
 from syncpoint._demo.environment import DemoEnvironment
 from syncpoint._demo.kill import kill_at
 from syncpoint._demo.output import DemoReporter
@@ -90,7 +90,7 @@ async def _place_order(
     config: Path, payments: PaymentServer, order: str, card: str
 ) -> tuple[object, float]:
     """Place or resume an order; return its result or exception, and the elapsed seconds."""
-    coordinator, place_order = open_service(config, payments.url)
+    coordinator, place_order = build_service(config, payments.url)
     async with coordinator:
         started = time.monotonic()
         try:

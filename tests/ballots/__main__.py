@@ -14,10 +14,10 @@ import tests.conformance.log_suite_keys  # noqa: F401  each adds its checks
 from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from tests.ballots.rules import RULES
-from tests.ballots.world import breaks, search
+from tests.ballots.world import find_violation, search
 from tests.conformance.journal_suite import JOURNAL_CHECKS
-from tests.conformance.log_suite import CHECKS, Place
-from tests.support.paxos import EmbeddedDatabases, Servers, new_log, without_one
+from tests.conformance.log_suite import CHECKS, LogHarness
+from tests.support.paxos import EmbeddedDatabases, Servers, new_log, with_dead_acceptor
 
 KILL_SECONDS = 7.0
 CHECK_SECONDS = 60.0
@@ -32,7 +32,7 @@ def main() -> int:
     parser.add_argument("--suites", action="store_true", help="on servers that are killed, too")
     arguments = parser.parse_args()
     started = time.monotonic()
-    failing_seeds = [seed for seed in range(arguments.histories) if breaks(seed)]
+    failing_seeds = [seed for seed in range(arguments.histories) if find_violation(seed)]
     seconds = time.monotonic() - started
     print(
         f"{arguments.histories} histories in {seconds:.0f} s; contradictions: "
@@ -41,26 +41,26 @@ def main() -> int:
     if arguments.rules:
         for name in (name for name, rule in RULES.items() if rule.seed is not None):
             print(f"{name:16}{search(range(100_000), name)}", flush=True)
-    failures = suites() if arguments.suites else 0
+    failures = run_suites() if arguments.suites else 0
     return 1 if failing_seeds or failures else 0
 
 
-def suites() -> int:
+def run_suites() -> int:
     """Run every check with one dead database, then while the databases are killed in turn."""
     with EmbeddedDatabases() as databases:
         servers = databases.each
         dead = asyncio.run(
-            check_all("one is dead", [without_one(new_log(servers)) for _ in every()])
+            check_all("one is dead", [with_dead_acceptor(new_log(servers)) for _ in check_names()])
         )
-        return dead + asyncio.run(while_killed(servers))
+        return dead + asyncio.run(check_while_killing(servers))
 
 
-def every() -> Iterable[str]:
+def check_names() -> Iterable[str]:
     return (*CHECKS, *JOURNAL_CHECKS)
 
 
-async def while_killed(servers: Servers) -> int:
-    urls = [new_log(servers) for _ in every()]
+async def check_while_killing(servers: Servers) -> int:
+    urls = [new_log(servers) for _ in check_names()]
     checking = asyncio.create_task(check_all("they are killed", urls, again=True))
     turn = 0
     while not checking.done():
@@ -79,8 +79,8 @@ async def check_all(label: str, urls: list[str], *, again: bool = False) -> int:
     for (name, check), url in zip({**CHECKS, **JOURNAL_CHECKS}.items(), urls, strict=True):
         paxos_url = PaxosURL.parse(url)
         if again:
-            await _made(paxos_url)
-        place = Place(lambda paxos_url=paxos_url: PaxosLog(paxos_url))  # type: ignore[misc]
+            await _create_log(paxos_url)
+        place = LogHarness(lambda paxos_url=paxos_url: PaxosLog(paxos_url))  # type: ignore[misc]
         try:
             async with asyncio.timeout(CHECK_SECONDS):
                 await check(place)
@@ -93,7 +93,7 @@ async def check_all(label: str, urls: list[str], *, again: bool = False) -> int:
     return failures
 
 
-async def _made(paxos_url: PaxosURL) -> None:
+async def _create_log(paxos_url: PaxosURL) -> None:
     """Create the log, retrying until all databases respond, as creation requires."""
     while True:
         log = PaxosLog(paxos_url)

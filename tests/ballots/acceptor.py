@@ -28,12 +28,12 @@ from syncpoint.coordinator.stores.paxos.messages import (
 )
 from syncpoint.coordinator.stores.paxos.proposer import retained_slot
 from syncpoint.coordinator.stores.paxos.staleness import position
-from tests.ballots.rules import Everybody
+from tests.ballots.rules import AllNonces
 
-NOBODY: frozenset[str] = frozenset()
+NO_MEMBERS: frozenset[str] = frozenset()
 
 
-class Broken(AssertionError):
+class InvariantViolation(AssertionError):
     """A guarantee of the log was violated."""
 
 
@@ -47,7 +47,7 @@ class Write(msgspec.Struct, frozen=True):
 History = tuple[Write, ...]
 
 
-class Copied(msgspec.Struct, frozen=True):
+class PrimaryCopy(msgspec.Struct, frozen=True):
     """The state that a primary sends to a joining database."""
 
     state: AcceptorState
@@ -69,7 +69,9 @@ class Acceptor:
     def __init__(self, id: str, has: Callable[[str], bool]) -> None:
         self._has = has
         self._nonces = 0
-        initial = AcceptorState(id, 0, 0, 0, 0, 0, False, NOBODY, NOBODY, NOBODY, False, f"{id}0")
+        initial = AcceptorState(
+            id, 0, 0, 0, 0, 0, False, NO_MEMBERS, NO_MEMBERS, NO_MEMBERS, False, f"{id}0"
+        )
         self.tables = self.disk = Tables(initial)
 
     @property
@@ -92,8 +94,10 @@ class Acceptor:
                 state.pop(write.key, None)
             else:
                 state.setdefault(write.key, write.value)
-        if state != self._standing():
-            raise Broken(f"{self.state.id} shows {self._standing()} after {self.tables.history}")
+        if state != self._current_values():
+            raise InvariantViolation(
+                f"{self.state.id} shows {self._current_values()} after {self.tables.history}"
+            )
 
     # Faults and maintenance.
 
@@ -193,12 +197,12 @@ class Acceptor:
         for write in append.work:
             last += 1
             history += (write,)
-            exists = write.key in self._standing()
+            exists = write.key in self._current_values()
             if exists == (write.value is None):
                 rows.append(EntryRow(write.key, last, last, write.value))
         chosen = max(self.state.chosen, append.known)
         self._set(
-            self._noted(_changed(self.state, last=last, chosen=chosen), append), rows, history
+            self._with_notes(_changed(self.state, last=last, chosen=chosen), append), rows, history
         )
         above = [row for row in rows if row.slot > append.known]
         trimmed = self.state.trimmed if self._has("deletions") else 0
@@ -223,21 +227,21 @@ class Acceptor:
             chosen=max(state.chosen, min(written.known, last)),
             former=state.members,
         )
-        self._set(self._noted(state, accept), rows, history)
+        self._set(self._with_notes(state, accept), rows, history)
         return LogPosition(state.id, accept.ballot, last)
 
-    def copy(self, ballot: int) -> Copied | None:
+    def copy(self, ballot: int) -> PrimaryCopy | None:
         """Return the primary's state for a joining database."""
         state = self.state
         if not (state.votes and state.is_primary and state.ballot == ballot):
             return None
-        return Copied(state, self.tables.rows, self.tables.history)
+        return PrimaryCopy(state, self.tables.rows, self.tables.history)
 
-    def join(self, copied: Copied) -> LogPosition | None:
+    def join(self, copied: PrimaryCopy) -> LogPosition | None:
         state, primary = self.state, copied.state
         own = state if self._has("promise") else _changed(state, promised=0)
         theirs = primary if self._has("deletions") else _changed(primary, trimmed=0)
-        theirs = theirs if self._has("admitted") else _changed(theirs, admits=Everybody())
+        theirs = theirs if self._has("admitted") else _changed(theirs, admits=AllNonces())
         known = retained_slot(own, theirs)
         if known is None:
             return None
@@ -259,7 +263,7 @@ class Acceptor:
         self.check()
         return LogPosition(state.id, primary.ballot, last)
 
-    def _noted(self, state: AcceptorState, request: Append | Accept) -> AcceptorState:
+    def _with_notes(self, state: AcceptorState, request: Append | Accept) -> AcceptorState:
         notes = dict(state.notes)
         for note in request.notes:
             previous = notes.get(note.id)
@@ -267,7 +271,7 @@ class Acceptor:
                 notes[note.id] = note
         return _changed(state, notes=notes)
 
-    def _standing(self) -> dict[str, str]:
+    def _current_values(self) -> dict[str, str]:
         newest: dict[str, EntryRow] = {}
         for row in self.tables.rows:
             if row.key not in newest or newest[row.key].slot < row.slot:

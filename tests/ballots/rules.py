@@ -34,7 +34,7 @@ class Unconfirmed(Proposer):
         return seen  # type: ignore[no-any-return]
 
 
-class Credulous(Proposer):
+class IgnoresNotes(Proposer):
     def suspect(self, state: AcceptorState, states: dict[int, AcceptorState]) -> LogPosition | None:
         return super().suspect(state, states) if state.votes else None
 
@@ -49,7 +49,7 @@ class IgnoresFollowers(Proposer):
         return super().suspect(msgspec.structs.replace(state, is_primary=False), states)
 
 
-class BelievesAll(Proposer):
+class RestoresAllVotes(Proposer):
     def select_votes_to_restore(self, states: dict[int, AcceptorState]) -> list[int]:
         return [place for place in states if self.may_restore_vote(place, states)]
 
@@ -59,7 +59,7 @@ class IgnoresRestarted(Proposer):
         return True
 
 
-class Impatient(Proposer):
+class DoesNotWaitForAll(Proposer):
     def is_enough_to_restore_votes(self, answers: Sequence[Any]) -> bool:
         return self.is_quorum(answers)
 
@@ -69,7 +69,7 @@ class ReadsShortLog(Proposer):
         return True
 
 
-class Everybody(frozenset[str]):
+class AllNonces(frozenset[str]):
     """A set that contains every nonce."""
 
     def __contains__(self, _: object) -> bool:
@@ -79,7 +79,7 @@ class Everybody(frozenset[str]):
         return True
 
 
-class AtOnce(Proposer):
+class AlwaysCopies(Proposer):
     """A proposer that never restores a vote, so that every crash leads to a copy."""
 
     def may_restore_vote(self, database: int, states: dict[int, AcceptorState]) -> bool:
@@ -87,7 +87,7 @@ class AtOnce(Proposer):
 
     def _find_open_view(self, states: dict[int, AcceptorState]) -> BallotView | None:
         view = super()._find_open_view(states)
-        return view and msgspec.structs.replace(view, admits=Everybody())
+        return view and msgspec.structs.replace(view, admits=AllNonces())
 
 
 class Rule(msgspec.Struct, frozen=True):
@@ -112,16 +112,20 @@ RULES = {
     "confirm": Rule("a previous primary returns stale data", 62, Unconfirmed),
     "deletions": Rule("a forgotten record is back", 68),
     "votes": Rule("after a crash a forgotten slot is given out a second time", 14),
-    "notes": Rule("after a restore a forgotten slot is given out a second time", 4315, Credulous),
+    "notes": Rule(
+        "after a restore a forgotten slot is given out a second time", 4315, IgnoresNotes
+    ),
     "admitted": Rule(
-        "a database joins a ballot although it had promised a later one", None, AtOnce
+        "a database joins a ballot although it had promised a later one", None, AlwaysCopies
     ),
     "open": Rule("the former members elect without the new ones", 741),
     "verify": Rule("an older copy that kept its vote stays the primary", None, TrustsVoters),
     "followers": Rule("a copy of the primary that is newer than the notes", None, IgnoresFollowers),
-    "most advanced": Rule("an older copy and a lagging member elect", None, BelievesAll),
+    "most advanced": Rule("an older copy and a lagging member elect", None, RestoresAllVotes),
     "newest log": Rule("the only member with a decision is left out", None, IgnoresRestarted),
-    "wait for all": Rule("the only member with a decision is slow, and ignored", None, Impatient),
+    "wait for all": Rule(
+        "the only member with a decision is slow, and ignored", None, DoesNotWaitForAll
+    ),
     "known slots": Rule("a running process writes at an older copy of the primary", None),
     "known reads": Rule("a running process reads an older copy of it", None, ReadsShortLog),
 }

@@ -11,33 +11,33 @@ import pytest
 
 from syncpoint.coordinator.stores.paxos.messages import AcceptorRequest, LogPosition, StartBallot
 from syncpoint.coordinator.stores.paxos.proposer import Backoff, Broadcast, Plan, Proposer
-from tests.ballots.acceptor import Broken, Copied, Write
+from tests.ballots.acceptor import InvariantViolation, PrimaryCopy, Write
 from tests.ballots.rules import RULES
-from tests.ballots.world import Call, World, breaks
+from tests.ballots.world import Call, World, find_violation
 
 HISTORIES = 200
 
 
 def test_random_histories_have_no_contradiction() -> None:
-    assert [seed for seed in range(HISTORIES) if breaks(seed)] == []
+    assert [seed for seed in range(HISTORIES) if find_violation(seed)] == []
 
 
 @pytest.mark.parametrize("name", [name for name, rule in RULES.items() if rule.seed is not None])
-def test_without_a_rule(name: str) -> None:
+def test_missing_rule_causes_contradiction(name: str) -> None:
     """`make ballots RULES=1` finds other seeds when the plans have changed."""
     seed = RULES[name].seed
     assert seed is not None
-    assert breaks(seed, without=name), RULES[name].without
-    assert not breaks(seed)
+    assert find_violation(seed, without=name), RULES[name].without
+    assert not find_violation(seed)
 
 
-class Story:
+class Scenario:
     """Three databases, and processes whose requests are lost at some of them."""
 
     def __init__(self, without: str) -> None:
         self.world = World(0, without)
         self.world.acceptors, self.world.count = self.world.acceptors[:3], 3
-        self.world._found()
+        self.world._bootstrap()
         self.slow: int | None = None
         """A member whose state arrives only if the process waits for it."""
 
@@ -75,7 +75,7 @@ class Story:
 
     def _ask(self, process: Proposer, database: int, request: AcceptorRequest) -> Any:
         response = self.world._execute(Call(database, request))
-        if isinstance(response, Copied):
+        if isinstance(response, PrimaryCopy):
             response = self.world._execute(Call(database, response))
         if isinstance(response, LogPosition):
             process.note_position(response)
@@ -83,9 +83,9 @@ class Story:
 
 
 @pytest.mark.parametrize("without", ["", "admitted"])
-def test_a_restored_database_joins_no_ballot_that_was_there_before(without: str) -> None:
+def test_restored_database_joins_no_earlier_ballot(without: str) -> None:
     """It may have promised a later ballot that another process is about to start."""
-    scenario = Story(without)
+    scenario = Scenario(without)
     one, other, restored = scenario.process(), scenario.process(), scenario.world.acceptors[2]
     scenario.write(one, "first")
     backup = restored.disk
@@ -103,19 +103,19 @@ def test_a_restored_database_joins_no_ballot_that_was_there_before(without: str)
         scenario.write(other, "fifth", lost={0})
 
     if without:
-        with pytest.raises(Broken):
+        with pytest.raises(InvariantViolation):
             resume()
     else:
         resume()
 
 
 def expect_contradiction(without: str):
-    return pytest.raises(Broken, match=r"^(told|read) ") if without else nullcontext()
+    return pytest.raises(InvariantViolation, match=r"^(told|read) ") if without else nullcontext()
 
 
-def story_with_lagging_member(without: str, *, keeps_notes: bool):
+def scenario_with_lagging_member(without: str, *, keeps_notes: bool):
     """Return a scenario in which the third member and a copy of the primary lack a decision."""
-    scenario = Story(without)
+    scenario = Scenario(without)
     process, (primary, follower, _) = scenario.process(), scenario.world.acceptors
     scenario.write(process, "first")
     copy = primary.disk
@@ -129,7 +129,9 @@ def story_with_lagging_member(without: str, *, keeps_notes: bool):
 
 @pytest.mark.parametrize("without", ["", "verify", "followers"])
 def test_undetectable_copy_of_primary_loses_its_vote(without: str) -> None:
-    scenario, _, primary, copy = story_with_lagging_member(without, keeps_notes=without == "verify")
+    scenario, _, primary, copy = scenario_with_lagging_member(
+        without, keeps_notes=without == "verify"
+    )
     primary.roll_back(copy)
     with expect_contradiction(without):
         scenario.write(scenario.process(), "third")
@@ -138,7 +140,7 @@ def test_undetectable_copy_of_primary_loses_its_vote(without: str) -> None:
 
 @pytest.mark.parametrize("without", ["", "known slots"])
 def test_running_process_does_not_write_at_undetectable_copy(without: str) -> None:
-    scenario, process, primary, copy = story_with_lagging_member(without, keeps_notes=False)
+    scenario, process, primary, copy = scenario_with_lagging_member(without, keeps_notes=False)
     primary.roll_back(copy)
     with expect_contradiction(without):
         scenario.write(process, "third")
@@ -147,7 +149,7 @@ def test_running_process_does_not_write_at_undetectable_copy(without: str) -> No
 
 @pytest.mark.parametrize("without", ["", "known reads"])
 def test_running_process_does_not_read_undetectable_copy(without: str) -> None:
-    scenario, process, primary, copy = story_with_lagging_member(without, keeps_notes=False)
+    scenario, process, primary, copy = scenario_with_lagging_member(without, keeps_notes=False)
     primary.roll_back(copy)
     with expect_contradiction(without):
         list(scenario.steps(process, scenario.world._read(process), ()))
@@ -156,7 +158,7 @@ def test_running_process_does_not_read_undetectable_copy(without: str) -> None:
 @pytest.mark.parametrize("without", ["", "most advanced", "wait for all"])
 def test_restored_follower_and_lagging_member_do_not_elect(without: str) -> None:
     """No note proves the loss, and the only member with the decision is slow and has restarted."""
-    scenario = Story(without)
+    scenario = Scenario(without)
     process, (primary, follower, _) = scenario.process(), scenario.world.acceptors
     scenario.write(process, "first")
     copy = follower.disk
@@ -171,7 +173,7 @@ def test_restored_follower_and_lagging_member_do_not_elect(without: str) -> None
 
 @pytest.mark.parametrize("without", ["", "newest log"])
 def test_restarted_member_with_newest_log_takes_part_in_election(without: str) -> None:
-    scenario = Story(without)
+    scenario = Scenario(without)
     process, (primary, follower, _) = scenario.process(), scenario.world.acceptors
     scenario.write(process, "first")
     copy = follower.disk
@@ -184,7 +186,7 @@ def test_restarted_member_with_newest_log_takes_part_in_election(without: str) -
 
 
 def test_member_with_proven_loss_stops_the_log_until_the_others_are_back() -> None:
-    scenario = Story("")
+    scenario = Scenario("")
     process, primary = scenario.process(), scenario.world.acceptors[0]
     scenario.write(process, "first")
     copy = primary.disk

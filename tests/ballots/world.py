@@ -13,19 +13,19 @@ import msgspec
 
 from syncpoint.coordinator.stores.paxos.messages import AcceptorRequest, JoinBallot, LogPosition
 from syncpoint.coordinator.stores.paxos.proposer import Backoff, Broadcast, Plan, Proposer
-from tests.ballots.acceptor import Acceptor, Broken, Copied, History, Tables, Write
+from tests.ballots.acceptor import Acceptor, History, InvariantViolation, PrimaryCopy, Tables, Write
 from tests.ballots.rules import RULES
 
-EVERYTHING = ("late", "late", "late", "crash", "backup", "restore", "trim")
-FATES = ("mute", "late", "late", "lost")
-RESTORES = ("late", "backup", "restore", "restore")
+ALL_FAULTS = ("late", "late", "late", "crash", "backup", "restore", "trim")
+CALL_FAULTS = ("mute", "late", "late", "lost")
+RESTORE_FAULTS = ("late", "backup", "restore", "restore")
 
 
 class Call(msgspec.Struct):
     """A request in flight to one database. A join first fetches the primary's copy."""
 
     place: int
-    request: AcceptorRequest | Copied
+    request: AcceptorRequest | PrimaryCopy
     answer: Any = None
     is_over: bool = False
 
@@ -35,24 +35,24 @@ class Worker:
 
     def __init__(self, proposer: Proposer, plan: Iterator[Any]) -> None:
         self.proposer = proposer
-        self.life: Any = plan
-        self.ask: Broadcast | Backoff = next(self.life)
+        self.plan: Any = plan
+        self.pending: Broadcast | Backoff = next(self.plan)
         self.calls = self._calls()
         self.is_over = False
 
     def _calls(self) -> list[Call]:
-        if isinstance(self.ask, Backoff):
+        if isinstance(self.pending, Backoff):
             return []
-        return [Call(place, request) for place, request in self.ask.calls]
+        return [Call(place, request) for place, request in self.pending.calls]
 
     @property
     def answers(self) -> list[Any]:
         return [call.answer for call in self.calls]
 
-    def go_on(self) -> None:
-        answers = None if isinstance(self.ask, Backoff) else self.answers
+    def advance(self) -> None:
+        answers = None if isinstance(self.pending, Backoff) else self.answers
         try:
-            self.ask = self.life.send(answers)
+            self.pending = self.plan.send(answers)
         except StopIteration:
             self.is_over = True
             return
@@ -75,9 +75,9 @@ class World:
         self.late: list[Call] = []
         self.backup: tuple[Acceptor, Tables] | None = None
         self.loss = rng.choice((0.0, 0.05, 0.2, 0.35))
-        self.disasters = rng.choice((0.0, 0.05, 0.15))
+        self.fault_rate = rng.choice((0.0, 0.05, 0.15))
         self.crashes = rng.choice((3, 6))
-        self.kinds = rng.choice((EVERYTHING, RESTORES))
+        self.kinds = rng.choice((ALL_FAULTS, RESTORE_FAULTS))
         self.sleep = rng.choice((0.0, 0.0, 0.7, 0.9))
         self.keeps_copies = False
         self.copies: list[tuple[Acceptor, Tables]] = []
@@ -89,7 +89,7 @@ class World:
 
     def run(self) -> None:
         """Run the history, raising `InvariantViolation` on a contradiction."""
-        self._found()
+        self._bootstrap()
         self._run_processes()
 
     def _run_processes(self) -> None:
@@ -97,7 +97,7 @@ class World:
         proposers = [self.kind(len(self.acceptors)) for _ in range(rng.choice((2, 2, 3)))]
         owners = [*proposers, *(proposer for proposer in proposers if rng.random() < 0.3)]
         writes = rng.choice((1, 2, 4))
-        workers = [Worker(proposer, self._life(proposer, writes)) for proposer in owners]
+        workers = [Worker(proposer, self._workload(proposer, writes)) for proposer in owners]
         awake = workers[0]
         for _ in range(rng.choice((60, 150, 300, 600))):
             workers = [worker for worker in workers if not worker.is_over]
@@ -109,10 +109,10 @@ class World:
             self.copies += [
                 (acceptor, acceptor.disk) for acceptor in self.acceptors if self.keeps_copies
             ]
-            if rng.random() < self.disasters:
-                self._disaster()
+            if rng.random() < self.fault_rate:
+                self._inject_fault()
 
-    def _found(self) -> None:
+    def _bootstrap(self) -> None:
         """Create the log in the first `count` databases; the others are spares."""
         members = frozenset(acceptor.state.id for acceptor in self.acceptors[: self.count])
         for acceptor in self.acceptors:
@@ -127,7 +127,7 @@ class World:
 
     # Process behaviour.
 
-    def _life(self, proposer: Proposer, writes: int) -> Plan[None]:
+    def _workload(self, proposer: Proposer, writes: int) -> Plan[None]:
         rng = self.draw
         for number in range(writes):
             if rng.random() < 0.2:
@@ -147,7 +147,7 @@ class World:
             if proposer.view is not None:
                 written = yield from proposer.write(proposer.view, (write,))
                 if written is not None:
-                    return self._tell(written.result[: written.last])
+                    return self._acknowledge(written.result[: written.last])
 
     def _read(self, proposer: Proposer) -> Plan[None]:
         for _ in range(4):
@@ -157,7 +157,7 @@ class World:
             if proposer.view is not None:
                 reading = yield from proposer.read(proposer.view, ())
                 if reading is not None:
-                    return self._tell(reading.result[: reading.last], before)
+                    return self._acknowledge(reading.result[: reading.last], before)
 
     def _change(self, proposer: Proposer) -> Plan[None]:
         """Replace a member with a spare database."""
@@ -171,13 +171,13 @@ class World:
             removed = rng.choice(sorted(view.members))
             yield from proposer.find_view((view.members - {removed}) | {rng.choice(others)})
 
-    def _tell(self, log: History, before: int = 0) -> None:
+    def _acknowledge(self, log: History, before: int = 0) -> None:
         """Check that a returned log is consistent with all earlier ones, and not stale."""
         short, long = sorted((log, self.told), key=len)
         if long[: len(short)] != short:
-            raise Broken(f"told {log} after {self.told}")
+            raise InvariantViolation(f"told {log} after {self.told}")
         if len(log) < before:
-            raise Broken(f"read {log} when {self.told[:before]} was known")
+            raise InvariantViolation(f"read {log} when {self.told[:before]} was known")
         self.told = long
 
     # Message delivery and faults.
@@ -195,7 +195,7 @@ class World:
             self.steps.append((id(worker.proposer), call.place, delivery, call.request))
             if delivery in ("done", "mute"):
                 response = self._execute(call)
-                if isinstance(response, Copied):
+                if isinstance(response, PrimaryCopy):
                     call.request = response
                     return
                 if delivery == "done":
@@ -208,26 +208,26 @@ class World:
         waiting = [call for call in worker.calls if not call.is_over]
         if (
             waiting
-            and isinstance(worker.ask, Broadcast)
-            and worker.ask.is_enough(worker.answers)
+            and isinstance(worker.pending, Broadcast)
+            and worker.pending.is_enough(worker.answers)
             and rng.random() < 0.5
         ):
             self.late += [Call(call.place, call.request) for call in waiting]
             waiting = []
         if not waiting:
-            worker.go_on()
+            worker.advance()
 
     def _execute(self, call: Call) -> Any:
         acceptor = self.acceptors[call.place]
         match call.request:
-            case Copied():
+            case PrimaryCopy():
                 return acceptor.join(call.request)
             case JoinBallot(ballot, primary):
                 return self.acceptors[primary].copy(ballot)
             case _:
                 return acceptor.do(call.request)
 
-    def _disaster(self) -> None:
+    def _inject_fault(self) -> None:
         rng = self.draw
         victim = rng.choice(self.acceptors)
         kind = rng.choice(self.kinds)
@@ -235,7 +235,7 @@ class World:
         if kind == "late" and self.late:
             call = self.late.pop(rng.randrange(len(self.late)))
             response = self._execute(call)
-            if isinstance(response, Copied):
+            if isinstance(response, PrimaryCopy):
                 self.late.append(Call(call.place, response))
         elif kind == "crash" and self.crashes:
             self.crashes -= 1
@@ -273,7 +273,7 @@ class RestoredWorld(World):
         rng = self.draw
         self.kinds = ("late", "late", "crash", "trim")
         self.acceptors = self.acceptors[: self.count]
-        self._found()
+        self._bootstrap()
         self.keeps_copies = True
         self._run_processes()
         self.keeps_copies = False
@@ -296,23 +296,27 @@ class RestoredWorld(World):
         worker = Worker(proposer, self._write(proposer, Write("restored", "yes")))
         loss, self.loss = self.loss, 0.0
         while not worker.is_over:
-            if is_prompt and isinstance(worker.ask, Broadcast) and worker.ask.waits_for_stragglers:
-                worker.ask = Broadcast(worker.ask.calls)
+            if (
+                is_prompt
+                and isinstance(worker.pending, Broadcast)
+                and worker.pending.waits_for_stragglers
+            ):
+                worker.pending = Broadcast(worker.pending.calls)
             self._step(worker)
         self.loss = loss
         if len(self.told) == before:
-            raise Broken("nothing can be written although all members respond")
+            raise InvariantViolation("nothing can be written although all members respond")
 
 
-def breaks(seed: int, without: str = "") -> str:
+def find_violation(seed: int, without: str = "") -> str:
     """Run a history, and return its violation or an empty string."""
     try:
         (RestoredWorld if seed % 3 == 2 else World)(seed, without).run()
-    except Broken as error:
+    except InvariantViolation as error:
         return str(error)
     return ""
 
 
 def search(seeds: Sequence[int], without: str = "") -> int | None:
     """Return the first seed whose history has a violation."""
-    return next((seed for seed in seeds if breaks(seed, without)), None)
+    return next((seed for seed in seeds if find_violation(seed, without)), None)

@@ -19,42 +19,47 @@ from syncpoint.coordinator.model import (
     id_time_ms,
 )
 from tests.conformance.journal_suite import (
-    WholeLog,
-    ended,
+    LogWithJournal,
+    create_finished_saga,
+    create_running_saga,
     journal_check,
-    opened,
-    shown,
-    start_of,
-    started,
+    new_start,
+    open_with_journal,
+    scan_runs,
 )
-from tests.conformance.log_suite import KEY, Place, finish_all, stands
+from tests.conformance.log_suite import KEY, LogHarness, assert_recorded, finish_all
 
 
-async def step_taken(harness: Place, log: WholeLog, run: RunId, *others: Claim) -> TransactionId:
+async def commit_step(
+    harness: LogHarness, log: LogWithJournal, run: RunId, *others: Claim
+) -> TransactionId:
     """Commit and finish a transaction that claims the run's only step; return its id."""
     transaction = harness.draw()
     decision = harness.commit(transaction, "orders")
     claims = (step_claim(run, "book", "work"), *others)
-    stands(await log.propose(Proposal(transaction, decision, claims, b"result")))
+    assert_recorded(await log.propose(Proposal(transaction, decision, claims, b"result")))
     await finish_all(log, decision)
     return transaction
 
 
 @journal_check
-async def saga_purge_is_complete_and_selective(harness: Place) -> None:
-    log = await opened(harness)
-    late, early = await ended(harness, log, "late", 30), await ended(harness, log, "early", 10)
-    running = await started(harness, log, "running", b"first")
-    steps = {run: await step_taken(harness, log, run) for run in (late, early, running)}
-    kept = await step_taken(harness, log, RunId(harness.draw()), KEY)  # another run's, and a key
+async def saga_purge_is_complete_and_selective(harness: LogHarness) -> None:
+    log = await open_with_journal(harness)
+    late, early = (
+        await create_finished_saga(harness, log, "late", 30),
+        await create_finished_saga(harness, log, "early", 10),
+    )
+    running = await create_running_saga(harness, log, "running", b"first")
+    steps = {run: await commit_step(harness, log, run) for run in (late, early, running)}
+    kept = await commit_step(harness, log, RunId(harness.draw()), KEY)  # another run's, and a key
     await log.append(running, 1, b"second")
     assert await log.forget_sagas(10, ended_before_ms=10) == 0
     assert await log.forget_sagas(1, ended_before_ms=1_000) == 1, "up to its limit"
-    assert await shown(log, 10, unended_only=False) == [late, running], (
+    assert await scan_runs(log, 10, unended_only=False) == [late, running], (
         "the first to end goes first"
     )
     assert await log.forget_sagas(10, ended_before_ms=1_000) == 1
-    assert await shown(log, 10, unended_only=False) == [running]
+    assert await scan_runs(log, 10, unended_only=False) == [running]
     for run, transaction in steps.items():
         state = await log.read_key(step_claim(run, "book", "work"))
         assert state == (KeyState(transaction, True, b"result") if run == running else KeyState())
@@ -64,12 +69,15 @@ async def saga_purge_is_complete_and_selective(harness: Place) -> None:
 
 
 @journal_check
-async def oldest_run_counts_until_purged(harness: Place) -> None:
-    log = await opened(harness)
+async def oldest_run_counts_until_purged(harness: LogHarness) -> None:
+    log = await open_with_journal(harness)
     assert await log.oldest_run() is None
     transaction = harness.draw()
-    awaiting = start_of(harness, "awaiting")
-    early, late = await ended(harness, log, "early", 10), await started(harness, log, "late")
+    awaiting = new_start(harness, "awaiting")
+    early, late = (
+        await create_finished_saga(harness, log, "early", 10),
+        await create_running_saga(harness, log, "late"),
+    )
     assert await log.oldest_run() == early
     delegated = Proposal(transaction, harness.delegated(transaction), sagas=(awaiting,))
     await log.propose(delegated)
@@ -80,23 +88,23 @@ async def oldest_run_counts_until_purged(harness: Place) -> None:
 
 
 @journal_check
-async def purged_run_accepts_no_entry(harness: Place) -> None:
+async def purged_run_accepts_no_entry(harness: LogHarness) -> None:
     """Otherwise a paused worker could write into the journal of a new run with the same id."""
-    one, other = await opened(harness), await opened(harness)
-    run = await ended(harness, one, "17", 10)
+    one, other = await open_with_journal(harness), await open_with_journal(harness)
+    run = await create_finished_saga(harness, one, "17", 10)
     await one.forget_sagas(10, ended_before_ms=11)
     for number in range(4):
         assert await other.append(run, number, b"late") is None
-    again = await started(harness, one, "17")
+    again = await create_running_saga(harness, one, "17")
     assert await other.append(run, 0, b"late") is None
     assert await one.entries(again, 0, 10) == await one.entries(run, 0, 10) == ()
 
 
 @journal_check
-async def run_check_is_atomic_with_append(harness: Place) -> None:
-    one, other = await opened(harness), await opened(harness)
+async def run_check_is_atomic_with_append(harness: LogHarness) -> None:
+    one, other = await open_with_journal(harness), await open_with_journal(harness)
     for number in range(20):
-        run = await ended(harness, one, f"{number}", 10)
+        run = await create_finished_saga(harness, one, f"{number}", 10)
         appending = asyncio.ensure_future(one.append(run, 1, b"late"))
         if number % 2:
             await asyncio.sleep(0)
@@ -106,11 +114,11 @@ async def run_check_is_atomic_with_append(harness: Place) -> None:
 
 
 @journal_check
-async def claims_of_steps_outlive_those_of_keys(harness: Place) -> None:
-    log = await opened(harness)
-    runs = [await started(harness, log, f"{number}") for number in range(4)]
-    steps = {run: await step_taken(harness, log, run) for run in runs}
-    holder = await step_taken(harness, log, RunId(harness.draw()), KEY)
+async def claims_of_steps_outlive_those_of_keys(harness: LogHarness) -> None:
+    log = await open_with_journal(harness)
+    runs = [await create_running_saga(harness, log, f"{number}") for number in range(4)]
+    steps = {run: await commit_step(harness, log, run) for run in runs}
+    holder = await commit_step(harness, log, RunId(harness.draw()), KEY)
     later = harness.draw()
     await log.raise_horizon(later)
     assert await log.forget(10, claims_before_ms=id_time_ms(later)) == 5
@@ -125,28 +133,28 @@ async def claims_of_steps_outlive_those_of_keys(harness: Place) -> None:
 
 
 @journal_check
-async def commit_starts_its_sagas(harness: Place) -> None:
-    one, other = await opened(harness), await opened(harness)
+async def commit_starts_its_sagas(harness: LogHarness) -> None:
+    one, other = await open_with_journal(harness), await open_with_journal(harness)
     transaction = harness.draw()
-    starts = (start_of(harness, "17"), start_of(harness, "18"), start_of(harness, "17"))
+    starts = (new_start(harness, "17"), new_start(harness, "18"), new_start(harness, "17"))
     proposal = Proposal(transaction, harness.commit(transaction, "orders"), (KEY,), b"", starts)
-    first = stands(await one.propose(proposal))
+    first = assert_recorded(await one.propose(proposal))
     assert await other.find_saga("17") == SagaRun(starts[0]), "of two with one id the first counts"
-    assert await other.start_saga(start_of(harness, "18")) == SagaRun(starts[1])
+    assert await other.start_saga(new_start(harness, "18")) == SagaRun(starts[1])
     assert await other.append(starts[1].run, 0, b"first") == b"first"
-    again = stands(await other.propose(proposal))
+    again = assert_recorded(await other.propose(proposal))
     assert (again.record, again.created) == (first.record, False), "its own sagas do not refuse it"
-    assert await shown(one, 10) == [start.run for start in starts[:2]]
+    assert await scan_runs(one, 10) == [start.run for start in starts[:2]]
 
 
 @journal_check
-async def uncommitted_proposal_starts_no_saga(harness: Place) -> None:
-    log = await opened(harness)
+async def uncommitted_proposal_starts_no_saga(harness: LogHarness) -> None:
+    log = await open_with_journal(harness)
     aborted, refused, late = harness.draw(), harness.draw(), harness.draw()
-    starts = (start_of(harness, "17"),)
+    starts = (new_start(harness, "17"),)
     await log.propose(Proposal(aborted, ABORT, sagas=starts))
     commit = harness.commit(aborted, "orders")
-    assert not stands(await log.propose(Proposal(aborted, commit, sagas=starts))).created
+    assert not assert_recorded(await log.propose(Proposal(aborted, commit, sagas=starts))).created
     await log.raise_horizon(late)
     below = await log.propose(Proposal(refused, harness.commit(refused, "orders"), sagas=starts))
     assert isinstance(below, BelowHorizon)
@@ -155,16 +163,16 @@ async def uncommitted_proposal_starts_no_saga(harness: Place) -> None:
     with pytest.raises(ProtocolError):
         await log.propose(unkept)
     assert (await log.read(late)).record is None
-    assert await shown(log, 10, unended_only=False) == []
+    assert await scan_runs(log, 10, unended_only=False) == []
 
 
 @journal_check
-async def taken_saga_id_rejects_commit(harness: Place) -> None:
-    one, other = await opened(harness), await opened(harness)
-    run = await started(harness, one, "17")
+async def taken_saga_id_rejects_commit(harness: LogHarness) -> None:
+    one, other = await open_with_journal(harness), await open_with_journal(harness)
+    run = await create_running_saga(harness, one, "17")
     transaction = harness.draw()
     decision = harness.commit(transaction, "orders")
-    free, taken = start_of(harness, "18"), start_of(harness, "17")
+    free, taken = new_start(harness, "18"), new_start(harness, "17")
     proposal = Proposal(transaction, decision, (KEY,), b"", (free, taken))
     assert await other.propose(proposal) == ClaimHeld(taken.claim, TransactionId(run))
     assert (await one.read(transaction)).record is None
@@ -173,15 +181,17 @@ async def taken_saga_id_rejects_commit(harness: Place) -> None:
     same_run = SagaStart("19", run, "place_order")
     refused = await one.propose(Proposal(transaction, decision, sagas=(same_run,)))
     assert refused == ClaimHeld(same_run.claim, TransactionId(run))
-    assert stands(await one.propose(Proposal(transaction, ABORT, (), b"", (taken,)))).created
+    assert assert_recorded(
+        await one.propose(Proposal(transaction, ABORT, (), b"", (taken,)))
+    ).created
 
 
 @journal_check
-async def saga_id_race_has_one_winner(harness: Place) -> None:
-    logs = [await opened(harness) for _ in range(2)]
+async def saga_id_race_has_one_winner(harness: LogHarness) -> None:
+    logs = [await open_with_journal(harness) for _ in range(2)]
     for number in range(20):
         ids = [harness.draw() for _ in range(4)]
-        starts = [start_of(harness, f"{number}") for _ in ids]
+        starts = [new_start(harness, f"{number}") for _ in ids]
         answers = await asyncio.gather(
             *(
                 logs[n % 2].propose(
@@ -196,16 +206,16 @@ async def saga_id_race_has_one_winner(harness: Place) -> None:
 
 
 @journal_check
-async def delegated_commit_starts_sagas_once_resolved(harness: Place) -> None:
-    one, other = await opened(harness), await opened(harness)
+async def delegated_commit_starts_sagas_once_resolved(harness: LogHarness) -> None:
+    one, other = await open_with_journal(harness), await open_with_journal(harness)
     for answer in (Verdict.COMMIT, Verdict.ABORT):
         transaction, later = harness.draw(), harness.draw()
         saga = f"answered by {answer.value}"
-        start, rival = start_of(harness, saga), start_of(harness, saga)
+        start, rival = new_start(harness, saga), new_start(harness, saga)
         decision = harness.delegated(transaction, "orders")
         await one.propose(Proposal(transaction, decision, sagas=(start,)))
         assert await other.find_saga(saga) is None
-        assert await shown(one, 10, unended_only=False) == []
+        assert await scan_runs(one, 10, unended_only=False) == []
         assert await one.append(start.run, 0, b"early") is None
         assert await one.entries(start.run, 0, 10) == ()
         with pytest.raises(SagaUndecided, match=transaction):
@@ -219,27 +229,30 @@ async def delegated_commit_starts_sagas_once_resolved(harness: Place) -> None:
         await one.forget_sagas(1, ended_before_ms=2)
 
 
-def keep(run: SagaRun, last: bytes) -> bytes | None:
+def make_tombstone(run: SagaRun, last: bytes) -> bytes | None:
     """Build a tombstone from all that the log passes in; keep none for the saga `none`."""
     kept = f"{run.start.definition} {run.entries} {run.ended_ms} ".encode() + last
     return None if run.start.saga == "none" else kept
 
 
 @journal_check
-async def tombstone_prevents_restart(harness: Place) -> None:
-    one, other = await opened(harness), await opened(harness)
-    runs = {saga: await ended(harness, one, saga, at) for saga, at in (("17", 10), ("none", 20))}
-    runs["18"] = await ended(harness, one, "18", 30)
-    assert await one.forget_sagas(10, ended_before_ms=40, keep=keep) == 3
+async def tombstone_prevents_restart(harness: LogHarness) -> None:
+    one, other = await open_with_journal(harness), await open_with_journal(harness)
+    runs = {
+        saga: await create_finished_saga(harness, one, saga, at)
+        for saga, at in (("17", 10), ("none", 20))
+    }
+    runs["18"] = await create_finished_saga(harness, one, "18", 30)
+    assert await one.forget_sagas(10, ended_before_ms=40, keep=make_tombstone) == 3
     body = b"place_order 2 10 done"
     tombstone = SagaRun(SagaStart("17", runs["17"], "place_order", body), 0, 10)
     assert tombstone.is_forgotten
     assert await other.forgotten_saga("17") == tombstone
     assert await other.forgotten_saga("none") is None
     assert await other.find_saga("17") is None, "its journal is gone"
-    assert await shown(other, 10, unended_only=False) == []
+    assert await scan_runs(other, 10, unended_only=False) == []
     assert await other.oldest_run() is None
-    again, free = start_of(harness, "17"), start_of(harness, "none")
+    again, free = new_start(harness, "17"), new_start(harness, "none")
     assert await other.start_saga(again) == await one.start_saga(again, b"first") == tombstone
     assert await asyncio.gather(other.start_saga(free), one.start_saga(again)) == [
         SagaRun(free),
@@ -248,7 +261,7 @@ async def tombstone_prevents_restart(harness: Place) -> None:
     assert await other.append(again.run, 0, b"first") is None
     assert await other.append(runs["17"], 2, b"late") is None
     transaction = harness.draw()
-    starts = (start_of(harness, "19"), again)
+    starts = (new_start(harness, "19"), again)
     held = ClaimHeld(again.claim, TransactionId(runs["17"]))
     for decision in (harness.commit(transaction, "orders"), harness.delegated(transaction)):
         assert await one.propose(Proposal(transaction, decision, sagas=starts)) == held
@@ -257,4 +270,4 @@ async def tombstone_prevents_restart(harness: Place) -> None:
     assert await other.forget_ids(1, ended_before_ms=40) == 1, "up to its limit, the first first"
     assert await one.forgotten_saga("17") is None
     assert await one.start_saga(again, b"first") == SagaRun(again, 1)
-    assert (await one.start_saga(start_of(harness, "18"))).is_forgotten
+    assert (await one.start_saga(new_start(harness, "18"))).is_forgotten

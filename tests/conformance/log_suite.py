@@ -41,14 +41,14 @@ KEY = Claim("key", "order 17")
 OTHER_KEY = Claim("key", "order 18")
 
 
-class Place:
+class LogHarness:
     """Opens handles on one log and builds test data for it. `make` returns an unopened handle."""
 
     def __init__(self, make: Callable[[], Log]) -> None:
         self._make = make
         self._opened: list[Log] = []
         self.identity: LogIdentity | None = None
-        self._drawn = 0
+        self._id_count = 0
 
     async def open(self) -> Log:
         log = self._make()
@@ -65,8 +65,8 @@ class Place:
     def draw(self) -> TransactionId:
         """Return an id later than all previous ones and than the log's creation."""
         assert self.identity is not None
-        self._drawn += 1
-        floor = id_floor(self.identity.created_ms + self._drawn)
+        self._id_count += 1
+        floor = id_floor(self.identity.created_ms + self._id_count)
         return TransactionId(floor[:-12] + secrets.token_hex(6))
 
     def commit(
@@ -87,7 +87,7 @@ class Place:
         return Decision(decision.verdict, decision.branches, self.branch(transaction, "kafka"))
 
 
-Check = Callable[[Place], Awaitable[None]]
+Check = Callable[[LogHarness], Awaitable[None]]
 CHECKS: dict[str, Check] = {}
 
 
@@ -96,7 +96,7 @@ def check(function: Check) -> Check:
     return function
 
 
-def stands(result: object) -> Recorded:
+def assert_recorded(result: object) -> Recorded:
     assert isinstance(result, Recorded), result
     return result
 
@@ -108,22 +108,24 @@ async def finish_all(log: Log, decision: Decision) -> None:
 
 
 @check
-async def commit_is_recorded_as_proposed(harness: Place) -> None:
+async def commit_is_recorded_as_proposed(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     decision = harness.commit(transaction, "orders", "stock")
-    result = stands(await log.propose(Proposal(transaction, decision, attachment=b"result")))
+    result = assert_recorded(
+        await log.propose(Proposal(transaction, decision, attachment=b"result"))
+    )
     assert result.created
     assert result.record == DecisionRecord(transaction, decision, b"result")
     assert (await log.read(transaction)).record == result.record
 
 
 @check
-async def abort_is_finished_and_keeps_no_attachment(harness: Place) -> None:
+async def abort_is_finished_and_keeps_no_attachment(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     proposal = Proposal(transaction, ABORT, (KEY,), b"result")
-    record = stands(await log.propose(proposal)).record
+    record = assert_recorded(await log.propose(proposal)).record
     assert record == DecisionRecord(transaction, ABORT)
     assert record.finished
     assert (await log.read(transaction)).record == record
@@ -131,20 +133,20 @@ async def abort_is_finished_and_keeps_no_attachment(harness: Place) -> None:
 
 
 @check
-async def repeated_proposal_finds_its_own_record(harness: Place) -> None:
+async def repeated_proposal_finds_its_own_record(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     proposal = Proposal(
         transaction, harness.commit(transaction, "orders"), (KEY, OTHER_KEY), b"result"
     )
-    first = stands(await log.propose(proposal))
-    again = stands(await log.propose(proposal))
+    first = assert_recorded(await log.propose(proposal))
+    again = assert_recorded(await log.propose(proposal))
     assert again.record == first.record
     assert (first.created, again.created) == (True, False)
 
 
 @check
-async def racing_proposals_agree(harness: Place) -> None:
+async def racing_proposals_agree(harness: LogHarness) -> None:
     logs = [await harness.open() for _ in range(3)]
     for _ in range(20):
         transaction = harness.draw()
@@ -155,29 +157,29 @@ async def racing_proposals_agree(harness: Place) -> None:
         results = await asyncio.gather(
             *(logs[n % 3].propose(proposal) for n, proposal in enumerate(proposals))
         )
-        records = [stands(result).record for result in results]
+        records = [assert_recorded(result).record for result in results]
         assert all(record == records[0] for record in records)
-        winners = [n for n, result in enumerate(results) if stands(result).created]
+        winners = [n for n, result in enumerate(results) if assert_recorded(result).created]
         assert len(winners) == 1
         assert records[0].decision == proposals[winners[0]].decision
 
 
 @check
-async def first_proposal_wins(harness: Place) -> None:
+async def first_proposal_wins(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     for first_aborts in (True, False):
         transaction = harness.draw()
         commit = harness.commit(transaction, "orders")
         first, second = (ABORT, commit) if first_aborts else (commit, ABORT)
         await one.propose(Proposal(transaction, first))
-        result = stands(await other.propose(Proposal(transaction, second)))
+        result = assert_recorded(await other.propose(Proposal(transaction, second)))
         assert result.record.decision == first
         assert not result.created
         assert (await one.read(transaction)).record == result.record
 
 
 @check
-async def duplicates_proposed_together_are_taken_in_order(harness: Place) -> None:
+async def duplicates_proposed_together_are_taken_in_order(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     commit = harness.commit(transaction, "orders")
@@ -185,12 +187,14 @@ async def duplicates_proposed_together_are_taken_in_order(harness: Place) -> Non
     results = await asyncio.gather(
         *(log.propose(Proposal(transaction, decision)) for decision in decisions)
     )
-    assert [stands(result).created for result in results] == [True, False, False, False]
-    assert {stands(result).record.decision.verdict for result in results} == {Verdict.COMMIT}
+    assert [assert_recorded(result).created for result in results] == [True, False, False, False]
+    assert {assert_recorded(result).record.decision.verdict for result in results} == {
+        Verdict.COMMIT
+    }
 
 
 @check
-async def horizon_rejects_older_proposals(harness: Place) -> None:
+async def horizon_rejects_older_proposals(harness: LogHarness) -> None:
     log = await harness.open()
     early, late = harness.draw(), harness.draw()
     horizon = await log.raise_horizon(late)
@@ -199,11 +203,11 @@ async def horizon_rejects_older_proposals(harness: Place) -> None:
     assert await log.propose(Proposal(early, ABORT)) == BelowHorizon(late)
     reading = await log.read(early)
     assert (reading.record, reading.horizon) == (None, late)
-    assert stands(await log.propose(Proposal(late, ABORT))).created
+    assert assert_recorded(await log.propose(Proposal(late, ABORT))).created
 
 
 @check
-async def id_older_than_log_is_rejected(harness: Place) -> None:
+async def id_older_than_log_is_rejected(harness: LogHarness) -> None:
     log = await harness.open()
     assert harness.identity is not None
     old = id_floor(harness.identity.created_ms - 1)
@@ -212,19 +216,19 @@ async def id_older_than_log_is_rejected(harness: Place) -> None:
 
 
 @check
-async def existing_record_is_returned_below_horizon(harness: Place) -> None:
+async def existing_record_is_returned_below_horizon(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     proposal = Proposal(transaction, harness.commit(transaction, "orders"), (KEY,))
-    first = stands(await log.propose(proposal))
+    first = assert_recorded(await log.propose(proposal))
     await log.raise_horizon(harness.draw())
     for decision in (proposal.decision, ABORT):
-        again = stands(await log.propose(Proposal(transaction, decision, (KEY,))))
+        again = assert_recorded(await log.propose(Proposal(transaction, decision, (KEY,))))
         assert again == Recorded(first.record, created=False)
 
 
 @check
-async def horizon_check_is_atomic_with_write(harness: Place) -> None:
+async def horizon_check_is_atomic_with_write(harness: LogHarness) -> None:
     """Once a read finds no record for an id below the horizon, none is ever written."""
     one, other = await harness.open(), await harness.open()
     for submitted in (True, False) * 10:
@@ -241,7 +245,7 @@ async def horizon_check_is_atomic_with_write(harness: Place) -> None:
 
 
 @check
-async def horizon_only_rises(harness: Place) -> None:
+async def horizon_only_rises(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     early, late = harness.draw(), harness.draw()
     assert await one.raise_horizon(late) == late
@@ -251,11 +255,13 @@ async def horizon_only_rises(harness: Place) -> None:
 
 
 @check
-async def last_resource_verdict_is_final(harness: Place) -> None:
+async def last_resource_verdict_is_final(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     transaction = harness.draw()
     decision = harness.delegated(transaction, "orders")
-    record = stands(await one.propose(Proposal(transaction, decision, (KEY,), b"result"))).record
+    record = assert_recorded(
+        await one.propose(Proposal(transaction, decision, (KEY,), b"result"))
+    ).record
     assert record == DecisionRecord(transaction, decision, b"result")
     await finish_all(one, decision)
     unresolved = (await one.read(transaction)).record
@@ -270,7 +276,7 @@ async def last_resource_verdict_is_final(harness: Place) -> None:
 
 
 @check
-async def last_resource_verdict_needs_delegated_decision(harness: Place) -> None:
+async def last_resource_verdict_needs_delegated_decision(harness: LogHarness) -> None:
     log = await harness.open()
     absent, aborted, committed, delegated = (harness.draw() for _ in range(4))
     await log.propose(Proposal(aborted, ABORT))
@@ -289,7 +295,7 @@ async def last_resource_verdict_needs_delegated_decision(harness: Place) -> None
 
 
 @check
-async def reads_are_linearizable(harness: Place) -> None:
+async def reads_are_linearizable(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     for _ in range(20):
         transaction = harness.draw()

@@ -27,12 +27,12 @@ from syncpoint.coordinator.model import (
     id_floor,
     id_time_ms,
 )
-from tests.conformance.log_suite import KEY, MEMBER, Place, check, finish_all, stands
+from tests.conformance.log_suite import KEY, MEMBER, LogHarness, assert_recorded, check, finish_all
 
 REGISTERED_MS = 1_000
 
 
-async def scanned(log: Log, limit: int, *, unfinished_only: bool = True) -> list[TransactionId]:
+async def scan_ids(log: Log, limit: int, *, unfinished_only: bool = True) -> list[TransactionId]:
     """Return the ids of a full scan, in pages of `limit`."""
     ids: list[TransactionId] = []
     after: TransactionId | None = None
@@ -47,9 +47,9 @@ async def scanned(log: Log, limit: int, *, unfinished_only: bool = True) -> list
 
 
 @check
-async def scan_is_paginated_in_id_order(harness: Place) -> None:
+async def scan_is_paginated_in_id_order(harness: LogHarness) -> None:
     log = await harness.open()
-    assert await scanned(log, 10) == []
+    assert await scan_ids(log, 10) == []
     ids = [harness.draw() for _ in range(23)]
     for number, transaction in enumerate(reversed(ids)):
         aborts = number % 3 == 0
@@ -59,15 +59,15 @@ async def scan_is_paginated_in_id_order(harness: Place) -> None:
         ::-1
     ]
     for limit in (1, 5, len(unfinished), 23, 24, 1_000):
-        assert await scanned(log, limit, unfinished_only=False) == ids
-        assert await scanned(log, limit) == unfinished
+        assert await scan_ids(log, limit, unfinished_only=False) == ids
+        assert await scan_ids(log, limit) == unfinished
     page = await log.scan(ids[10], 2, unfinished_only=False)
     assert [record.transaction for record in page.records] == ids[11:13]
     assert (await log.scan(ids[-1], 5)).records == ()
 
 
 @check
-async def scan_returns_current_records(harness: Place) -> None:
+async def scan_returns_current_records(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     decision = harness.delegated(transaction, "orders", "stock")
@@ -82,7 +82,7 @@ async def scan_returns_current_records(harness: Place) -> None:
 
 
 @check
-async def completion_marks_finish_commit_per_branch(harness: Place) -> None:
+async def completion_marks_finish_commit_per_branch(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     decision = harness.commit(transaction, "orders", "stock", "mail")
@@ -99,11 +99,11 @@ async def completion_marks_finish_commit_per_branch(harness: Place) -> None:
         assert record is not None
         assert record.ended == ended
         assert record.finished == (len(ended) == 3)
-        assert await scanned(log, 10) == ([] if record.finished else [transaction])
+        assert await scan_ids(log, 10) == ([] if record.finished else [transaction])
 
 
 @check
-async def completion_mark_of_unknown_branch_is_ignored(harness: Place) -> None:
+async def completion_mark_of_unknown_branch_is_ignored(harness: LogHarness) -> None:
     log = await harness.open()
     transaction, delegated, aborted, absent = (harness.draw() for _ in range(4))
     decisions = {
@@ -126,7 +126,7 @@ async def completion_mark_of_unknown_branch_is_ignored(harness: Place) -> None:
 
 
 @check
-async def purge_deletes_only_finished_records_below_horizon(harness: Place) -> None:
+async def purge_deletes_only_finished_records_below_horizon(harness: LogHarness) -> None:
     log = await harness.open()
     aborted, finished, partial, unresolved, unmarked, above = (harness.draw() for _ in range(6))
     done = harness.commit(finished, "orders", "stock")
@@ -143,11 +143,11 @@ async def purge_deletes_only_finished_records_below_horizon(harness: Place) -> N
     assert await log.forget(100, claims_before_ms=0) == 0, "the horizon is below all of them"
     await log.raise_horizon(above)
     assert await log.forget(100, claims_before_ms=0) == 2
-    assert await scanned(log, 100, unfinished_only=False) == [partial, unresolved, unmarked, above]
+    assert await scan_ids(log, 100, unfinished_only=False) == [partial, unresolved, unmarked, above]
 
 
 @check
-async def purged_id_cannot_be_proposed_again(harness: Place) -> None:
+async def purged_id_cannot_be_proposed_again(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     transaction = harness.draw()
     decision = harness.commit(transaction, "orders")
@@ -162,20 +162,20 @@ async def purged_id_cannot_be_proposed_again(harness: Place) -> None:
 
 
 @check
-async def purge_is_limited_and_oldest_first(harness: Place) -> None:
+async def purge_is_limited_and_oldest_first(harness: LogHarness) -> None:
     log = await harness.open()
     ids = [harness.draw() for _ in range(5)]
     for transaction in ids:
         await log.propose(Proposal(transaction, ABORT))
     await log.raise_horizon(harness.draw())
     assert await log.forget(3, claims_before_ms=0) == 3
-    assert await scanned(log, 10, unfinished_only=False) == ids[3:]
+    assert await scan_ids(log, 10, unfinished_only=False) == ids[3:]
     assert await log.forget(3, claims_before_ms=0) == 2
     assert await log.forget(3, claims_before_ms=0) == 0
 
 
 @check
-async def resource_is_registered_and_swept(harness: Place) -> None:
+async def resource_is_registered_and_swept(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     assert harness.identity is not None
     floor = id_floor(harness.identity.created_ms)
@@ -203,7 +203,7 @@ async def resource_is_registered_and_swept(harness: Place) -> None:
 
 
 @check
-async def metadata_exchange_is_compare_and_set(harness: Place) -> None:
+async def metadata_exchange_is_compare_and_set(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     assert await one.exchange("events/1", "first", None) == "first"
     assert await other.exchange("events/1", "late", None) == "first"
@@ -224,7 +224,7 @@ async def metadata_exchange_is_compare_and_set(harness: Place) -> None:
 
 
 @check
-async def resource_identity_is_pinned_by_unfinished_commits(harness: Place) -> None:
+async def resource_identity_is_pinned_by_unfinished_commits(harness: LogHarness) -> None:
     log = await harness.open()
     await log.register("orders", "old", REGISTERED_MS)
     transaction = harness.draw()
@@ -247,7 +247,7 @@ async def resource_identity_is_pinned_by_unfinished_commits(harness: Place) -> N
 
 
 @check
-async def incident_is_kept_until_acknowledged(harness: Place) -> None:
+async def incident_is_kept_until_acknowledged(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     transaction = harness.draw()
     decision = harness.commit(transaction, "orders", "stock")
@@ -269,7 +269,7 @@ async def incident_is_kept_until_acknowledged(harness: Place) -> None:
 
 
 @check
-async def operator_decision_is_written_once(harness: Place) -> None:
+async def operator_decision_is_written_once(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     assert list(await one.words()) == []
     transaction = harness.draw()
@@ -291,7 +291,7 @@ async def operator_decision_is_written_once(harness: Place) -> None:
 
 
 @check
-async def operator_decision_race_has_one_winner(harness: Place) -> None:
+async def operator_decision_race_has_one_winner(harness: LogHarness) -> None:
     logs = [await harness.open() for _ in range(3)]
     for number in range(10):
         verdicts = (Verdict.COMMIT, Verdict.ABORT, None)
@@ -308,7 +308,7 @@ async def operator_decision_race_has_one_winner(harness: Place) -> None:
 
 
 @check
-async def operator_decisions_and_incidents_are_independent(harness: Place) -> None:
+async def operator_decisions_and_incidents_are_independent(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     decision = harness.commit(transaction, "orders")
@@ -327,14 +327,16 @@ async def operator_decisions_and_incidents_are_independent(harness: Place) -> No
 
 
 @check
-async def reopening_keeps_everything(harness: Place) -> None:
+async def reopening_keeps_everything(harness: LogHarness) -> None:
     log = await harness.open()
     identity = harness.identity
     transaction, pending = harness.draw(), harness.draw()
     decision = harness.commit(transaction, "orders")
     attempt = KeyAttempt(transaction, 10_000, MEMBER)
     await log.name_attempt(KEY, attempt, None)
-    record = stands(await log.propose(Proposal(transaction, decision, (KEY,), b"result"))).record
+    record = assert_recorded(
+        await log.propose(Proposal(transaction, decision, (KEY,), b"result"))
+    ).record
     unfinished = harness.delegated(pending, "orders", "stock")
     await log.propose(Proposal(pending, unfinished))
     await log.finish([CompletionMark(pending, unfinished.branches[0].id)])
@@ -364,7 +366,7 @@ async def reopening_keeps_everything(harness: Place) -> None:
 
 
 @check
-async def close_is_idempotent_and_rejects_later_calls(harness: Place) -> None:
+async def close_is_idempotent_and_rejects_later_calls(harness: LogHarness) -> None:
     log, other = await harness.open(), await harness.open()
     await log.close()
     await log.close()
@@ -372,11 +374,11 @@ async def close_is_idempotent_and_rejects_later_calls(harness: Place) -> None:
     for call in (log.propose(Proposal(transaction, ABORT)), log.read(transaction)):
         with pytest.raises(LogUnavailable):
             await call
-    assert stands(await other.propose(Proposal(transaction, ABORT))).created
+    assert assert_recorded(await other.propose(Proposal(transaction, ABORT))).created
 
 
 @check
-async def close_finishes_accepted_writes(harness: Place) -> None:
+async def close_finishes_accepted_writes(harness: LogHarness) -> None:
     log = await harness.open()
     ids = [harness.draw() for _ in range(50)]
     tasks = [
@@ -384,13 +386,13 @@ async def close_finishes_accepted_writes(harness: Place) -> None:
     ]
     await asyncio.sleep(0)  # every task has submitted its proposal
     await log.close()
-    assert all(stands(result).created for result in await asyncio.gather(*tasks))
+    assert all(assert_recorded(result).created for result in await asyncio.gather(*tasks))
     log = await harness.open()
-    assert await scanned(log, 100, unfinished_only=False) == ids
+    assert await scan_ids(log, 100, unfinished_only=False) == ids
 
 
 @check
-async def cancelled_proposal_is_still_written(harness: Place) -> None:
+async def cancelled_proposal_is_still_written(harness: LogHarness) -> None:
     log = await harness.open()
     ids = [harness.draw() for _ in range(20)]
     tasks = [
@@ -404,5 +406,5 @@ async def cancelled_proposal_is_still_written(harness: Place) -> None:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
     for transaction in ids:
-        result = stands(await log.propose(Proposal(transaction, ABORT)))
+        result = assert_recorded(await log.propose(Proposal(transaction, ABORT)))
         assert result.record.decision.verdict is Verdict.COMMIT, "it had been submitted"

@@ -6,16 +6,24 @@ import asyncio
 
 from syncpoint.coordinator.log.base import ClaimHeld, KeyAttempt, KeyState, Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, Claim, TransactionId, Verdict, id_time_ms
-from tests.conformance.log_suite import KEY, MEMBER, OTHER_KEY, Place, check, finish_all, stands
+from tests.conformance.log_suite import (
+    KEY,
+    MEMBER,
+    OTHER_KEY,
+    LogHarness,
+    assert_recorded,
+    check,
+    finish_all,
+)
 
 
-def attempt_of(transaction: TransactionId) -> KeyAttempt:
+def new_attempt(transaction: TransactionId) -> KeyAttempt:
     """Return an attempt whose timeout differs per transaction, so that mix-ups are detected."""
     return KeyAttempt(transaction, id_time_ms(transaction) % 100_000, MEMBER)
 
 
 @check
-async def held_claim_rejects_commit(harness: Place) -> None:
+async def held_claim_rejects_commit(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
     holder, second = harness.draw(), harness.draw()
     await one.propose(Proposal(holder, harness.commit(holder, "orders"), (KEY,)))
@@ -24,11 +32,11 @@ async def held_claim_rejects_commit(harness: Place) -> None:
     assert (await one.read(second)).record is None
     assert await one.read_key(KEY) == KeyState(holder, True)
     assert await one.read_key(OTHER_KEY) == KeyState(), "a refused commit takes no claim"
-    assert stands(await one.propose(Proposal(second, ABORT, (KEY,)))).created
+    assert assert_recorded(await one.propose(Proposal(second, ABORT, (KEY,)))).created
 
 
 @check
-async def claim_race_has_one_winner(harness: Place) -> None:
+async def claim_race_has_one_winner(harness: LogHarness) -> None:
     logs = [await harness.open() for _ in range(2)]
     for round_number in range(20):
         claim = Claim("step", f"{round_number}")
@@ -53,16 +61,16 @@ async def claim_race_has_one_winner(harness: Place) -> None:
 
 
 @check
-async def duplicate_claim_in_proposal_counts_once(harness: Place) -> None:
+async def duplicate_claim_in_proposal_counts_once(harness: LogHarness) -> None:
     log = await harness.open()
     transaction = harness.draw()
     proposal = Proposal(transaction, harness.commit(transaction, "orders"), (KEY, KEY), b"result")
-    assert stands(await log.propose(proposal)).created
+    assert assert_recorded(await log.propose(proposal)).created
     assert await log.read_key(KEY) == KeyState(transaction, True, b"result")
 
 
 @check
-async def last_resource_abort_frees_claims(harness: Place) -> None:
+async def last_resource_abort_frees_claims(harness: LogHarness) -> None:
     log = await harness.open()
     transaction, following_attempt = harness.draw(), harness.draw()
     decision = harness.delegated(transaction, "orders")
@@ -72,11 +80,11 @@ async def last_resource_abort_frees_claims(harness: Place) -> None:
     assert record is not None and record.finished
     assert await log.read_key(KEY) == KeyState()
     proposal = Proposal(following_attempt, harness.commit(following_attempt, "orders"), (KEY,))
-    assert stands(await log.propose(proposal)).created
+    assert assert_recorded(await log.propose(proposal)).created
 
 
 @check
-async def claim_is_kept_as_long_as_its_record(harness: Place) -> None:
+async def claim_is_kept_as_long_as_its_record(harness: LogHarness) -> None:
     """Otherwise a new attempt could run while a last resource may still commit the previous one."""
     log = await harness.open()
     transaction, later = harness.draw(), harness.draw()
@@ -94,7 +102,7 @@ async def claim_is_kept_as_long_as_its_record(harness: Place) -> None:
 
 
 @check
-async def claims_outlive_their_records_and_the_horizon(harness: Place) -> None:
+async def claims_outlive_their_records_and_the_horizon(harness: LogHarness) -> None:
     log = await harness.open()
     transaction, later = harness.draw(), harness.draw()
     decision = harness.commit(transaction, "orders")
@@ -114,13 +122,13 @@ async def claims_outlive_their_records_and_the_horizon(harness: Place) -> None:
     await log.forget(10, claims_before_ms=taken_ms + 1)
     for claim in (KEY, OTHER_KEY):
         assert await log.read_key(claim) == KeyState()
-    assert stands(await log.propose(again)).created
+    assert assert_recorded(await log.propose(again)).created
 
 
 @check
-async def attempt_is_set_by_compare_and_set(harness: Place) -> None:
+async def attempt_is_set_by_compare_and_set(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
-    first, second = attempt_of(harness.draw()), attempt_of(harness.draw())
+    first, second = new_attempt(harness.draw()), new_attempt(harness.draw())
     unrelated = harness.draw()
     assert await one.read_key(KEY) == KeyState()
     assert await one.name_attempt(KEY, first, unrelated) == KeyState(), "nothing was named"
@@ -138,10 +146,10 @@ async def attempt_is_set_by_compare_and_set(harness: Place) -> None:
 
 
 @check
-async def attempts_are_separate_per_key(harness: Place) -> None:
+async def attempts_are_separate_per_key(harness: LogHarness) -> None:
     log = await harness.open()
     claims = [KEY, OTHER_KEY, Claim("step", KEY.key)]
-    attempts = [attempt_of(harness.draw()) for _ in claims]
+    attempts = [new_attempt(harness.draw()) for _ in claims]
     for claim, attempt in zip(claims, attempts, strict=True):
         assert await log.name_attempt(claim, attempt, None) == KeyState(attempt=attempt)
     for claim, attempt in zip(claims, attempts, strict=True):
@@ -149,11 +157,11 @@ async def attempts_are_separate_per_key(harness: Place) -> None:
 
 
 @check
-async def attempt_race_has_one_winner(harness: Place) -> None:
+async def attempt_race_has_one_winner(harness: LogHarness) -> None:
     logs = [await harness.open() for _ in range(2)]
     previous: TransactionId | None = None
     for _ in range(20):
-        attempts = [attempt_of(harness.draw()) for _ in range(4)]
+        attempts = [new_attempt(harness.draw()) for _ in range(4)]
         states = await asyncio.gather(
             *(
                 logs[n % 2].name_attempt(KEY, attempt, previous)
@@ -168,9 +176,9 @@ async def attempt_race_has_one_winner(harness: Place) -> None:
 
 
 @check
-async def attempt_cannot_be_set_on_claimed_key(harness: Place) -> None:
+async def attempt_cannot_be_set_on_claimed_key(harness: LogHarness) -> None:
     one, other = await harness.open(), await harness.open()
-    attempt, following = attempt_of(harness.draw()), attempt_of(harness.draw())
+    attempt, following = new_attempt(harness.draw()), new_attempt(harness.draw())
     holder = attempt.transaction
     await one.name_attempt(KEY, attempt, None)
     await one.propose(
@@ -184,11 +192,11 @@ async def attempt_cannot_be_set_on_claimed_key(harness: Place) -> None:
 
 
 @check
-async def result_counts_once_last_resource_commits(harness: Place) -> None:
+async def result_counts_once_last_resource_commits(harness: LogHarness) -> None:
     log = await harness.open()
     for answer in (Verdict.COMMIT, Verdict.ABORT):
         claim = Claim("key", answer)
-        attempt, following = attempt_of(harness.draw()), attempt_of(harness.draw())
+        attempt, following = new_attempt(harness.draw()), new_attempt(harness.draw())
         holder = attempt.transaction
         await log.name_attempt(claim, attempt, None)
         decision = harness.delegated(holder, "orders")
@@ -208,9 +216,9 @@ async def result_counts_once_last_resource_commits(harness: Place) -> None:
 
 
 @check
-async def attempts_have_the_retention_of_claims(harness: Place) -> None:
+async def attempts_have_the_retention_of_claims(harness: LogHarness) -> None:
     log = await harness.open()
-    attempt, later = attempt_of(harness.draw()), attempt_of(harness.draw())
+    attempt, later = new_attempt(harness.draw()), new_attempt(harness.draw())
     named_ms = id_time_ms(attempt.transaction)
     await log.name_attempt(KEY, attempt, None)
     await log.name_attempt(OTHER_KEY, later, None)
@@ -227,7 +235,7 @@ async def attempts_have_the_retention_of_claims(harness: Place) -> None:
 
 
 @check
-async def key_purge_is_limited_and_oldest_first(harness: Place) -> None:
+async def key_purge_is_limited_and_oldest_first(harness: LogHarness) -> None:
     log = await harness.open()
     by_age = [Claim("key", key) for key in ("d", "a", "e", "b", "c")]
     single = {claim: harness.draw() for claim in by_age[:3]}
@@ -237,13 +245,13 @@ async def key_purge_is_limited_and_oldest_first(harness: Place) -> None:
         (shared, (by_age[4], by_age[3])),
     ):
         for claim in claims:
-            await log.name_attempt(claim, attempt_of(transaction), None)
+            await log.name_attempt(claim, new_attempt(transaction), None)
         decision = harness.commit(transaction, "orders")
         await log.propose(Proposal(transaction, decision, claims))
         await finish_all(log, decision)
     unclaimed = [Claim("step", key) for key in ("b", "a")]
     for claim in unclaimed:
-        await log.name_attempt(claim, attempt_of(harness.draw()), None)
+        await log.name_attempt(claim, new_attempt(harness.draw()), None)
     newest = harness.draw()
     await log.raise_horizon(newest)
     assert await log.forget(10, claims_before_ms=0) == 4

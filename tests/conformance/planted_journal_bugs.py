@@ -27,7 +27,7 @@ class LastStartWins(JournalState):
         return super().start(start, first, ended_ms=ended_ms)
 
 
-class TellsItsOwnStart(JournalState):
+class ReturnsProposedStart(JournalState):
     def start(
         self, start: SagaStart, first: bytes | None = None, *, ended_ms: int | None = None
     ) -> SagaRun:
@@ -57,7 +57,7 @@ class LastEntryWins(JournalState):
         return super().append(run, number, entry, ended_ms=ended_ms)
 
 
-class TellsItsOwnEntry(JournalState):
+class ReturnsProposedEntry(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
@@ -65,7 +65,7 @@ class TellsItsOwnEntry(JournalState):
         return None if recorded is None else entry
 
 
-class ALateEndCounts(JournalState):
+class LateEndOverwrites(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
@@ -76,7 +76,7 @@ class ALateEndCounts(JournalState):
         return recorded
 
 
-class AppendsWhereverItIsTold(JournalState):
+class IgnoresEntryNumber(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
@@ -85,7 +85,7 @@ class AppendsWhereverItIsTold(JournalState):
         return super().append(run, number, entry, ended_ms=ended_ms)
 
 
-class GoesOnAfterTheEnd(JournalState):
+class AppendsAfterEnd(JournalState):
     def append(
         self, run: RunId, number: int, entry: bytes, *, ended_ms: int | None = None
     ) -> bytes | None:
@@ -95,7 +95,7 @@ class GoesOnAfterTheEnd(JournalState):
         return super().append(run, number, entry, ended_ms=ended_ms)
 
 
-class JournalsOfIds(JournalState):
+class JournalKeyedBySagaId(JournalState):
     """Keys journals by saga id, so that a paused worker writes into the next run's journal."""
 
     _known: dict[RunId, str] | None = None
@@ -129,7 +129,7 @@ class ForgetsTheStartOnly(JournalState):
         return tuple(left[first : first + limit]) or super().entries(run, first, limit)
 
 
-class ForgetsWhatGoesOn(JournalState):
+class PurgesRunningSagas(JournalState):
     def forget(
         self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
     ) -> list[RunId]:
@@ -153,18 +153,18 @@ class ForgetsTheFirstStarted(JournalState):
         return purged
 
 
-class CommitsTakeKeptIds(JournalState):
+class CommitsIgnoreTombstones(JournalState):
     def holder(self, start: SagaStart) -> RunId | None:
         existing = self._get_by_saga_id(start.saga) or self._runs.get(start.run)
         return None if existing is None else existing.start.run
 
 
-class ShowsTheEnded(JournalState):
+class ListsFinishedSagas(JournalState):
     def page(self, after: RunId | None, limit: int, *, unended_only: bool = True) -> SagaPage:
         return super().page(after, limit, unended_only=False)
 
 
-class OverlooksWhatAwaits(JournalState):
+class OldestIgnoresPendingRuns(JournalState):
     def oldest(self) -> RunId | None:
         return min(
             (run for run, stored in self._runs.items() if stored.awaits is None), default=None
@@ -187,12 +187,12 @@ class KeepsTheIdsOfAborts(JournalState):
             super().resolve(transaction, commits=commits)
 
 
-class TakesNoNoticeOfIds(JournalState):
+class IgnoresSagaIdConflicts(JournalState):
     def holder(self, start: SagaStart) -> RunId | None:
         return None
 
 
-class TakesNoNoticeOfRuns(JournalState):
+class IgnoresRunIdConflicts(JournalState):
     def holder(self, start: SagaStart) -> RunId | None:
         return self._ids.get(start.saga)
 
@@ -204,7 +204,7 @@ class StartsWithAborts(LogState):
         return super().propose(proposal)
 
 
-class StartsWhatIsRefused(LogState):
+class StartsSagasOfRejectedCommits(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
         result = super().propose(proposal)
         if proposal.decision.verdict is Verdict.COMMIT:
@@ -212,7 +212,7 @@ class StartsWhatIsRefused(LogState):
         return result
 
 
-class OwnSagasRefuseIt(LogState):
+class ConflictsWithOwnSagas(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
         existing = self._records.pop(proposal.transaction, None)
         result = super().propose(proposal)
@@ -221,7 +221,7 @@ class OwnSagasRefuseIt(LogState):
         return result
 
 
-class ClaimsOfStepsGoWithKeys(LogState):
+class StepClaimsExpireWithKeys(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         purged = super().forget(limit, claims_before_ms=claims_before_ms)
         kept = {
@@ -231,14 +231,14 @@ class ClaimsOfStepsGoWithKeys(LogState):
         return purged
 
 
-class ClaimsOfStepsStay(LogState):
+class StepClaimsNeverPurged(LogState):
     def forget_sagas(
         self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
     ) -> int:
         return len(self.sagas.forget(limit, ended_before_ms=ended_before_ms, keep=keep))
 
 
-class ClaimsOfAllStepsGo(LogState):
+class PurgesAllStepClaims(LogState):
     def forget_sagas(
         self, limit: int, *, ended_before_ms: int, keep: TombstoneFactory | None = None
     ) -> int:
@@ -296,37 +296,37 @@ class HorizonForJournals(MemoryLog):
         return await super().append(run, number, entry, ended_ms=ended_ms)
 
 
-SAGA_REGISTERS: dict[type[JournalState], str] = {
+JOURNAL_STATE_BUGS: dict[type[JournalState], str] = {
     LastStartWins: "saga_starts_once_per_id",
-    TellsItsOwnStart: "racing_starts_agree",
+    ReturnsProposedStart: "racing_starts_agree",
     WritesFirstEntriesAlways: "first_entry_is_atomic_with_start",
     LastEntryWins: "entry_is_written_once",
-    TellsItsOwnEntry: "racing_appends_agree",
-    ALateEndCounts: "entry_is_written_once",
-    AppendsWhereverItIsTold: "journal_has_no_gaps_and_ends_once",
-    GoesOnAfterTheEnd: "journal_has_no_gaps_and_ends_once",
-    JournalsOfIds: "purged_run_accepts_no_entry",
+    ReturnsProposedEntry: "racing_appends_agree",
+    LateEndOverwrites: "entry_is_written_once",
+    IgnoresEntryNumber: "journal_has_no_gaps_and_ends_once",
+    AppendsAfterEnd: "journal_has_no_gaps_and_ends_once",
+    JournalKeyedBySagaId: "purged_run_accepts_no_entry",
     ForgetsTheStartOnly: "purged_run_accepts_no_entry",
-    ForgetsWhatGoesOn: "saga_purge_is_complete_and_selective",
+    PurgesRunningSagas: "saga_purge_is_complete_and_selective",
     ForgetsTheFirstStarted: "saga_purge_is_complete_and_selective",
-    CommitsTakeKeptIds: "tombstone_prevents_restart",
-    ShowsTheEnded: "saga_scan_is_paginated",
-    OverlooksWhatAwaits: "oldest_run_counts_until_purged",
+    CommitsIgnoreTombstones: "tombstone_prevents_restart",
+    ListsFinishedSagas: "saga_scan_is_paginated",
+    OldestIgnoresPendingRuns: "oldest_run_counts_until_purged",
     BeginsBeforeTheAnswer: "delegated_commit_starts_sagas_once_resolved",
     NeverBegins: "delegated_commit_starts_sagas_once_resolved",
     KeepsTheIdsOfAborts: "delegated_commit_starts_sagas_once_resolved",
-    TakesNoNoticeOfIds: "saga_id_race_has_one_winner",
-    TakesNoNoticeOfRuns: "taken_saga_id_rejects_commit",
+    IgnoresSagaIdConflicts: "saga_id_race_has_one_winner",
+    IgnoresRunIdConflicts: "taken_saga_id_rejects_commit",
 }
-REGISTERS: dict[type[LogState], str] = {
+STATE_BUGS: dict[type[LogState], str] = {
     StartsWithAborts: "uncommitted_proposal_starts_no_saga",
-    StartsWhatIsRefused: "taken_saga_id_rejects_commit",
-    OwnSagasRefuseIt: "commit_starts_its_sagas",
-    ClaimsOfStepsGoWithKeys: "claims_of_steps_outlive_those_of_keys",
-    ClaimsOfStepsStay: "saga_purge_is_complete_and_selective",
-    ClaimsOfAllStepsGo: "saga_purge_is_complete_and_selective",
+    StartsSagasOfRejectedCommits: "taken_saga_id_rejects_commit",
+    ConflictsWithOwnSagas: "commit_starts_its_sagas",
+    StepClaimsExpireWithKeys: "claims_of_steps_outlive_those_of_keys",
+    StepClaimsNeverPurged: "saga_purge_is_complete_and_selective",
+    PurgesAllStepClaims: "saga_purge_is_complete_and_selective",
 }
-LOGS: dict[type[MemoryLog], str] = {
+LOG_BUGS: dict[type[MemoryLog], str] = {
     EntryComparedOutsideTheWrite: "racing_appends_agree",
     RunComparedOutsideTheWrite: "run_check_is_atomic_with_append",
     StartComparedOutsideTheWrite: "racing_starts_agree",

@@ -45,7 +45,7 @@ class NoHorizon(LogState):
             self.horizon = horizon
 
 
-class HorizonBeforeStandingRecord(LogState):
+class HorizonBeforeExistingRecord(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
         if proposal.transaction < self.horizon:
             return BelowHorizon(self.horizon)
@@ -90,7 +90,7 @@ class ClaimsOfAborts(LogState):
         return super().propose(proposal)
 
 
-class ClaimsBeforeStandingRecord(LogState):
+class ClaimsBeforeExistingRecord(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
         free = dict(self._claims)
         result = super().propose(proposal)
@@ -137,7 +137,7 @@ class LocksOfAborts(LogState):
         return LockNotHeld(lost[0].claim) if lost else super().propose(proposal)
 
 
-class LastingNamesGo(LogState):
+class PurgesPermanentLocks(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         before = min(self.horizon, id_floor(claims_before_ms))
         kept = {
@@ -147,7 +147,7 @@ class LastingNamesGo(LogState):
         return super().forget(limit, claims_before_ms=claims_before_ms)
 
 
-class ListsEveryName(LogState):
+class ListsAttemptsOfAllSpaces(LogState):
     def attempts(self, space: str, after: str, limit: int) -> dict[str, KeyAttempt]:
         named = sorted(claim for claim in self._attempts if claim.key > after)
         return {claim.key: self._attempts[claim] for claim in named[:limit]}
@@ -183,7 +183,7 @@ class UnresolvedHasCommitted(LogState):
         return KeyState(held.holder, True, held.attachment, self._attempts.get(claim))
 
 
-class NamesBlindly(LogState):
+class SetsAttemptUnconditionally(LogState):
     def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
@@ -192,14 +192,14 @@ class NamesBlindly(LogState):
         return self.read_key(claim)
 
 
-class NamesOnce(LogState):
+class NeverReplacesAttempt(LogState):
     def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
         return super().name_attempt(claim, attempt, None)
 
 
-class NamesUnderHeldKeys(LogState):
+class SetsAttemptOnClaimedKey(LogState):
     def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
@@ -211,7 +211,7 @@ class NamesUnderHeldKeys(LogState):
                 self._claims[claim] = held
 
 
-class NamesWithoutTheSpace(LogState):
+class AttemptsIgnoreSpace(LogState):
     def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
@@ -221,7 +221,7 @@ class NamesWithoutTheSpace(LogState):
         return super().read_key(Claim("", claim.key))
 
 
-class TellsItsOwnName(LogState):
+class ReturnsProposedAttempt(LogState):
     def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
@@ -229,7 +229,7 @@ class TellsItsOwnName(LogState):
         return msgspec.structs.replace(state, attempt=attempt)
 
 
-class NamesForAWholeSecond(LogState):
+class IgnoresAttemptTimeout(LogState):
     def name_attempt(
         self, claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
@@ -237,7 +237,7 @@ class NamesForAWholeSecond(LogState):
         return super().name_attempt(claim, attempt, expected)
 
 
-class ClaimsGoBeforeTheirRecords(LogState):
+class ClaimsPurgedBeforeRecords(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         before = min(self.horizon, id_floor(claims_before_ms))
         purged = super().forget(limit, claims_before_ms=claims_before_ms)
@@ -245,7 +245,7 @@ class ClaimsGoBeforeTheirRecords(LogState):
         return purged
 
 
-class NamesStayForEver(LogState):
+class AttemptsNeverPurged(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         names = dict(self._attempts)
         purged = super().forget(limit, claims_before_ms=claims_before_ms)
@@ -253,7 +253,7 @@ class NamesStayForEver(LogState):
         return purged
 
 
-class NamesGoAtTheHorizon(LogState):
+class AttemptsIgnoreRetention(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         purged = super().forget(limit, claims_before_ms=claims_before_ms)
         self._attempts = {
@@ -264,7 +264,7 @@ class NamesGoAtTheHorizon(LogState):
         return purged
 
 
-class NamesGoAboveTheHorizon(LogState):
+class AttemptsPurgedAboveHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         purged = super().forget(limit, claims_before_ms=claims_before_ms)
         self._attempts = {
@@ -275,14 +275,14 @@ class NamesGoAboveTheHorizon(LogState):
         return purged
 
 
-class KeysGoWithoutLimit(LogState):
+class KeyPurgeIgnoresLimit(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         purged = super().forget(limit, claims_before_ms=claims_before_ms)
         super().forget(1_000, claims_before_ms=claims_before_ms)
         return purged
 
 
-class MarksOfStrangers(LogState):
+class AcceptsUnknownMarks(LogState):
     def finish(self, marks: Sequence[CompletionMark]) -> None:
         for mark in marks:
             record = self._records.get(mark.transaction)
@@ -291,47 +291,47 @@ class MarksOfStrangers(LogState):
                 self._records[mark.transaction] = msgspec.structs.replace(record, ended=ended)
 
 
-class AlwaysOurs(LogState):
+class AlwaysReportsCreated(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
         result = super().propose(proposal)
         return Recorded(result.record, created=True) if isinstance(result, Recorded) else result
 
 
-class WordOverwritten(LogState):
+class OperatorDecisionOverwritten(LogState):
     def give_word(self, word: Word) -> Word:
         self._operator_decisions[word.subject] = word
         return word
 
 
-class TellsItsOwnWord(LogState):
+class ReturnsProposedOperatorDecision(LogState):
     def give_word(self, word: Word) -> Word:
         super().give_word(word)
         return word
 
 
-class OneWordForAll(LogState):
+class OneOperatorDecisionForAll(LogState):
     def give_word(self, word: Word) -> Word:
         return next(iter(self._operator_decisions.values()), None) or super().give_word(word)
 
 
-class WordsInTheOrderOfTheirWriting(LogState):
+class OperatorDecisionsUnsorted(LogState):
     def words(self) -> Sequence[Word]:
         return tuple(self._operator_decisions.values())
 
 
-class WordsAcknowledgeIncidents(LogState):
+class OperatorDecisionAcknowledges(LogState):
     def give_word(self, word: Word) -> Word:
         self.acknowledge(word.subject)
         return super().give_word(word)
 
 
-class WordsGoWithTheirIncident(LogState):
+class AcknowledgeDeletesOperatorDecision(LogState):
     def acknowledge(self, gid: str) -> bool:
         self._operator_decisions.pop(gid, None)
         return super().acknowledge(gid)
 
 
-class WordsAreForgotten(LogState):
+class OperatorDecisionsPurged(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         kept = {
             k: word
@@ -370,7 +370,7 @@ class LocksComparedOutsideTheWrite(MemoryLog):
         return self.state.propose(msgspec.structs.replace(proposal, locks=()))
 
 
-class ReadsLate(MemoryLog):
+class StaleReads(MemoryLog):
     """Reads from a copy that is refreshed only by the previous read."""
 
     _copy: dict[Claim, HeldClaim] | None = None
@@ -381,7 +381,7 @@ class ReadsLate(MemoryLog):
         return KeyState() if held is None else KeyState(held.holder, True, held.attachment)
 
 
-class NameComparedOutsideTheWrite(MemoryLog):
+class AttemptComparedOutsideTheWrite(MemoryLog):
     """Reads the current attempt, yields to other tasks, then writes."""
 
     async def name_attempt(
@@ -396,51 +396,51 @@ class NameComparedOutsideTheWrite(MemoryLog):
         return KeyState(attempt=attempt)
 
 
-REGISTERS: dict[type[LogState], str] = {
+STATE_BUGS: dict[type[LogState], str] = {
     LastWriterWins: "first_proposal_wins",
     NoHorizon: "horizon_rejects_older_proposals",
-    HorizonBeforeStandingRecord: "existing_record_is_returned_below_horizon",
+    HorizonBeforeExistingRecord: "existing_record_is_returned_below_horizon",
     HorizonLowered: "horizon_only_rises",
     ForgetsUnfinished: "purge_deletes_only_finished_records_below_horizon",
     ForgetsAboveHorizon: "purge_deletes_only_finished_records_below_horizon",
     ClaimsIgnored: "claim_race_has_one_winner",
     ClaimsOfAborts: "abort_is_finished_and_keeps_no_attachment",
-    ClaimsBeforeStandingRecord: "repeated_proposal_finds_its_own_record",
+    ClaimsBeforeExistingRecord: "repeated_proposal_finds_its_own_record",
     ClaimsDieWithTheRecord: "claims_outlive_their_records_and_the_horizon",
     MarksAreWholeCommits: "completion_marks_finish_commit_per_branch",
     LocksIgnored: "commit_requires_its_locks",
     AnyTicketWillDo: "commit_requires_its_locks",
     LocksOfAborts: "abort_needs_no_lock",
-    LastingNamesGo: "permanent_lock_is_not_purged",
-    ListsEveryName: "attempts_of_a_space_are_listed_in_order",
+    PurgesPermanentLocks: "permanent_lock_is_not_purged",
+    ListsAttemptsOfAllSpaces: "attempts_of_a_space_are_listed_in_order",
     AttachmentLost: "commit_is_recorded_as_proposed",
     ResultsDieWithTheRecord: "claims_outlive_their_records_and_the_horizon",
     ResultsOfTheFirstClaimOnly: "attempt_cannot_be_set_on_claimed_key",
     UnresolvedHasCommitted: "result_counts_once_last_resource_commits",
-    NamesBlindly: "attempt_is_set_by_compare_and_set",
-    NamesOnce: "attempt_is_set_by_compare_and_set",
-    NamesUnderHeldKeys: "attempt_cannot_be_set_on_claimed_key",
-    NamesWithoutTheSpace: "attempts_are_separate_per_key",
-    TellsItsOwnName: "attempt_race_has_one_winner",
-    NamesForAWholeSecond: "attempt_is_set_by_compare_and_set",
-    ClaimsGoBeforeTheirRecords: "claim_is_kept_as_long_as_its_record",
-    NamesStayForEver: "attempts_have_the_retention_of_claims",
-    NamesGoAtTheHorizon: "attempts_have_the_retention_of_claims",
-    NamesGoAboveTheHorizon: "attempts_have_the_retention_of_claims",
-    KeysGoWithoutLimit: "key_purge_is_limited_and_oldest_first",
-    MarksOfStrangers: "completion_mark_of_unknown_branch_is_ignored",
-    AlwaysOurs: "racing_proposals_agree",
-    WordOverwritten: "operator_decision_is_written_once",
-    TellsItsOwnWord: "operator_decision_race_has_one_winner",
-    OneWordForAll: "operator_decision_is_written_once",
-    WordsInTheOrderOfTheirWriting: "operator_decision_is_written_once",
-    WordsAcknowledgeIncidents: "operator_decisions_and_incidents_are_independent",
-    WordsGoWithTheirIncident: "operator_decisions_and_incidents_are_independent",
-    WordsAreForgotten: "operator_decisions_and_incidents_are_independent",
+    SetsAttemptUnconditionally: "attempt_is_set_by_compare_and_set",
+    NeverReplacesAttempt: "attempt_is_set_by_compare_and_set",
+    SetsAttemptOnClaimedKey: "attempt_cannot_be_set_on_claimed_key",
+    AttemptsIgnoreSpace: "attempts_are_separate_per_key",
+    ReturnsProposedAttempt: "attempt_race_has_one_winner",
+    IgnoresAttemptTimeout: "attempt_is_set_by_compare_and_set",
+    ClaimsPurgedBeforeRecords: "claim_is_kept_as_long_as_its_record",
+    AttemptsNeverPurged: "attempts_have_the_retention_of_claims",
+    AttemptsIgnoreRetention: "attempts_have_the_retention_of_claims",
+    AttemptsPurgedAboveHorizon: "attempts_have_the_retention_of_claims",
+    KeyPurgeIgnoresLimit: "key_purge_is_limited_and_oldest_first",
+    AcceptsUnknownMarks: "completion_mark_of_unknown_branch_is_ignored",
+    AlwaysReportsCreated: "racing_proposals_agree",
+    OperatorDecisionOverwritten: "operator_decision_is_written_once",
+    ReturnsProposedOperatorDecision: "operator_decision_race_has_one_winner",
+    OneOperatorDecisionForAll: "operator_decision_is_written_once",
+    OperatorDecisionsUnsorted: "operator_decision_is_written_once",
+    OperatorDecisionAcknowledges: "operator_decisions_and_incidents_are_independent",
+    AcknowledgeDeletesOperatorDecision: "operator_decisions_and_incidents_are_independent",
+    OperatorDecisionsPurged: "operator_decisions_and_incidents_are_independent",
 }
-LOGS: dict[type[MemoryLog], str] = {
+LOG_BUGS: dict[type[MemoryLog], str] = {
     HorizonComparedOutsideTheWrite: "horizon_check_is_atomic_with_write",
-    NameComparedOutsideTheWrite: "attempt_race_has_one_winner",
+    AttemptComparedOutsideTheWrite: "attempt_race_has_one_winner",
     LocksComparedOutsideTheWrite: "lock_check_is_atomic_with_write",
-    ReadsLate: "reads_are_linearizable",
+    StaleReads: "reads_are_linearizable",
 }

@@ -19,12 +19,12 @@ from syncpoint.coordinator.log.rows import pack_id
 from syncpoint.coordinator.model import Claim, Decision, Verdict
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.coordinator.stores.zookeeper.client import ZooKeeperStore
-from tests.conformance.journal_suite import opened, start_of, started
-from tests.conformance.journal_suite_commits import keep
-from tests.conformance.log_suite import Place
+from tests.conformance.journal_suite import create_running_saga, new_start, open_with_journal
+from tests.conformance.journal_suite_commits import make_tombstone
+from tests.conformance.log_suite import LogHarness
 from tests.support.clusters import STORES, shared_log
 from tests.support.job_costs import write_in_bulk
-from tests.support.optimistic import MemoryStore, OptimisticLog, Shelf
+from tests.support.optimistic import MemoryStore, MemoryStoreState, OptimisticLog
 
 COMMIT = Decision(Verdict.COMMIT)
 
@@ -73,7 +73,7 @@ class Link:
 
 async def end_long_saga(harness, log, saga: str):
     """Store an ended saga with more keys than one request takes, and a step's claim."""
-    run = await started(harness, log, saga)
+    run = await create_running_saga(harness, log, saga)
     size = log._store.limits.operations + 5 if log._store.limits.emulates_ranges else 5
     keys = (journals.entry_key(pack_id(run), number, log.layout) for number in range(size))
     await write_in_bulk(log, (Put(key, b"entry") for key in keys))
@@ -90,7 +90,7 @@ async def check_whole_or_purged(harness, log, saga: str, run, size: int) -> None
     else:
         assert stored.entries == len(entries) == size
         assert (await log.read_key(step_claim(run, "1", "work"))).holder is not None
-    assert (await log.start_saga(start_of(harness, saga))).start.run == run
+    assert (await log.start_saga(new_start(harness, saga))).start.run == run
 
 
 async def check_nothing_left(log) -> None:
@@ -110,7 +110,7 @@ async def check_nothing_left(log) -> None:
 async def purge_until_cut(log, link: Link, budget: int) -> bool:
     """Purge through a link that fails after `budget` requests, then close the log for good."""
     link.budget, link.cut = budget, asyncio.Event()
-    purge = asyncio.create_task(log.forget_sagas(10, ended_before_ms=2, keep=keep))
+    purge = asyncio.create_task(log.forget_sagas(10, ended_before_ms=2, keep=make_tombstone))
     cut = asyncio.create_task(link.cut.wait())
     await asyncio.wait({purge, cut}, return_when=asyncio.FIRST_COMPLETED)
     was_cut = link.cut.is_set()
@@ -128,8 +128,8 @@ async def purge_until_cut(log, link: Link, budget: int) -> bool:
 async def test_saga_purge_is_safe_after_every_request(store, request, monkeypatch):
     monkeypatch.setattr(ZooKeeperStore, "limits", replace(ZooKeeperStore.limits, operations=40))
     url, link = shared_log(store, request), Link()
-    harness = Place(lambda: open_log(url)[0])
-    other = await opened(harness)
+    harness = LogHarness(lambda: open_log(url)[0])
+    other = await open_with_journal(harness)
     async with link.before(url) as proxied:
         # Paxos sends each request to three databases.
         for budget in itertools.count(0, 3 if store == "paxos" else 1):
@@ -138,7 +138,7 @@ async def test_saga_purge_is_safe_after_every_request(store, request, monkeypatc
             await purging.open()
             was_cut = await purge_until_cut(purging, link, budget)
             await check_whole_or_purged(harness, other, f"order {budget}", run, size)
-            await other.forget_sagas(10, ended_before_ms=2, keep=keep)
+            await other.forget_sagas(10, ended_before_ms=2, keep=make_tombstone)
             await check_whole_or_purged(harness, other, f"order {budget}", run, size)
             await check_nothing_left(other)
             if not was_cut:
@@ -151,9 +151,9 @@ async def test_saga_purge_is_safe_after_every_request(store, request, monkeypatc
 async def test_purge_retry_completes_after_every_lost_write(is_applied, monkeypatch):
     change = MemoryStore._compare_and_write
     for number in itertools.count():
-        shelf, writes = Shelf(), itertools.count()
-        harness = Place(lambda shelf=shelf: OptimisticLog(shelf))
-        log = await opened(harness)
+        shelf, writes = MemoryStoreState(), itertools.count()
+        harness = LogHarness(lambda shelf=shelf: OptimisticLog(shelf))
+        log = await open_with_journal(harness)
         runs = {f"{n}": await end_long_saga(harness, log, f"{n}") for n in range(2)}
         for key in range(40):
             await log.propose(Proposal(harness.draw(), COMMIT, (Claim("key", f"{key}"),)))
@@ -168,7 +168,7 @@ async def test_purge_retry_completes_after_every_lost_write(is_applied, monkeypa
 
         with monkeypatch.context() as patch:
             patch.setattr(MemoryStore, "_compare_and_write", lose_one)
-            await log.forget_sagas(10, ended_before_ms=2, keep=keep)
+            await log.forget_sagas(10, ended_before_ms=2, keep=make_tombstone)
             await log.forget(100, claims_before_ms=2**47)
         for saga, (run, size) in runs.items():
             await check_whole_or_purged(harness, log, saga, run, size)
@@ -180,7 +180,7 @@ async def test_purge_retry_completes_after_every_lost_write(is_applied, monkeypa
 
 
 async def test_named_keys_are_never_split():
-    store = MemoryStore(shelf := Shelf())
+    store = MemoryStore(shelf := MemoryStoreState())
     puts = tuple(Put(b"log/%d" % number, b"") for number in range(store.limits.operations + 1))
     with pytest.raises(ProtocolError, match="65 keys exceeds the limit of 64"):
         await store.perform(KVTransaction(then=puts))
@@ -189,10 +189,10 @@ async def test_named_keys_are_never_split():
 
 async def test_compared_keys_count_against_the_consul_limit(request):
     url = shared_log("consul", request)
-    harness = Place(lambda: open_log(url)[0])
-    log = await opened(harness)
+    harness = LogHarness(lambda: open_log(url)[0])
+    log = await open_with_journal(harness)
     proposals = [
-        Proposal(harness.draw(), COMMIT, sagas=(start_of(harness, f"{n}"),)) for n in range(40)
+        Proposal(harness.draw(), COMMIT, sagas=(new_start(harness, f"{n}"),)) for n in range(40)
     ]
     results = await asyncio.gather(*map(log.propose, proposals))
     assert all(isinstance(result, Recorded) and result.created for result in results)

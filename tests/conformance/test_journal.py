@@ -12,43 +12,43 @@ from syncpoint.coordinator.log.journal_state import JournalState
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.log.state import LogState
 from tests.conformance.journal_suite import JOURNAL_CHECKS
-from tests.conformance.log_suite import Place
-from tests.conformance.planted_journal_bugs import LOGS, REGISTERS, SAGA_REGISTERS
+from tests.conformance.log_suite import LogHarness
+from tests.conformance.planted_journal_bugs import JOURNAL_STATE_BUGS, LOG_BUGS, STATE_BUGS
 from tests.conformance.test_log import IMPLEMENTATIONS
 
 
 # `make ballots SUITES=1` runs it in several databases too, while they are killed.
 @pytest.fixture(params=[kind for kind in IMPLEMENTATIONS if kind != "paxos"])
-async def place(request: pytest.FixtureRequest) -> AsyncIterator[Place]:
+async def harness(request: pytest.FixtureRequest) -> AsyncIterator[LogHarness]:
     place = IMPLEMENTATIONS[request.param](request)
     yield place
     await place.close()
 
 
 @pytest.mark.parametrize("name", list(JOURNAL_CHECKS))
-async def test_promise(place: Place, name: str) -> None:
-    await JOURNAL_CHECKS[name](place)
+async def test_journal_conformance(harness: LogHarness, name: str) -> None:
+    await JOURNAL_CHECKS[name](harness)
 
 
-@pytest.mark.parametrize("bug", list(SAGA_REGISTERS))
-async def test_the_suite_finds_journals_that_are(bug: type[JournalState]) -> None:
+@pytest.mark.parametrize("bug", list(JOURNAL_STATE_BUGS))
+async def test_journal_suite_detects_journal_state_bug(bug: type[JournalState]) -> None:
     state = new_log_state()
     state.sagas = bug()
-    await _must_find(Place(lambda: MemoryLog(state)), SAGA_REGISTERS[bug])
+    await _assert_check_fails(LogHarness(lambda: MemoryLog(state)), JOURNAL_STATE_BUGS[bug])
 
 
-@pytest.mark.parametrize("bug", list(REGISTERS))
-async def test_the_suite_finds_a_register_that_is(bug: type[LogState]) -> None:
+@pytest.mark.parametrize("bug", list(STATE_BUGS))
+async def test_journal_suite_detects_log_state_bug(bug: type[LogState]) -> None:
     state = bug(new_log_state().identity)
-    await _must_find(Place(lambda: MemoryLog(state)), REGISTERS[bug])
+    await _assert_check_fails(LogHarness(lambda: MemoryLog(state)), STATE_BUGS[bug])
 
 
-@pytest.mark.parametrize("bug", list(LOGS))
-async def test_the_suite_finds_a_log_that_is(bug: type[MemoryLog]) -> None:
+@pytest.mark.parametrize("bug", list(LOG_BUGS))
+async def test_journal_suite_detects_log_bug(bug: type[MemoryLog]) -> None:
     state = new_log_state()
-    await _must_find(Place(lambda: bug(state)), LOGS[bug])
+    await _assert_check_fails(LogHarness(lambda: bug(state)), LOG_BUGS[bug])
 
 
-async def _must_find(harness: Place, name: str) -> None:
+async def _assert_check_fails(harness: LogHarness, name: str) -> None:
     with pytest.raises((AssertionError, pytest.fail.Exception, SagaUndecided)):
         await JOURNAL_CHECKS[name](harness)

@@ -15,9 +15,9 @@ from syncpoint.coordinator.log.journal import SagaUndecided, step_claim
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import ABORT, Verdict, id_time_ms
-from tests.conformance.journal_suite import WholeLog, opened, start_of
-from tests.conformance.journal_suite_commits import keep
-from tests.conformance.log_suite import Place
+from tests.conformance.journal_suite import LogWithJournal, new_start, open_with_journal
+from tests.conformance.journal_suite_commits import make_tombstone
+from tests.conformance.log_suite import LogHarness
 from tests.conformance.test_log import IMPLEMENTATIONS
 from tests.conformance.test_log_agreement import HISTORIES
 from tests.support.comparing import assert_equal
@@ -29,9 +29,9 @@ ENTRIES = [b"", b"\x00", b"an entry"]
 class CallGenerator:
     """Generates calls on a few sagas and transactions, so that they conflict."""
 
-    def __init__(self, harness: Place, rng: Random) -> None:
+    def __init__(self, harness: LogHarness, rng: Random) -> None:
         self.draw = rng
-        self.starts = [start_of(harness, f"\U0001f600 {number // 2}") for number in range(24)]
+        self.starts = [new_start(harness, f"\U0001f600 {number // 2}") for number in range(24)]
         self.ids = [harness.draw() for _ in range(40)]
         self.decisions = {
             transaction: (
@@ -48,7 +48,7 @@ class CallGenerator:
         ]
         self.passed = 0
 
-    def call(self) -> Callable[[WholeLog], Any]:
+    def call(self) -> Callable[[LogWithJournal], Any]:
         """Return a call to make on every log; the ids in use advance slowly."""
         rng = self.draw
         self.passed += 1
@@ -66,10 +66,10 @@ class CallGenerator:
         answer = rng.choice((Verdict.COMMIT, Verdict.ABORT))
         number, entry = rng.randrange(3), rng.choice(ENTRIES)
         ended_ms = rng.choice((None, None, None, rng.randrange(100)))
-        kept = rng.choice((None, keep))
+        kept = rng.choice((None, make_tombstone))
         limit, unended = rng.randrange(1, 4), rng.random() < 0.5
         before_ms = id_time_ms(transaction)
-        calls: list[Callable[[WholeLog], Any]] = [
+        calls: list[Callable[[LogWithJournal], Any]] = [
             lambda log: log.start_saga(start, entry, ended_ms=ended_ms),
             lambda log: log.append(start.run, number, entry, ended_ms=ended_ms),
             lambda log: log.append(start.run, number, entry, ended_ms=ended_ms),
@@ -90,14 +90,14 @@ class CallGenerator:
         return rng.choice(calls)
 
 
-async def call_outcome(call: Callable[[WholeLog], Any], log: WholeLog) -> object:
+async def call_outcome(call: Callable[[LogWithJournal], Any], log: LogWithJournal) -> object:
     try:
         return await call(log)
     except (ProtocolError, SagaUndecided) as error:
         return type(error)
 
 
-async def read_all(log: WholeLog, generator: CallGenerator) -> list[object]:
+async def read_all(log: LogWithJournal, generator: CallGenerator) -> list[object]:
     """Read all journals and claims."""
     return await asyncio.gather(
         log.sagas(None, 100, unended_only=False),
@@ -108,13 +108,13 @@ async def read_all(log: WholeLog, generator: CallGenerator) -> list[object]:
 
 
 @pytest.mark.parametrize(("kind", "compare_interval", "seed"), HISTORIES)
-async def test_they_answer_as_the_register_does(
+async def test_journal_matches_reference(
     kind: str, compare_interval: int, seed: int, request: pytest.FixtureRequest
 ) -> None:
     harness = IMPLEMENTATIONS[kind](request)
-    log = await opened(harness)
+    log = await open_with_journal(harness)
     assert harness.identity is not None
-    reference = cast(WholeLog, MemoryLog(LogState(harness.identity)))
+    reference = cast(LogWithJournal, MemoryLog(LogState(harness.identity)))
     await reference.open()
     generator = CallGenerator(harness, Random(seed))
     result_types: set[object] = set()

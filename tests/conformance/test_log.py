@@ -25,96 +25,96 @@ from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance.log_suite import CHECKS, Place
-from tests.conformance.planted_log_bugs import LOGS, REGISTERS
+from tests.conformance.log_suite import CHECKS, LogHarness
+from tests.conformance.planted_log_bugs import LOG_BUGS, STATE_BUGS
 from tests.support.consul import EmbeddedConsul
 from tests.support.etcd import new_prefix
-from tests.support.optimistic import OptimisticLog, Shelf
+from tests.support.optimistic import MemoryStoreState, OptimisticLog
 from tests.support.paxos import new_log as new_paxos_log
 from tests.support.postgres import new_log
 from tests.support.zookeeper import EmbeddedZooKeeper
 
 
-def memory_place(request: pytest.FixtureRequest) -> Place:
+def memory_harness(request: pytest.FixtureRequest) -> LogHarness:
     state = new_log_state()
-    return Place(lambda: MemoryLog(state))
+    return LogHarness(lambda: MemoryLog(state))
 
 
-def sqlite_place(request: pytest.FixtureRequest) -> Place:
+def sqlite_harness(request: pytest.FixtureRequest) -> LogHarness:
     directory: Path = request.getfixturevalue("tmp_path")
-    return Place(lambda: SQLiteLog(directory / "log.db"))
+    return LogHarness(lambda: SQLiteLog(directory / "log.db"))
 
 
-def etcd_place(request: pytest.FixtureRequest) -> Place:
+def etcd_harness(request: pytest.FixtureRequest) -> LogHarness:
     servers: EmbeddedEtcd = request.getfixturevalue("etcd")
     url = EtcdURL.parse(servers.url(new_prefix()))
-    return Place(lambda: EtcdLog(url))
+    return LogHarness(lambda: EtcdLog(url))
 
 
-def postgresql_place(request: pytest.FixtureRequest) -> Place:
+def postgresql_harness(request: pytest.FixtureRequest) -> LogHarness:
     server: EmbeddedServer = request.getfixturevalue("postgres_server")
     url = PostgresURL.parse(new_log(server))
-    return Place(lambda: PostgreSQLLog(url))
+    return LogHarness(lambda: PostgreSQLLog(url))
 
 
-def consul_place(request: pytest.FixtureRequest) -> Place:
+def consul_harness(request: pytest.FixtureRequest) -> LogHarness:
     server: EmbeddedConsul = request.getfixturevalue("consul")
     url = ConsulURL.parse(server.url(new_prefix()))
-    return Place(lambda: ConsulLog(url))
+    return LogHarness(lambda: ConsulLog(url))
 
 
-def zookeeper_place(request: pytest.FixtureRequest) -> Place:
+def zookeeper_harness(request: pytest.FixtureRequest) -> LogHarness:
     server: EmbeddedZooKeeper = request.getfixturevalue("zookeeper")
     url = ZooKeeperURL.parse(server.url(new_prefix()))
-    return Place(lambda: ZooKeeperLog(url))
+    return LogHarness(lambda: ZooKeeperLog(url))
 
 
-def paxos_place(request: pytest.FixtureRequest) -> Place:
+def paxos_harness(request: pytest.FixtureRequest) -> LogHarness:
     url = PaxosURL.parse(new_paxos_log(request.getfixturevalue("paxos")))
-    return Place(lambda: PaxosLog(url))
+    return LogHarness(lambda: PaxosLog(url))
 
 
-def optimistic_place(request: pytest.FixtureRequest) -> Place:
-    shelf = Shelf()
-    return Place(lambda: OptimisticLog(shelf))
+def optimistic_harness(request: pytest.FixtureRequest) -> LogHarness:
+    shelf = MemoryStoreState()
+    return LogHarness(lambda: OptimisticLog(shelf))
 
 
-IMPLEMENTATIONS: dict[str, Callable[[pytest.FixtureRequest], Place]] = {
-    "memory": memory_place,
-    "sqlite": sqlite_place,
-    "etcd": etcd_place,
-    "postgresql": postgresql_place,
-    "consul": consul_place,
-    "zookeeper": zookeeper_place,
-    "paxos": paxos_place,
-    "optimistic": optimistic_place,
+IMPLEMENTATIONS: dict[str, Callable[[pytest.FixtureRequest], LogHarness]] = {
+    "memory": memory_harness,
+    "sqlite": sqlite_harness,
+    "etcd": etcd_harness,
+    "postgresql": postgresql_harness,
+    "consul": consul_harness,
+    "zookeeper": zookeeper_harness,
+    "paxos": paxos_harness,
+    "optimistic": optimistic_harness,
 }
 
 
 @pytest.fixture(params=list(IMPLEMENTATIONS))
-async def place(request: pytest.FixtureRequest) -> AsyncIterator[Place]:
+async def harness(request: pytest.FixtureRequest) -> AsyncIterator[LogHarness]:
     place = IMPLEMENTATIONS[request.param](request)
     yield place
     await place.close()
 
 
 @pytest.mark.parametrize("name", list(CHECKS))
-async def test_promise(place: Place, name: str) -> None:
-    await CHECKS[name](place)
+async def test_log_conformance(harness: LogHarness, name: str) -> None:
+    await CHECKS[name](harness)
 
 
-@pytest.mark.parametrize("bug", list(REGISTERS))
-async def test_the_suite_finds_a_register_that_is(bug: type[LogState]) -> None:
+@pytest.mark.parametrize("bug", list(STATE_BUGS))
+async def test_log_suite_detects_state_bug(bug: type[LogState]) -> None:
     state = bug(new_log_state().identity)
-    await _must_find(Place(lambda: MemoryLog(state)), REGISTERS[bug])
+    await _assert_check_fails(LogHarness(lambda: MemoryLog(state)), STATE_BUGS[bug])
 
 
-@pytest.mark.parametrize("bug", list(LOGS))
-async def test_the_suite_finds_a_log_that_is(bug: type[MemoryLog]) -> None:
+@pytest.mark.parametrize("bug", list(LOG_BUGS))
+async def test_log_suite_detects_log_bug(bug: type[MemoryLog]) -> None:
     state = new_log_state()
-    await _must_find(Place(lambda: bug(state)), LOGS[bug])
+    await _assert_check_fails(LogHarness(lambda: bug(state)), LOG_BUGS[bug])
 
 
-async def _must_find(harness: Place, name: str) -> None:
+async def _assert_check_fails(harness: LogHarness, name: str) -> None:
     with pytest.raises((AssertionError, pytest.fail.Exception)):
         await CHECKS[name](harness)

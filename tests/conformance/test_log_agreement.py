@@ -14,7 +14,7 @@ from syncpoint.coordinator.log.base import CompletionMark, KeyAttempt, Log, Prop
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import ABORT, Claim, HeldLock, Verdict, id_time_ms
-from tests.conformance.log_suite import MEMBER, Place
+from tests.conformance.log_suite import MEMBER, LogHarness
 from tests.conformance.test_log import IMPLEMENTATIONS
 from tests.support.comparing import assert_equal
 
@@ -33,7 +33,7 @@ HISTORIES = [
 class CallGenerator:
     """Generates calls on a few transactions and keys, so that they conflict."""
 
-    def __init__(self, harness: Place, rng: Random) -> None:
+    def __init__(self, harness: LogHarness, rng: Random) -> None:
         self.draw = rng
         self.ids = [harness.draw() for _ in range(24)]
         self.decisions = {
@@ -108,7 +108,7 @@ async def read_all(log: Log, generator: CallGenerator) -> list[object]:
 
 
 @pytest.mark.parametrize(("kind", "compare_interval", "seed"), HISTORIES)
-async def test_it_answers_as_the_register_does(
+async def test_log_matches_reference(
     kind: str, compare_interval: int, seed: int, request: pytest.FixtureRequest
 ) -> None:
     harness = IMPLEMENTATIONS[kind](request)

@@ -34,7 +34,7 @@ SECOND = Heartbeat(
 )
 
 
-def beaten(heartbeat: Heartbeat) -> tuple[int, int, tuple[InFlightTransaction, ...]]:
+def heartbeat_fields(heartbeat: Heartbeat) -> tuple[int, int, tuple[InFlightTransaction, ...]]:
     return heartbeat.clock_ms, heartbeat.count, tuple(heartbeat.in_flight)
 
 
@@ -76,7 +76,7 @@ async def make(
         await member.leave()
 
 
-async def test_members_see_each_other_and_the_last_beat(make: Callable[[], Membership]) -> None:
+async def test_members_see_each_other_and_latest_heartbeat(make: Callable[[], Membership]) -> None:
     one, other = make(), make()
     assert await one.alive() == {}
     await one.join(ONE, FIRST)
@@ -84,17 +84,17 @@ async def test_members_see_each_other_and_the_last_beat(make: Callable[[], Membe
     await one.send_heartbeat(SECOND)
     for members in (one, other):
         alive = await members.alive()
-        assert {name: beaten(heartbeat) for name, heartbeat in alive.items()} == {
-            ONE: beaten(SECOND),
-            OTHER: beaten(FIRST),
+        assert {name: heartbeat_fields(heartbeat) for name, heartbeat in alive.items()} == {
+            ONE: heartbeat_fields(SECOND),
+            OTHER: heartbeat_fields(FIRST),
         }
     await one.send_heartbeat(FIRST)
-    assert beaten((await other.alive())[ONE]) == beaten(FIRST), (
+    assert heartbeat_fields((await other.alive())[ONE]) == heartbeat_fields(FIRST), (
         "a shorter heartbeat leaves no trailing data"
     )
 
 
-async def test_who_leaves_is_absent_and_may_join_again(make: Callable[[], Membership]) -> None:
+async def test_member_can_leave_and_rejoin(make: Callable[[], Membership]) -> None:
     one, other = make(), make()
     await one.leave()
     await one.join(ONE, FIRST)
@@ -106,7 +106,7 @@ async def test_who_leaves_is_absent_and_may_join_again(make: Callable[[], Member
     assert set(await other.alive()) == {OTHER, "00000000000000a3"}
 
 
-async def test_only_who_has_joined_beats_and_joins_once(make: Callable[[], Membership]) -> None:
+async def test_heartbeat_requires_exactly_one_join(make: Callable[[], Membership]) -> None:
     one = make()
     with pytest.raises(ProtocolError):
         await one.send_heartbeat(FIRST)
@@ -116,7 +116,7 @@ async def test_only_who_has_joined_beats_and_joins_once(make: Callable[[], Membe
     assert set(await one.alive()) == {ONE}
 
 
-async def test_news_are_told_without_asking_everybody(make: Callable[[], Membership]) -> None:
+async def test_has_changes_reports_joins_orders_and_leaves(make: Callable[[], Membership]) -> None:
     one, other = make(), make()
     order = DrainOrder(1, True, "ann", "a new release")
     await one.join(ONE, FIRST)
@@ -185,15 +185,15 @@ def start(script: str, directory: Path, member: MemberId) -> subprocess.Popen[st
     )
 
 
-def line_of(process: subprocess.Popen[str]) -> str:
+def read_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline()
 
 
-async def test_a_killed_process_is_absent_at_once_and_its_file_goes(directory: Path) -> None:
+async def test_killed_member_is_removed_immediately(directory: Path) -> None:
     watcher = FileMembership(directory)
     with start(JOIN_AND_WAIT, directory, ONE) as process:
-        assert line_of(process) == "joined\n"
+        assert read_line(process) == "joined\n"
         assert set(await watcher.alive()) == {ONE}
         process.kill()
         process.wait()
@@ -201,7 +201,7 @@ async def test_a_killed_process_is_absent_at_once_and_its_file_goes(directory: P
         assert names_in(directory) == set()
 
 
-async def test_each_member_of_a_machine_watches_one_other(
+async def test_each_file_member_probes_one_other(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Many idle processes then cost as little as a few, and each death is seen immediately."""
@@ -211,7 +211,7 @@ async def test_each_member_of_a_machine_watches_one_other(
         await member.join(name, FIRST)
     killed = MemberId(f"{7:016x}")
     with start(JOIN_AND_WAIT, directory, killed) as process:
-        assert line_of(process) == "joined\n"
+        assert read_line(process) == "joined\n"
         for member in members:
             while member.has_changes():
                 assert len(await member.alive()) == 21
@@ -234,10 +234,10 @@ async def test_each_member_of_a_machine_watches_one_other(
         )
 
 
-async def test_a_forked_copy_says_so_and_does_not_keep_its_parent_alive(directory: Path) -> None:
+async def test_forked_child_cannot_heartbeat_or_keep_parent_alive(directory: Path) -> None:
     watcher = FileMembership(directory)
     with start(FORK, directory, ONE) as process:
-        assert "after the fork" in line_of(process)
+        assert "after the fork" in read_line(process)
         assert set(await watcher.alive()) == {ONE}, "the child's copy did not leave for its parent"
         process.kill()
         process.wait()
@@ -247,7 +247,7 @@ async def test_a_forked_copy_says_so_and_does_not_keep_its_parent_alive(director
         process.stdin.close()
 
 
-async def test_those_who_look_do_not_take_each_other_for_the_dead_member(directory: Path) -> None:
+async def test_concurrent_probes_do_not_make_dead_member_look_alive(directory: Path) -> None:
     member = FileMembership(directory)
     await member.join(ONE, FIRST)
     (directory / OTHER).write_bytes(b"the rest of a dead one")
@@ -258,7 +258,7 @@ async def test_those_who_look_do_not_take_each_other_for_the_dead_member(directo
     assert names_in(directory) == {ONE}
 
 
-async def test_many_members_join_while_others_look(directory: Path) -> None:
+async def test_members_join_during_scans(directory: Path) -> None:
     names = [MemberId(f"{number:016x}") for number in range(40)]
     members = [FileMembership(directory) for _ in names]
     watcher = FileMembership(directory)
@@ -275,7 +275,7 @@ async def test_many_members_join_while_others_look(directory: Path) -> None:
     assert names_in(directory) == set(names)
 
 
-async def test_what_a_dead_process_left_while_joining_goes(directory: Path) -> None:
+async def test_leftover_join_file_is_removed(directory: Path) -> None:
     member = FileMembership(directory)
     await member.join(ONE, FIRST)
     (directory / ".joining-0000").touch()
@@ -284,30 +284,36 @@ async def test_what_a_dead_process_left_while_joining_goes(directory: Path) -> N
     assert names_in(directory) == {ONE, "notes.txt"}
 
 
-async def test_a_beat_in_the_middle_of_its_write_is_never_shown(directory: Path) -> None:
+async def test_torn_heartbeat_is_never_returned(directory: Path) -> None:
     member, watcher = FileMembership(directory), FileMembership(directory)
     await member.join(ONE, SECOND)
-    assert beaten((await watcher.alive())[ONE]) == beaten(SECOND)
+    assert heartbeat_fields((await watcher.alive())[ONE]) == heartbeat_fields(SECOND)
     content = (directory / ONE).read_bytes()
     for cut in range(len(content)):
         (directory / ONE).write_bytes(content[:cut] + b"\0" * (len(content) - cut))
-        assert beaten((await watcher.alive())[ONE]) == beaten(SECOND), "the last one seen is kept"
+        assert heartbeat_fields((await watcher.alive())[ONE]) == heartbeat_fields(SECOND), (
+            "the last one seen is kept"
+        )
         new_view = await FileMembership(directory).alive()
         assert set(new_view) == {ONE}, "its lock shows that it lives"
     await member.send_heartbeat(FIRST)
-    assert beaten((await watcher.alive())[ONE]) == beaten(FIRST)
+    assert heartbeat_fields((await watcher.alive())[ONE]) == heartbeat_fields(FIRST)
 
 
-async def test_a_beat_may_be_long(directory: Path) -> None:
+async def test_large_heartbeat(directory: Path) -> None:
     member = FileMembership(directory)
     many = Heartbeat(
         1, 1, tuple(InFlightTransaction(TRANSACTION, 1.0, "preparing") for _ in range(4_000))
     )
     await member.join(ONE, many)
-    assert beaten((await FileMembership(directory).alive())[ONE]) == beaten(many)
+    assert heartbeat_fields((await FileMembership(directory).alive())[ONE]) == heartbeat_fields(
+        many
+    )
 
 
-async def test_a_full_disk_is_named(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_heartbeat_reports_full_disk(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def write(descriptor: int, data: bytes, offset: int) -> int:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -318,11 +324,13 @@ async def test_a_full_disk_is_named(directory: Path, monkeypatch: pytest.MonkeyP
         await member.send_heartbeat(SECOND)
     monkeypatch.undo()
     await member.send_heartbeat(SECOND)
-    assert beaten((await FileMembership(directory).alive())[ONE]) == beaten(SECOND)
+    assert heartbeat_fields((await FileMembership(directory).alive())[ONE]) == heartbeat_fields(
+        SECOND
+    )
     await member.leave()
 
 
-async def test_a_member_whose_file_was_removed_comes_back_with_its_next_beat(
+async def test_heartbeat_recreates_removed_member_file(
     directory: Path,
 ) -> None:
     member, watcher = FileMembership(directory), FileMembership(directory)
@@ -330,12 +338,12 @@ async def test_a_member_whose_file_was_removed_comes_back_with_its_next_beat(
     clean(directory)
     assert await watcher.alive() == {}
     await member.send_heartbeat(SECOND)
-    assert beaten((await watcher.alive())[ONE]) == beaten(SECOND)
+    assert heartbeat_fields((await watcher.alive())[ONE]) == heartbeat_fields(SECOND)
     await member.leave()
     assert names_in(directory) == set()
 
 
-async def test_the_files_are_their_owners_alone(directory: Path) -> None:
+async def test_member_files_are_private_and_locked(directory: Path) -> None:
     member = FileMembership(directory)
     await member.join(ONE, FIRST)
     assert os.stat(directory).st_mode & 0o777 == 0o700
@@ -346,7 +354,7 @@ async def test_the_files_are_their_owners_alone(directory: Path) -> None:
     os.close(descriptor)
 
 
-async def test_a_place_that_cannot_be_used_is_unavailable(tmp_path: Path) -> None:
+async def test_join_rejects_unusable_directory_and_invalid_id(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(LogUnavailable, match="cannot be reached"):
         await FileMembership(tmp_path / "file").join(ONE, FIRST)

@@ -12,7 +12,7 @@ from syncpoint.participants.conformance import Harness
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.memory import Memory, MemoryStore
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.copies import UNSAFE_BUT_QUICK
+from tests.support.copies import NO_FSYNC
 from tests.support.kafka_sending import KafkaHarness
 from tests.support.postgres import PostgresHarness, new_database
 from tests.support.secured import SecuredServer
@@ -41,7 +41,7 @@ class MemoryHarness:
 
 @pytest.fixture(scope="module")
 def secured_server() -> Iterator[EmbeddedServer]:
-    with SecuredServer(UNSAFE_BUT_QUICK, major=15) as server:
+    with SecuredServer(NO_FSYNC, major=15) as server:
         yield server
 
 

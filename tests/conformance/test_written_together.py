@@ -25,20 +25,20 @@ from syncpoint.coordinator.log.sqlite.bulk import (
 )
 from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import ABORT, SagaStart, TransactionId, Verdict
-from tests.conformance.journal_suite import WholeLog, opened, start_of
-from tests.conformance.log_suite import Place
+from tests.conformance.journal_suite import LogWithJournal, new_start, open_with_journal
+from tests.conformance.log_suite import LogHarness
 from tests.conformance.test_journal_agreement import call_outcome
 from tests.conformance.test_log import IMPLEMENTATIONS
 from tests.support.comparing import assert_equal
 
 ROUNDS = 120
-Call = Callable[[WholeLog], Awaitable[object]]
+Call = Callable[[LogWithJournal], Awaitable[object]]
 
 
 class Traffic:
     """Generates realistic writes, some of them duplicated, late or out of sequence."""
 
-    def __init__(self, harness: Place, rng: Random) -> None:
+    def __init__(self, harness: LogHarness, rng: Random) -> None:
         self.place, self.draw = harness, rng
         self.starts: list[SagaStart] = []
         self.next: dict[SagaStart, int] = {}
@@ -54,7 +54,7 @@ class Traffic:
         return kind(again and len(self.starts) > 2 and len(self.proposals) > 2)
 
     def start(self, again: bool) -> Call:
-        start = self.draw.choice(self.starts) if again else start_of(self.place, self.place.draw())
+        start = self.draw.choice(self.starts) if again else new_start(self.place, self.place.draw())
         first = self.draw.choice((None, b"first", b"first"))
         ended_ms = self.draw.choice((None, None, None, 5))
         if not again:
@@ -101,7 +101,7 @@ class Traffic:
         verdict = Verdict.ABORT if aborts else Verdict.COMMIT
         return lambda log: log.record_answer(transaction, verdict)
 
-    async def read_all(self, log: WholeLog) -> list[object]:
+    async def read_all(self, log: LogWithJournal) -> list[object]:
         """Read the log's entire contents."""
         return await asyncio.gather(
             log.sagas(None, 10_000, unended_only=False),
@@ -112,11 +112,11 @@ class Traffic:
         )
 
 
-async def compare(harness: Place, rng: Random) -> None:
+async def compare(harness: LogHarness, rng: Random) -> None:
     """Compare concurrent calls on the log with sequential calls on the reference."""
-    log = await opened(harness)
+    log = await open_with_journal(harness)
     assert harness.identity is not None
-    reference = cast(WholeLog, MemoryLog(LogState(harness.identity)))
+    reference = cast(LogWithJournal, MemoryLog(LogState(harness.identity)))
     await reference.open()
     traffic = Traffic(harness, rng)
     for number in range(ROUNDS):
@@ -131,7 +131,7 @@ async def compare(harness: Place, rng: Random) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_it_answers_as_if_in_turn(
+async def test_bulk_write_matches_sequential_results(
     seed: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bulk_outcomes = {True: 0, False: 0}
@@ -150,15 +150,15 @@ async def test_it_answers_as_if_in_turn(
     assert min(bulk_outcomes.values()) > 10
 
 
-def written(connection: apsw.Connection, operations: Sequence[object]) -> bool:
+def try_bulk_write(connection: apsw.Connection, operations: Sequence[object]) -> bool:
     rows = plan_bulk_write(operations)
     assert rows is not None
     return BulkWriter(connection).write(rows)
 
 
-async def test_a_late_decision_leaves_none_of_the_others_behind(tmp_path: Path) -> None:
+async def test_bulk_write_with_late_decision_writes_nothing(tmp_path: Path) -> None:
     """The other decisions are then written singly, and must still be reported as created."""
-    harness = Place(lambda: SQLiteLog(tmp_path / "log.db"))
+    harness = LogHarness(lambda: SQLiteLog(tmp_path / "log.db"))
     log = await harness.open()
     ids = [harness.draw() for _ in range(3)]
     await log.raise_horizon(ids[1])
@@ -167,15 +167,15 @@ async def test_a_late_decision_leaves_none_of_the_others_behind(tmp_path: Path) 
     decisions = [
         encode_proposal(Proposal(transaction, ABORT), harness.identity.id) for transaction in ids
     ]
-    assert not written(connection, decisions)
+    assert not try_bulk_write(connection, decisions)
     assert connection.execute("SELECT count(*) FROM record").get == 0
-    assert written(connection, decisions[1:])
+    assert try_bulk_write(connection, decisions[1:])
     connection.close()
     await harness.close()
 
 
-async def test_an_answer_that_stands_is_not_written_again(tmp_path: Path) -> None:
-    harness = Place(lambda: SQLiteLog(tmp_path / "log.db"))
+async def test_bulk_write_does_not_overwrite_last_resource_verdict(tmp_path: Path) -> None:
+    harness = LogHarness(lambda: SQLiteLog(tmp_path / "log.db"))
     log = await harness.open()
     aborted, awaited = (harness.draw() for _ in range(2))
     for transaction in (aborted, awaited):
@@ -186,7 +186,7 @@ async def test_an_answer_that_stands_is_not_written_again(tmp_path: Path) -> Non
         for transaction in (aborted, awaited)
     ]
     connection = apsw.Connection(str(tmp_path / "log.db"))
-    assert not written(connection, commits)
+    assert not try_bulk_write(connection, commits)
     connection.close()
     assert await log.record_answer(aborted, Verdict.COMMIT) is Verdict.ABORT
     assert await log.record_answer(awaited, Verdict.COMMIT) is Verdict.COMMIT
@@ -207,7 +207,7 @@ ONLY_THE_NEXT = (
         ("answer", "unmarked <> x''", "1"),
     ],
 )
-async def test_that_finds_a_missing_rule(
+async def test_comparison_detects_missing_bulk_write_condition(
     table: str,
     rule: str,
     without: str,

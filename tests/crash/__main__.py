@@ -13,18 +13,18 @@ from pathlib import Path
 
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.crash import kafka_planted
-from tests.crash.batch import AT_ONCE, Batch, batches
+from tests.crash.batch import MAX_PROCESSES, Batch, batches
 from tests.crash.kafka_batch import KafkaBatch
 from tests.crash.kafka_matrix import KafkaCase, kafka_batches, kafka_cases
-from tests.crash.kafka_place import KafkaPlace
-from tests.crash.matrix import Case, Fault, Way, all_cases
-from tests.crash.nursery import Nursery
-from tests.crash.place import Place, two_servers
+from tests.crash.kafka_place import KafkaCrashHarness
+from tests.crash.matrix import Case, Fault, Scenario, all_cases
+from tests.crash.nursery import ForkServer
+from tests.crash.place import CrashHarness, two_servers
 from tests.crash.planted import PLANTED
 from tests.support.clusters import STORES, new_logs
 from tests.support.kafka import QUICK
 
-AT_ONCE_ON_A_STORE = 12
+MAX_PROCESSES_WITH_STORE = 12
 """Fewer processes, because the log's servers share the machine with them."""
 
 
@@ -56,25 +56,27 @@ def main() -> int:
     with (
         tempfile.TemporaryDirectory() as directory,
         two_servers() as servers,
-        Nursery(Path(directory)) as nursery,
+        ForkServer(Path(directory)) as nursery,
     ):
-        harness = Place(servers, nursery, Path(directory))
+        harness = CrashHarness(servers, nursery, Path(directory))
         if arguments.store:
             with new_logs(arguments.store, servers[0]) as harness.new_log:
-                return run(harness, cases, arguments.rounds, AT_ONCE_ON_A_STORE)
+                return run(harness, cases, arguments.rounds, MAX_PROCESSES_WITH_STORE)
         if not arguments.kafka:
             return show_bugs(harness) if arguments.bugs else run(harness, cases, arguments.rounds)
         with Brokers(settings=QUICK) as brokers:
-            with_kafka = KafkaPlace(harness, brokers)
+            with_kafka = KafkaCrashHarness(harness, brokers)
             if arguments.bugs:
                 return show_bugs(with_kafka)
             return run(with_kafka, cases, arguments.rounds)
 
 
-def run(harness: Place, cases: list[Case], rounds: int, batch_size: int = AT_ONCE) -> int:
+def run(
+    harness: CrashHarness, cases: list[Case], rounds: int, batch_size: int = MAX_PROCESSES
+) -> int:
     """Run the cases, printing each failure and then a summary table. Return the exit code."""
     started = time.monotonic()
-    failed: Counter[tuple[Way, Fault]] = Counter()
+    failed: Counter[tuple[Scenario, Fault]] = Counter()
     failures = 0
     for number in range(rounds):
         for batch in _batches(harness, cases, batch_size):
@@ -90,8 +92,8 @@ def run(harness: Place, cases: list[Case], rounds: int, batch_size: int = AT_ONC
     return 1 if failures else 0
 
 
-def _batches(harness: Place, cases: list[Case], batch_size: int) -> Iterator[Batch]:
-    if isinstance(harness, KafkaPlace):
+def _batches(harness: CrashHarness, cases: list[Case], batch_size: int) -> Iterator[Batch]:
+    if isinstance(harness, KafkaCrashHarness):
         for group in kafka_batches([case for case in cases if isinstance(case, KafkaCase)]):
             yield KafkaBatch(harness, group)
     else:
@@ -99,12 +101,12 @@ def _batches(harness: Place, cases: list[Case], batch_size: int) -> Iterator[Bat
             yield Batch(harness, item)
 
 
-def print_table(cases: list[Case], rounds: int, failed: Counter[tuple[Way, Fault]]) -> None:
+def print_table(cases: list[Case], rounds: int, failed: Counter[tuple[Scenario, Fault]]) -> None:
     """Print the number of cases and failures for each scenario and fault."""
     counted = Counter((case.way, case.fault) for case in cases)
     print("|", " | ".join(["way", *Fault, "all"]), "|")
     print("|", "---|" * (len(Fault) + 2))
-    for way in Way:
+    for way in Scenario:
         cells = [
             f"{rounds * counted[way, fault] or ''}"
             + (f" ({failed[way, fault]} wrong)" if failed[way, fault] else "")
@@ -112,17 +114,17 @@ def print_table(cases: list[Case], rounds: int, failed: Counter[tuple[Way, Fault
         ]
         total = rounds * sum(counted[way, fault] for fault in Fault)
         print("|", " | ".join([way, *cells, str(total)]), "|")
-    totals = [str(rounds * sum(counted[way, fault] for way in Way)) for fault in Fault]
+    totals = [str(rounds * sum(counted[way, fault] for way in Scenario)) for fault in Fault]
     print("|", " | ".join(["all", *totals, str(rounds * len(cases))]), "|")
 
 
-def show_bugs(harness: Place) -> int:
+def show_bugs(harness: CrashHarness) -> int:
     """Print a line for each planted bug. Return 1 if the expected check missed one."""
     missed = 0
-    bugs = kafka_planted.PLANTED if isinstance(harness, KafkaPlace) else PLANTED
+    bugs = kafka_planted.PLANTED if isinstance(harness, KafkaCrashHarness) else PLANTED
     for name, bug in bugs.items():
         batch = Batch(harness, [bug.case], planted=name)
-        if isinstance(harness, KafkaPlace) and isinstance(bug.case, KafkaCase):
+        if isinstance(harness, KafkaCrashHarness) and isinstance(bug.case, KafkaCase):
             batch = KafkaBatch(harness, [bug.case], planted=name)
         result = asyncio.run(batch.run())
         violations = [item for failed in result.wrong.values() for item in failed]

@@ -17,7 +17,7 @@ OPENING_BALANCE = 100
 DELEGATED = "delegated"
 
 
-class Books(msgspec.Struct, frozen=True):
+class CaseState(msgspec.Struct, frozen=True):
     """A snapshot of one case in the log and, by participant, in the databases."""
 
     balance: dict[str, int]
@@ -34,7 +34,7 @@ class Books(msgspec.Struct, frozen=True):
     status: Status
 
 
-class Facts(msgspec.Struct, frozen=True, kw_only=True):
+class CaseEvidence(msgspec.Struct, frozen=True, kw_only=True):
     """The outcome that a case's caller saw, and its state before and after recovery."""
 
     case: Case
@@ -53,28 +53,28 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the process closed normally with a transaction still unfinished."""
     repeat: tuple[str, str] | None
     """The outcome of the retry with the same idempotency key, and the transaction it named."""
-    before: Books
-    after: Books
-    later: Books
+    before: CaseState
+    after: CaseState
+    later: CaseState
     """After one more transfer on the same account."""
 
 
-def violations(facts: Facts) -> list[str]:
+def violations(facts: CaseEvidence) -> list[str]:
     """Return the violations, each prefixed with the name of its invariant."""
     messages = list(_violations(facts))
     return [*messages, f"process output: {facts.said}"] if messages else []
 
 
-def _violations(facts: Facts) -> Iterator[str]:
+def _violations(facts: CaseEvidence) -> Iterator[str]:
     if not facts.hit:
         yield "vacuous: the fault was never applied"
-    yield from _before_recovery(facts)
-    yield from _agreement(facts)
-    yield from _acknowledgement(facts)
-    yield from _completion(facts)
+    yield from _check_before_recovery(facts)
+    yield from _check_agreement(facts)
+    yield from _check_acknowledgement(facts)
+    yield from _check_completion(facts)
 
 
-def outcome(facts: Facts) -> str:
+def outcome(facts: CaseEvidence) -> str:
     """Return committed if every writer has the marker, aborted if none has, or partial."""
     has_marker = [
         facts.transaction in facts.after.markers[participant] for participant in facts.case.writers
@@ -84,7 +84,7 @@ def outcome(facts: Facts) -> str:
     return ABORTED if not any(has_marker) else "partial"
 
 
-def _before_recovery(facts: Facts) -> Iterator[str]:
+def _check_before_recovery(facts: CaseEvidence) -> Iterator[str]:
     """Check what recovery could hide: validity, and the decision preceding phase two."""
     state, case = facts.before, facts.case
     followers = [participant for participant in case.writers if participant != case.decider]
@@ -103,14 +103,14 @@ def _before_recovery(facts: Facts) -> Iterator[str]:
         yield f"I3: the log held {state.verdict}, then {facts.after.verdict or 'nothing'}"
 
 
-def _agreement(facts: Facts) -> Iterator[str]:
+def _check_agreement(facts: CaseEvidence) -> Iterator[str]:
     case, state = facts.case, facts.after
     happened = outcome(facts)
     if happened == "partial":
         yield f"I1: markers of {facts.transaction} are {state.markers}"
     elif happened not in case.outcomes:
         yield f"outcome: {happened} instead of {' or '.join(sorted(case.outcomes))}"
-    markers = _wanted_markers(facts)
+    markers = _expected_markers(facts)
     for participant, actual in state.markers.items():
         expected = markers if participant in case.writers or facts.repeat is not None else []
         if sorted(actual) != sorted(expected):
@@ -122,7 +122,7 @@ def _agreement(facts: Facts) -> Iterator[str]:
         yield f"I1: {happened}, but the log holds {state.verdict or 'nothing'}"
 
 
-def _wanted_markers(facts: Facts) -> list[str]:
+def _expected_markers(facts: CaseEvidence) -> list[str]:
     """Expect one marker per committed transaction, and exactly one per idempotency key."""
     first = [facts.transaction] if outcome(facts) == COMMITTED else []
     if facts.repeat is None:
@@ -135,7 +135,7 @@ def _moved(participant: str, times: int) -> int:
     return times * (-30 if participant == "accounts" else 30)
 
 
-def _acknowledgement(facts: Facts) -> Iterator[str]:
+def _check_acknowledgement(facts: CaseEvidence) -> Iterator[str]:
     happened, reported = outcome(facts), facts.told
     if reported not in facts.case.told | {happened}:
         yield f"I4: told {reported or NOTHING!r}, but it {happened}"
@@ -151,10 +151,10 @@ def _acknowledgement(facts: Facts) -> Iterator[str]:
     if before is not after and before is not Status.UNDECIDED:
         yield f"I11: the status was {before}, then {after}"
     if facts.repeat is not None:
-        yield from _repeated(facts, *facts.repeat)
+        yield from _check_repeat(facts, *facts.repeat)
 
 
-def _repeated(facts: Facts, reported: str, transaction: str) -> Iterator[str]:
+def _check_repeat(facts: CaseEvidence, reported: str, transaction: str) -> Iterator[str]:
     expected = "before" if outcome(facts) == COMMITTED else COMMITTED
     if reported != expected:
         yield f"I4: the repeat under the key was told {reported!r} instead of {expected!r}"
@@ -162,7 +162,7 @@ def _repeated(facts: Facts, reported: str, transaction: str) -> Iterator[str]:
         yield f"I4: the repeat that was told {reported!r} names {transaction}"
 
 
-def _completion(facts: Facts) -> Iterator[str]:
+def _check_completion(facts: CaseEvidence) -> Iterator[str]:
     if facts.late:
         yield "I6: the caller was told only at the deadline"
     if facts.left:
@@ -177,7 +177,9 @@ def _completion(facts: Facts) -> Iterator[str]:
             yield f"I6: the next transfer did not reach {participant}"
 
 
-def of_the_whole(exit_code: int, left: dict[str, list[str]], foreign: Sequence[bool]) -> list[str]:
+def batch_violations(
+    exit_code: int, left: dict[str, list[str]], foreign: Sequence[bool]
+) -> list[str]:
     """Check a whole batch: recovery's exit code, orphaned branches, other logs' branches."""
     messages = []
     if exit_code != 0:

@@ -21,22 +21,22 @@ import msgspec
 
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.crash.accounting import Books, Facts, of_the_whole, violations
-from tests.crash.fates import ON_THE_WIRE
-from tests.crash.matrix import NETWORK_FAULTS, PAUSES, SERVER_FAULTS, Case, Fault, Way
-from tests.crash.nursery import Process
-from tests.crash.place import Place
+from tests.crash.accounting import CaseEvidence, CaseState, batch_violations, violations
+from tests.crash.fates import STATEMENT_BYTES
+from tests.crash.matrix import NETWORK_FAULTS, PAUSES, SERVER_FAULTS, Case, Fault, Scenario
+from tests.crash.nursery import ForkedProcess
+from tests.crash.place import CrashHarness
 from tests.crash.process import Plan
-from tests.support.pausing import stands_still, stopped
+from tests.support.pausing import is_process_stopped, stopped
 from tests.support.proxy import Fault as LinkFault
 from tests.support.proxy import Proxy
 
-AT_ONCE = 40
+MAX_PROCESSES = 40
 """Each process uses two of a server's three hundred connections."""
-TURNS = 4
+MAX_CONCURRENT_STARTS = 4
 """Limits concurrent start-up, so that no transaction times out before its fault."""
-SECONDS = 20.0
-SECONDS_OF_A_PAUSE = 1.5
+TRANSACTION_TIMEOUT = 20.0
+PAUSED_TRANSACTION_TIMEOUT = 1.5
 """The timeout of transactions whose process or server is paused."""
 
 LINK_FAULTS = {
@@ -46,7 +46,7 @@ LINK_FAULTS = {
 }
 
 
-class Result(msgspec.Struct, frozen=True):
+class BatchResult(msgspec.Struct, frozen=True):
     """The violations of each case by name, and of the batch as a whole."""
 
     cases: dict[str, list[str]]
@@ -68,7 +68,7 @@ class Result(msgspec.Struct, frozen=True):
         assert not lines, "\n".join(["", *lines])
 
 
-def batches(cases: Iterable[Case], at_once: int = AT_ONCE) -> Iterator[list[Case]]:
+def batches(cases: Iterable[Case], at_once: int = MAX_PROCESSES) -> Iterator[list[Case]]:
     """Group the cases by fault into batches of at most `at_once`."""
 
     def kind(case: Case) -> tuple[str, bool]:
@@ -81,7 +81,7 @@ def batches(cases: Iterable[Case], at_once: int = AT_ONCE) -> Iterator[list[Case
             del rest[:at_once]
 
 
-class Running:
+class RunningCase:
     """A case in progress."""
 
     def __init__(self, case: Case, plan: Plan) -> None:
@@ -89,12 +89,12 @@ class Running:
         self.plan = plan
         self.hit = False
         self.fired: list[LinkFault] = []
-        self.process: Process | None = None
-        self.repeat: Process | None = None
+        self.process: ForkedProcess | None = None
+        self.repeat: ForkedProcess | None = None
         self.proxies: dict[str, Proxy] = {}
 
     @property
-    def alive(self) -> Process:
+    def alive(self) -> ForkedProcess:
         assert self.process is not None
         return self.process
 
@@ -109,7 +109,7 @@ class Batch:
     options = ""
 
     def __init__(
-        self, harness: Place, cases: list[Case], planted: str = "", log: str | None = None
+        self, harness: CrashHarness, cases: list[Case], planted: str = "", log: str | None = None
     ) -> None:
         self.place = harness
         self.fault = cases[0].fault
@@ -118,12 +118,13 @@ class Batch:
         self.planted = planted
         name = secrets.token_hex(3)
         self.all = [
-            Running(case, self._plan(case, f"{name}-{number}")) for number, case in enumerate(cases)
+            RunningCase(case, self._plan(case, f"{name}-{number}"))
+            for number, case in enumerate(cases)
         ]
 
     def _seconds(self) -> float:
         """Return the timeout of the batch's transactions."""
-        return SECONDS_OF_A_PAUSE if self.fault in PAUSES else SECONDS
+        return PAUSED_TRANSACTION_TIMEOUT if self.fault in PAUSES else TRANSACTION_TIMEOUT
 
     def _plan(self, case: Case, account: str) -> Plan:
         log_fault = case.fault in (Fault.LOST, Fault.CUT) and " " not in case.point
@@ -142,11 +143,11 @@ class Batch:
         base = Plan(log=self.log, timeout=self.seconds, planted=self.planted, **self.place.direct)
         return msgspec.structs.replace(base, **fields)
 
-    async def run(self) -> Result:
+    async def run(self) -> BatchResult:
         self.place.open_accounts([running.plan.account for running in self.all])
         with self.place.branches_of_another_log() as foreign:
             async with self._proxies():
-                await self._meet_the_fault()
+                await self._run_with_fault()
             self.place.wait_for_sessions_to_end()
             transactions = {running.plan.account: running.transaction for running in self.all}
             before = await self.place.books(self.log, transactions)
@@ -155,37 +156,40 @@ class Batch:
             await self._transfer_again()
             later = await self.place.books(self.log, transactions)
             left = self.place.prepared()
-        facts = {running.case.name: _facts(running, before, after, later) for running in self.all}
-        return Result(
+        facts = {
+            running.case.name: _collect_evidence(running, before, after, later)
+            for running in self.all
+        }
+        return BatchResult(
             {name: violations(evidence) for name, evidence in facts.items()},
-            of_the_whole(exit_code, left, foreign),
+            batch_violations(exit_code, left, foreign),
             self.options,
         )
 
     # The faults.
 
-    async def _meet_the_fault(self) -> None:
-        slots = asyncio.Semaphore(TURNS)
+    async def _run_with_fault(self) -> None:
+        slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 
-        async def open_in_turn(running: Running) -> None:
+        async def open_in_turn(running: RunningCase) -> None:
             async with slots:
                 running.process = await self.place.nursery.start(running.plan)
                 assert await running.alive.says("open"), self.place.nursery.errors()
 
-        await self._each(open_in_turn)
+        await self._for_all_cases(open_in_turn)
 
-        async def take_its_turn(running: Running) -> None:
+        async def take_its_turn(running: RunningCase) -> None:
             async with slots:
                 running.alive.go_on()
-                await self._has_begun(running)
+                await self._wait_for_failpoint(running)
 
-        await self._each(take_its_turn)
-        await self._strike()
+        await self._for_all_cases(take_its_turn)
+        await self._inject_fault()
 
-    async def _strike(self) -> None:
+    async def _inject_fault(self) -> None:
         """Apply the fault to all waiting processes, and wait for them to exit."""
         if self.fault is Fault.KILLED:
-            await self._each(self._is_killed)
+            await self._for_all_cases(self._wait_for_kill)
         elif self.fault is Fault.PAUSED:
             await self._pause_the_processes()
         elif self.fault in (Fault.FIRST_KILLED, Fault.SECOND_KILLED):
@@ -195,26 +199,26 @@ class Batch:
             with stopped(self.place.servers[SERVER_FAULTS[self.fault]]):
                 for running in self.all:
                     running.alive.go_on()
-                await self._each(self._is_told)
-            await self._each(self._ends)
+                await self._for_all_cases(self._wait_for_outcome)
+            await self._for_all_cases(self._wait_for_exit)
         else:
-            await self._each(self._is_told)
+            await self._for_all_cases(self._wait_for_outcome)
             for running in self.all:
                 for proxy in running.proxies.values():
                     proxy.heal()
-            await self._each(self._ends)
+            await self._for_all_cases(self._wait_for_exit)
 
     async def _kill_and_start(self, server: EmbeddedServer | Brokers) -> None:
         await asyncio.to_thread(server.kill)
         for running in self.all:
             running.alive.go_on()
         await asyncio.to_thread(server.start)
-        await self._each(self._ends)
+        await self._for_all_cases(self._wait_for_exit)
 
-    async def _each(self, do: Callable[[Running], Awaitable[None]]) -> None:
+    async def _for_all_cases(self, do: Callable[[RunningCase], Awaitable[None]]) -> None:
         await asyncio.gather(*(do(running) for running in self.all))
 
-    async def _has_begun(self, running: Running) -> None:
+    async def _wait_for_failpoint(self, running: RunningCase) -> None:
         """Wait until the process has reached the point of its fault."""
         if self.fault is Fault.SILENT:
             loop = asyncio.get_running_loop()
@@ -226,15 +230,15 @@ class Batch:
         else:
             await running.alive.until("told")
 
-    async def _is_killed(self, running: Running) -> None:
+    async def _wait_for_kill(self, running: RunningCase) -> None:
         running.hit = await running.alive.ended() == -signal.SIGKILL and bool(
             running.alive.said("reached")
         )
 
-    async def _is_told(self, running: Running) -> None:
+    async def _wait_for_outcome(self, running: RunningCase) -> None:
         await running.alive.until("told")
 
-    async def _ends(self, running: Running) -> None:
+    async def _wait_for_exit(self, running: RunningCase) -> None:
         assert await running.alive.ended() == 0, self.place.nursery.errors()
         if self.fault in NETWORK_FAULTS:
             running.fired = [fault for proxy in running.proxies.values() for fault in proxy.fired]
@@ -251,7 +255,7 @@ class Batch:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self.seconds
         sweeps = not self.all[0].case.has_key
-        other = await (self._start("sweeper") if sweeps else self._start_the_command())
+        other = await (self._start("sweeper") if sweeps else self._start_recover_command())
         if sweeps:
             await other.until("sweeping")
         else:
@@ -261,7 +265,7 @@ class Batch:
         for running in self.all:
             running.alive.signal(signal.SIGCONT)
             running.alive.go_on()
-        await self._each(self._ends)
+        await self._for_all_cases(self._wait_for_exit)
         if sweeps:
             other.go_on()
             assert await other.ended() == 0, self.place.nursery.errors()
@@ -273,9 +277,9 @@ class Batch:
         while True:
             for running in self.all:
                 running.alive.signal(signal.SIGSTOP)
-            while not all(stands_still(running.alive.id) for running in self.all):
+            while not all(is_process_stopped(running.alive.id) for running in self.all):
                 await asyncio.sleep(0.001)
-            if lock is None or _is_free(lock):
+            if lock is None or _is_unlocked(lock):
                 return
             for running in self.all:
                 running.alive.signal(signal.SIGCONT)
@@ -297,9 +301,9 @@ class Batch:
                 participant, _, statements = running.case.point.partition(" ")
                 *before, last = statements.split(" + ")
                 for verb in before:
-                    running.proxies[participant].on(ON_THE_WIRE[verb], LinkFault.LOSE_ANSWER)
+                    running.proxies[participant].on(STATEMENT_BYTES[verb], LinkFault.LOSE_ANSWER)
                 fault = LINK_FAULTS[running.case.fault]
-                running.proxies[participant].on(ON_THE_WIRE[last], fault)
+                running.proxies[participant].on(STATEMENT_BYTES[last], fault)
                 running.plan = msgspec.structs.replace(running.plan, **urls)
             yield
 
@@ -309,30 +313,30 @@ class Batch:
         """Run `syncpoint recover` while retries wait on the keys of the killed processes."""
         for running in self.all:
             if self.fault is Fault.KILLED and running.case.has_key:
-                again = msgspec.structs.replace(running.plan, way=Way.KEYED, point="")
+                again = msgspec.structs.replace(running.plan, way=Scenario.KEYED, point="")
                 running.repeat = await self.place.nursery.start(again)
                 running.repeat.go_on()
-        command = await self._start_the_command()
+        command = await self._start_recover_command()
         assert await command.ended() == 0, command.lines
         for running in self.all:
             if running.repeat is not None:
                 assert await running.repeat.ended() == 0, self.place.nursery.errors()
         return int(command.said("exit")[0])
 
-    async def _start(self, role: str, **fields: object) -> Process:
+    async def _start(self, role: str, **fields: object) -> ForkedProcess:
         return await self.place.nursery.start(self.plan(role=role, **fields))
 
-    async def _start_the_command(self) -> Process:
+    async def _start_recover_command(self) -> ForkedProcess:
         return await self._start("recover", config=str(self.place.config(self.log, self.seconds)))
 
     async def _transfer_again(self) -> None:
         accounts = tuple(running.plan.account for running in self.all)
-        customer = await self._start("customer", many=accounts, timeout=SECONDS)
+        customer = await self._start("customer", many=accounts, timeout=TRANSACTION_TIMEOUT)
         await customer.until("done")
         assert await customer.ended() == 0, self.place.nursery.errors()
 
 
-def _is_free(lock: Path) -> bool:
+def _is_unlocked(lock: Path) -> bool:
     with lock.open() as file, suppress(BlockingIOError):
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         return True
@@ -346,9 +350,12 @@ def cut_by_reset(proxy: Proxy) -> None:
     proxy._listener.sockets[0].setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 
 
-def _facts(
-    running: Running, before: dict[str, Books], after: dict[str, Books], later: dict[str, Books]
-) -> Facts:
+def _collect_evidence(
+    running: RunningCase,
+    before: dict[str, CaseState],
+    after: dict[str, CaseState],
+    later: dict[str, CaseState],
+) -> CaseEvidence:
     account = running.plan.account
     slow = [float(seconds) >= running.plan.timeout for seconds in running.alive.said("took")]
     outcome = (running.alive.said("told") or [""])[0].split() or [""]
@@ -361,7 +368,7 @@ def _facts(
         )
     # The broker takes longer to restart than a closing process waits for it.
     is_unreachable = running.case.fault is Fault.BROKER_KILLED
-    return Facts(
+    return CaseEvidence(
         case=running.case,
         transaction=running.transaction,
         hit=running.hit,

@@ -7,18 +7,18 @@ from collections.abc import Iterator
 import pytest
 
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.crash.kafka_place import KafkaPlace
-from tests.crash.nursery import Nursery
-from tests.crash.place import Place, two_servers
+from tests.crash.kafka_place import KafkaCrashHarness
+from tests.crash.nursery import ForkServer
+from tests.crash.place import CrashHarness, two_servers
 
 
 @pytest.fixture(scope="session")
-def place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+def crash_harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CrashHarness]:
     folder = tmp_path_factory.mktemp("crash")
-    with two_servers() as servers, Nursery(folder) as nursery:
-        yield Place(servers, nursery, folder)
+    with two_servers() as servers, ForkServer(folder) as nursery:
+        yield CrashHarness(servers, nursery, folder)
 
 
 @pytest.fixture(scope="session")
-def kafka_place(place: Place, kafka_brokers: Brokers) -> KafkaPlace:
-    return KafkaPlace(place, kafka_brokers)
+def kafka_harness(crash_harness: CrashHarness, kafka_brokers: Brokers) -> KafkaCrashHarness:
+    return KafkaCrashHarness(crash_harness, kafka_brokers)

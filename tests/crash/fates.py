@@ -27,7 +27,7 @@ from syncpoint.participants.postgres.connection.server_connection import ServerC
 from syncpoint.participants.postgres.twophase.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 
-ON_THE_WIRE = {
+STATEMENT_BYTES = {
     "PREPARE": b"PREPARE TRANSACTION",
     "EXAMINE": b"syncpoint.branch', true",
     "COMMIT PREPARED": b"COMMIT PREPARED",
@@ -41,7 +41,7 @@ has certainly written is checked and prepared in one message.
 """
 
 
-class Wire:
+class ControlChannel:
     """The process's end of its line-based socket to the test."""
 
     def __init__(self, connection: socket.socket) -> None:
@@ -57,10 +57,10 @@ class Wire:
         self._lines.readline()
 
 
-class Fate:
+class FaultTrigger:
     """Triggers a fault once, on the n-th time that a point is reached."""
 
-    def __init__(self, point: str, occurrence: int, kind: str, wire: Wire) -> None:
+    def __init__(self, point: str, occurrence: int, kind: str, wire: ControlChannel) -> None:
         self.point = point
         self._left = occurrence
         self.kind = kind
@@ -86,21 +86,21 @@ class Fate:
         self.is_over = True
 
 
-def install(trigger: Fate, urls: dict[str, str], log: Log) -> None:
+def install(trigger: FaultTrigger, urls: dict[str, str], log: Log) -> None:
     """Install the hook for the trigger's point. `urls` maps participants to their databases."""
     point = trigger.point
     effect, _, when = point.partition(":")
     if " " in effect:
-        _around_statements(trigger, urls)
+        _patch_statements(trigger, urls)
     elif when in ("written", "durable"):
-        _inside_the_log(trigger, effect, when)
+        _patch_sqlite_write(trigger, effect, when)
     elif when:
         failpoint.install(trigger.reach)
     else:
-        _around_the_log(trigger, effect, log)
+        _patch_log_call(trigger, effect, log)
 
 
-def go_by_proxy(port: int) -> None:
+def route_brokers_through_proxy(port: int) -> None:
     """Send all broker connections to this port, whatever address the brokers advertise."""
     connect = aiokafka_compat.connect
 
@@ -110,7 +110,7 @@ def go_by_proxy(port: int) -> None:
     vars(aiokafka_compat)["connect"] = by_proxy
 
 
-def roll_back_by_hand_then(trigger: Fate, url: str) -> None:
+def roll_back_manually_after_decision(trigger: FaultTrigger, url: str) -> None:
     """Roll back the branch in this database, as an operator might, once the commit is recorded."""
 
     def handler(point: str) -> None:
@@ -161,7 +161,7 @@ def hold_decisions_and_commits(log: Log, everybody: int) -> set[TransactionId]:
     return waiting
 
 
-def _around_statements(trigger: Fate, urls: dict[str, str]) -> None:
+def _patch_statements(trigger: FaultTrigger, urls: dict[str, str]) -> None:
     send = ServerConnection.send
     names = {urlsplit(url).path.lstrip("/"): participant for participant, url in urls.items()}
 
@@ -172,7 +172,7 @@ def _around_statements(trigger: Fate, urls: dict[str, str]) -> None:
         seconds: float,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
-        where = f"{names[self.server_info.database]} {_verb(statement)}"
+        where = f"{names[self.server_info.database]} {_classify_statement(statement)}"
         if trigger.is_due(f"{where}:sent"):
             self.pgconn.send_query(statement)
             self.pgconn.flush()
@@ -187,14 +187,14 @@ def _around_statements(trigger: Fate, urls: dict[str, str]) -> None:
     ServerConnection.send = watched  # type: ignore[method-assign]
 
 
-def _verb(statement: bytes) -> str:
+def _classify_statement(statement: bytes) -> str:
     """Return the name of the protocol statement in a message, or an empty string."""
     message = statement + b"; RESET ALL"  # what follows the end of a transaction
-    matches = [verb for verb, part in ON_THE_WIRE.items() if part in message]
+    matches = [verb for verb, part in STATEMENT_BYTES.items() if part in message]
     return matches[0] if matches else ""
 
 
-def _inside_the_log(trigger: Fate, effect: str, when: str) -> None:
+def _patch_sqlite_write(trigger: FaultTrigger, effect: str, when: str) -> None:
     """Hook between a write and its COMMIT, or between the COMMIT and the response."""
     name = {"decide": "propose", "forget": "finish"}[effect]
     write, write_together, deliver = (
@@ -234,7 +234,7 @@ def _inside_the_log(trigger: Fate, effect: str, when: str) -> None:
         vars(writer)["deliver_outcomes"] = durable
 
 
-def _around_the_log(trigger: Fate, effect: str, log: Log) -> None:
+def _patch_log_call(trigger: FaultTrigger, effect: str, log: Log) -> None:
     """Make the log fail once: after the write for `lose`, and before it otherwise."""
     name = {"decide": "propose", "forget": "finish"}[effect]
     write: Callable[..., Any] = getattr(log, name)

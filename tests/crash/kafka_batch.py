@@ -8,19 +8,19 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import msgspec
 
-from tests.crash.batch import LINK_FAULTS, Batch, Result, cut_by_reset
+from tests.crash.batch import LINK_FAULTS, Batch, BatchResult, cut_by_reset
 from tests.crash.kafka_matrix import EVENTS, KafkaCase
-from tests.crash.kafka_place import KafkaPlace, name_of_topic
+from tests.crash.kafka_place import KafkaCrashHarness, new_topic_name
 from tests.crash.matrix import NETWORK_FAULTS, PAUSES, Case, Fault
 from tests.crash.process import Plan
-from tests.support.kafka_sending import settled
+from tests.support.kafka_sending import wait_for_markers
 from tests.support.proxy import Proxy
 
-SECONDS = 50.0
+TRANSACTION_TIMEOUT = 50.0
 """A killed broker takes five seconds to restart, and longer on a busy machine."""
-SECONDS_OF_A_PAUSE = 5.0
+PAUSED_TRANSACTION_TIMEOUT = 5.0
 
-END_ON_THE_WIRE = struct.pack(">hhh", 26, 5, 0)
+END_TXN_BYTES = struct.pack(">hhh", 26, 5, 0)
 """EndTxn v5, and the upper half of a small correlation id."""
 
 
@@ -29,14 +29,16 @@ class KafkaBatch(Batch):
 
     options = "--kafka "
 
-    def __init__(self, harness: KafkaPlace, cases: Sequence[KafkaCase], planted: str = "") -> None:
+    def __init__(
+        self, harness: KafkaCrashHarness, cases: Sequence[KafkaCase], planted: str = ""
+    ) -> None:
         self.kafka = harness
         self.mode = cases[0].mode
-        self.topic = name_of_topic()
+        self.topic = new_topic_name()
         super().__init__(harness, list(cases), planted)
 
     def _seconds(self) -> float:
-        return SECONDS_OF_A_PAUSE if self.fault in PAUSES else SECONDS
+        return PAUSED_TRANSACTION_TIMEOUT if self.fault in PAUSES else TRANSACTION_TIMEOUT
 
     def _plan(self, case: Case, account: str) -> Plan:
         number = int(account.rpartition("-")[2])
@@ -48,17 +50,19 @@ class KafkaBatch(Batch):
             brokers=self.kafka.servers_of_kafka, mode=str(self.mode), topic=self.topic, **fields
         )
 
-    async def run(self) -> Result:
+    async def run(self) -> BatchResult:
         partitions = {running.plan.account: running.plan.partitions for running in self.all}
         self.kafka.open_topic(self.topic, self.mode, partitions)
         return await super().run()
 
-    async def _strike(self) -> None:
+    async def _inject_fault(self) -> None:
         if self.fault is Fault.BROKER_KILLED:
-            await settled(self.kafka.servers_of_kafka)  # the torture kills one of three at any time
+            await wait_for_markers(
+                self.kafka.servers_of_kafka
+            )  # the torture kills one of three at any time
             await self._kill_and_start(self.kafka.brokers)
         else:
-            await super()._strike()
+            await super()._inject_fault()
 
     @asynccontextmanager
     async def _proxies(self) -> AsyncIterator[None]:
@@ -69,7 +73,7 @@ class KafkaBatch(Batch):
                     continue
                 proxy = await stack.enter_async_context(Proxy(self.kafka.brokers[0].port))
                 cut_by_reset(proxy)
-                proxy.on(END_ON_THE_WIRE, LINK_FAULTS[running.case.fault])
+                proxy.on(END_TXN_BYTES, LINK_FAULTS[running.case.fault])
                 running.proxies[EVENTS] = proxy
                 running.plan = msgspec.structs.replace(running.plan, proxied=proxy.port)
             yield

@@ -14,13 +14,13 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 
 from syncpoint.participants.kafka.config import KafkaMode
-from tests.crash.matrix import ABORTED, COMMITTED, PARTICIPANTS, UNKNOWN, Case, Fault, Way
+from tests.crash.matrix import ABORTED, COMMITTED, PARTICIPANTS, UNKNOWN, Case, Fault, Scenario
 
 EVENTS = "events"
 NOTED = "note:after"
 SENT = "send:after"
 END = "events EndTxn"
-AT_ONCE = 40
+MAX_PROCESSES = 40
 MODES = (KafkaMode.PREPARED, KafkaMode.LAST_RESOURCE)
 
 
@@ -49,9 +49,9 @@ class KafkaCase(Case, frozen=True, kw_only=True):
         precedes the decision, so one mode covers both.
         """
         if self.fault is not Fault.BROKER_KILLED:
-            return self.way is not Way.VOTE_NO or self.mode is KafkaMode.PREPARED
+            return self.way is not Scenario.VOTE_NO or self.mode is KafkaMode.PREPARED
         last = self.occurrence == 3 and self.point != "prepare:before"
-        return self.way is Way.COMMIT and (last or self.point.startswith(("decide", "ask")))
+        return self.way is Scenario.COMMIT and (last or self.point.startswith(("decide", "ask")))
 
     @property
     def is_decided(self) -> bool:
@@ -63,7 +63,7 @@ class KafkaCase(Case, frozen=True, kw_only=True):
 
     @property
     def outcomes(self) -> frozenset[str]:
-        if self.way is not Way.COMMIT:
+        if self.way is not Scenario.COMMIT:
             return frozenset({ABORTED})
         if self.is_decided or self.point == END:
             return frozenset({COMMITTED})
@@ -76,28 +76,28 @@ class KafkaCase(Case, frozen=True, kw_only=True):
         return super().told | ({UNKNOWN} if self.fault is Fault.BROKER_KILLED else set())
 
 
-def _each(effect: str, times: int) -> list[tuple[str, int]]:
+def _points(effect: str, times: int) -> list[tuple[str, int]]:
     return [(f"{effect}:{when}", n + 1) for when in ("before", "after") for n in range(times)]
 
 
-def boundaries(mode: KafkaMode, way: Way) -> list[tuple[str, int]]:
+def boundaries(mode: KafkaMode, way: Scenario) -> list[tuple[str, int]]:
     """Return every effect boundary of a scenario, with its occurrence."""
-    prepares, rollbacks = _each("prepare", 3), _each("rollback", 3)
-    if way is Way.ABORT:
+    prepares, rollbacks = _points("prepare", 3), _points("rollback", 3)
+    if way is Scenario.ABORT:
         return rollbacks
-    if way is Way.VOTE_NO:
+    if way is Scenario.VOTE_NO:
         return prepares + rollbacks
     if mode is KafkaMode.PREPARED:
-        return prepares + _each("decide", 1) + _each("commit", 3) + _each("forget", 1)
-    asked = _each("decide", 1) + _each("ask", 1) + _each("record-answer", 1)
-    return prepares + asked + _each("commit", 2) + _each("forget", 1)
+        return prepares + _points("decide", 1) + _points("commit", 3) + _points("forget", 1)
+    asked = _points("decide", 1) + _points("ask", 1) + _points("record-answer", 1)
+    return prepares + asked + _points("commit", 2) + _points("forget", 1)
 
 
 _PAUSED_AT = {
     (SENT, 1),
     ("prepare:after", 3),
-    *_each("decide", 1),
-    *_each("ask", 1),
+    *_points("decide", 1),
+    *_points("ask", 1),
     ("record-answer:before", 1),
     ("commit:before", 1),
 }
@@ -106,18 +106,18 @@ _PAUSED_AT = {
 def kafka_cases() -> Iterator[KafkaCase]:
     """The whole matrix."""
     for mode in MODES:
-        commit = boundaries(mode, Way.COMMIT)
-        yield KafkaCase(Way.COMMIT, NOTED, 1, Fault.KILLED, mode=mode)
+        commit = boundaries(mode, Scenario.COMMIT)
+        yield KafkaCase(Scenario.COMMIT, NOTED, 1, Fault.KILLED, mode=mode)
         for fault in (Fault.KILLED, Fault.BROKER_KILLED):
-            yield KafkaCase(Way.COMMIT, SENT, 1, fault, mode=mode)
-            for way in (Way.COMMIT, Way.ABORT, Way.VOTE_NO):
+            yield KafkaCase(Scenario.COMMIT, SENT, 1, fault, mode=mode)
+            for way in (Scenario.COMMIT, Scenario.ABORT, Scenario.VOTE_NO):
                 for point, occurrence in boundaries(mode, way):
                     yield KafkaCase(way, point, occurrence, fault, mode=mode)
         for point, occurrence in [(SENT, 1), *commit]:
             if (point, occurrence) in _PAUSED_AT:
-                yield KafkaCase(Way.COMMIT, point, occurrence, Fault.PAUSED, mode=mode)
+                yield KafkaCase(Scenario.COMMIT, point, occurrence, Fault.PAUSED, mode=mode)
         for fault in (Fault.LOST, Fault.CUT):
-            yield KafkaCase(Way.COMMIT, END, 1, fault, mode=mode)
+            yield KafkaCase(Scenario.COMMIT, END, 1, fault, mode=mode)
 
 
 def kafka_batches(cases: Iterable[KafkaCase]) -> Iterator[list[KafkaCase]]:
@@ -129,5 +129,5 @@ def kafka_batches(cases: Iterable[KafkaCase]) -> Iterator[list[KafkaCase]]:
     for _, group in groupby(sorted(cases, key=kind), key=kind):
         rest = list(group)
         while rest:
-            yield rest[:AT_ONCE]
-            del rest[:AT_ONCE]
+            yield rest[:MAX_PROCESSES]
+            del rest[:MAX_PROCESSES]

@@ -20,19 +20,19 @@ from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.config import KafkaMode
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.transactional_ids import IdAssignment
-from tests.crash.accounting import Books
+from tests.crash.accounting import CaseState
 from tests.crash.kafka_matrix import EVENTS
-from tests.crash.place import POLL_SECONDS, WAIT_SECONDS_MAX, Place
-from tests.support.kafka import new_topic, read_visible, stalled
-from tests.support.kafka_sending import ids_in, settled
+from tests.crash.place import POLL_INTERVAL, WAIT_TIMEOUT, CrashHarness
+from tests.support.kafka import new_topic, read_visible, stable_offset_lag
+from tests.support.kafka_sending import ids_in_states, wait_for_markers
 
 _T = TypeVar("_T")
 
 
-class KafkaPlace(Place):
+class KafkaCrashHarness(CrashHarness):
     """Runs cases with a topic, in which each account has two partitions."""
 
-    def __init__(self, harness: Place, brokers: Brokers) -> None:
+    def __init__(self, harness: CrashHarness, brokers: Brokers) -> None:
         super().__init__(harness.servers, harness.nursery, harness.folder)
         self.brokers = brokers
         self.servers_of_kafka = brokers.bootstrap_servers
@@ -50,17 +50,17 @@ class KafkaPlace(Place):
         self.mode = mode
         self.topic = self.brokers.create_topic(topic, 2 * len(partitions))
         self._accounts = {item: name for name, both in partitions.items() for item in both}
-        self._of_others = aside(ids_in(self.servers_of_kafka, "Ongoing"))
+        self._of_others = run_in_thread(ids_in_states(self.servers_of_kafka, "Ongoing"))
 
     @contextmanager
     def branches_of_another_log(self) -> Iterator[list[bool]]:
         with super().branches_of_another_log() as kept:
-            branch = aside(self._prepare_for_another_log())
+            branch = run_in_thread(self._prepare_for_another_log())
             self._of_others.add(str(branch.xid))
             try:
                 yield kept
             finally:
-                kept.append(aside(self._end_for_another_log(branch)))
+                kept.append(run_in_thread(self._end_for_another_log(branch)))
 
     async def _prepare_for_another_log(self) -> Branch:
         topic = await asyncio.to_thread(new_topic, self.brokers)
@@ -76,7 +76,7 @@ class KafkaPlace(Place):
 
     async def _end_for_another_log(self, branch: Branch) -> bool:
         """Roll back the branch, and return whether it was still open."""
-        was_open = str(branch.xid) in await ids_in(self.servers_of_kafka, "Ongoing")
+        was_open = str(branch.xid) in await ids_in_states(self.servers_of_kafka, "Ongoing")
         events = Kafka(EVENTS, self.servers_of_kafka)
         await events.open(binding(branch.xid.log))
         try:
@@ -87,19 +87,19 @@ class KafkaPlace(Place):
 
     def wait_for_branches_to_end(self) -> None:
         super().wait_for_branches_to_end()
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
-        while aside(self._open()):
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while run_in_thread(self._open()):
             assert time.monotonic() < deadline, "a branch of the topic did not end"
-            time.sleep(POLL_SECONDS)
+            time.sleep(POLL_INTERVAL)
 
     def prepared(self) -> dict[str, list[str]]:
-        return super().prepared() | {EVENTS: aside(self._open_or_waited_for())}
+        return super().prepared() | {EVENTS: run_in_thread(self._open_or_waited_for())}
 
     async def _open(self) -> list[str]:
-        return sorted(await ids_in(self.servers_of_kafka, "Ongoing") - self._of_others)
+        return sorted(await ids_in_states(self.servers_of_kafka, "Ongoing") - self._of_others)
 
     async def _open_or_waited_for(self) -> list[str]:
-        waiting = await stalled(self.servers_of_kafka, self.topic)
+        waiting = await stable_offset_lag(self.servers_of_kafka, self.topic)
         lag = [f"readers wait behind {waiting} offsets"] if waiting else []
         return [*await self._open(), *lag]
 
@@ -109,17 +109,17 @@ class KafkaPlace(Place):
         path.write_text(f'{path.read_text()}{table}bootstrap_servers = "{self.servers_of_kafka}"\n')
         return path
 
-    async def books(self, log: str, cases: dict[str, str]) -> dict[str, Books]:
+    async def books(self, log: str, cases: dict[str, str]) -> dict[str, CaseState]:
         """Read the open transactions first: they may end before the records are read, but not
         start.
         """
         opened: dict[str, list[str]] = {}
         names = await self._open()
-        used = await used_by(log)
+        used = await read_id_assignments(log)
         for item in names:
             if xid := Xid.parse(used.get(item, item)):
                 opened.setdefault(xid.transaction, []).append(item)
-        await settled(self.servers_of_kafka)
+        await wait_for_markers(self.servers_of_kafka)
         sent = await self._sent()
         return {
             account: msgspec.structs.replace(
@@ -141,7 +141,7 @@ class KafkaPlace(Place):
         return {account: pairs(list(parts.values())) for account, parts in values.items()}
 
 
-async def used_by(url: str) -> dict[str, str]:
+async def read_id_assignments(url: str) -> dict[str, str]:
     """Return the xid of the branch that uses each transactional id."""
     log, _ = open_log(url)
     await log.open()
@@ -163,11 +163,11 @@ def pairs(parts: Sequence[list[str]]) -> list[str]:
     return [f"half of {item}" for item in {*first, *second}]
 
 
-def aside(work: Coroutine[Any, Any, _T]) -> _T:
+def run_in_thread(work: Coroutine[Any, Any, _T]) -> _T:
     """Run a coroutine on a separate event loop, so that it also works from inside another."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, work).result()
 
 
-def name_of_topic() -> str:
+def new_topic_name() -> str:
     return f"crash-{secrets.token_hex(6)}"

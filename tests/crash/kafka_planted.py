@@ -18,12 +18,12 @@ from syncpoint.participants.kafka.twophase import completion
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
 from syncpoint.participants.kafka.twophase.responses import EndTxnResult, classify_end_txn
 from tests.crash.kafka_matrix import SENT, KafkaCase
-from tests.crash.matrix import Fault, Way
+from tests.crash.matrix import Fault, Scenario
 from tests.crash.planted import Bug
 
 
 def _killed_at(point: str, mode: KafkaMode = KafkaMode.PREPARED, occurrence: int = 1) -> KafkaCase:
-    return KafkaCase(Way.COMMIT, point, occurrence, Fault.KILLED, mode=mode)
+    return KafkaCase(Scenario.COMMIT, point, occurrence, Fault.KILLED, mode=mode)
 
 
 def _publish_with_the_vote() -> None:

@@ -24,7 +24,7 @@ ACCOUNTS, LEDGER = PARTICIPANTS = ("accounts", "ledger")
 COMMITTED, ABORTED, UNKNOWN, NOTHING = "committed", "aborted", "unknown", ""
 
 
-class Way(StrEnum):
+class Scenario(StrEnum):
     COMMIT = "commit"
     THREAD = "commit in a thread"
     EXAMINED = "commit of what functions wrote"
@@ -59,7 +59,7 @@ SERVER_FAULTS = {
 PAUSES = (Fault.PAUSED, Fault.FIRST_PAUSED, Fault.SECOND_PAUSED, Fault.SILENT)
 NETWORK_FAULTS = (Fault.LOST, Fault.CUT, Fault.SILENT)
 
-NO_SENSE = {
+EXCLUDED_CASES = {
     "the server of a participant that takes no part (one phase, one branch)": "nothing to meet",
     "process paused inside a write of the log": "it holds the lock of the file, so that no other "
     "process can recover before it goes on; tests/crash/test_sqlite_crash.py races such a process",
@@ -85,17 +85,17 @@ _ROLLBACKS = [(f"rollback:{when}", n) for when in ("before", "after") for n in (
 _FORGETS = [("forget:before", 1), ("forget:after", 1)]
 _TWO_BRANCHES = _PREPARES + _DECISION + _COMMITS + _FORGETS
 
-BOUNDARIES: dict[Way, list[tuple[str, int]]] = {
-    Way.COMMIT: _TWO_BRANCHES,
-    Way.THREAD: _TWO_BRANCHES,
-    Way.EXAMINED: _TWO_BRANCHES,
-    Way.KEYED: _TWO_BRANCHES,
-    Way.READER: _TWO_BRANCHES,
-    Way.ALONE: [each for each in _TWO_BRANCHES if each[1] == 1],
-    Way.ONE_PHASE: [("one-phase:before", 1), ("one-phase:after", 1)],
-    Way.ABORT: _ROLLBACKS,
-    Way.KEYED_ABORT: _DECISION + _ROLLBACKS,
-    Way.VOTE_NO: _PREPARES + _ROLLBACKS,
+BOUNDARIES: dict[Scenario, list[tuple[str, int]]] = {
+    Scenario.COMMIT: _TWO_BRANCHES,
+    Scenario.THREAD: _TWO_BRANCHES,
+    Scenario.EXAMINED: _TWO_BRANCHES,
+    Scenario.KEYED: _TWO_BRANCHES,
+    Scenario.READER: _TWO_BRANCHES,
+    Scenario.ALONE: [each for each in _TWO_BRANCHES if each[1] == 1],
+    Scenario.ONE_PHASE: [("one-phase:before", 1), ("one-phase:after", 1)],
+    Scenario.ABORT: _ROLLBACKS,
+    Scenario.KEYED_ABORT: _DECISION + _ROLLBACKS,
+    Scenario.VOTE_NO: _PREPARES + _ROLLBACKS,
 }
 """Every effect boundary of each scenario, with its occurrence."""
 
@@ -104,21 +104,21 @@ BOUNDARIES: dict[Way, list[tuple[str, int]]] = {
 _WRITER = ("PREPARE", "COMMIT PREPARED")
 _BOTH_WRITE = [(each, verb) for each in PARTICIPANTS for verb in _WRITER]
 
-STATEMENTS: dict[Way, list[tuple[str, str]]] = {
-    Way.COMMIT: _BOTH_WRITE,
-    Way.THREAD: _BOTH_WRITE,
-    Way.EXAMINED: [(each, "EXAMINE") for each in PARTICIPANTS] + _BOTH_WRITE,
-    Way.KEYED: _BOTH_WRITE,
-    Way.READER: [
+STATEMENTS: dict[Scenario, list[tuple[str, str]]] = {
+    Scenario.COMMIT: _BOTH_WRITE,
+    Scenario.THREAD: _BOTH_WRITE,
+    Scenario.EXAMINED: [(each, "EXAMINE") for each in PARTICIPANTS] + _BOTH_WRITE,
+    Scenario.KEYED: _BOTH_WRITE,
+    Scenario.READER: [
         (ACCOUNTS, "EXAMINE"),
         (ACCOUNTS, "COMMIT"),
         *((LEDGER, verb) for verb in _WRITER),
     ],
-    Way.ALONE: [(ACCOUNTS, verb) for verb in _WRITER],
-    Way.ONE_PHASE: [(ACCOUNTS, "EXAMINE"), (ACCOUNTS, "COMMIT")],
-    Way.ABORT: [(each, "ROLLBACK") for each in PARTICIPANTS],
-    Way.KEYED_ABORT: [(each, "ROLLBACK") for each in PARTICIPANTS],
-    Way.VOTE_NO: [
+    Scenario.ALONE: [(ACCOUNTS, verb) for verb in _WRITER],
+    Scenario.ONE_PHASE: [(ACCOUNTS, "EXAMINE"), (ACCOUNTS, "COMMIT")],
+    Scenario.ABORT: [(each, "ROLLBACK") for each in PARTICIPANTS],
+    Scenario.KEYED_ABORT: [(each, "ROLLBACK") for each in PARTICIPANTS],
+    Scenario.VOTE_NO: [
         (each, verb) for each in PARTICIPANTS for verb in ("PREPARE", "ROLLBACK PREPARED")
     ],
 }
@@ -128,7 +128,7 @@ STATEMENTS: dict[Way, list[tuple[str, str]]] = {
 class Case(msgspec.Struct, frozen=True):
     """One fault at one boundary of one scenario."""
 
-    way: Way
+    way: Scenario
     point: str
     occurrence: int
     fault: Fault
@@ -140,9 +140,9 @@ class Case(msgspec.Struct, frozen=True):
     @property
     def writers(self) -> tuple[str, ...]:
         """The participants in which it writes."""
-        if self.way is Way.READER:
+        if self.way is Scenario.READER:
             return (LEDGER,)
-        return (ACCOUNTS,) if self.way in (Way.ALONE, Way.ONE_PHASE) else PARTICIPANTS
+        return (ACCOUNTS,) if self.way in (Scenario.ALONE, Scenario.ONE_PHASE) else PARTICIPANTS
 
     @property
     def decider(self) -> str:
@@ -156,7 +156,7 @@ class Case(msgspec.Struct, frozen=True):
         For scenarios that differ only in how they write, it runs kills and lost messages. `python
         -m tests.crash --all` runs the other faults.
         """
-        alike = self.way in (Way.THREAD, Way.EXAMINED, Way.KEYED)
+        alike = self.way in (Scenario.THREAD, Scenario.EXAMINED, Scenario.KEYED)
         return not alike or self.fault in (Fault.KILLED, Fault.LOST, Fault.CUT)
 
     @property
@@ -167,41 +167,46 @@ class Case(msgspec.Struct, frozen=True):
 
     @property
     def has_key(self) -> bool:
-        return self.way in (Way.KEYED, Way.KEYED_ABORT)
+        return self.way in (Scenario.KEYED, Scenario.KEYED_ABORT)
 
     @property
     def is_recorded(self) -> bool:
         """Whether a commit is recorded in the log."""
-        return self.way is not Way.ONE_PHASE
+        return self.way is not Scenario.ONE_PHASE
 
     @property
     def outcomes(self) -> frozenset[str]:
         """The allowed final outcomes."""
-        if self.way in (Way.ABORT, Way.KEYED_ABORT, Way.VOTE_NO):
+        if self.way in (Scenario.ABORT, Scenario.KEYED_ABORT, Scenario.VOTE_NO):
             return _ONLY_ABORTED
         if self.fault in NETWORK_FAULTS:
             return self._outcomes_on_the_network()
         if _is_decided(self.point):
             return _ONLY_COMMITTED
-        last_vote = ("prepare:after", 1 if self.way is Way.ALONE else 2)
+        last_vote = ("prepare:after", 1 if self.way is Scenario.ALONE else 2)
         all_voted = (self.point, self.occurrence) in (last_vote, ("decide:before", 1))
         if self.fault is Fault.KILLED:
             return _ONLY_ABORTED
         if self.fault is Fault.PAUSED:
             # Another process aborts the transaction only if it finds a prepared branch.
-            is_visible = all_voted or (self.point == "prepare:after" and self.way is not Way.READER)
+            is_visible = all_voted or (
+                self.point == "prepare:after" and self.way is not Scenario.READER
+            )
             return _ONLY_ABORTED if is_visible else _EITHER
         if all_voted:
             return _ONLY_COMMITTED
         # The first participant may have voted before its server failed.
-        first = self.way is Way.READER or self.fault in (Fault.FIRST_KILLED, Fault.FIRST_PAUSED)
+        first = self.way is Scenario.READER or self.fault in (
+            Fault.FIRST_KILLED,
+            Fault.FIRST_PAUSED,
+        )
         voted_one = self.point == "prepare:after" or (first and self.occurrence == 2)
         return _EITHER if voted_one else _ONLY_ABORTED
 
     def _outcomes_on_the_network(self) -> frozenset[str]:
         if self.point in ("decide", "forget"):
             return _ONLY_COMMITTED
-        if self.way is Way.ONE_PHASE:
+        if self.way is Scenario.ONE_PHASE:
             came = self.fault is Fault.LOST or self.point.endswith(" + FATE")
             return _ONLY_COMMITTED if came and _is_decided(self.point) else _ONLY_ABORTED
         return _ONLY_COMMITTED if _is_decided(self.point) else _ONLY_ABORTED
@@ -233,16 +238,16 @@ def all_cases() -> Iterator[Case]:
     """Yield the whole matrix, ordered so that adjacent cases can share a fault."""
     for fault in (Fault.KILLED, Fault.PAUSED, *SERVER_FAULTS):
         for way, boundaries in BOUNDARIES.items():
-            if SERVER_FAULTS.get(fault) == 1 and way in (Way.ALONE, Way.ONE_PHASE):
+            if SERVER_FAULTS.get(fault) == 1 and way in (Scenario.ALONE, Scenario.ONE_PHASE):
                 continue
             for point, occurrence in boundaries:
                 yield Case(way, point, occurrence, fault)
-    for way in Way:
-        yield from _finer(way)
-    yield from _on_the_network()
+    for way in Scenario:
+        yield from _fine_grained_cases(way)
+    yield from _network_cases()
 
 
-def _finer(way: Way) -> Iterator[Case]:
+def _fine_grained_cases(way: Scenario) -> Iterator[Case]:
     """Kills between the statements of a participant, and inside the log."""
     for participant, verb in STATEMENTS[way]:
         for when in ("sent", "answered"):
@@ -254,16 +259,16 @@ def _finer(way: Way) -> Iterator[Case]:
                 yield Case(way, f"{effect}:{when}", 1, Fault.KILLED)
 
 
-def _on_the_network() -> Iterator[Case]:
+def _network_cases() -> Iterator[Case]:
     for fault in NETWORK_FAULTS:
         for way, statements in STATEMENTS.items():
             for participant, verb in statements:
                 yield Case(way, f"{participant} {verb}", 1, fault)
     for fault in (Fault.LOST, Fault.CUT):
         # The reply to a COMMIT is lost, and then the status query hits the fault.
-        yield Case(Way.COMMIT, f"{ACCOUNTS} COMMIT PREPARED + FATE", 1, fault)
-        yield Case(Way.COMMIT, f"{LEDGER} COMMIT PREPARED + FATE", 1, fault)
-        yield Case(Way.ONE_PHASE, f"{ACCOUNTS} COMMIT + FATE", 1, fault)
+        yield Case(Scenario.COMMIT, f"{ACCOUNTS} COMMIT PREPARED + FATE", 1, fault)
+        yield Case(Scenario.COMMIT, f"{LEDGER} COMMIT PREPARED + FATE", 1, fault)
+        yield Case(Scenario.ONE_PHASE, f"{ACCOUNTS} COMMIT + FATE", 1, fault)
         for way, boundaries in BOUNDARIES.items():
             for effect in ("decide", "forget"):
                 if (f"{effect}:before", 1) in boundaries:

@@ -21,21 +21,21 @@ from types import TracebackType
 import msgspec
 
 from syncpoint.coordinator import cli
-from tests.crash.fates import Wire
+from tests.crash.fates import ControlChannel
 from tests.crash.process import Plan, run
 
 ROOT = Path(__file__).parents[2]
-LINE_SECONDS_MAX = 60.0
-_MESSAGE_BYTES_MAX = 64 * 1024
+LINE_TIMEOUT = 60.0
+_MAX_MESSAGE_BYTES = 64 * 1024
 _END_ALL = b"end all"
 
 
-class Process:
+class ForkedProcess:
     """The test's handle on a forked process. `lines` is its output so far."""
 
     def __init__(
         self,
-        nursery: Nursery,
+        nursery: ForkServer,
         process_id: int,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
@@ -78,7 +78,7 @@ class Process:
 
     async def line(self) -> str | None:
         """Return the next line, or None at the end of the output."""
-        async with asyncio.timeout(LINE_SECONDS_MAX):
+        async with asyncio.timeout(LINE_TIMEOUT):
             try:
                 line = await self._reader.readline()
             except ConnectionResetError:  # it was killed with unread input
@@ -89,13 +89,13 @@ class Process:
         return self.lines[-1]
 
 
-class Nursery:
+class ForkServer:
     """Starts processes by forking a warmed-up one, and kills them all on exit."""
 
     def __init__(self, directory: Path) -> None:
         self._errors = directory / "stderr"
 
-    def __enter__(self) -> Nursery:
+    def __enter__(self) -> ForkServer:
         self._socket, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         with self._errors.open("wb") as errors:
             self._process = subprocess.Popen(
@@ -116,22 +116,22 @@ class Nursery:
         self._socket.close()  # tells the server to exit
         self._process.wait()
 
-    async def start(self, plan: Plan) -> Process:
+    async def start(self, plan: Plan) -> ForkedProcess:
         ours, theirs = socket.socketpair()
         with theirs:
             socket.send_fds(self._socket, [msgspec.json.encode(plan)], [theirs.fileno()])
-        process_id = int(self._socket.recv(_MESSAGE_BYTES_MAX))
+        process_id = int(self._socket.recv(_MAX_MESSAGE_BYTES))
         reader, writer = await asyncio.open_connection(sock=ours)
-        return Process(self, process_id, reader, writer)
+        return ForkedProcess(self, process_id, reader, writer)
 
     def exit_code(self, process_id: int) -> int:
         self._socket.send(b"%d" % process_id)
-        return int(self._socket.recv(_MESSAGE_BYTES_MAX))
+        return int(self._socket.recv(_MAX_MESSAGE_BYTES))
 
     def end_all(self) -> None:
         """Kill every process whose exit code has not been collected."""
         self._socket.send(_END_ALL)
-        self._socket.recv(_MESSAGE_BYTES_MAX)
+        self._socket.recv(_MAX_MESSAGE_BYTES)
 
     def errors(self) -> str:
         """Return the tail of all processes' stderr."""
@@ -142,11 +142,11 @@ def _serve(control: socket.socket) -> None:
     """Fork for each plan, and return exit codes on request."""
     children: set[int] = set()
     while True:
-        message, descriptors, _, _ = socket.recv_fds(control, _MESSAGE_BYTES_MAX, 1)
+        message, descriptors, _, _ = socket.recv_fds(control, _MAX_MESSAGE_BYTES, 1)
         if not message:
             break
         if message == _END_ALL:
-            _end(children)
+            _kill_children(children)
             control.send(message)
             continue
         if not descriptors:
@@ -157,25 +157,27 @@ def _serve(control: socket.socket) -> None:
         process_id = os.fork()
         if process_id == 0:
             control.close()
-            _live(msgspec.json.decode(message, type=Plan), socket.socket(fileno=descriptors[0]))
+            _run_child(
+                msgspec.json.decode(message, type=Plan), socket.socket(fileno=descriptors[0])
+            )
         os.close(descriptors[0])
         children.add(process_id)
         control.send(b"%d" % process_id)
-    _end(children)
+    _kill_children(children)
 
 
-def _end(children: set[int]) -> None:
+def _kill_children(children: set[int]) -> None:
     while children:
         process_id = children.pop()
         os.kill(process_id, signal.SIGKILL)
         os.waitpid(process_id, 0)
 
 
-def _live(plan: Plan, connection: socket.socket) -> None:
+def _run_child(plan: Plan, connection: socket.socket) -> None:
     """Run the plan in the child, and exit without the parent's cleanup."""
     code = 70
     try:
-        run(plan, Wire(connection))
+        run(plan, ControlChannel(connection))
         code = 0
     except BaseException:
         traceback.print_exc()

@@ -16,11 +16,11 @@ from syncpoint import Coordinator
 from syncpoint._demo.servers import run_servers
 from syncpoint.coordinator.model import TransactionId, Xid
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.crash.accounting import OPENING_BALANCE, Books
+from tests.crash.accounting import OPENING_BALANCE, CaseState
 from tests.crash.matrix import ACCOUNTS, LEDGER, PARTICIPANTS
-from tests.crash.nursery import Nursery
-from tests.support.postgres import gids, keep_connections, query
-from tests.support.versions import server_of
+from tests.crash.nursery import ForkServer
+from tests.support.postgres import cache_connections, gids, query
+from tests.support.versions import server_for_version
 
 SCHEMA = """
 CREATE TABLE account (id text PRIMARY KEY, balance int NOT NULL);
@@ -32,12 +32,12 @@ CREATE FUNCTION move(amount int, transaction text, owner text) RETURNS void LANG
 $$;
 """
 # Newer than any horizon, so that only their log id protects them.
-OF_ANOTHER_LOG = {
+FOREIGN_GIDS = {
     name: f"sp:{'f' * 16}:{'e' * 16}:ffffffff-0000-7000-8000-000000000000:{number:016x}"
     for number, name in enumerate(PARTICIPANTS)
 }
-WAIT_SECONDS_MAX = 30.0
-POLL_SECONDS = 0.02
+WAIT_TIMEOUT = 30.0
+POLL_INTERVAL = 0.02
 
 
 @contextmanager
@@ -48,12 +48,12 @@ def two_servers() -> Iterator[tuple[EmbeddedServer, EmbeddedServer]]:
     """
     major = int(os.environ.get("SYNCPOINT_TEST_POSTGRESQL", "18"))
     settings = {"max_connections": "300"}
-    new = (server_of(major, slots=400, settings=settings) for _ in range(2))
+    new = (server_for_version(major, slots=400, settings=settings) for _ in range(2))
     with run_servers(*new) as (first, second):
         yield first, second
 
 
-class Sight(msgspec.Struct):
+class DatabaseSnapshot(msgspec.Struct):
     """The balances, markers, prepared branches and locked accounts of one database."""
 
     balances: dict[str, int]
@@ -63,17 +63,19 @@ class Sight(msgspec.Struct):
     locked: frozenset[str]
 
 
-class Place:
+class CrashHarness:
     """Runs cases against `accounts` and `ledger` on the running `servers`."""
 
-    def __init__(self, servers: Sequence[EmbeddedServer], nursery: Nursery, folder: Path) -> None:
+    def __init__(
+        self, servers: Sequence[EmbeddedServer], nursery: ForkServer, folder: Path
+    ) -> None:
         self.servers = servers
         self.nursery = nursery
         self.folder = folder
         self.direct: dict[str, str] = {}
         for name, server in zip(PARTICIPANTS, servers, strict=True):
             self.direct[name] = server.create_database(f"crash_{name}_{secrets.token_hex(4)}")
-            keep_connections(self.direct[name])
+            cache_connections(self.direct[name])
             query(self.direct[name], SCHEMA)
         self.new_log: Callable[[], str] = self._new_file
         """Returns the URL of a new log."""
@@ -103,14 +105,14 @@ class Place:
             with psycopg.connect(url, autocommit=True) as connection:
                 connection.execute("BEGIN")
                 connection.execute("INSERT INTO marker VALUES ('another', 'log')")
-                connection.execute(f"PREPARE TRANSACTION '{OF_ANOTHER_LOG[name]}'".encode())
+                connection.execute(f"PREPARE TRANSACTION '{FOREIGN_GIDS[name]}'".encode())
         try:
             yield survived
         finally:
             for name, url in self.direct.items():
-                survived.append(OF_ANOTHER_LOG[name] in gids(url))
+                survived.append(FOREIGN_GIDS[name] in gids(url))
                 if survived[-1]:
-                    query(url, f"ROLLBACK PREPARED '{OF_ANOTHER_LOG[name]}'")
+                    query(url, f"ROLLBACK PREPARED '{FOREIGN_GIDS[name]}'")
 
     def wait_for_sessions_to_end(self) -> None:
         """Wait until exited processes' sessions are gone, so that their statements are final."""
@@ -123,24 +125,24 @@ class Place:
         """Wait until only the foreign branches are prepared."""
         self._wait_for_none(
             "SELECT 1 FROM pg_prepared_xacts WHERE database = current_database() "
-            f"AND gid NOT IN ('{OF_ANOTHER_LOG[ACCOUNTS]}', '{OF_ANOTHER_LOG[LEDGER]}')"
+            f"AND gid NOT IN ('{FOREIGN_GIDS[ACCOUNTS]}', '{FOREIGN_GIDS[LEDGER]}')"
         )
 
     def _wait_for_none(self, statement: str) -> None:
         """Poll until the statement returns no row in either database."""
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
+        deadline = time.monotonic() + WAIT_TIMEOUT
         for url in self.direct.values():
             with psycopg.connect(url, autocommit=True) as connection:
                 while connection.execute(statement.encode()).fetchone():
                     assert time.monotonic() < deadline, (
                         "timed out waiting for the query to return no rows"
                     )
-                    time.sleep(POLL_SECONDS)
+                    time.sleep(POLL_INTERVAL)
 
     def prepared(self) -> dict[str, list[str]]:
         """Return the prepared branches by participant, except the foreign ones."""
         return {
-            name: [gid for gid in gids(url) if gid != OF_ANOTHER_LOG[name]]
+            name: [gid for gid in gids(url) if gid != FOREIGN_GIDS[name]]
             for name, url in self.direct.items()
         }
 
@@ -157,26 +159,26 @@ class Place:
         )
         return path
 
-    async def books(self, log: str, cases: dict[str, str]) -> dict[str, Books]:
+    async def books(self, log: str, cases: dict[str, str]) -> dict[str, CaseState]:
         """Return the state of each case by account. `cases` maps accounts to transactions."""
-        snapshots = {name: _look(url) for name, url in self.direct.items()}
+        snapshots = {name: _read_database(url) for name, url in self.direct.items()}
         coordinator = Coordinator(log, cluster="crash")
         await coordinator.open(sweep=False)
         try:
             return {
-                account: await _books(coordinator, snapshots, account, transaction)
+                account: await _read_case_state(coordinator, snapshots, account, transaction)
                 for account, transaction in cases.items()
             }
         finally:
             await coordinator.close()
 
 
-async def _books(
-    coordinator: Coordinator, snapshots: dict[str, Sight], account: str, transaction: str
-) -> Books:
+async def _read_case_state(
+    coordinator: Coordinator, snapshots: dict[str, DatabaseSnapshot], account: str, transaction: str
+) -> CaseState:
     record = (await coordinator.engine().log.read(TransactionId(transaction))).record
     branches = record.decision.branches if record else ()
-    return Books(
+    return CaseState(
         balance={name: snapshot.balances[account] for name, snapshot in snapshots.items()},
         markers={name: snapshot.markers.get(account, []) for name, snapshot in snapshots.items()},
         prepared={
@@ -191,7 +193,7 @@ async def _books(
     )
 
 
-def _look(url: str) -> Sight:
+def _read_database(url: str) -> DatabaseSnapshot:
     with psycopg.connect(url, autocommit=True) as connection:
         balances: dict[str, int] = dict(
             connection.execute("SELECT id, balance FROM account").fetchall()
@@ -205,4 +207,4 @@ def _look(url: str) -> Sight:
         if xid := Xid.parse(gid):
             branches.setdefault(xid.transaction, []).append(gid)
     locked = balances.keys() - {account for (account,) in free}
-    return Sight(balances, markers, branches, frozenset(locked))
+    return DatabaseSnapshot(balances, markers, branches, frozenset(locked))

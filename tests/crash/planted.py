@@ -22,7 +22,7 @@ from syncpoint.participants.postgres.twophase import branch as work
 from syncpoint.participants.postgres.twophase.completion import BranchCompleter
 from syncpoint.participants.postgres.twophase.responses import ResponseClass, classify_prepare
 from syncpoint.postgres import PostgreSQL
-from tests.crash.matrix import Case, Fault, Way
+from tests.crash.matrix import Case, Fault, Scenario
 
 
 class Bug(msgspec.Struct, frozen=True):
@@ -33,7 +33,7 @@ class Bug(msgspec.Struct, frozen=True):
     found_by: str
 
 
-def _killed_at(point: str, way: Way = Way.COMMIT, occurrence: int = 1) -> Case:
+def _killed_at(point: str, way: Scenario = Scenario.COMMIT, occurrence: int = 1) -> Case:
     return Case(way, point, occurrence, Fault.KILLED)
 
 
@@ -135,10 +135,10 @@ PLANTED = {
         _answer_without_writing, _killed_at("commit:after", occurrence=2), "I5"
     ),
     "a lost answer to PREPARE is a yes": Bug(
-        _take_silence_for_yes, Case(Way.EXAMINED, "accounts PREPARE", 1, Fault.CUT), "I2"
+        _take_silence_for_yes, Case(Scenario.EXAMINED, "accounts PREPARE", 1, Fault.CUT), "I2"
     ),
     "every caller is told committed": Bug(
-        _always_say_committed, Case(Way.VOTE_NO, "ledger PREPARE", 1, Fault.CUT), "I4"
+        _always_say_committed, Case(Scenario.VOTE_NO, "ledger PREPARE", 1, Fault.CUT), "I4"
     ),
     "recovery leaves what is committed": Bug(
         _leave_what_is_committed, _killed_at("decide:after"), "I6"
@@ -146,7 +146,9 @@ PLANTED = {
     "recovery leaves what is aborted": Bug(
         _leave_what_is_aborted, _killed_at("prepare:after", occurrence=2), "I6"
     ),
-    "a commit takes no claim": Bug(_take_no_claims, _killed_at("decide:after", Way.KEYED), "I1"),
+    "a commit takes no claim": Bug(
+        _take_no_claims, _killed_at("decide:after", Scenario.KEYED), "I1"
+    ),
     "a commit names one branch only": Bug(_name_one_branch, _killed_at("decide:after"), "I2"),
     "the sweep takes every log's branches": Bug(_sweep_every_log, _killed_at("decide:after"), "I8"),
     "a record goes with its mark": Bug(_delete_with_the_mark, _killed_at("decide:after"), "I11"),

@@ -30,13 +30,13 @@ from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 from tests.crash import fates, kafka_planted, planted, saga_shop
-from tests.crash.fates import Wire
+from tests.crash.fates import ControlChannel
 from tests.crash.kafka_matrix import SENT
-from tests.crash.matrix import Way
+from tests.crash.matrix import Scenario
 
 AMOUNT = 30
 POOL_SIZE = 2
-FORGET_SECONDS_MAX = 10.0
+FORGET_TIMEOUT = 10.0
 TAKE = f"UPDATE account SET balance = balance - {AMOUNT} WHERE id = %s"
 GIVE = f"UPDATE account SET balance = balance + {AMOUNT} WHERE id = %s"
 MARK = "INSERT INTO marker (transaction, account) VALUES (%s, %s)"
@@ -53,7 +53,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     log: str
     accounts: str
     ledger: str
-    way: Way = Way.COMMIT
+    way: Scenario = Scenario.COMMIT
     account: str = ""
     point: str = ""
     occurrence: int = 1
@@ -81,7 +81,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The port to which all broker connections are redirected, or 0."""
 
 
-class Unwanted(Exception):
+class DeliberateAbort(Exception):
     """Raised by the transaction's body to abort it."""
 
 
@@ -97,7 +97,7 @@ def settings(timeout: float, at_once: int) -> Settings:
     )
 
 
-def run(plan: Plan, wire: Wire) -> None:
+def run(plan: Plan, wire: ControlChannel) -> None:
     """Run the plan's role in this process."""
     if plan.planted:
         (planted.PLANTED | kafka_planted.PLANTED)[plan.planted].plant()
@@ -111,7 +111,7 @@ def run(plan: Plan, wire: Wire) -> None:
         asyncio.run(_ROLES[plan.role](plan, wire))
 
 
-def _recover(plan: Plan, wire: Wire) -> None:
+def _recover(plan: Plan, wire: ControlChannel) -> None:
     """Run `syncpoint recover` with its output redirected to the test."""
     for descriptor in (1, 2):
         os.dup2(wire.descriptor, descriptor)
@@ -122,7 +122,7 @@ def _recover(plan: Plan, wire: Wire) -> None:
 class Service:
     """One coordinator over the two databases."""
 
-    def __init__(self, plan: Plan, wire: Wire, at_once: int = POOL_SIZE) -> None:
+    def __init__(self, plan: Plan, wire: ControlChannel, at_once: int = POOL_SIZE) -> None:
         self.plan = plan
         self.wire = wire
         self.accounts = PostgreSQL("accounts", plan.accounts, pool_size=at_once)
@@ -142,12 +142,12 @@ class Service:
     async def told(self) -> tuple[object, ...]:
         """Run the plan's transfer, and return the outcome that its caller saw."""
         try:
-            if self.plan.way is Way.THREAD:
+            if self.plan.way is Scenario.THREAD:
                 await asyncio.to_thread(self._in_a_thread)
             else:
                 async with self.coordinator.transaction(key=self.plan.key):
                     await self.work(self.plan.account)
-        except (TransactionAborted, Unwanted):
+        except (TransactionAborted, DeliberateAbort):
             return ("aborted",)
         except OutcomeUnknown as error:
             return "unknown", error.transaction_id
@@ -159,31 +159,31 @@ class Service:
 
     async def work(self, account: str) -> None:
         way, name = self.plan.way, self._own_id()
-        if way is Way.ALONE:
+        if way is Scenario.ALONE:
             transaction = active_transaction()
             assert transaction is not None and transaction.id == name  # reading it forces a record
         first = await self.accounts.connection()
-        if way is Way.EXAMINED:
+        if way is Scenario.EXAMINED:
             await first.execute(MOVE, (-AMOUNT, name, account))
             second = await self.ledger.connection()
             await second.execute(MOVE, (AMOUNT, name, account))
             return
-        if way is Way.READER:
+        if way is Scenario.READER:
             await first.execute(READ, (account,))
         else:
             await first.execute(TAKE, (account,))
             await first.execute(MARK, (name, account))
-        if way in (Way.ALONE, Way.ONE_PHASE):
+        if way in (Scenario.ALONE, Scenario.ONE_PHASE):
             return
         second = await self.ledger.connection()
         await second.execute(GIVE, (account,))
         await second.execute(MARK, (name, account))
         if self.events is not None:
             await self._publish(self.events, name)
-        if way is Way.VOTE_NO:
+        if way is Scenario.VOTE_NO:
             await second.execute(TWICE, (name, name))
-        if way in (Way.ABORT, Way.KEYED_ABORT):
-            raise Unwanted
+        if way in (Scenario.ABORT, Scenario.KEYED_ABORT):
+            raise DeliberateAbort
 
     async def _publish(self, events: Kafka, name: str) -> None:
         """Send a record to each of the account's two partitions.
@@ -214,7 +214,7 @@ class Service:
         return transaction._driver.core.id
 
 
-async def _serve(plan: Plan, wire: Wire) -> None:
+async def _serve(plan: Plan, wire: ControlChannel) -> None:
     service = Service(plan, wire)
     await service.coordinator.open(sweep=False)
     trigger = service.fate = fates.Fate(plan.point, plan.occurrence, plan.fate, wire)
@@ -230,7 +230,7 @@ async def _serve(plan: Plan, wire: Wire) -> None:
     service.say("took", f"{time.monotonic() - started:.3f}")
     service.say("told", *outcome)
     if plan.point.startswith("forget"):
-        async with asyncio.timeout(FORGET_SECONDS_MAX):  # completion records are written in batches
+        async with asyncio.timeout(FORGET_TIMEOUT):  # completion records are written in batches
             while not trigger.is_over:
                 await asyncio.sleep(0.01)
     drivers = service.coordinator.engine().drivers
@@ -238,7 +238,7 @@ async def _serve(plan: Plan, wire: Wire) -> None:
     service.say("left", *drivers)
 
 
-async def _crowd(plan: Plan, wire: Wire) -> None:
+async def _leave_in_doubt(plan: Plan, wire: ControlChannel) -> None:
     """Leave many transactions in doubt, half of them decided, and kill this process."""
     count = len(plan.many)
     service = Service(plan, wire, at_once=count)
@@ -262,7 +262,7 @@ async def _crowd(plan: Plan, wire: Wire) -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-async def _buy(plan: Plan, wire: Wire) -> None:
+async def _transfer_on_all_accounts(plan: Plan, wire: ControlChannel) -> None:
     """Run a transfer on each account, and report the number of commits and any errors."""
     service = Service(plan, wire)
     await service.coordinator.open(sweep=False)
@@ -286,7 +286,7 @@ async def _buy(plan: Plan, wire: Wire) -> None:
     await service.coordinator.close()
 
 
-async def _sweep(plan: Plan, wire: Wire) -> None:
+async def _sweep(plan: Plan, wire: ControlChannel) -> None:
     """Sweep until the test sends a line."""
     service = Service(plan, wire)
     async with service.coordinator:
@@ -296,9 +296,9 @@ async def _sweep(plan: Plan, wire: Wire) -> None:
 
 _ROLES = {
     "service": _serve,
-    "customer": _buy,
+    "customer": _transfer_on_all_accounts,
     "sweeper": _sweep,
-    "crowd": _crowd,
+    "crowd": _leave_in_doubt,
     "saga": saga_shop.buy,
     "orders": saga_shop.place_many,
 }

@@ -24,7 +24,7 @@ from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core.model import SagaState
 
 if TYPE_CHECKING:
-    from tests.crash.fates import Wire
+    from tests.crash.fates import ControlChannel
     from tests.crash.process import Plan
 
 EFFECTS = "CREATE TABLE effect (saga text, what text, key text)"
@@ -137,10 +137,10 @@ class Shop:
         self.order: Any = order
 
 
-class Points:
+class BoundaryCounter:
     """Counts boundaries, and kills the process at the plan's occurrence or point."""
 
-    def __init__(self, plan: Plan, wire: Wire) -> None:
+    def __init__(self, plan: Plan, wire: ControlChannel) -> None:
         self.seen = 0
         self._plan = plan
         self._wire = wire
@@ -152,12 +152,12 @@ class Points:
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-async def buy(plan: Plan, wire: Wire) -> None:
+async def buy(plan: Plan, wire: ControlChannel) -> None:
     """Place the plan's order, and report the outcome."""
     # It recovers no other sagas, so that it counts only its own boundaries.
     shop = Shop(plan.log, plan.accounts, plan.ledger, look_interval=3600.0)
     async with shop.coordinator:
-        points = Points(plan, wire)
+        points = BoundaryCounter(plan, wire)
         failpoint.install(points.reach)
         declined = plan.way != "commit"
         try:
@@ -184,7 +184,7 @@ class BusyShop(Shop):
         idle.append(connection)  # a connection that failed is dropped
 
 
-async def place_many(plan: Plan, wire: Wire) -> None:
+async def place_many(plan: Plan, wire: ControlChannel) -> None:
     """Place the orders of `many`, and report each outcome.
 
     Placing them again after a crash attaches to the existing sagas. Until the test sends a line,

@@ -56,16 +56,16 @@ def commit(log: LogId, transaction: TransactionId, participant: str) -> Decision
     return Decision(Verdict.COMMIT, (branch,))
 
 
-def shown(decision: Decision) -> str:
+def format_decision(decision: Decision) -> str:
     """Return the participant that a commit names, or "abort"."""
     return decision.branches[0].participant if decision.branches else "abort"
 
 
-def say(*words: object) -> None:
+def print_line(*words: object) -> None:
     print(*words, flush=True)
 
 
-def decision_of(result: ProposalResult) -> Decision:
+def get_decision(result: ProposalResult) -> Decision:
     if not isinstance(result, Recorded):
         raise TypeError(result)
     return result.record.decision
@@ -75,7 +75,7 @@ async def race(path: Path, name: str, count: str) -> None:
     """Propose commit or abort for every id, in an order specific to this process."""
     log = SQLiteLog(path)
     identity = await log.open()
-    say("ready")
+    print_line("ready")
     sys.stdin.readline()
     numbers = list(range(int(count)))
     rng = random.Random(name)
@@ -88,7 +88,11 @@ async def race(path: Path, name: str, count: str) -> None:
             aborts = rng.random() < 0.5
             decision = ABORT if aborts else commit(identity.id, transaction, name)
             result = await log.propose(Proposal(transaction, decision))
-            say(number, shown(decision_of(result)), isinstance(result, Recorded) and result.created)
+            print_line(
+                number,
+                format_decision(get_decision(result)),
+                isinstance(result, Recorded) and result.created,
+            )
 
     await asyncio.gather(*(propose() for _ in range(8)))
     await log.close()
@@ -103,7 +107,7 @@ async def race_for_names(path: Path, name: str, count: str) -> None:
     """Register an attempt under every key, in an order specific to this process."""
     log = SQLiteLog(path)
     identity = await log.open()
-    say("ready")
+    print_line("ready")
     sys.stdin.readline()
     numbers = list(range(int(count)))
     random.Random(name).shuffle(numbers)
@@ -115,7 +119,7 @@ async def race_for_names(path: Path, name: str, count: str) -> None:
             attempt = KeyAttempt(transaction_id(identity, number), ord(name), MEMBER)
             stored = (await log.name_attempt(key(number), attempt, None)).attempt
             assert stored is not None
-            say(number, chr(stored.timeout_ms), stored == attempt)
+            print_line(number, chr(stored.timeout_ms), stored == attempt)
 
     await asyncio.gather(*(take() for _ in range(8)))
     await log.close()
@@ -131,7 +135,10 @@ async def endless(path: Path, first: str) -> None:
         for number in numbers:
             transaction = transaction_id(identity, number)
             decision = commit(identity.id, transaction, "endless")
-            say(number, shown(decision_of(await log.propose(Proposal(transaction, decision)))))
+            print_line(
+                number,
+                format_decision(get_decision(await log.propose(Proposal(transaction, decision)))),
+            )
 
     await asyncio.gather(*(propose() for _ in range(4)))
 
@@ -161,7 +168,7 @@ async def once(path: Path, number: str, *how: str) -> None:
         if "drop" in how:
             os.close(os.open(f"{path}-shm", os.O_RDONLY))
         if "hold" in how:
-            say("holding")
+            print_line("holding")
             sys.stdin.readline()
         if "before" in how:
             os.kill(os.getpid(), signal.SIGKILL)
@@ -172,11 +179,13 @@ async def once(path: Path, number: str, *how: str) -> None:
     BulkWriter.write = lambda self, rows: False  # type: ignore[method-assign]
     if "after" in how:
         vars(writer)["deliver_outcomes"] = lambda *outcomes: os.kill(os.getpid(), signal.SIGKILL)
-    say("ready")
+    print_line("ready")
     transaction = transaction_id(identity, int(number))
     decision = commit(identity.id, transaction, "once")
     result = await log.propose(Proposal(transaction, decision))
-    say(shown(decision_of(result)), isinstance(result, Recorded) and result.created)
+    print_line(
+        format_decision(get_decision(result)), isinstance(result, Recorded) and result.created
+    )
     await log.close()
 
 
@@ -191,7 +200,7 @@ async def full_disk(path: Path) -> None:
     try:
         await SQLiteLog(path).open()
     except ConfigurationError as error:
-        say(error)
+        print_line(error)
     limit_files_to(resource.RLIM_INFINITY)
     log = SQLiteLog(path)
     identity = await log.open()
@@ -201,17 +210,23 @@ async def full_disk(path: Path) -> None:
         decision = commit(identity.id, transaction, "full")
         return await log.propose(Proposal(transaction, decision, attachment=b"x" * 50_000))
 
-    say(shown(decision_of(await propose(0))))
+    print_line(format_decision(get_decision(await propose(0))))
     limit_files_to(os.stat(f"{path}-wal").st_size + 10_000)
     for _ in range(2):
         try:
             await propose(1)
         except LogUnavailable as error:
-            say(error)
-    say(shown(decision_of(await log.propose(Proposal(transaction_id(identity, 0), ABORT)))))
+            print_line(error)
+    print_line(
+        format_decision(
+            get_decision(await log.propose(Proposal(transaction_id(identity, 0), ABORT)))
+        )
+    )
     limit_files_to(resource.RLIM_INFINITY)
     result = await propose(1)
-    say(shown(decision_of(result)), isinstance(result, Recorded) and result.created)
+    print_line(
+        format_decision(get_decision(result)), isinstance(result, Recorded) and result.created
+    )
     await log.close()
 
 
@@ -227,19 +242,19 @@ def fork(path: Path) -> None:
 
     async def propose(log: SQLiteLog, number: int) -> str:
         proposal = Proposal(transaction_id(identity, number), ABORT)
-        return shown(decision_of(await log.propose(proposal)))
+        return format_decision(get_decision(await log.propose(proposal)))
 
     async def in_the_child() -> None:
         try:
             await propose(log, 1)
         except ConfigurationError as error:
-            say(error)
+            print_line(error)
         own = SQLiteLog(path)
-        say("same log", await own.open() == identity)
-        say("child", await propose(own, 2))
+        print_line("same log", await own.open() == identity)
+        print_line("child", await propose(own, 2))
         os.write(from_child[1], b"x")
         os.read(to_child[0], 1)
-        say("child", await propose(own, 4))
+        print_line("child", await propose(own, 4))
         await own.close()
 
     child = os.fork()
@@ -247,14 +262,14 @@ def fork(path: Path) -> None:
         asyncio.run(in_the_child())
         return  # exit normally, with the parent's objects in memory
     os.read(from_child[0], 1)
-    say("parent", loop.run_until_complete(propose(log, 3)))
+    print_line("parent", loop.run_until_complete(propose(log, 3)))
     loop.run_until_complete(log.close())
     os.write(to_child[1], b"x")
     _, status = os.waitpid(child, 0)
-    say("status", status)
+    print_line("status", status)
     loop.run_until_complete(log.open())
     readings = [loop.run_until_complete(log.read(transaction_id(identity, n))) for n in (2, 3, 4)]
-    say("stand", [reading.record is not None for reading in readings])
+    print_line("stand", [reading.record is not None for reading in readings])
     loop.run_until_complete(log.close())
     loop.close()
 

@@ -10,10 +10,10 @@ import pytest
 
 from syncpoint.coordinator.model import Status
 from syncpoint.testing import POINTS
-from tests.crash.accounting import Books, Facts, of_the_whole, violations
+from tests.crash.accounting import CaseEvidence, CaseState, batch_violations, violations
 from tests.crash.batch import Batch
-from tests.crash.matrix import BOUNDARIES, Case, Fault, Way, all_cases
-from tests.crash.place import Place
+from tests.crash.matrix import BOUNDARIES, Case, Fault, Scenario, all_cases
+from tests.crash.place import CrashHarness
 from tests.crash.planted import PLANTED
 
 BOTH = frozenset({"accounts", "ledger"})
@@ -21,26 +21,26 @@ NOT_IN_THE_MATRIX = {"report", "ask", "record-answer", "carry"}
 
 
 @pytest.mark.parametrize("name", PLANTED)
-async def test_a_planted_bug_is_found(place: Place, name: str) -> None:
+async def test_invariants_detect_planted_bug(crash_harness: CrashHarness, name: str) -> None:
     bug = PLANTED[name]
-    result = await Batch(place, [bug.case], planted=name).run()
+    result = await Batch(crash_harness, [bug.case], planted=name).run()
     messages = [wrong for item in result.wrong.values() for wrong in item]
     assert any(wrong.startswith(f"{bug.found_by}:") for wrong in messages), messages
 
 
-def test_without_the_bugs_their_cases_are_in_the_matrix() -> None:
+def test_matrix_contains_planted_bug_cases() -> None:
     assert {bug.case for bug in PLANTED.values()} <= set(all_cases())
 
 
 @pytest.mark.parametrize("fault", [Fault.KILLED, Fault.CUT])
-async def test_a_point_that_is_not_reached_fails_the_case(place: Place, fault: Fault) -> None:
+async def test_unreached_failpoint_fails_case(crash_harness: CrashHarness, fault: Fault) -> None:
     point = "rollback:before" if fault is Fault.KILLED else "accounts ROLLBACK PREPARED"
-    case = Case(Way.COMMIT, point, 1, fault)
-    result = await Batch(place, [case]).run()
+    case = Case(Scenario.COMMIT, point, 1, fault)
+    result = await Batch(crash_harness, [case]).run()
     assert result.cases[case.name][0].startswith("vacuous")
 
 
-def test_the_matrix_has_every_effect_boundary() -> None:
+def test_matrix_covers_every_effect_boundary() -> None:
     expected = {point for point in POINTS if point.partition(":")[0] not in NOT_IN_THE_MATRIX}
     assert {point for boundaries in BOUNDARIES.values() for point, _ in boundaries} == expected
     for fault in set(Fault) - {Fault.BROKER_KILLED}:
@@ -48,9 +48,9 @@ def test_the_matrix_has_every_effect_boundary() -> None:
         assert met, fault
 
 
-def books(**changes: object) -> Books:
+def committed_state(**changes: object) -> CaseState:
     """Return the state of a completed, committed transfer, with the given changes."""
-    fine = Books(
+    fine = CaseState(
         balance={"accounts": 70, "ledger": 130},
         markers={"accounts": ["one"], "ledger": ["one"]},
         prepared={"accounts": [], "ledger": []},
@@ -62,8 +62,8 @@ def books(**changes: object) -> Books:
     return msgspec.structs.replace(fine, **changes)
 
 
-FINE = Facts(
-    case=Case(Way.COMMIT, "commit:before", 1, Fault.FIRST_KILLED),
+VALID_EVIDENCE = CaseEvidence(
+    case=Case(Scenario.COMMIT, "commit:before", 1, Fault.FIRST_KILLED),
     transaction="one",
     hit=True,
     said=(),
@@ -72,56 +72,62 @@ FINE = Facts(
     late=False,
     left=False,
     repeat=None,
-    before=books(),
-    after=books(),
-    later=books(balance={"accounts": 40, "ledger": 160}),
+    before=committed_state(),
+    after=committed_state(),
+    later=committed_state(balance={"accounts": 40, "ledger": 160}),
 )
 HALF = {"accounts": ["one"], "ledger": []}
 TWICE = {"accounts": ["one", "one"], "ledger": ["one", "one"]}
-KEYED = msgspec.structs.replace(FINE.case, way=Way.KEYED)
+KEYED = msgspec.structs.replace(VALID_EVIDENCE.case, way=Scenario.KEYED)
 
 
-def doctored(**changes: object) -> Facts:
-    return msgspec.structs.replace(FINE, **changes)
+def tampered(**changes: object) -> CaseEvidence:
+    return msgspec.structs.replace(VALID_EVIDENCE, **changes)
 
 
 @pytest.mark.parametrize(
     ("facts", "named"),
     [
-        (doctored(hit=False), "vacuous"),
-        (doctored(after=books(markers=HALF, balance={"accounts": 70, "ledger": 100})), "I1"),
-        (doctored(after=books(markers=TWICE, balance={"accounts": 40, "ledger": 160})), "I1"),
-        (doctored(after=books(balance={"accounts": 70, "ledger": 131})), "I1"),
-        (doctored(after=books(verdict="abort")), "I1"),
-        (doctored(before=books(markers=HALF)), "I2"),
-        (doctored(before=books(named=frozenset({"ledger"}))), "I2"),
-        (doctored(before=books(verdict="abort", status=Status.ABORTED)), "I3"),
-        (doctored(told="aborted"), "I4"),
-        (doctored(told=""), "I4"),
-        (doctored(case=KEYED, told="unknown", told_transaction="two"), "I4"),
-        (doctored(after=books(status=Status.ABORTED)), "I4"),
-        (doctored(case=KEYED, repeat=("committed", "two")), "I4"),
-        (doctored(case=KEYED, repeat=("before", "two")), "I4"),
-        (doctored(before=books(verdict="", status=Status.UNDECIDED)), "I5"),
-        (doctored(late=True), "I6"),
-        (doctored(left=True), "I6"),
-        (doctored(after=books(prepared={"accounts": ["a"], "ledger": []})), "I6"),
-        (doctored(after=books(locked=BOTH)), "I6"),
-        (doctored(later=books()), "I6"),
-        (doctored(after=books(status=Status.UNDECIDED)), "I11"),
+        (tampered(hit=False), "vacuous"),
+        (
+            tampered(after=committed_state(markers=HALF, balance={"accounts": 70, "ledger": 100})),
+            "I1",
+        ),
+        (
+            tampered(after=committed_state(markers=TWICE, balance={"accounts": 40, "ledger": 160})),
+            "I1",
+        ),
+        (tampered(after=committed_state(balance={"accounts": 70, "ledger": 131})), "I1"),
+        (tampered(after=committed_state(verdict="abort")), "I1"),
+        (tampered(before=committed_state(markers=HALF)), "I2"),
+        (tampered(before=committed_state(named=frozenset({"ledger"}))), "I2"),
+        (tampered(before=committed_state(verdict="abort", status=Status.ABORTED)), "I3"),
+        (tampered(told="aborted"), "I4"),
+        (tampered(told=""), "I4"),
+        (tampered(case=KEYED, told="unknown", told_transaction="two"), "I4"),
+        (tampered(after=committed_state(status=Status.ABORTED)), "I4"),
+        (tampered(case=KEYED, repeat=("committed", "two")), "I4"),
+        (tampered(case=KEYED, repeat=("before", "two")), "I4"),
+        (tampered(before=committed_state(verdict="", status=Status.UNDECIDED)), "I5"),
+        (tampered(late=True), "I6"),
+        (tampered(left=True), "I6"),
+        (tampered(after=committed_state(prepared={"accounts": ["a"], "ledger": []})), "I6"),
+        (tampered(after=committed_state(locked=BOTH)), "I6"),
+        (tampered(later=committed_state()), "I6"),
+        (tampered(after=committed_state(status=Status.UNDECIDED)), "I11"),
     ],
 )
-def test_doctored_books_are_found(facts: Facts, named: str) -> None:
-    assert violations(FINE) == []
+def test_invariants_detect_tampered_evidence(facts: CaseEvidence, named: str) -> None:
+    assert violations(VALID_EVIDENCE) == []
     assert named in {wrong.partition(":")[0] for wrong in violations(facts)}
 
 
-def test_doctored_batches_are_found() -> None:
+def test_batch_invariants_detect_tampered_evidence() -> None:
     nothing: dict[str, list[str]] = {"accounts": [], "ledger": []}
-    assert of_the_whole(0, nothing, [True, True]) == []
+    assert batch_violations(0, nothing, [True, True]) == []
     for wrong, named in (
-        (of_the_whole(3, nothing, [True, True]), "I6"),
-        (of_the_whole(0, nothing | {"ledger": ["x"]}, [True, True]), "I7"),
-        (of_the_whole(0, nothing, [True, False]), "I8"),
+        (batch_violations(3, nothing, [True, True]), "I6"),
+        (batch_violations(0, nothing | {"ledger": ["x"]}, [True, True]), "I7"),
+        (batch_violations(0, nothing, [True, False]), "I8"),
     ):
         assert [item.partition(":")[0] for item in wrong] == [named]

@@ -14,7 +14,7 @@ import time
 import pytest
 
 from tests.crash.accounting import OPENING_BALANCE
-from tests.crash.place import Place
+from tests.crash.place import CrashHarness
 from tests.crash.process import AMOUNT, POOL_SIZE, Plan
 from tests.support.postgres import query, sessions
 
@@ -23,7 +23,7 @@ OWN_CONNECTIONS = 4
 PAGE = 20
 
 
-async def leave_in_doubt(harness: Place, plan: Plan, processes: int, each: int) -> list[str]:
+async def leave_in_doubt(harness: CrashHarness, plan: Plan, processes: int, each: int) -> list[str]:
     """Kill `processes` processes with `each` transactions in doubt, and return their accounts."""
     name = secrets.token_hex(3)
     account_ids = [f"{name}-{number}" for number in range(processes * each)]
@@ -41,24 +41,24 @@ async def leave_in_doubt(harness: Place, plan: Plan, processes: int, each: int) 
 @pytest.mark.parametrize(
     ("who", "processes"), [("recover", 5), ("sweeper", 2)], ids=["syncpoint recover", "a service"]
 )
-async def test_it_drains_what_many_processes_left(
-    place: Place, who: str, processes: int, capsys: pytest.CaptureFixture[str]
+async def test_recovery_drains_backlog_with_bounded_connections(
+    crash_harness: CrashHarness, who: str, processes: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    log = f"sqlite:///{place.folder / secrets.token_hex(4)}.db"
-    plan = Plan(log=log, role=who, page=PAGE, **place.direct)
-    account_ids = await leave_in_doubt(place, plan, processes, each=30)
-    branches = sum(len(gids) for gids in place.prepared().values())
+    log = f"sqlite:///{crash_harness.folder / secrets.token_hex(4)}.db"
+    plan = Plan(log=log, role=who, page=PAGE, **crash_harness.direct)
+    account_ids = await leave_in_doubt(crash_harness, plan, processes, each=30)
+    branches = sum(len(gids) for gids in crash_harness.prepared().values())
     assert branches == 2 * len(account_ids)
 
-    config = str(place.config(log, plan.timeout))
+    config = str(crash_harness.config(log, plan.timeout))
     started = time.monotonic()
-    process = await place.nursery.start(
-        Plan(log=log, role=who, page=PAGE, config=config, **place.direct)
+    process = await crash_harness.nursery.start(
+        Plan(log=log, role=who, page=PAGE, config=config, **crash_harness.direct)
     )
     max_sessions = 0
-    while any(place.prepared().values()):
+    while any(crash_harness.prepared().values()):
         assert time.monotonic() < started + 60
-        max_sessions = max(max_sessions, *(sessions(url) for url in place.direct.values()))
+        max_sessions = max(max_sessions, *(sessions(url) for url in crash_harness.direct.values()))
         await asyncio.sleep(0.01)
     seconds = time.monotonic() - started
     if who == "sweeper":  # `syncpoint recover` ends by itself
@@ -74,10 +74,10 @@ async def test_it_drains_what_many_processes_left(
         assert process.said("exit") == ["0"], process.lines
         half = len(account_ids) // 2
         assert f"{half} committed, {half} rolled back, 0 still in doubt" in "".join(process.lines)
-    assert moved(place, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
+    assert balance_changes(crash_harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
 
 
-def moved(harness: Place, account_ids: list[str]) -> tuple[list[int], list[int]]:
+def balance_changes(harness: CrashHarness, account_ids: list[str]) -> tuple[list[int], list[int]]:
     """Return each database's distinct balance changes, and assert that the two sides match."""
     names = ", ".join(f"'{account}'" for account in account_ids)
     statement = f"SELECT id, balance FROM account WHERE id IN ({names})"

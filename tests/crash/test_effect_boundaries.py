@@ -10,7 +10,7 @@ import pytest
 
 from tests.crash.batch import Batch, batches
 from tests.crash.matrix import NETWORK_FAULTS, SERVER_FAULTS, Case, all_cases
-from tests.crash.place import Place
+from tests.crash.place import CrashHarness
 
 FAULTS = (*SERVER_FAULTS, *NETWORK_FAULTS)
 BATCHES = list(batches(each for each in all_cases() if each.is_always_run and each.fault in FAULTS))
@@ -19,5 +19,7 @@ BATCHES = list(batches(each for each in all_cases() if each.is_always_run and ea
 @pytest.mark.parametrize(
     "cases", BATCHES, ids=lambda cases: f"{cases[0].fault}, {len(cases)} cases"
 )
-async def test_money_markers_and_branches_agree(place: Place, cases: list[Case]) -> None:
-    (await Batch(place, cases).run()).check()
+async def test_server_and_network_faults_preserve_invariants(
+    crash_harness: CrashHarness, cases: list[Case]
+) -> None:
+    (await Batch(crash_harness, cases).run()).check()

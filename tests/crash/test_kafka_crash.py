@@ -11,13 +11,13 @@ import pytest
 from syncpoint.coordinator.model import Status
 from syncpoint.participants.kafka.config import KafkaMode
 from syncpoint.testing import POINTS
-from tests.crash.accounting import DELEGATED, Facts, violations
+from tests.crash.accounting import DELEGATED, CaseEvidence, violations
 from tests.crash.kafka_batch import KafkaBatch
 from tests.crash.kafka_matrix import MODES, KafkaCase, boundaries, kafka_batches, kafka_cases
-from tests.crash.kafka_place import KafkaPlace, pairs
+from tests.crash.kafka_place import KafkaCrashHarness, pairs
 from tests.crash.kafka_planted import PLANTED
-from tests.crash.matrix import Fault, Way
-from tests.crash.test_crash_counting import books
+from tests.crash.matrix import Fault, Scenario
+from tests.crash.test_crash_counting import committed_state
 
 BATCHES = list(kafka_batches(each for each in kafka_cases() if each.is_always_run))
 NEVER_MET = {"one-phase", "report", "carry"}
@@ -26,39 +26,41 @@ NEVER_MET = {"one-phase", "report", "carry"}
 @pytest.mark.parametrize(
     "cases", BATCHES, ids=lambda cases: f"{cases[0].mode}, {cases[0].fault}, {len(cases)} cases"
 )
-async def test_money_records_and_branches_agree(
-    kafka_place: KafkaPlace, cases: list[KafkaCase]
+async def test_kafka_faults_preserve_invariants(
+    kafka_harness: KafkaCrashHarness, cases: list[KafkaCase]
 ) -> None:
-    (await KafkaBatch(kafka_place, cases).run()).check()
+    (await KafkaBatch(kafka_harness, cases).run()).check()
 
 
 @pytest.mark.parametrize("name", PLANTED)
-async def test_a_planted_bug_of_the_topic_is_found(kafka_place: KafkaPlace, name: str) -> None:
+async def test_invariants_detect_planted_kafka_bug(
+    kafka_harness: KafkaCrashHarness, name: str
+) -> None:
     bug = PLANTED[name]
     assert isinstance(bug.case, KafkaCase)
-    result = await KafkaBatch(kafka_place, [bug.case], planted=name).run()
+    result = await KafkaBatch(kafka_harness, [bug.case], planted=name).run()
     messages = [wrong for item in result.wrong.values() for wrong in item]
     assert any(wrong.startswith(f"{bug.found_by}:") for wrong in messages), messages
 
 
-def test_every_effect_boundary_is_met() -> None:
-    met = {point for mode in MODES for way in Way for point, _ in boundaries(mode, way)}
+def test_kafka_matrix_covers_every_effect_boundary() -> None:
+    met = {point for mode in MODES for way in Scenario for point, _ in boundaries(mode, way)}
     assert met == {point for point in POINTS if point.partition(":")[0] not in NEVER_MET}
 
 
 THREE = frozenset({"accounts", "ledger", "events"})
 ALL = {each: ["one"] for each in THREE}
 NONE: dict[str, list[str]] = {each: [] for each in THREE}
-ANSWERED = books(markers=ALL, prepared=NONE, named=THREE)
-ONLY_SENT = books(
+ANSWERED = committed_state(markers=ALL, prepared=NONE, named=THREE)
+ONLY_SENT = committed_state(
     balance={"accounts": 100, "ledger": 100},
     markers=NONE | {"events": ["one"]},
     prepared={"accounts": ["a"], "ledger": ["l"], "events": []},
     verdict=DELEGATED,
     status=Status.UNDECIDED,
 )
-FINE = Facts(
-    case=KafkaCase(Way.COMMIT, "ask:after", 1, Fault.KILLED, mode=KafkaMode.LAST_RESOURCE),
+VALID_EVIDENCE = CaseEvidence(
+    case=KafkaCase(Scenario.COMMIT, "ask:after", 1, Fault.KILLED, mode=KafkaMode.LAST_RESOURCE),
     transaction="one",
     hit=True,
     said=(),
@@ -87,16 +89,16 @@ EAGER = ONLY_SENT.markers | {"accounts": ["one"]}
         ("after", {"prepared": NONE | {"events": ["open"]}}, "I6"),
     ],
 )
-def test_doctored_books_of_a_topic_are_found(
+def test_invariants_detect_tampered_kafka_evidence(
     moment: str, changes: dict[str, object], named: str
 ) -> None:
-    assert violations(FINE) == []
-    state = msgspec.structs.replace(getattr(FINE, moment), **changes)
-    facts = msgspec.structs.replace(FINE, **{moment: state})
+    assert violations(VALID_EVIDENCE) == []
+    state = msgspec.structs.replace(getattr(VALID_EVIDENCE, moment), **changes)
+    facts = msgspec.structs.replace(VALID_EVIDENCE, **{moment: state})
     assert named in {wrong.partition(":")[0] for wrong in violations(facts)}
 
 
-def test_a_record_without_the_other_is_half_a_transaction() -> None:
+def test_unpaired_record_counts_as_half_transaction() -> None:
     assert pairs([["one"], ["one"]]) == ["one"]
     assert pairs([["one"]]) == pairs([["one"], []]) == ["half of one"]
     assert pairs([["one", "one"], ["one"]]) == ["half of one"]

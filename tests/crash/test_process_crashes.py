@@ -11,7 +11,7 @@ import pytest
 
 from tests.crash.batch import Batch, batches
 from tests.crash.matrix import Case, Fault, all_cases
-from tests.crash.place import Place
+from tests.crash.place import CrashHarness
 
 FAULTS = (Fault.KILLED, Fault.PAUSED)
 BATCHES = list(batches(each for each in all_cases() if each.is_always_run and each.fault in FAULTS))
@@ -20,5 +20,7 @@ BATCHES = list(batches(each for each in all_cases() if each.is_always_run and ea
 @pytest.mark.parametrize(
     "cases", BATCHES, ids=lambda cases: f"{cases[0].fault}, {len(cases)} cases"
 )
-async def test_money_markers_and_branches_agree(place: Place, cases: list[Case]) -> None:
-    (await Batch(place, cases).run()).check()
+async def test_process_kills_and_pauses_preserve_invariants(
+    crash_harness: CrashHarness, cases: list[Case]
+) -> None:
+    (await Batch(crash_harness, cases).run()).check()

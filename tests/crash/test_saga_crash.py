@@ -15,23 +15,23 @@ import pytest
 
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.worker.step_context import StepContext
-from tests.crash.matrix import Way
-from tests.crash.nursery import Process
-from tests.crash.place import Place
+from tests.crash.matrix import Scenario
+from tests.crash.nursery import ForkedProcess
+from tests.crash.place import CrashHarness
 from tests.crash.process import Plan
 from tests.crash.saga_shop import EFFECTS, Shop, read_effects
 from tests.support.postgres import query
 from tests.torture import sagas
 from tests.torture.saga_evidence import check
 
-AT_ONCE = 4
-SECONDS_MAX = 60.0
+MAX_PROCESSES = 4
+WAIT_TIMEOUT = 60.0
 
 
-class Street:
+class SagaCrashRun:
     """Many orders on one log and two databases."""
 
-    def __init__(self, place: Place, way: Way) -> None:
+    def __init__(self, place: CrashHarness, way: Scenario) -> None:
         self.place = place
         self.way = way
         self.log = f"sqlite:///{place.folder}/sagas-{way}.db"
@@ -47,7 +47,7 @@ class Street:
     def shop(self) -> Shop:
         return Shop(self.log, **self.place.direct)
 
-    async def order(self, killed_at: int | str) -> Process:
+    async def order(self, killed_at: int | str) -> ForkedProcess:
         """Place an order whose process is killed at a boundary, given by number or name."""
         plan = Plan(
             role="saga",
@@ -64,7 +64,7 @@ class Street:
 
     async def kill_at(self, boundaries: Iterable[int]) -> dict[str, str]:
         """Place an order for each boundary. Return the point at which each was killed, if any."""
-        limit = asyncio.Semaphore(AT_ONCE)
+        limit = asyncio.Semaphore(MAX_PROCESSES)
 
         async def one(killed_at: int) -> tuple[str, str]:
             async with limit:
@@ -78,35 +78,37 @@ class Street:
         shop = self.shop()
         async with shop.coordinator:
             await _until_none_runs(shop)
-            declined = self.way is not Way.COMMIT
+            declined = self.way is not Scenario.COMMIT
             handles = [await shop.order.with_id(saga).start(saga, declined) for saga in sagas]
             await _until_none_runs(shop)
             return {handle.id: await handle.status() for handle in handles}
 
 
 async def _until_none_runs(shop: Shop) -> None:
-    deadline = time.monotonic() + SECONDS_MAX
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while (await shop.sagas.engine().journal.sagas(None, 1)).runs:
         assert time.monotonic() < deadline, "some sagas do not end"
         await asyncio.sleep(0.05)
 
 
-@pytest.mark.parametrize("way", [Way.COMMIT, Way.ABORT])
-async def test_every_step_has_its_effect_whoever_dies(place: Place, way: Way) -> None:
-    crash_run = Street(place, way)
+@pytest.mark.parametrize("way", [Scenario.COMMIT, Scenario.ABORT])
+async def test_saga_steps_take_effect_despite_kill_at_any_boundary(
+    crash_harness: CrashHarness, way: Scenario
+) -> None:
+    crash_run = SagaCrashRun(crash_harness, way)
     await crash_run.open()
     whole = await crash_run.order(0)
-    assert whole.said("told") == ["seat 7" if way is Way.COMMIT else "compensated"], (
-        place.nursery.errors()
+    assert whole.said("told") == ["seat 7" if way is Scenario.COMMIT else "compensated"], (
+        crash_harness.nursery.errors()
     )
     points = int(whole.said("points")[0])
     assert points > 40
     killed = await crash_run.kill_at(range(1, points + 1))
     assert sum(map(bool, killed.values())) > points - 5, "nearly all must have been killed"
     states = await crash_run.until_all_have_ended([saga for saga, point in killed.items() if point])
-    completed = way is Way.COMMIT
+    completed = way is Scenario.COMMIT
     assert set(states.values()) == {SagaState.COMPLETED if completed else SagaState.COMPENSATED}
-    effects = read_effects(place.direct)
+    effects = read_effects(crash_harness.direct)
     wrong = {
         f"{saga}, killed at {killed[saga]}": errors
         for saga in states
@@ -115,22 +117,22 @@ async def test_every_step_has_its_effect_whoever_dies(place: Place, way: Way) ->
     assert not wrong
 
 
-async def test_a_key_for_each_call_would_be_noticed(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+async def test_saga_check_detects_unstable_idempotency_key(
+    crash_harness: CrashHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    crash_run = Street(place, Way.KEYED)
+    crash_run = SagaCrashRun(crash_harness, Scenario.KEYED)
     await crash_run.open()
     killed = await crash_run.order("reserve:done")
     assert killed.said("reached")
     monkeypatch.setattr(StepContext, "key", lambda self, operation: secrets.token_hex(8))
     (order,) = await crash_run.until_all_have_ended(["order-reserve:done"])
-    assert "reserve had 2 keys" in read_effects(place.direct)[order].wrong(completed=False)
+    assert "reserve had 2 keys" in read_effects(crash_harness.direct)[order].wrong(completed=False)
 
 
-async def test_every_saga_ends_whoever_is_killed(place: Place) -> None:
+async def test_saga_torture_completes_all_sagas(crash_harness: CrashHarness) -> None:
     """A short run of `python -m tests.torture.sagas`."""
     load = sagas.Load(sagas=40, kills=4, processes=3, at_once=4)
-    orders, kills = await sagas.run(place, load)
+    orders, kills = await sagas.run(crash_harness, load)
     assert check(orders) == []
     assert len(orders) == load.sagas
     assert kills

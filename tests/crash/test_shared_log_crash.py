@@ -14,66 +14,68 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from tests.crash.batch import Batch
-from tests.crash.matrix import BOUNDARIES, Case, Fault, Way
-from tests.crash.place import Place
+from tests.crash.matrix import BOUNDARIES, Case, Fault, Scenario
+from tests.crash.place import CrashHarness
 from tests.crash.process import AMOUNT, Plan
-from tests.crash.test_crash_many import moved
+from tests.crash.test_crash_many import balance_changes
 from tests.support.etcd import new_prefix
 from tests.support.postgres import new_log
 
 SURVIVORS = 2
 CASES = [
     Case(way, point, occurrence, Fault.KILLED)
-    for way in (Way.COMMIT, Way.KEYED)
+    for way in (Scenario.COMMIT, Scenario.KEYED)
     for point, occurrence in BOUNDARIES[way]
 ]
 
 
-CARRIED = [("carry:before", 1), ("carry:after", 1)]
+COLOCATED_BOUNDARIES = [("carry:before", 1), ("carry:after", 1)]
 """For a log in the ledger's database, whose commit records the decision."""
 
 
 @pytest.fixture(params=["etcd", "postgresql"])
-def log(request: pytest.FixtureRequest, place: Place) -> str:
+def log(request: pytest.FixtureRequest, crash_harness: CrashHarness) -> str:
     """A new log in etcd, or in the server of `accounts`."""
     if request.param == "etcd":
         etcd: EmbeddedEtcd = request.getfixturevalue("etcd")
         return etcd.url(new_prefix())
-    return new_log(place.servers[0])
+    return new_log(crash_harness.servers[0])
 
 
-async def test_money_markers_and_branches_agree(place: Place, log: str) -> None:
-    (await Batch(place, CASES, log=log).run()).check()
+async def test_shared_log_kills_preserve_invariants(crash_harness: CrashHarness, log: str) -> None:
+    (await Batch(crash_harness, CASES, log=log).run()).check()
 
 
-async def test_a_decision_that_a_branch_carries(place: Place) -> None:
+async def test_colocated_commit_kills_preserve_invariants(crash_harness: CrashHarness) -> None:
     boundaries = [
         boundary
-        for boundary in BOUNDARIES[Way.COMMIT]
+        for boundary in BOUNDARIES[Scenario.COMMIT]
         if boundary not in (("commit:before", 2), ("commit:after", 2))
         and boundary[0][:6] != "decide"
     ]
     cases = [
         Case(way, point, occurrence, Fault.KILLED)
-        for way in (Way.COMMIT, Way.EXAMINED, Way.KEYED)
-        for point, occurrence in [*boundaries, *CARRIED]
+        for way in (Scenario.COMMIT, Scenario.EXAMINED, Scenario.KEYED)
+        for point, occurrence in [*boundaries, *COLOCATED_BOUNDARIES]
     ]
-    log = f"{place.direct['ledger']}?schema=log_{secrets.token_hex(4)}"
-    (await Batch(place, cases, log=log).run()).check()
+    log = f"{crash_harness.direct['ledger']}?schema=log_{secrets.token_hex(4)}"
+    (await Batch(crash_harness, cases, log=log).run()).check()
 
 
-async def test_the_living_end_what_a_killed_process_left(place: Place, log: str) -> None:
+async def test_survivors_recover_branches_of_killed_process(
+    crash_harness: CrashHarness, log: str
+) -> None:
     name = secrets.token_hex(3)
     account_ids = [f"{name}-{number}" for number in range(20)]
-    place.open_accounts(account_ids)
-    plan = Plan(role="sweeper", log=log, many=tuple(account_ids), **place.direct)
-    survivors = [await place.nursery.start(plan) for _ in range(SURVIVORS)]
+    crash_harness.open_accounts(account_ids)
+    plan = Plan(role="sweeper", log=log, many=tuple(account_ids), **crash_harness.direct)
+    survivors = [await crash_harness.nursery.start(plan) for _ in range(SURVIVORS)]
     for survivor in survivors:
         await survivor.until("sweeping")
-    killed = await place.nursery.start(msgspec.structs.replace(plan, role="crowd"))
-    assert await killed.ended() == -signal.SIGKILL, place.nursery.errors()
-    await asyncio.to_thread(place.wait_for_branches_to_end)
-    assert moved(place, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
+    killed = await crash_harness.nursery.start(msgspec.structs.replace(plan, role="crowd"))
+    assert await killed.ended() == -signal.SIGKILL, crash_harness.nursery.errors()
+    await asyncio.to_thread(crash_harness.wait_for_branches_to_end)
+    assert balance_changes(crash_harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
     for survivor in survivors:
         survivor.go_on()
-        assert await survivor.ended() == 0, place.nursery.errors()
+        assert await survivor.ended() == 0, crash_harness.nursery.errors()

@@ -8,14 +8,14 @@ from pathlib import Path
 import httpx
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.shop.town import Found, Programs, open_town
+from tests.shop.town import ServiceProcesses, ShopSnapshot, open_shop_environment
 from tests.shop.trial import Trial
 from tests.support.postgres import query
 
 KILLS = 6
 
 
-async def order_with_approval(programs: Programs) -> None:
+async def order_with_approval(programs: ServiceProcesses) -> None:
     """Place a large order that waits for approval, and approve it."""
     order = {"id": "large", "customer": "c1", "item": "i1", "price": 1000}
     url = programs.orders.replace("orders", "requests")
@@ -32,11 +32,13 @@ async def order_with_approval(programs: Programs) -> None:
         assert progress["result"] == "placed, approved by ada"
 
 
-def test_nothing_is_lost_split_or_doubled(
+def test_shop_stays_consistent_under_kills(
     tmp_path: Path, postgres_servers: tuple[EmbeddedServer, EmbeddedServer]
 ) -> None:
     servers = [server.start() for server in postgres_servers]
-    with open_town(tmp_path, servers, modules=("approvals", "payments", "stock")) as town:
+    with open_shop_environment(
+        tmp_path, servers, modules=("approvals", "payments", "stock")
+    ) as town:
         trial = Trial(town, KILLS, seed=3, clients=4)
         asyncio.run(trial.run())
         result = trial.judge(0.0)
@@ -45,12 +47,14 @@ def test_nothing_is_lost_split_or_doubled(
         assert result.told.committed
 
         asyncio.run(order_with_approval(town.programs))
-        assert Found(town).wrong({*result.told.committed, "large"}, result.told.aborted) == []
+        assert (
+            ShopSnapshot(town).wrong({*result.told.committed, "large"}, result.told.aborted) == []
+        )
 
         # The check must notice an order that is missing from one database.
         oldest = "(SELECT min(id) FROM reservation)"
         query(town.databases["stock"], f"DELETE FROM reservation WHERE id = {oldest} RETURNING id")
-        wrong = Found(town).wrong(result.told.committed, result.told.aborted)
+        wrong = ShopSnapshot(town).wrong(result.told.committed, result.told.aborted)
         assert [line.partition(":")[0] for line in wrong] == [
             "stock and orders differ",
             "pieces were made or lost",

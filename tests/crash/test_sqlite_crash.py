@@ -23,8 +23,8 @@ from syncpoint.coordinator.log.sqlite.file_lock import FileLock
 from syncpoint.coordinator.model import ABORT
 from syncpoint.participants.memory import Memory
 from syncpoint.testing import QUICK
-from tests.conformance.log_suite import stands
-from tests.crash.sqlite_process import commit, decision_of, key, shown, transaction_id
+from tests.conformance.log_suite import assert_recorded
+from tests.crash.sqlite_process import commit, format_decision, get_decision, key, transaction_id
 
 ROOT = Path(__file__).parents[2]
 
@@ -109,7 +109,7 @@ def race(mode: str, path: Path, count: int) -> dict[int, str]:
     return {number: reports[0][0] for number, reports in views.items()}
 
 
-def test_processes_that_race_for_the_same_ids_agree(path: Path) -> None:
+def test_racing_processes_agree_on_decisions(path: Path) -> None:
     identity = create(path)
     count = 1_500  # about a quarter of a second, so that the processes overlap
     decisions = race("race", path, count)
@@ -120,13 +120,13 @@ def test_processes_that_race_for_the_same_ids_agree(path: Path) -> None:
         await log.open()
         for number in range(count):
             record = (await log.read(transaction_id(identity, number))).record
-            assert record is not None and shown(record.decision) == decisions[number]
+            assert record is not None and format_decision(record.decision) == decisions[number]
         await log.close()
 
     asyncio.run(check())
 
 
-def test_processes_that_race_for_the_same_keys_agree_on_the_attempt(path: Path) -> None:
+def test_racing_processes_agree_on_key_attempts(path: Path) -> None:
     create(path)
     names = race("names", path, 1_500)
 
@@ -141,7 +141,7 @@ def test_processes_that_race_for_the_same_keys_agree_on_the_attempt(path: Path) 
     asyncio.run(check())
 
 
-def test_what_was_answered_before_a_kill_stands(path: Path) -> None:
+def test_acknowledged_decisions_survive_kill(path: Path) -> None:
     identity = create(path)
     rng = random.Random(7)
     acknowledged: list[int] = []
@@ -160,14 +160,14 @@ def test_what_was_answered_before_a_kill_stands(path: Path) -> None:
         await log.open()
         for number in acknowledged:
             result = await log.propose(Proposal(transaction_id(identity, number), ABORT))
-            assert shown(decision_of(result)) == "endless", number
+            assert format_decision(get_decision(result)) == "endless", number
         await log.close()
 
     asyncio.run(check())
 
 
 @pytest.mark.parametrize("moment", ["before", "after"])
-async def test_killed_before_or_after_the_write_but_before_the_answer(
+async def test_kill_before_or_after_commit_leaves_consistent_decision(
     path: Path, log: SQLiteLog, moment: str
 ) -> None:
     identity = await log.open()
@@ -176,8 +176,10 @@ async def test_killed_before_or_after_the_write_but_before_the_answer(
             assert process.lines() == ["ready"]
         transaction = transaction_id(identity, number)
         again = Proposal(transaction, commit(identity.id, transaction, "once"))
-        assert stands(await log.propose(again)).created == (moment == "before")
-        assert shown(decision_of(await log.propose(Proposal(transaction, ABORT)))) == "once"
+        assert assert_recorded(await log.propose(again)).created == (moment == "before")
+        assert (
+            format_decision(get_decision(await log.propose(Proposal(transaction, ABORT)))) == "once"
+        )
 
 
 @pytest.fixture
@@ -194,7 +196,7 @@ def waiting(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
     return event
 
 
-async def test_locks_that_vanish_do_not_let_two_win(
+async def test_file_lock_prevents_two_winners_when_sqlite_locks_vanish(
     path: Path, log: SQLiteLog, waiting: threading.Event
 ) -> None:
     identity = await log.open()
@@ -206,11 +208,11 @@ async def test_locks_that_vanish_do_not_let_two_win(
         assert not proposing.done()
         process.go_on()
         assert process.line() == "once True"
-        result = stands(await proposing)
-        assert (shown(result.record.decision), result.created) == ("once", False)
+        result = assert_recorded(await proposing)
+        assert (format_decision(result.record.decision), result.created) == ("once", False)
 
 
-async def test_without_our_own_lock_two_would_win(
+async def test_two_processes_win_without_file_lock(
     path: Path, log: SQLiteLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A control: without the lock the bug occurs, so the previous test is not vacuous."""
@@ -220,12 +222,12 @@ async def test_without_our_own_lock_two_would_win(
     with Process("once", path, 0, "unguarded", "drop", "hold") as process:
         assert [process.line(), process.line()] == ["ready", "holding"]
         proposal = Proposal(transaction_id(identity, 0), ABORT)
-        assert stands(await log.propose(proposal)).created
+        assert assert_recorded(await log.propose(proposal)).created
         process.go_on()
         assert process.line() == "once True", "both won"
 
 
-async def test_a_process_that_holds_the_lock_and_dies_hangs_nobody(
+async def test_file_lock_is_released_when_holder_dies(
     path: Path, log: SQLiteLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     identity = await log.open()
@@ -237,20 +239,20 @@ async def test_a_process_that_holds_the_lock_and_dies_hangs_nobody(
             await log.propose(proposal)
         process.kill()
         process.wait()
-        assert stands(await log.propose(proposal)).created
+        assert assert_recorded(await log.propose(proposal)).created
 
 
-async def test_a_forked_child_does_not_keep_the_lock_of_its_dead_parent(
-    path: Path, log: SQLiteLog
-) -> None:
+async def test_forked_child_does_not_keep_dead_parents_lock(path: Path, log: SQLiteLog) -> None:
     identity = await log.open()
     with Process("once", path, 0, "forked", "die", "before") as process:
         assert process.wait(20) < 0
         # The child still runs: it waits for the end of our pipe.
-        assert stands(await log.propose(Proposal(transaction_id(identity, 0), ABORT))).created
+        assert assert_recorded(
+            await log.propose(Proposal(transaction_id(identity, 0), ABORT))
+        ).created
 
 
-def test_a_log_that_came_over_a_fork_says_so(path: Path) -> None:
+def test_log_inherited_across_fork_is_rejected(path: Path) -> None:
     create(path)
     with Process("fork", path) as process:
         lines = process.lines()
@@ -265,7 +267,7 @@ def test_a_log_that_came_over_a_fork_says_so(path: Path) -> None:
     ]
 
 
-def test_a_full_disk_is_told_and_recovers(path: Path) -> None:
+def test_full_disk_is_reported_and_recovers(path: Path) -> None:
     with Process("full", path) as process:
         opening, first, *full, standing, recovered = process.lines()
     assert "its disk is full; make space" in opening
@@ -275,7 +277,7 @@ def test_a_full_disk_is_told_and_recovers(path: Path) -> None:
     assert recovered == "full True"
 
 
-class Disk(apsw.VFS):
+class FailingDisk(apsw.VFS):
     """A SQLite VFS whose writes and syncs can be made to fail."""
 
     def __init__(self) -> None:
@@ -284,11 +286,13 @@ class Disk(apsw.VFS):
         super().__init__("failing disk", "unix", makedefault=True)
 
     def xOpen(self, name: apsw.URIFilename | str | None, flags: list[int]) -> apsw.VFSFile:
-        return File(self, name, flags)
+        return FailingFile(self, name, flags)
 
 
-class File(apsw.VFSFile):
-    def __init__(self, disk: Disk, name: apsw.URIFilename | str | None, flags: list[int]) -> None:
+class FailingFile(apsw.VFSFile):
+    def __init__(
+        self, disk: FailingDisk, name: apsw.URIFilename | str | None, flags: list[int]
+    ) -> None:
         self._disk = disk
         super().__init__("unix", name, flags)
 
@@ -304,28 +308,26 @@ class File(apsw.VFSFile):
 
 
 @pytest.fixture
-def disk() -> Iterator[Disk]:
+def disk() -> Iterator[FailingDisk]:
     default = apsw.vfs_names()[0]
-    disk = Disk()
+    disk = FailingDisk()
     yield disk
     apsw.set_default_vfs(default)
     disk.unregister()
 
 
-def error_of_fsync() -> apsw.Error:
+def fsync_error() -> apsw.Error:
     error = apsw.IOError("fsync failed")
     error.extendedresult = apsw.SQLITE_IOERR_FSYNC  # type: ignore[attr-defined]
     return error
 
 
-async def test_after_an_error_of_fsync_this_process_is_done_with_the_file(
-    path: Path, disk: Disk
-) -> None:
+async def test_fsync_error_disables_log_for_process(path: Path, disk: FailingDisk) -> None:
     log = SQLiteLog(path)
     identity = await log.open()
     proposal = Proposal(transaction_id(identity, 0), ABORT)
-    assert stands(await log.propose(proposal)).created
-    disk.sync_error = error_of_fsync()
+    assert assert_recorded(await log.propose(proposal)).created
+    disk.sync_error = fsync_error()
     lost = Proposal(transaction_id(identity, 1), ABORT)
     with pytest.raises(LogUnavailable, match="restart this process"):
         await log.propose(lost)
@@ -342,13 +344,13 @@ async def test_after_an_error_of_fsync_this_process_is_done_with_the_file(
         assert process.lines() == ["ready", "abort False"], "another process has what stands"
 
 
-async def test_an_error_of_fsync_while_opening(path: Path, disk: Disk) -> None:
-    disk.sync_error = error_of_fsync()
+async def test_fsync_error_fails_open(path: Path, disk: FailingDisk) -> None:
+    disk.sync_error = fsync_error()
     with pytest.raises(ConfigurationError, match=f"{path} cannot be used"):
         await SQLiteLog(path).open()
 
 
-async def test_a_write_without_space_loses_its_batch_only(path: Path, disk: Disk) -> None:
+async def test_full_disk_fails_only_current_batch(path: Path, disk: FailingDisk) -> None:
     log = SQLiteLog(path)
     identity = await log.open()
     proposals = [Proposal(transaction_id(identity, number), ABORT) for number in range(8)]
@@ -361,12 +363,12 @@ async def test_a_write_without_space_loses_its_batch_only(path: Path, disk: Disk
     disk.write_error = None
     for proposal in proposals:
         assert (await log.read(proposal.transaction)).record is None
-        assert stands(await log.propose(proposal)).created
+        assert assert_recorded(await log.propose(proposal)).created
     await log.close()
 
 
-async def test_on_a_full_disk_nothing_begins_and_no_lock_is_left(
-    path: Path, disk: Disk, monkeypatch: pytest.MonkeyPatch
+async def test_full_disk_rejects_new_work_and_releases_locks(
+    path: Path, disk: FailingDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.log.sqlite.writer.DISK_FULL_PROBE_INTERVAL", 0.01)
     a, b = Memory("a"), Memory("b")
@@ -404,8 +406,8 @@ async def test_on_a_full_disk_nothing_begins_and_no_lock_is_left(
     assert a.committed == {"alice": 3} and b.committed == {"bob": 3}
 
 
-async def test_what_may_stand_on_a_full_disk_is_not_taken_for_refused(
-    path: Path, disk: Disk
+async def test_full_disk_distinguishes_definite_from_uncertain_failures(
+    path: Path, disk: FailingDisk
 ) -> None:
     """The commit page may be written even though growing the shared-memory file fails."""
     log = SQLiteLog(path)

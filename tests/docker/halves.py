@@ -33,7 +33,7 @@ def create_accounts(urls: Mapping[str, str]) -> None:
             connection.execute(TABLE)
 
 
-def leave_half(config: Path, amount: int) -> None:
+def leave_partial_transfer(config: Path, amount: int) -> None:
     """Kill a service after the first database has committed and before the second does."""
     kill_at(
         "syncpoint._demo.apps.transfer",

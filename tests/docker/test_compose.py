@@ -12,7 +12,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.docker.halves import balances, create_accounts, leave_half, prepared, write_config
+from tests.docker.halves import (
+    balances,
+    create_accounts,
+    leave_partial_transfer,
+    prepared,
+    write_config,
+)
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(900)]
 
@@ -23,7 +29,7 @@ URLS = {
 }
 LOG = "etcd://127.0.0.1:23791,127.0.0.1:23792,127.0.0.1:23793/shop"
 PORTS = (7971, 7972, 7973)
-SECONDS_MAX = 60.0
+TIMEOUT = 60.0
 
 
 def compose(*arguments: str) -> None:
@@ -43,9 +49,9 @@ def running() -> Iterator[None]:
 
 
 def wait_until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + SECONDS_MAX
+    deadline = time.monotonic() + TIMEOUT
     while not condition():
-        assert time.monotonic() < deadline, f"{what}: not within {SECONDS_MAX:g} s"
+        assert time.monotonic() < deadline, f"{what}: not within {TIMEOUT:g} s"
         time.sleep(0.1)
 
 
@@ -62,14 +68,14 @@ def is_ready(port: int) -> bool:
 
 
 @pytest.mark.usefixtures("running")
-def test_coordinators_finish_what_a_killed_service_left(tmp_path: Path) -> None:
+def test_compose_coordinators_recover_killed_service(tmp_path: Path) -> None:
     for port in PORTS:
         wait_until(lambda port=port: is_ready(port), f"the coordinator at port {port} is ready")
     create_accounts(URLS)
     config = write_config(tmp_path / "syncpoint.toml", LOG, "shop", URLS)
-    leave_half(config, 30)
+    leave_partial_transfer(config, 30)
     wait_until(lambda: balances(URLS) == [70, 130], "the second half")
     compose("kill", "coordinator-1", "coordinator-2", "etcd-1")
-    leave_half(config, 30)
+    leave_partial_transfer(config, 30)
     wait_until(lambda: balances(URLS) == [40, 160], "the second half, by the last coordinator")
     assert prepared(URLS) == []

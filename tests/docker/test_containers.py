@@ -9,7 +9,13 @@ import pytest
 from testcontainers.community.postgres import PostgresContainer
 
 from syncpoint.coordinator.cli import main
-from tests.docker.halves import balances, create_accounts, leave_half, prepared, write_config
+from tests.docker.halves import (
+    balances,
+    create_accounts,
+    leave_partial_transfer,
+    prepared,
+    write_config,
+)
 
 pytestmark = pytest.mark.docker
 
@@ -27,13 +33,11 @@ def urls() -> Iterator[dict[str, str]]:
         }
 
 
-def test_a_killed_services_transfer_is_finished_by_a_recovery_run(
-    urls: dict[str, str], tmp_path: Path
-) -> None:
+def test_recover_completes_transfer_in_testcontainers(urls: dict[str, str], tmp_path: Path) -> None:
     create_accounts(urls)
     log = f"sqlite:///{tmp_path / 'log.db'}"
     config = write_config(tmp_path / "syncpoint.toml", log, "contained", urls)
-    leave_half(config, 30)
+    leave_partial_transfer(config, 30)
     assert balances(urls) == [70, 100] and len(prepared(urls)) == 1
     assert main(["recover", "--config", str(config)]) == 0
     assert balances(urls) == [70, 130] and prepared(urls) == []

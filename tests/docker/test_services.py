@@ -39,7 +39,7 @@ def transfer(port: int, key: str) -> dict[str, int]:
 
 
 @pytest.mark.usefixtures("running")
-def test_both_services_share_their_decisions() -> None:
+def test_compose_services_share_decision_log() -> None:
     assert transfer(8001, "a") == {"balance": 70}
     assert transfer(8002, "a") == {"balance": 70}  # the first result, read from the shared log
     compose("kill", "first")

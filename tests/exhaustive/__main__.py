@@ -15,7 +15,7 @@ import sys
 import time
 
 from tests.exhaustive.bounds import LARGE, SMALL, Bounds
-from tests.exhaustive.moves import Searched
+from tests.exhaustive.moves import SearchWorld
 from tests.exhaustive.planted import PLANTED
 from tests.exhaustive.search import search
 
@@ -33,7 +33,7 @@ def main() -> int:
     parser.add_argument("--states", type=int, help="give up behind so many states of a search")
     parser.add_argument("--minutes", type=float, help="give up behind so many minutes of a search")
     parser.add_argument(
-        "--gigabytes", type=float, default=0.8 * _memory_of_the_machine() / GIGABYTE,
+        "--gigabytes", type=float, default=0.8 * _total_memory() / GIGABYTE,
         help="give up at so much memory (default: four fifths of the machine's, %(default).0f)",
     )  # fmt: skip
     parser.add_argument("--list", action="store_true", help="show the searches and their bounds")
@@ -45,7 +45,7 @@ def main() -> int:
     if arguments.bug_table:
         return bug_table()
     if arguments.bug:
-        return tell_bug(arguments.bug)
+        return print_bug_trace(arguments.bug)
     searches = [("small", SMALL)] if arguments.small else [("small", SMALL), ("large", LARGE)]
     chosen = [
         (f"{size}: {name}", bounds)
@@ -84,7 +84,7 @@ def run(chosen: list[tuple[str, Bounds]], most: argparse.Namespace) -> int:
     return 1 if bad else 0
 
 
-class _Bound:
+class _SearchLimit:
     """Reports progress and stops the search at a limit. `reached` names that limit."""
 
     def __init__(self, most: argparse.Namespace) -> None:
@@ -111,25 +111,25 @@ class _Bound:
             self.reached = f"stopped at {most.states:,} states"
         elif most.minutes is not None and now - self._began >= 60 * most.minutes:
             self.reached = f"stopped behind {most.minutes:g} minutes"
-        elif _memory() >= most.gigabytes * GIGABYTE:
+        elif _peak_memory() >= most.gigabytes * GIGABYTE:
             self.reached = f"stopped at {most.gigabytes:.1f} GB"
         return not self.reached
 
 
 def _search(name: str, bounds: Bounds, most: argparse.Namespace) -> None:
     """Search in this process, print a table row, and exit."""
-    bound = _Bound(most)
+    bound = _SearchLimit(most)
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, bound.interrupt)
     began = time.process_time()
-    result = search(Searched(bounds), bound)
+    result = search(SearchWorld(bounds), bound)
     seconds = time.process_time() - began
     what = "nothing"
     if bound.reached:
         what = f"nothing, but {result.waiting:,} states wait: {bound.reached}"
     if result.violation is not None:
         what = str(result.violation)
-    size = f"{_memory() / GIGABYTE:.1f}"
+    size = f"{_peak_memory() / GIGABYTE:.1f}"
     row = (name, f"{result.states:,}", f"{result.moves:,}", f"{seconds:.0f}", size, what)
     print(f"| {' | '.join(row)} |", flush=True)
     if result.violation is not None:
@@ -139,13 +139,13 @@ def _search(name: str, bounds: Bounds, most: argparse.Namespace) -> None:
         sys.exit(INTERRUPTED if bound.interrupted else UNFINISHED)
 
 
-def _memory() -> int:
+def _peak_memory() -> int:
     """Return the peak memory use of this process, in bytes."""
     unit = 1 if sys.platform == "darwin" else 1024
     return unit * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
-def _memory_of_the_machine() -> int:
+def _total_memory() -> int:
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
@@ -165,7 +165,7 @@ def bug_table() -> int:
     return 1 if missed else 0
 
 
-def tell_bug(name: str) -> int:
+def print_bug_trace(name: str) -> int:
     planted = next(candidate for candidate in PLANTED if candidate.name == name)
     print(f"{planted.name}, against the rule that {planted.rule}\n\n{planted.find().story()}")
     return 0

@@ -26,7 +26,7 @@ OLD_MS = YOUNG_MS + 3_600_000
 ABSENCE_LIMIT_MS = 1_000_000_000
 
 
-class Place(NamedTuple):
+class BranchSpec(NamedTuple):
     """A branch in the search: its transaction, its resource and its kind.
 
     `kind` is one of: local; one phase (local, may commit without preparing); carrier (local, in the
@@ -64,7 +64,7 @@ class Bounds(NamedTuple):
             request's effect and its response.
     """
 
-    places: tuple[Place, ...]
+    places: tuple[BranchSpec, ...]
     drives: tuple[int, ...] = (0,)
     sweepers: int = 1
     crashes: int = 1
@@ -91,17 +91,17 @@ class Parts(NamedTuple):
     horizon_candidate: Any = horizon_candidate
 
 
-LOCAL = (Place("A"), Place("B"))
-HANDED = (Place("A", "handed"), Place("B", "handed"))
-CALLED = (Place("A"), Place("r1", "remote"), Place("r2", "remote"))
-LAST = (Place("A"), Place("K", "last resource"))
-ATTEMPTS = (Place("A"), Place("B", transaction=1))
-CARRIED = (Place("A"), Place("C", "carrier"))
-ALONE = (Place("A", "one phase"),)
+LOCAL = (BranchSpec("A"), BranchSpec("B"))
+HANDED = (BranchSpec("A", "handed"), BranchSpec("B", "handed"))
+CALLED = (BranchSpec("A"), BranchSpec("r1", "remote"), BranchSpec("r2", "remote"))
+LAST = (BranchSpec("A"), BranchSpec("K", "last resource"))
+ATTEMPTS = (BranchSpec("A"), BranchSpec("B", transaction=1))
+CARRIED = (BranchSpec("A"), BranchSpec("C", "carrier"))
+ALONE = (BranchSpec("A", "one phase"),)
 
 SMALL: dict[str, Bounds] = {
     "two branches": Bounds(LOCAL, reads=True),
-    "forgetting by the rules": Bounds((Place("A"),), rules=True),
+    "forgetting by the rules": Bounds((BranchSpec("A"),), rules=True),
     "one phase": Bounds(ALONE, meddles=True, reads=True),
     "a last resource": Bounds(LAST, faults=0),
     "a decision that is carried": Bounds(CARRIED, reads=True),
@@ -127,7 +127,7 @@ LARGE: dict[str, Bounds] = {
     "votes handed on, a fault": Bounds(HANDED, drives=(0, 0)),
     "a called service, a fault": Bounds(CALLED),
     "two attempts under a key, a fault": Bounds(ATTEMPTS, drives=(0, 1), keyed=True),
-    "three branches": Bounds((*LOCAL, Place("C"))),
+    "three branches": Bounds((*LOCAL, BranchSpec("C"))),
     "three coordinators": Bounds(LOCAL, sweepers=2, faults=0),
 }
 """The additional searches of `make exhaustive`."""

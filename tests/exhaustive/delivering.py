@@ -54,7 +54,7 @@ from tests.exhaustive.state import (
     YES,
     Became,
     Draft,
-    Mail,
+    Message,
     Name,
     ReadKey,
     Serve,
@@ -142,7 +142,7 @@ class Deliveries(World):
         """Return the index of the branch with that name."""
         return self.place_of[branch.id]
 
-    def prepare(self, draft: Draft, mail: Mail) -> Served:
+    def prepare(self, draft: Draft, mail: Message) -> Served:
         place = self.place(draft, mail.what.branch)
         branch = mail.what.branch.id
         state = draft.branches[place]
@@ -165,7 +165,7 @@ class Deliveries(World):
         draft.branches[place] = PREPARED
         yield draft, Voted(branch, YES)
 
-    def commit(self, draft: Draft, mail: Mail) -> Served:
+    def commit(self, draft: Draft, mail: Message) -> Served:
         place = self.place(draft, mail.what.branch)
         state = draft.branches[place]
         if state == READING:
@@ -181,7 +181,7 @@ class Deliveries(World):
             return
         yield draft, Finished(mail.what.branch.id)
 
-    def roll_back(self, draft: Draft, mail: Mail) -> Served:
+    def roll_back(self, draft: Draft, mail: Message) -> Served:
         place = self.place(draft, mail.what.branch)
         if mail.what.branch.xid.log != self.branches[place].xid.log:
             raise Violation("I8", f"{self.places[place].name} of another log is rolled back")
@@ -212,7 +212,7 @@ class Deliveries(World):
             return False
         return self.bounds.drives[sender] == self.places[place].transaction
 
-    def _cancel_prepare(self, draft: Draft, rollback: Mail, place: int) -> None:
+    def _cancel_prepare(self, draft: Draft, rollback: Message, place: int) -> None:
         """Abandon the PREPARE. Anything still in flight is on a disconnected session."""
         for number in draft.mail:
             mail = self.mails[number]
@@ -226,7 +226,7 @@ class Deliveries(World):
                 draft.branches[place] = CUT
             return
 
-    def decide(self, draft: Draft, mail: Mail) -> Served:
+    def decide(self, draft: Draft, mail: Message) -> Served:
         action: Decide = mail.what
         proposal = Proposal(
             IDS[mail.transaction],
@@ -239,7 +239,7 @@ class Deliveries(World):
         answer = self.change_log(draft, mail, lambda log: log.propose(proposal))
         yield draft, self.read_answer(answer)
 
-    def carry(self, draft: Draft, mail: Mail) -> Served:
+    def carry(self, draft: Draft, mail: Message) -> Served:
         """The branch commits with the record in one transaction, or neither does."""
         action: CommitWithDecision = mail.what
         place, branch = self.place(draft, action.branch), action.branch.id
@@ -278,18 +278,18 @@ class Deliveries(World):
         assert isinstance(answer, Recorded)
         return Decided(answer.record.decision, answer.record.ended, answer.record.answer)
 
-    def record_answer(self, draft: Draft, mail: Mail) -> Served:
+    def record_answer(self, draft: Draft, mail: Message) -> Served:
         transaction, verdict = IDS[mail.transaction], mail.what.verdict
         stands = self.change_log(draft, mail, lambda log: log.record_answer(transaction, verdict))
         yield draft, ProposalRejected() if stands is None else Resolved(stands)
 
-    def ask(self, draft: Draft, mail: Mail) -> Served:
+    def ask(self, draft: Draft, mail: Message) -> Served:
         place = self.place(draft, mail.what.branch)
         if draft.branches[place] == WORKING:
             self.end(draft, place, COMMITTED if mail.what.commit else ABORTED)
         yield draft, COMMIT_ANSWER if draft.branches[place] == COMMITTED else ABORT_ANSWER
 
-    def commit_one_phase(self, draft: Draft, mail: Mail) -> Served:
+    def commit_one_phase(self, draft: Draft, mail: Message) -> Served:
         place = self.place(draft, mail.what.branch)
         if draft.branches[place] in UNENDED:
             refusing = draft.twin()
@@ -298,21 +298,21 @@ class Deliveries(World):
             self.end(draft, place, COMMITTED, alone=True)
         yield draft, COMMIT_ANSWER if draft.branches[place] == COMMITTED else ABORT_ANSWER
 
-    def what_became(self, draft: Draft, mail: Mail) -> Served:
+    def what_became(self, draft: Draft, mail: Message) -> Served:
         place = self.place(draft, mail.what.action.branch)
         if draft.branches[place] not in UNENDED:
             yield draft, COMMIT_ANSWER if draft.branches[place] == COMMITTED else ABORT_ANSWER
 
-    def mark(self, draft: Draft, mail: Mail) -> Served:
+    def mark(self, draft: Draft, mail: Message) -> Served:
         self.change_log(draft, mail.what, lambda log: log.finish([mail.what]))
         yield draft, None
 
-    def report(self, draft: Draft, mail: Mail) -> Served:
+    def report(self, draft: Draft, mail: Message) -> Served:
         raise Violation("person", f"{mail.what} is shown to a person, but nobody meddled")
 
     # Called services, and callers under a key.
 
-    def serve(self, draft: Draft, mail: Mail) -> Served:
+    def serve(self, draft: Draft, mail: Message) -> Served:
         """Create and prepare a new branch, as a service does for every request that it receives."""
         place = next((n for n, s in enumerate(draft.branches) if s == ABSENT), None)
         if place is None:  # a duplicate request beyond the number of branches in the search
@@ -323,23 +323,23 @@ class Deliveries(World):
         draft.branches[place] = PREPARED
         yield draft, Voted(self.branches[place].id, YES)
 
-    def settle(self, draft: Draft, mail: Mail) -> Served:
+    def settle(self, draft: Draft, mail: Message) -> Served:
         proposal = Proposal(mail.what.former, ABORT)
         yield draft, self.change_log(draft, mail.what, lambda log: log.propose(proposal))
 
-    def name(self, draft: Draft, mail: Mail) -> Served:
+    def name(self, draft: Draft, mail: Message) -> Served:
         own, former = self.attempt(mail.transaction), mail.what.former
         yield (
             draft,
             self.change_log(draft, mail.what, lambda log: log.name_attempt(KEY, own, former)),
         )
 
-    def read_key(self, draft: Draft, mail: Mail) -> Served:
+    def read_key(self, draft: Draft, mail: Message) -> Served:
         yield draft, self.change_log(draft, mail.what, lambda log: log.read_key(KEY))
 
     # Responses.
 
-    def hear(self, draft: Draft, mail: Mail, answer: Any) -> None:
+    def hear(self, draft: Draft, mail: Message, answer: Any) -> None:
         if mail.sender >= self.originals:
             self.sweep_hears(draft, mail.sender - self.originals, answer)
         elif isinstance(mail.what, Serve):
@@ -352,7 +352,7 @@ class Deliveries(World):
     def sweep_hears(self, draft: Draft, sweeper: int, event: Event) -> None:
         raise NotImplementedError
 
-    def enlist_remote(self, draft: Draft, mail: Mail, answer: Voted) -> None:
+    def enlist_remote(self, draft: Draft, mail: Message, answer: Voted) -> None:
         """Enlist exactly one response per request, and none for an abandoned request."""
         core = draft.originals[mail.sender]
         active = core >= 0 and self.cores.cores[core].phase is Phase.ACTIVE
@@ -362,7 +362,7 @@ class Deliveries(World):
         elif core >= 0:
             self.rest(draft, mail.sender)
 
-    def caller_hears(self, draft: Draft, mail: Mail, answer: Any) -> None:
+    def caller_hears(self, draft: Draft, mail: Message, answer: Any) -> None:
         former = mail.what.former
         if isinstance(mail.what, Name):
             self._named(draft, mail, answer)
@@ -375,10 +375,10 @@ class Deliveries(World):
         else:
             self.send(draft, mail._replace(what=Name(former)))
 
-    def refused_caller(self, draft: Draft, mail: Mail) -> None:
+    def refused_caller(self, draft: Draft, mail: Message) -> None:
         self.send(draft, mail._replace(what=ReadKey(mail.what.former)))
 
-    def _named(self, draft: Draft, mail: Mail, answer: KeyState) -> None:
+    def _named(self, draft: Draft, mail: Message, answer: KeyState) -> None:
         if answer.holder is not None or answer.attempt != self.attempt(mail.transaction):
             draft.originals[mail.sender] = DONE
             return
@@ -390,7 +390,7 @@ class Deliveries(World):
             if place.transaction == mail.transaction:
                 draft.branches[number] = WORKING
 
-    def _key_has_committed(self, draft: Draft, mail: Mail, holder: TransactionId) -> None:
+    def _key_has_committed(self, draft: Draft, mail: Message, holder: TransactionId) -> None:
         draft.originals[mail.sender] = DONE
         self.tell(draft, IDS.index(holder), TOLD_COMMITTED)
 
@@ -415,7 +415,7 @@ class Deliveries(World):
         self.miss(draft, mail)
         return draft
 
-    def miss(self, draft: Draft, mail: Mail) -> None:
+    def miss(self, draft: Draft, mail: Message) -> None:
         """Handle a timeout of a request that is no longer in flight."""
         if isinstance(mail.what, CompletionMark):
             return

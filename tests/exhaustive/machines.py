@@ -20,8 +20,8 @@ from syncpoint.coordinator.model import LogId, TransactionId, Verdict
 from syncpoint.coordinator.protocol import TransactionStateMachine
 from tests.simulation.checkers import Violation
 
-_TOLD_ONLY = ("reason", "retryable", "_heuristic", "_attachment")
-_WITHOUT_ORDER = ("_votes", "_open_requests", "_unfinished")
+_INFORMATIONAL_SLOTS = ("reason", "retryable", "_heuristic", "_attachment")
+_UNORDERED_SLOTS = ("_votes", "_open_requests", "_unfinished")
 
 
 class Cores:
@@ -35,12 +35,12 @@ class Cores:
     def number(self, core: TransactionStateMachine) -> int:
         held: list[Hashable] = [type(core), core.id]
         for slot in TransactionStateMachine.__slots__:
-            if slot in _TOLD_ONLY:
+            if slot in _INFORMATIONAL_SLOTS:
                 continue
             value = getattr(core, slot)
             if isinstance(value, dict):
                 items = value.items()
-                value = frozenset(items) if slot in _WITHOUT_ORDER else tuple(items)
+                value = frozenset(items) if slot in _UNORDERED_SLOTS else tuple(items)
             held.append(value)
         number = self._numbers.setdefault(tuple(held), len(self.cores))
         if number == len(self.cores):

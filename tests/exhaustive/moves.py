@@ -37,7 +37,7 @@ from tests.exhaustive.state import (
     STATES,
     WORKING,
     Draft,
-    Mail,
+    Message,
     Name,
     ReadKey,
     Serve,
@@ -47,18 +47,18 @@ from tests.exhaustive.state import (
 )
 from tests.exhaustive.sweeping import IDLE, Label, Sweeping
 
-WANTED = AbortRequested("the body raised")
+BODY_RAISED = AbortRequested("the body raised")
 DEADLINE = AbortRequested("the deadline passed", True)
 COMMIT = CommitRequested()
-_UNDER_WAY = (Phase.PREPARING, Phase.COMMIT_PROPOSED, Phase.DELEGATED, Phase.ANSWERED)
-_ENDED_FOR_EVER = (COMMITTED, ABORTED, LEFT)
+_IN_PROGRESS = (Phase.PREPARING, Phase.COMMIT_PROPOSED, Phase.DELEGATED, Phase.ANSWERED)
+_FINAL = (COMMITTED, ABORTED, LEFT)
 _ENDED = (COMMITTED, ABORTED, LEFT, QUARANTINED, ABSENT)
 
 Moves = Iterator[tuple[Label, bool, State]]
 """A transition's label, whether it is a fault, and the next state."""
 
 
-class Searched(Sweeping):
+class SearchWorld(Sweeping):
     """The whole world of a search."""
 
     # All transitions.
@@ -97,14 +97,14 @@ class Searched(Sweeping):
                 if again:
                     break
 
-    def _is_closed(self, draft: Draft, mail: Mail) -> bool:
+    def _is_closed(self, draft: Draft, mail: Message) -> bool:
         """Return True if nothing can be recorded under this id any more."""
         view = self.logs.views[draft.log]
         forgotten = view.statuses[mail.transaction] == "forgotten"
         return forgotten or view.records[mail.transaction] is not None
 
-    def _has_ended(self, draft: Draft, number: int, mail: Mail) -> bool:
-        if draft.branches[self.place(draft, mail.what.branch)] not in _ENDED_FOR_EVER:
+    def _has_ended(self, draft: Draft, number: int, mail: Message) -> bool:
+        if draft.branches[self.place(draft, mail.what.branch)] not in _FINAL:
             return False
         if isinstance(mail.what, Rollback) or mail.what.branch.token:
             draft.mail.remove(number)
@@ -145,7 +145,7 @@ class Searched(Sweeping):
         if core == CALLS:
             if not any(self.mails[number].sender == original for number in state.mail):
                 draft = Draft(state)
-                self.send(draft, Mail(original, self.bounds.drives[original], Settle(IDS[0])))
+                self.send(draft, Message(original, self.bounds.drives[original], Settle(IDS[0])))
                 yield self.note("calls", original), False, draft
         else:
             for event in self._wishes(state, original, core):
@@ -158,7 +158,7 @@ class Searched(Sweeping):
                 draft = Draft(state)
                 draft.requests += 1
                 self.send(
-                    draft, Mail(original, self.bounds.drives[original], Serve(draft.requests))
+                    draft, Message(original, self.bounds.drives[original], Serve(draft.requests))
                 )
                 yield self.note("calls a service", original), False, draft
         if state.crashes[original]:
@@ -170,8 +170,8 @@ class Searched(Sweeping):
             remote = any(place.kind == "remote" for place in self.places)
             if not remote or state.answered >= 0:
                 yield COMMIT
-            yield WANTED
-        elif phase in _UNDER_WAY:
+            yield BODY_RAISED
+        elif phase in _IN_PROGRESS:
             yield DEADLINE
 
     def _may_call(self, state: State) -> bool:
@@ -230,7 +230,7 @@ class Searched(Sweeping):
         if self.bounds.meddles and not state.meddled:
             draft = Draft(state)
             draft.meddled = True
-            self.send(draft, Mail(NOBODY, 0, Decide(ABORT)))
+            self.send(draft, Message(NOBODY, 0, Decide(ABORT)))
             yield self.note("somebody asks for an abort by id"), True, draft
 
     def forgets(
@@ -318,11 +318,11 @@ class Searched(Sweeping):
 
 
 def _brief(what: Any) -> str:
-    from tests.protocol.values import describe, tell
+    from tests.protocol.values import describe, describe_event
 
     if isinstance(what, CompletionMark):
         return f"mark {bytes.fromhex(what.branch).lstrip(bytes(1)).decode()}"
-    for words in (lambda: describe(what, {}), lambda: tell(what)):
+    for words in (lambda: describe(what, {}), lambda: describe_event(what)):
         try:
             text = words()
         except Exception:

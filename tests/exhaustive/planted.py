@@ -27,34 +27,34 @@ from syncpoint.coordinator.model import ABORT, Branch
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.exhaustive.bounds import OTHER_LOG, SMALL, Bounds, Parts
 from tests.exhaustive.delivering import Served
-from tests.exhaustive.moves import Searched
-from tests.exhaustive.search import Found, search
-from tests.exhaustive.state import COMMITTED, PREPARED, Draft, Mail, State
-from tests.exhaustive.sweeping import Stage
+from tests.exhaustive.moves import SearchWorld
+from tests.exhaustive.search import SearchResult, search
+from tests.exhaustive.state import COMMITTED, PREPARED, Draft, Message, State
+from tests.exhaustive.sweeping import SweepStage
 from tests.simulation.bugs import BY_NAME
 from tests.simulation.planting import mutant, without
 from tests.simulation.world import REAL
 
-ABORT_STANDS = Decided(ABORT)
+ABORT_RECORDED = Decided(ABORT)
 
 
-class Planted(NamedTuple):
+class PlantedBug(NamedTuple):
     """A bug, the rule that it breaks, and the bounds that expose it."""
 
     name: str
     rule: str
     bounds: Bounds
     parts: Parts = Parts()
-    world: type[Searched] = Searched
+    world: type[SearchWorld] = SearchWorld
 
-    def find(self) -> Found:
+    def find(self) -> SearchResult:
         return search(self.world(self.bounds, self.parts))
 
 
-def _shared(name: str, bounds: Bounds) -> Planted:
+def _shared(name: str, bounds: Bounds) -> PlantedBug:
     bug = BY_NAME[name]
     pure = Parts(*(getattr(bug.parts, part) for part in Parts._fields))
-    return Planted(name, bug.rule, bounds, pure)
+    return PlantedBug(name, bug.rule, bounds, pure)
 
 
 TWO = SMALL["two branches"]
@@ -99,7 +99,7 @@ def _names_too_little(self: Any) -> list[Any]:
     ]
 
 
-def _roll_back_at_once(self: Any, event: Event) -> list[Any]:
+def _roll_back_immediately(self: Any, event: Event) -> list[Any]:
     return self._roll_back()  # type: ignore[no-any-return]
 
 
@@ -118,44 +118,44 @@ def _clear_by_half(**seen: Any) -> Any:
 # The surrounding code.
 
 
-class _ErrorIsAbort(Searched):
-    def miss(self, draft: Draft, mail: Mail) -> None:
+class _ErrorIsAbort(SearchWorld):
+    def miss(self, draft: Draft, mail: Message) -> None:
         if mail.sender < self.originals and isinstance(mail.what, Decide):
-            self.feed(draft, mail.sender, ABORT_STANDS)
+            self.feed(draft, mail.sender, ABORT_RECORDED)
         else:
             super().miss(draft, mail)
 
 
-class _AbsentIsAbort(Searched):
+class _AbsentIsAbort(SearchWorld):
     def recovers(self, draft: Draft, sender: int, transaction: int, seen: list[int]) -> int:
         if self.logs.views[draft.log].records[transaction] is not None:
             return super().recovers(draft, sender, transaction, seen)
         branches = [self.found(place) for place in seen]
         core = self.parts.transaction.in_doubt(self.transactions[transaction], branches)
         core.phase = Phase.ABORT_PROPOSED
-        number, actions = self.cores.step(self.cores.number(core), ABORT_STANDS)
+        number, actions = self.cores.step(self.cores.number(core), ABORT_RECORDED)
         self.send_all(draft, sender, transaction, actions)
         return number
 
 
-class _QuarantinesUnseen(Searched):
+class _QuarantinesUnseen(SearchWorld):
     def is_still_there(self, state: State, place: int) -> bool:
         return True
 
 
-class _NeverSweeps(Searched):
+class _NeverSweeps(SearchWorld):
     def sweep_steps(
-        self, state: State, stage: Stage, sender: int
-    ) -> Iterator[tuple[Stage, str, Draft]]:
+        self, state: State, stage: SweepStage, sender: int
+    ) -> Iterator[tuple[SweepStage, str, Draft]]:
         return iter(())
 
 
-class _IgnoresRefusal(Searched):
+class _IgnoresRejection(SearchWorld):
     def quarantine(self, draft: Draft, place: int) -> None:
         """Report nothing."""
 
 
-class _SeesAllLogs(Searched):
+class _SeesAllLogs(SearchWorld):
     """A branch of another log is in the same resource, under an id like ours."""
 
     def found(self, place: int) -> Any:
@@ -164,15 +164,15 @@ class _SeesAllLogs(Searched):
         return structs.replace(branch, xid=xid)
 
 
-class _EnlistsEveryAnswer(Searched):
-    def enlist_remote(self, draft: Draft, mail: Mail, answer: Any) -> None:
+class _EnlistsEveryAnswer(SearchWorld):
+    def enlist_remote(self, draft: Draft, mail: Message, answer: Any) -> None:
         core = draft.originals[mail.sender]
         if core >= 0 and self.cores.cores[core].phase is Phase.ACTIVE:
             draft.answered = self.place_of[answer.branch]
             self.feed(draft, mail.sender, Enlisted(self.branches[draft.answered], answer.vote))
 
 
-class _DerivesNames(Searched):
+class _DerivesNames(SearchWorld):
     """A repeated request prepares under the name of the first."""
 
     def __init__(self, bounds: Bounds, parts: Parts) -> None:
@@ -189,25 +189,25 @@ class _DerivesNames(Searched):
         return (seen for seen in super().glimpses(state) if not {1, 2} <= set(seen))
 
 
-class _MovesByLease(Searched):
-    def settle(self, draft: Draft, mail: Mail) -> Served:
+class _MovesByLease(SearchWorld):
+    def settle(self, draft: Draft, mail: Message) -> Served:
         yield draft, Recorded(DecisionRecord(mail.what.former, ABORT), created=True)
 
 
-class _SilenceIsRefusal(Searched):
+class _TimeoutIsRejection(SearchWorld):
     """A timeout is treated as a definite no."""
 
-    def miss(self, draft: Draft, mail: Mail) -> None:
+    def miss(self, draft: Draft, mail: Message) -> None:
         if mail.sender < self.originals and isinstance(mail.what, CommitWithDecision):
             self.feed(draft, mail.sender, NotRecorded())
         else:
             super().miss(draft, mail)
 
 
-class _CommitsBeside(Searched):
+class _CommitsSeparately(SearchWorld):
     """The branch commits in a transaction of its own, before the decision."""
 
-    def carry(self, draft: Draft, mail: Mail) -> Served:
+    def carry(self, draft: Draft, mail: Message) -> Served:
         place = self.place(draft, mail.what.branch)
         self.end(draft, place, COMMITTED)
         yield from self.decide(draft, mail)
@@ -218,104 +218,104 @@ def _mutated(**methods: Any) -> Parts:
 
 
 OTHERS = (
-    Planted(
+    PlantedBug(
         "names-too-little",
         "a commit names every branch that promised",
         TWO,
         _mutated(_on_all_voted=_names_too_little),
     ),
-    Planted(
+    PlantedBug(
         "recovery-presumes-abort",
         "recovery records abort, and obeys what stands",
         TWO,
-        _mutated(rules={(Phase.IN_DOUBT, AbortRequested): _roll_back_at_once}),
+        _mutated(rules={(Phase.IN_DOUBT, AbortRequested): _roll_back_immediately}),
     ),
-    Planted(
+    PlantedBug(
         "disobeys-what-stands",
         "everybody obeys what stands",
         TWO,
-        _mutated(rules={(Phase.ABORT_PROPOSED, Decided): _roll_back_at_once}),
+        _mutated(rules={(Phase.ABORT_PROPOSED, Decided): _roll_back_immediately}),
     ),
-    Planted(
+    PlantedBug(
         "never-ends",
         "everything ends",
         FEW,
         _mutated(rules={(Phase.COMMITTING, Finished): _say_nothing}),
     ),
-    Planted(
+    PlantedBug(
         "a-hole-in-the-table",
         "every event that can happen is legal",
         TWO,
         Parts(transaction=without((Phase.ROLLING_BACK, Voted))),
     ),
-    Planted(
+    PlantedBug(
         "young-counts-as-clear",
         "a scan is clear only of what can prepare no more",
         FORGETTING,
         Parts(clear_mark=_clear_up_to_the_scan),
     ),
-    Planted(
+    PlantedBug(
         "clear-by-half",
         "a scan is clear only of what is older than the retention",
         FORGETTING,
         Parts(clear_mark=_clear_by_half),
     ),
-    Planted(
+    PlantedBug(
         "error-is-abort",
         "an error of the log is indefinite",
         TWO,
         world=_ErrorIsAbort,
     ),
-    Planted(
+    PlantedBug(
         "absent-is-abort",
         "nothing recorded is no permission to roll back",
         TWO,
         world=_AbsentIsAbort,
     ),
-    Planted(
+    PlantedBug(
         "quarantine-unseen",
         "after a refusal the branch is looked at again",
         TWO,
         world=_QuarantinesUnseen,
     ),
-    Planted(
+    PlantedBug(
         "refusal-ignored",
         "what the log has forgotten is shown to a person",
         FEW,
-        world=_IgnoresRefusal,
+        world=_IgnoresRejection,
     ),
-    Planted("no-sweep", "the sweep is part of the protocol", FEW, world=_NeverSweeps),
-    Planted(
+    PlantedBug("no-sweep", "the sweep is part of the protocol", FEW, world=_NeverSweeps),
+    PlantedBug(
         "any-log",
         "a sweep acts only on its own log's branches",
         TWO,
         world=_SeesAllLogs,
     ),
-    Planted(
+    PlantedBug(
         "every-answer-enlisted",
         "an answer to a request that was given up is dropped",
         SMALL["a called service"],
         world=_EnlistsEveryAnswer,
     ),
-    Planted(
+    PlantedBug(
         "names-derived",
         "a branch id is drawn at random for every attempt, and never derived",
         SMALL["a called service"]._replace(faults=1),
         world=_DerivesNames,
     ),
-    Planted(
+    PlantedBug(
         "carried-silence-is-no",
         "only the log can tell whether a lost commit has recorded the decision",
         CARRIED,
-        world=_SilenceIsRefusal,
+        world=_TimeoutIsRejection,
     ),
-    Planted(
+    PlantedBug(
         "commits-beside",
         "the branch in the log's database commits together with the decision",
         CARRIED,
-        world=_CommitsBeside,
+        world=_CommitsSeparately,
     ),
-    Planted(
+    PlantedBug(
         "key-by-lease",
         "the next attempt waits for a recorded abort",
         SMALL["two attempts under a key"],

@@ -12,12 +12,12 @@ from array import array
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tests.exhaustive.moves import Searched
+from tests.exhaustive.moves import SearchWorld
 from tests.exhaustive.state import State
 from tests.simulation.checkers import Violation
 
 
-class Found(NamedTuple):
+class SearchResult(NamedTuple):
     """Result of a search: the number of states explored, and of those still `waiting`.
 
     If none is waiting and there is no violation, no bad state exists.
@@ -34,13 +34,13 @@ class Found(NamedTuple):
         return "\n".join([*self.trace, str(self.violation)])
 
 
-LOOK_UP_EVERY = 1_000
+PROGRESS_INTERVAL = 1_000
 """Number of states explored between two calls of `go_on`."""
 
-GoOn = Callable[[int, int], bool]
+ShouldContinue = Callable[[int, int], bool]
 
 
-def search(world: Searched, go_on: GoOn | None = None) -> Found:
+def search(world: SearchWorld, go_on: ShouldContinue | None = None) -> SearchResult:
     """Explore a world's states until all are explored or an invariant breaks.
 
     `go_on` is called periodically with the numbers of explored and waiting states. The search stops
@@ -55,7 +55,7 @@ def search(world: Searched, go_on: GoOn | None = None) -> Found:
             gc.enable()
 
 
-def reached(world: Searched) -> list[State]:
+def reached(world: SearchWorld) -> list[State]:
     """All states of a world that breaks no invariant."""
     states = _Search(world)
     states.run(None)
@@ -63,7 +63,7 @@ def reached(world: Searched) -> list[State]:
 
 
 class _Search:
-    def __init__(self, world: Searched) -> None:
+    def __init__(self, world: SearchWorld) -> None:
         self.world = world
         start = world.start()
         self.states = [start]
@@ -74,20 +74,20 @@ class _Search:
         self.healing_to = array("i")
         self.moves = 0
 
-    def run(self, go_on: GoOn | None) -> Found:
+    def run(self, go_on: ShouldContinue | None) -> SearchResult:
         number = 0
         while number < len(self.states):
             violation = self._expand(number)
             if violation is not None:
                 return self._found(violation, self._trace(number))
             number += 1
-            if go_on is not None and number % LOOK_UP_EVERY == 0:
+            if go_on is not None and number % PROGRESS_INTERVAL == 0:
                 waiting = len(self.states) - number
                 if waiting and not go_on(number, waiting):
-                    return Found(number, self.moves, waiting, None, [])
+                    return SearchResult(number, self.moves, waiting, None, [])
         stuck = self._first_without_end()
         if stuck is None:
-            return Found(len(self.states), self.moves, 0, None, [])
+            return SearchResult(len(self.states), self.moves, 0, None, [])
         violation = Violation("I6", "from here on nothing leads to an end")
         return self._found(violation, self._trace(stuck))
 
@@ -140,7 +140,7 @@ class _Search:
             number = self.parents[number]
         return [*reversed(lines), *self.world.describe(self.states[last])]
 
-    def _found(self, violation: Violation, trace: list[str]) -> Found:
+    def _found(self, violation: Violation, trace: list[str]) -> SearchResult:
         if violation.name != "I6":
             trace = [*trace, f"then: {self.world.say(self.world.last)}"]
-        return Found(len(self.states), self.moves, 0, violation, trace)
+        return SearchResult(len(self.states), self.moves, 0, violation, trace)

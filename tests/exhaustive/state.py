@@ -34,7 +34,7 @@ YES = Vote(VoteKind.PREPARED, b"xid8")
 NOT_TOLD, TOLD_COMMITTED, TOLD_ABORTED = range(3)
 
 
-class Mail(NamedTuple):
+class Message(NamedTuple):
     """A request in flight: an action of a core, a completion record or a client request."""
 
     sender: int

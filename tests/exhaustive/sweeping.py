@@ -36,7 +36,7 @@ FOUND = AbortRequested("found by recovery")
 Label = tuple[Any, ...]
 
 
-class Stage(NamedTuple):
+class SweepStage(NamedTuple):
     """The progress of a sweep and its observations.
 
     `flights` is what the members published when the round started, `missed` the unreachable
@@ -55,7 +55,7 @@ class Stage(NamedTuple):
     candidate: TransactionId = TransactionId("")
 
 
-IDLE = Stage()
+IDLE = SweepStage()
 
 
 class Sweeping(Deliveries):
@@ -76,19 +76,19 @@ class Sweeping(Deliveries):
         self.last = label
         return label
 
-    def stage_number(self, stage: Stage) -> int:
+    def stage_number(self, stage: SweepStage) -> int:
         number = self._stage_numbers.setdefault(stage, len(self.stages))
         if number == len(self.stages):
             self.stages.append(stage)
         return number
 
     def sweep_steps(
-        self, state: State, stage: Stage, sender: int
-    ) -> Iterator[tuple[Stage, str, Draft]]:
+        self, state: State, stage: SweepStage, sender: int
+    ) -> Iterator[tuple[SweepStage, str, Draft]]:
         self.note("sweeps", sender - self.originals, stage.kind)
         if stage.kind == "idle" and self.bounds.rules:
             flights = tuple(self.flights(state))
-            yield Stage("scan", state.late, flights=flights), "begins a round", Draft(state)
+            yield SweepStage("scan", state.late, flights=flights), "begins a round", Draft(state)
         elif stage.kind == "idle":
             for seen in self.glimpses(state):
                 yield from self._judge(state, stage._replace(seen=seen), sender)
@@ -100,14 +100,16 @@ class Sweeping(Deliveries):
             yield self._publish_clear(state, stage)
         elif stage.kind == "candidate":
             candidate = self._candidate(state, stage)
-            yield Stage("raise", candidate=candidate), "computes the horizon", Draft(state)
+            yield SweepStage("raise", candidate=candidate), "computes the horizon", Draft(state)
         elif stage.kind == "raise":
             draft = Draft(state)
             to = stage.candidate
             self.change_log(draft, ("raise", to), lambda log: log.raise_horizon(to))
             yield IDLE, "raises the horizon", draft
 
-    def scans(self, state: State, stage: Stage, sender: int) -> Iterator[tuple[Stage, str, Draft]]:
+    def scans(
+        self, state: State, stage: SweepStage, sender: int
+    ) -> Iterator[tuple[SweepStage, str, Draft]]:
         unscanned = [name for name in self.resources if name not in stage.scanned]
         for resource in unscanned:
             listed = self.listed(state, resource)
@@ -141,7 +143,9 @@ class Sweeping(Deliveries):
             if state.branches[place] == PREPARED and branch.participant == resource
         ]
 
-    def _judge(self, state: State, stage: Stage, sender: int) -> Iterator[tuple[Stage, str, Draft]]:
+    def _judge(
+        self, state: State, stage: SweepStage, sender: int
+    ) -> Iterator[tuple[SweepStage, str, Draft]]:
         """Treat any case as due: `InDoubtTracker` only determines when recovery is attempted."""
         records = self.logs.views[state.log].records
         clears: tuple[tuple[str, TransactionId], ...] = ()
@@ -155,7 +159,7 @@ class Sweeping(Deliveries):
             due = True
             draft = Draft(state)
             number = self.recovers(draft, sender, transaction, seen)
-            following = Stage(
+            following = SweepStage(
                 "drive",
                 stage.old,
                 seen=tuple(seen),
@@ -165,7 +169,11 @@ class Sweeping(Deliveries):
             )
             yield self.follow(draft, sender, following), "recovers", draft
         if not due and self.bounds.rules:
-            yield self.house(state.log, Stage(old=stage.old, clears=clears)), "rests", Draft(state)
+            yield (
+                self.house(state.log, SweepStage(old=stage.old, clears=clears)),
+                "rests",
+                Draft(state),
+            )
 
     def recovers(self, draft: Draft, sender: int, transaction: int, seen: list[int]) -> int:
         """Create a core for a transaction found by a sweep, and request its abort."""
@@ -193,7 +201,7 @@ class Sweeping(Deliveries):
         stage = self.follow(draft, self.originals + sweeper, stage)
         draft.sweepers[sweeper] = self.stage_number(stage)
 
-    def follow(self, draft: Draft, sender: int, stage: Stage) -> Stage:
+    def follow(self, draft: Draft, sender: int, stage: SweepStage) -> SweepStage:
         """The stage after a step of a sweep's core."""
         if self.waits(draft, sender):
             return stage
@@ -201,7 +209,7 @@ class Sweeping(Deliveries):
             return stage._replace(kind="look", core=-1)
         return self.house(draft.log, stage)
 
-    def _look(self, state: State, stage: Stage) -> tuple[Stage, str, Draft]:
+    def _look(self, state: State, stage: SweepStage) -> tuple[SweepStage, str, Draft]:
         """Recheck each branch after a rejection, and quarantine those still prepared."""
         draft = Draft(state)
         place, rest = stage.seen[0], stage.seen[1:]
@@ -227,12 +235,12 @@ class Sweeping(Deliveries):
 
     # Purging by the rules of `coordinator.engine.recovery_rules`.
 
-    def house(self, log: int, stage: Stage) -> Stage:
+    def house(self, log: int, stage: SweepStage) -> SweepStage:
         """End a round with housekeeping, unless the rules are off or everything is purged."""
         forgotten = self.logs.registers[log].horizon >= self.everything_forgotten
         if not self.bounds.rules or forgotten:
             return IDLE
-        return Stage("swept", stage.old, clears=stage.clears)
+        return SweepStage("swept", stage.old, clears=stage.clears)
 
     def flights(self, state: State) -> Iterator[InFlightTransaction]:
         """Return the transactions that live original coordinators publish as running."""
@@ -247,7 +255,7 @@ class Sweeping(Deliveries):
         beat = Heartbeat(OLD_MS if old else YOUNG_MS, 1, flights)
         return {MemberId("20" * 8): beat}
 
-    def _clears(self, stage: Stage, records: Any) -> tuple[tuple[str, TransactionId], ...]:
+    def _clears(self, stage: SweepStage, records: Any) -> tuple[tuple[str, TransactionId], ...]:
         known = {record.transaction: record for record in records if record is not None}
         return tuple(
             (
@@ -268,7 +276,7 @@ class Sweeping(Deliveries):
             if resource not in stage.missed
         )
 
-    def _publish_clear(self, state: State, stage: Stage) -> tuple[Stage, str, Draft]:
+    def _publish_clear(self, state: State, stage: SweepStage) -> tuple[SweepStage, str, Draft]:
         draft = Draft(state)
         swept_ms = OLD_MS if stage.old else YOUNG_MS
 
@@ -277,9 +285,9 @@ class Sweeping(Deliveries):
                 log.swept(resource, clear, swept_ms)
 
         self.change_log(draft, ("swept", stage.clears, swept_ms), publish)
-        return Stage("candidate", stage.old), "publishes what it saw clear", draft
+        return SweepStage("candidate", stage.old), "publishes what it saw clear", draft
 
-    def _candidate(self, state: State, stage: Stage) -> TransactionId:
+    def _candidate(self, state: State, stage: SweepStage) -> TransactionId:
         now_ms = OLD_MS if state.late else YOUNG_MS
         candidate: TransactionId = self.parts.horizon_candidate(
             retention_ms=RETENTION_MS,

@@ -16,12 +16,12 @@ from typing import Any
 
 import pytest
 
-from tests.exhaustive.bounds import LOCAL, SMALL, Bounds, Place
-from tests.exhaustive.moves import Searched
-from tests.exhaustive.planted import PLANTED, Planted
+from tests.exhaustive.bounds import LOCAL, SMALL, Bounds, BranchSpec
+from tests.exhaustive.moves import SearchWorld
+from tests.exhaustive.planted import PLANTED, PlantedBug
 from tests.exhaustive.search import reached, search
 from tests.exhaustive.state import Draft, State
-from tests.exhaustive.sweeping import IDLE, Stage
+from tests.exhaustive.sweeping import IDLE, SweepStage
 from tests.simulation.invariants import INVARIANTS
 
 ROOT = Path(__file__).parents[2]
@@ -30,22 +30,22 @@ Record = Callable[[str, object], None]
 
 @pytest.mark.parametrize("name", SMALL)
 def test_no_state_breaks_an_invariant(name: str, record_property: Record) -> None:
-    result = search(Searched(SMALL[name]))
+    result = search(SearchWorld(SMALL[name]))
     assert result.violation is None, result.story()
     assert result.states > 1_000
     record_property("states", result.states)
     print(f"{name}: {result.states} states")
 
 
-def test_a_doubled_request_that_finds_no_branch_left_is_answered_too() -> None:
+def test_duplicate_request_beyond_branch_limit_gets_response() -> None:
     """Otherwise its coordinator would wait forever, which looks like a violation of I6."""
-    places = (Place("A"), Place("r1", "remote"))
-    result = search(Searched(Bounds(places, crashes=0, sweep_crashes=0)))
+    places = (BranchSpec("A"), BranchSpec("r1", "remote"))
+    result = search(SearchWorld(Bounds(places, crashes=0, sweep_crashes=0)))
     assert result.violation is None, result.story()
 
 
 @pytest.mark.parametrize("planted", PLANTED, ids=[planted.name for planted in PLANTED])
-def test_planted_bug_is_found(planted: Planted, record_property: Record) -> None:
+def test_planted_bug_is_found(planted: PlantedBug, record_property: Record) -> None:
     result = planted.find()
     assert result.violation is not None, f"{planted.name} is not found: {planted.rule}"
     assert result.violation.name in INVARIANTS
@@ -54,7 +54,7 @@ def test_planted_bug_is_found(planted: Planted, record_property: Record) -> None
     record_property("invariant", result.violation.name)
 
 
-class Unreduced(Searched):
+class UnreducedWorld(SearchWorld):
     """The world without the search's state space reductions.
 
     Responses are messages, no request finishes before it is received, raising the horizon and
@@ -75,8 +75,8 @@ class Unreduced(Searched):
                 yield self.note("the log changes"), False, draft
 
     def sweep_steps(
-        self, state: State, stage: Stage, sender: int
-    ) -> Iterator[tuple[Stage, str, Draft]]:
+        self, state: State, stage: SweepStage, sender: int
+    ) -> Iterator[tuple[SweepStage, str, Draft]]:
         if stage.kind != "idle":
             steps = list(super().sweep_steps(state, stage, sender))
             yield from steps or [(IDLE, "rests", Draft(state))]
@@ -87,30 +87,32 @@ class Unreduced(Searched):
 @pytest.mark.parametrize(
     "bounds",
     [
-        Bounds((Place("A"),), faults=1, crashes=0),
-        Bounds((Place("A"),), faults=0, crashes=1),
+        Bounds((BranchSpec("A"),), faults=1, crashes=0),
+        Bounds((BranchSpec("A"),), faults=0, crashes=1),
         Bounds(LOCAL, faults=0, crashes=0, sweep_crashes=0),
     ],
     ids=["one branch, a fault", "one branch, crashes", "two branches"],
 )
-def test_what_is_left_out_makes_no_difference(bounds: Bounds) -> None:
+def test_reductions_do_not_change_reachable_states(bounds: Bounds) -> None:
     """Branches, log and client outcomes take the same combinations of values.
 
     The exception is clients without an outcome yet, which occur earlier on every path.
     """
-    whole = _visible(Unreduced(bounds._replace(slow_answers=True)))
-    quick = _visible(Searched(bounds))
+    whole = _visible(UnreducedWorld(bounds._replace(slow_answers=True)))
+    quick = _visible(SearchWorld(bounds))
     assert quick <= whole
     assert {seen[:2] for seen in whole} == {seen[:2] for seen in quick}
     assert {seen for seen in whole if any(seen[2])} <= quick
 
 
-def _visible(world: Searched) -> set[tuple[Any, ...]]:
+def _visible(world: SearchWorld) -> set[tuple[Any, ...]]:
     states = reached(world)
     return {(state.branches, world.logs.views[state.log].statuses, state.told) for state in states}
 
 
-def _told(*arguments: str, end_by: signal.Signals | None = None) -> tuple[int, str]:
+def _exit_code_and_last_line(
+    *arguments: str, end_by: signal.Signals | None = None
+) -> tuple[int, str]:
     """Return the command's exit code and the last line that it prints."""
     command = [sys.executable, "-m", "tests.exhaustive", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE, cwd=ROOT, text=True) as running:
@@ -125,20 +127,20 @@ def _told(*arguments: str, end_by: signal.Signals | None = None) -> tuple[int, s
     return running.returncode, output.splitlines()[-1]
 
 
-def test_a_search_that_is_given_up_says_how_far_it_came() -> None:
+def test_stopped_search_reports_progress() -> None:
     name = ("--only", "three branches")
-    code, row = _told(*name, "--states", "2000")
+    code, row = _exit_code_and_last_line(*name, "--states", "2000")
     assert code == 1 and row.startswith("| large: three branches | 2,000 | ")
     assert row.endswith(" states wait: stopped at 2,000 states |")
     for bound, said in (
         (("--minutes", "0"), "stopped behind 0 minutes |"),
         (("--gigabytes", "0"), "stopped at 0.0 GB |"),
     ):
-        code, row = _told(*name, *bound)
+        code, row = _exit_code_and_last_line(*name, *bound)
         assert code == 1 and row.endswith(said), row
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it finds the child by /proc")
-def test_a_search_that_is_killed_says_so() -> None:
-    code, row = _told("--only", "three branches", end_by=signal.SIGKILL)
+def test_killed_search_is_reported() -> None:
+    code, row = _exit_code_and_last_line("--only", "three branches", end_by=signal.SIGKILL)
     assert code == 1 and "| large: three branches | | | | | ended by SIGKILL: " in row

@@ -47,7 +47,7 @@ from tests.exhaustive.state import (
     WORKING,
     YES,
     Draft,
-    Mail,
+    Message,
     State,
 )
 from tests.simulation.checkers import Violation
@@ -65,10 +65,10 @@ class World:
         self.place_of = {branch.id: n for n, branch in enumerate(self.branches)}
         self.cores = Cores()
         self.logs = Logs(parts.register, self.transactions)
-        self.mails: list[Mail] = []
+        self.mails: list[Message] = []
         self.waiting: list[int] = []
         """The process that awaits each message's response; NOBODY for completion records."""
-        self._mail_numbers: dict[Mail, int] = {}
+        self._mail_numbers: dict[Message, int] = {}
         self.originals = len(bounds.drives)
 
     # Initial states.
@@ -129,14 +129,14 @@ class World:
 
     # Messages.
 
-    def mail_number(self, mail: Mail) -> int:
+    def mail_number(self, mail: Message) -> int:
         number = self._mail_numbers.setdefault(mail, len(self.mails))
         if number == len(self.mails):
             self.mails.append(mail)
             self.waiting.append(NOBODY if isinstance(mail.what, CompletionMark) else mail.sender)
         return number
 
-    def send(self, draft: Draft, mail: Mail) -> None:
+    def send(self, draft: Draft, mail: Message) -> None:
         number = self.mail_number(mail)
         if number not in draft.mail or not isinstance(mail.what, CompletionMark):
             draft.mail.append(number)  # completion records are idempotent
@@ -161,7 +161,7 @@ class World:
             what: Any = action
             if isinstance(action, Forget):
                 what = CompletionMark(IDS[transaction], action.branch)
-            self.send(draft, Mail(sender, transaction, what))
+            self.send(draft, Message(sender, transaction, what))
 
     def waits(self, draft: Draft, sender: int) -> bool:
         """Return True if it has an outstanding request other than a completion record."""

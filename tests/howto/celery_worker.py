@@ -33,7 +33,7 @@ app.conf.update(
 )
 
 
-class Whole(filesystem.Channel):  # type: ignore[misc]
+class AtomicChannel(filesystem.Channel):  # type: ignore[misc]
     """Publishes messages atomically. The default channel lets a worker read a partial file."""
 
     def _put(self, queue: str, payload: object, **_: Any) -> None:
@@ -42,7 +42,7 @@ class Whole(filesystem.Channel):  # type: ignore[misc]
         (FOLDER / name).rename(FOLDER / "messages" / name)
 
 
-filesystem.Transport.Channel = Whole
+filesystem.Transport.Channel = AtomicChannel
 
 
 @task_success.connect(weak=False)

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.howto.serving import Shop, database_of
+from tests.howto.serving import Shop, database_url
 
 
 @pytest.fixture
 def shop(postgres_servers: tuple[EmbeddedServer, EmbeddedServer], tmp_path: Path) -> Iterator[Shop]:
     """Yield an unused shop, and check afterwards that nothing is in doubt."""
-    accounts, ledger = (database_of(server.start()) for server in postgres_servers)
+    accounts, ledger = (database_url(server.start()) for server in postgres_servers)
     shop = Shop(accounts, ledger, tmp_path)
     yield shop
     shop.check()

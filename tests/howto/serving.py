@@ -24,8 +24,8 @@ from tests.support.postgres import gids, query
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
-SECONDS_MAX = 90.0
-STOP_SECONDS_MAX = 90.0
+TIMEOUT = 90.0
+STOP_TIMEOUT = 90.0
 """A booting gunicorn worker misses the stop signal, and is killed after 30 s."""
 BALANCE = 10_000
 DATABASE = "shop"
@@ -61,8 +61,8 @@ class Shop:
             "LEDGER_URL": ledger_url,
             "SYNCPOINT_LOG": f"sqlite:///{folder / 'syncpoint.db'}",
         }
-        empty(accounts_url, ACCOUNTS)
-        empty(ledger_url, LEDGER)
+        reset_database(accounts_url, ACCOUNTS)
+        reset_database(ledger_url, LEDGER)
 
     def balance(self, account: str) -> int:
         [(balance,)] = query(self.urls[0], f"SELECT balance FROM account WHERE id = '{account}'")
@@ -81,7 +81,7 @@ class Shop:
         assert int(str(here)) + int(str(there)) == 10 * BALANCE
 
 
-def database_of(server: EmbeddedServer) -> str:
+def database_url(server: EmbeddedServer) -> str:
     """The url of the shop's database on a server."""
     if not query(server.url(), f"SELECT 1 FROM pg_database WHERE datname = '{DATABASE}'"):
         server.create_database(DATABASE)
@@ -122,7 +122,7 @@ class Server:
         """Send a request. The kernel queues it until the server is up."""
         headers = {} if key is None else {"Idempotency-Key": key}
         return httpx.post(
-            self.url + path, json=order, headers=headers, timeout=SECONDS_MAX, trust_env=False
+            self.url + path, json=order, headers=headers, timeout=TIMEOUT, trust_env=False
         )
 
 
@@ -172,7 +172,7 @@ def running(
         process = subprocess.Popen(
             [Path(sys.executable).with_name(command[0]), *command[1:]],
             cwd=folder,
-            env=environment_of(shop, environment),
+            env=example_environment(shop, environment),
             stdout=file,
             stderr=subprocess.STDOUT,
             pass_fds=descriptors,
@@ -181,7 +181,7 @@ def running(
         yield process, output
         if graceful:
             process.send_signal(signal.SIGTERM)
-            assert process.wait(STOP_SECONDS_MAX) in (0, -signal.SIGTERM)
+            assert process.wait(STOP_TIMEOUT) in (0, -signal.SIGTERM)
     except BaseException as error:
         error.add_note(output.read_text(errors="replace")[-8000:])
         raise
@@ -189,7 +189,7 @@ def running(
         kill_all(process)
 
 
-def empty(url: str, tables: str) -> None:
+def reset_database(url: str, tables: str) -> None:
     """Roll back whatever an earlier test left in the database, and recreate its tables."""
     with psycopg.connect(url, autocommit=True) as connection:
         connection.execute(
@@ -201,7 +201,7 @@ def empty(url: str, tables: str) -> None:
         connection.execute(tables.encode())
 
 
-def environment_of(shop: Shop, more: Mapping[str, str] | None = None) -> dict[str, str]:
+def example_environment(shop: Shop, more: Mapping[str, str] | None = None) -> dict[str, str]:
     """The environment in which an example runs."""
     path = os.pathsep.join((str(ROOT), str(EXAMPLES)))
     return {
@@ -217,7 +217,7 @@ def environment_of(shop: Shop, more: Mapping[str, str] | None = None) -> dict[st
 def kill_all(process: subprocess.Popen[bytes]) -> None:
     """SIGKILL the process and its children, if it still runs."""
     if process.poll() is None:
-        children = children_of(process.pid)
+        children = child_pids(process.pid)
         process.kill()
         process.wait()
         for child in children:
@@ -227,7 +227,7 @@ def kill_all(process: subprocess.Popen[bytes]) -> None:
                 continue
 
 
-def children_of(process_id: int) -> list[int]:
+def child_pids(process_id: int) -> list[int]:
     try:
         output = Path(f"/proc/{process_id}/task/{process_id}/children").read_text()
     except FileNotFoundError:
@@ -237,7 +237,7 @@ def children_of(process_id: int) -> list[int]:
 
 def wait_until(condition: Callable[[], object], complaint: str) -> None:
     """Poll a condition that no event announces."""
-    give_up = time.monotonic() + SECONDS_MAX
+    give_up = time.monotonic() + TIMEOUT
     while not condition():
         assert time.monotonic() < give_up, complaint
         time.sleep(0.02)

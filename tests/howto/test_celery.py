@@ -16,7 +16,7 @@ from tests.howto.serving import (
     EXAMPLES,
     Shop,
     command,
-    environment_of,
+    example_environment,
     running,
     wait_until,
 )
@@ -45,7 +45,7 @@ class Worker:
         ]
         subprocess.run(
             [sys.executable, "-c", SEND],
-            cwd=EXAMPLES, env=environment_of(self.shop), input=json.dumps(messages), text=True,
+            cwd=EXAMPLES, env=example_environment(self.shop), input=json.dumps(messages), text=True,
             timeout=60, check=True,
         )  # fmt: skip
 
@@ -72,7 +72,7 @@ def worker(shop: Shop) -> Iterator[Worker]:
         yield worker
 
 
-def test_a_task_that_comes_again_commits_once(worker: Worker) -> None:
+def test_celery_redelivered_task_commits_once(worker: Worker) -> None:
     shop = worker.shop
     (worker.folder / "die").touch()
     worker.send(("order 1", "a1", 30))

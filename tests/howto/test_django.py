@@ -11,7 +11,15 @@ import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.howto.serving import BALANCE, EXAMPLES, Server, Shop, command, environment_of, serving
+from tests.howto.serving import (
+    BALANCE,
+    EXAMPLES,
+    Server,
+    Shop,
+    command,
+    example_environment,
+    serving,
+)
 
 
 def check_transfers(server: Server, shop: Shop) -> None:
@@ -33,7 +41,7 @@ def check_transfers(server: Server, shop: Shop) -> None:
     assert shop.entries() == {f"k{n}": 1 for n in range(8)}
 
 
-def test_wsgi_with_the_connection_of_the_orm(shop: Shop) -> None:
+def test_django_wsgi_uses_orm_connection(shop: Shop) -> None:
     with serving(shop, command("wsgi"), socket_option="--bind=fd://{}") as server:
         check_transfers(server, shop)
         refused = server.post("/deposits", "d1", source="b", target="a1", amount=1)
@@ -42,7 +50,7 @@ def test_wsgi_with_the_connection_of_the_orm(shop: Shop) -> None:
         assert re.search("open on another event loop|coordinator is not open", server.output())
 
 
-def test_asgi_with_synchronous_and_asynchronous_views(shop: Shop) -> None:
+def test_django_asgi_serves_sync_and_async_views(shop: Shop) -> None:
     with serving(shop, command("asgi"), socket_option="--fd={}") as server:
         check_transfers(server, shop)
         for _ in range(2):
@@ -52,20 +60,20 @@ def test_asgi_with_synchronous_and_asynchronous_views(shop: Shop) -> None:
     assert shop.entries()["d1"] == 1
 
 
-def test_asgi_does_not_start_without_its_database(shop: Shop) -> None:
+def test_django_asgi_fails_to_start_without_database(shop: Shop) -> None:
     shop.environment["LEDGER_URL"] = "postgresql://app@127.0.0.1:1/ledger"
     done = subprocess.run(
         [sys.executable, "-m", *command("asgi"), "--port", "0"],
-        cwd=EXAMPLES, env=environment_of(shop), capture_output=True, text=True, timeout=60,
+        cwd=EXAMPLES, env=example_environment(shop), capture_output=True, text=True, timeout=60,
         check=False,
     )  # fmt: skip
     assert done.returncode != 0 and "ledger" in done.stderr, done.stderr
 
 
-def test_transactions_of_django_around_and_inside(shop: Shop) -> None:
+def test_django_atomic_blocks_around_and_inside_transaction(shop: Shop) -> None:
     done = subprocess.run(
         [sys.executable, "-W", "error", "-m", "tests.howto.django_cases"],
-        cwd=EXAMPLES, env=environment_of(shop), capture_output=True, text=True, timeout=60,
+        cwd=EXAMPLES, env=example_environment(shop), capture_output=True, text=True, timeout=60,
         check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stdout + done.stderr

@@ -40,7 +40,7 @@ CREATE TABLE entry (account text, amount int);
 
 
 @pytest.mark.parametrize("store", ["a file", *STORES])
-def test_the_example_of_the_readme_runs_on_every_log_by_its_url(
+def test_readme_example_runs_on_every_log(
     store: str,
     request: pytest.FixtureRequest,
     environment: dict[str, str],
@@ -93,7 +93,7 @@ def run_pytest(where: Path, environment: Mapping[str, str], *arguments: str) -> 
     return done.stdout
 
 
-def files_of(page: Path) -> dict[str, str]:
+def snippets_by_file(page: Path) -> dict[str, str]:
     """Return a page's snippets, joined by the file that each one names."""
     files: dict[str, str] = {}
     for language, text in SNIPPET.findall(page.read_text()):
@@ -104,10 +104,8 @@ def files_of(page: Path) -> dict[str, str]:
     return files
 
 
-def test_every_snippet_of_the_page_about_tests_runs(
-    tmp_path: Path, environment: dict[str, str]
-) -> None:
-    files = files_of(ROOT / "docs" / "testing.md")
+def test_testing_page_snippets_run(tmp_path: Path, environment: dict[str, str]) -> None:
+    files = snippets_by_file(ROOT / "docs" / "testing.md")
     for name, text in files.items():
         (tmp_path / name).write_text(text)
     output = run_pytest(
@@ -120,7 +118,7 @@ def test_every_snippet_of_the_page_about_tests_runs(
     assert [gids(url) for url in environment.values()] == [[], []]
 
 
-def test_the_example_of_locks_loses_a_sale_only_without_the_token() -> None:
+def test_locks_example_loses_sale_only_without_fencing() -> None:
     output = subprocess.run(
         [sys.executable, ROOT / "examples/locks.py"], capture_output=True, text=True, check=True
     ).stdout
@@ -128,7 +126,7 @@ def test_the_example_of_locks_loses_a_sale_only_without_the_token() -> None:
     assert "With the token 8 are left" in output
 
 
-def test_the_tests_of_the_example_pass(environment: dict[str, str]) -> None:
+def test_example_tests_pass(environment: dict[str, str]) -> None:
     output = run_pytest(ROOT, environment, "examples/test_transfer.py")
     assert re.search(r"\b[1-9]\d* passed", output), output
     assert [gids(url) for url in environment.values()] == [[], []]

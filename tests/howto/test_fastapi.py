@@ -44,7 +44,9 @@ async def post(
     )
 
 
-async def test_a_session_of_a_dependency_takes_part(client: httpx.AsyncClient, shop: Shop) -> None:
+async def test_fastapi_dependency_session_is_enlisted(
+    client: httpx.AsyncClient, shop: Shop
+) -> None:
     answers = await asyncio.gather(
         *(post(client, "/transfers", f"k{n}", f"a{n}", "bob", n) for n in range(8))
     )
@@ -54,7 +56,9 @@ async def test_a_session_of_a_dependency_takes_part(client: httpx.AsyncClient, s
     assert shop.entries() == {f"k{n}": 1 for n in range(8)}
 
 
-async def test_a_repeat_gets_the_first_answer(client: httpx.AsyncClient, shop: Shop) -> None:
+async def test_fastapi_repeated_request_returns_first_response(
+    client: httpx.AsyncClient, shop: Shop
+) -> None:
     answers = [await post(client, "/transfers", "k", "a1", "bob", 30) for _ in range(2)]
     answers += await asyncio.gather(
         *(post(client, "/transfers", "k", "a1", "bob", 30) for _ in range(3))
@@ -67,9 +71,7 @@ async def test_a_repeat_gets_the_first_answer(client: httpx.AsyncClient, shop: S
     assert missing.status_code == 422
 
 
-async def test_an_ordinary_endpoint_works_in_a_thread(
-    client: httpx.AsyncClient, shop: Shop
-) -> None:
+async def test_fastapi_sync_endpoint_runs_in_thread(client: httpx.AsyncClient, shop: Shop) -> None:
     answers = await asyncio.gather(
         *(post(client, "/deposits", f"k{n}", "bob", f"a{n}", n) for n in range(8))
     )
@@ -80,9 +82,7 @@ async def test_an_ordinary_endpoint_works_in_a_thread(
     assert shop.entries() == {f"k{n}": 1 for n in range(8)}
 
 
-async def test_an_exception_of_the_endpoint_rolls_back(
-    client: httpx.AsyncClient, shop: Shop
-) -> None:
+async def test_fastapi_endpoint_exception_rolls_back(client: httpx.AsyncClient, shop: Shop) -> None:
     response = await post(client, "/transfers", "k", "nobody", "bob", 1)
     assert (response.status_code, response.json()) == (404, {"detail": "no such account"})
     assert shop.entries() == {}
@@ -90,7 +90,7 @@ async def test_an_exception_of_the_endpoint_rolls_back(
     assert response.status_code == 200 and shop.entries() == {"k": 1}
 
 
-async def test_what_is_worth_another_try_is_503(
+async def test_fastapi_retryable_abort_is_503(
     client: httpx.AsyncClient, example: ModuleType, shop: Shop
 ) -> None:
     with refuse(example.ledger, "too many locks", retryable=True, times=3):
@@ -103,7 +103,7 @@ async def test_what_is_worth_another_try_is_503(
     assert again.status_code == 200 and shop.entries() == {"k": 1}
 
 
-async def test_a_session_can_be_enlisted_once_more(
+async def test_fastapi_session_can_be_enlisted_again(
     client: httpx.AsyncClient, example: ModuleType, shop: Shop
 ) -> None:
     stubborn = example.coordinator.transactional(timeout=5, attempts=2)
@@ -114,7 +114,7 @@ async def test_a_session_can_be_enlisted_once_more(
     assert shop.balance("a1") == BALANCE - 1 and shop.entries() == {"k": 1}
 
 
-async def test_what_is_not_worth_another_try_is_409(
+async def test_fastapi_non_retryable_abort_is_409(
     client: httpx.AsyncClient, example: ModuleType, shop: Shop
 ) -> None:
     with refuse(example.ledger, "a deferred constraint"):
@@ -124,7 +124,7 @@ async def test_what_is_not_worth_another_try_is_409(
     assert shop.balance("a1") == BALANCE and shop.entries() == {}
 
 
-async def test_an_unknown_outcome_is_202_and_can_be_asked_for(
+async def test_fastapi_unknown_outcome_is_202_and_can_be_polled(
     client: httpx.AsyncClient, example: ModuleType, shop: Shop
 ) -> None:
     hurried = example.coordinator.transactional(
@@ -146,7 +146,7 @@ async def test_an_unknown_outcome_is_202_and_can_be_asked_for(
     assert shop.entries() == {"k": 1}
 
 
-async def test_a_transaction_in_a_dependency_ends_before_the_answer_only_in_scope_function(
+async def test_fastapi_dependency_commits_before_response_only_in_function_scope(
     client: httpx.AsyncClient, example: ModuleType
 ) -> None:
     async def begun() -> AsyncIterator[None]:

@@ -29,7 +29,7 @@ def transfers(server: Server, count: int) -> None:
             assert response.json() == {"balance": BALANCE - number}
 
 
-def test_transfers_of_many_threads_and_workers(shop: Shop) -> None:
+def test_flask_transfers_across_threads_and_workers(shop: Shop) -> None:
     with serving(shop, command("flask"), socket_option=BIND) as server:
         transfers(server, 8)
         repeated = server.post("/transfers", "k1", source="a1", target="bob", amount=1)
@@ -40,7 +40,7 @@ def test_transfers_of_many_threads_and_workers(shop: Shop) -> None:
     assert shop.entries() == {f"k{n}": 1 for n in range(8)}
 
 
-def test_outcomes_as_answers(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flask_maps_outcomes_to_responses(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     example = load("flask_app", shop, monkeypatch)
     hurried = example.coordinator.transactional(timeout=0.5, idempotency_key=lambda key, **_: key)
     monkeypatch.setattr(example, "transfer", hurried(example.transfer.__wrapped__))
@@ -69,7 +69,7 @@ def test_outcomes_as_answers(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> Non
         wait_until(lambda: shop.entries() == {"k": 1}, "the commit never came")
 
 
-def test_preload_forks_before_anything_is_open(shop: Shop) -> None:
+def test_flask_preload_forks_before_opening(shop: Shop) -> None:
     with serving(shop, command("preload"), socket_option=BIND) as server:
         transfers(server, 8)
     assert shop.entries() == {f"k{n}": 1 for n in range(8)}
@@ -88,7 +88,7 @@ with coordinator.blocking:
 """
 
 
-def test_a_worker_whose_parent_has_it_open_is_told_so(shop: Shop) -> None:
+def test_flask_worker_rejects_coordinator_opened_in_parent(shop: Shop) -> None:
     (shop.folder / "early.py").write_text(OPENS_TOO_EARLY)
     early = command("preload", "flask_app:app", "early:app")
     with serving(shop, early, socket_option=BIND, folder=shop.folder) as server:
@@ -98,7 +98,7 @@ def test_a_worker_whose_parent_has_it_open_is_told_so(shop: Shop) -> None:
     assert shop.entries() == {}
 
 
-def test_a_parent_that_used_and_closed_it_leaves_it_to_post_fork(shop: Shop) -> None:
+def test_flask_worker_reopens_coordinator_closed_in_parent(shop: Shop) -> None:
     (shop.folder / "early.py").write_text(USES_IT_FIRST)
     (shop.folder / "gunicorn.conf.py").write_text(snippet("gunicorn.conf.py"))
     early = command("preload", "flask_app:app", "early:app")

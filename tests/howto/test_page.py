@@ -7,12 +7,12 @@ import pytest
 from tests.howto import page
 from tests.howto.serving import ACCOUNTS, COMMANDS, EXAMPLES, LEDGER
 
-CODE_LINES_MAX = 40
+MAX_CODE_LINES = 40
 EXAMPLE_FILES = {"celery_app.py", "django_app.py", "fastapi_app.py", "flask_app.py", "script.py"}
 CONFIGURATION = "gunicorn.conf.py"  # run by test_flask
 
 
-def test_every_snippet_is_in_the_file_that_it_names() -> None:
+def test_howto_snippets_match_examples() -> None:
     snippets = page.snippets(page.PAGE.read_text())
     assert {file for file, _ in snippets} == EXAMPLE_FILES | {CONFIGURATION}
     for file, text in snippets:
@@ -20,7 +20,7 @@ def test_every_snippet_is_in_the_file_that_it_names() -> None:
             assert f"\n\n{text}" in (EXAMPLES / file).read_text(), f"{file} does not hold:\n{text}"
 
 
-def test_the_page_gives_the_commands_and_the_tables_of_the_tests() -> None:
+def test_howto_commands_and_tables_match_tests() -> None:
     assert sorted(page.commands()) == sorted(COMMANDS.values())
     [tables] = page.blocks(page.PAGE.read_text(), "sql")
     for line in tables.splitlines():
@@ -28,7 +28,7 @@ def test_the_page_gives_the_commands_and_the_tables_of_the_tests() -> None:
 
 
 @pytest.mark.parametrize("title", page.sections())
-def test_a_section_can_be_read_in_one_go(title: str) -> None:
+def test_howto_sections_are_short(title: str) -> None:
     text = page.sections()[title]
     shown = "".join(code for _, code in page.snippets(text))
-    assert len(shown.splitlines()) <= CODE_LINES_MAX
+    assert len(shown.splitlines()) <= MAX_CODE_LINES

@@ -5,14 +5,14 @@ from __future__ import annotations
 import subprocess
 import sys
 
-from tests.howto.serving import BALANCE, EXAMPLES, Shop, command, environment_of
+from tests.howto.serving import BALANCE, EXAMPLES, Shop, command, example_environment
 
 
 def run(shop: Shop, *arguments: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
         [sys.executable, "script.py", *arguments],
         cwd=EXAMPLES,
-        env=environment_of(shop),
+        env=example_environment(shop),
         capture_output=True,
         text=True,
         timeout=60,
@@ -20,7 +20,7 @@ def run(shop: Shop, *arguments: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_a_script_commits_once_and_says_so(shop: Shop) -> None:
+def test_script_commits_once(shop: Shop) -> None:
     arguments = command("script")[2:]
     first = run(shop, *arguments)
     assert (first.returncode, first.stdout, first.stderr) == (0, "done\n", "")
@@ -31,7 +31,7 @@ def test_a_script_commits_once_and_says_so(shop: Shop) -> None:
     assert shop.entries() == {"invoice 7": 1}
 
 
-def test_an_exception_of_its_own_ends_the_script_and_nothing_happened(shop: Shop) -> None:
+def test_script_exception_rolls_back(shop: Shop) -> None:
     failed = run(shop, "a1", "bob", str(BALANCE + 1), "too much")
     assert failed.returncode == 1
     assert "account_balance_check" in failed.stderr
@@ -39,7 +39,7 @@ def test_an_exception_of_its_own_ends_the_script_and_nothing_happened(shop: Shop
     assert shop.entries() == {}
 
 
-def test_a_ledger_that_is_away_is_a_definite_answer(shop: Shop) -> None:
+def test_script_reports_unreachable_ledger_as_failure(shop: Shop) -> None:
     shop.environment["LEDGER_URL"] = "postgresql://app@127.0.0.1:1/ledger"
     failed = run(shop, "a1", "bob", "30", "invoice 8")
     assert failed.returncode == 1

@@ -8,7 +8,7 @@ PAGE = page.PAGE.with_name("services.md")
 SHOP = page.PAGE.parents[1] / "examples" / "shop"
 
 
-def test_every_snippet_is_in_the_file_that_it_names() -> None:
+def test_services_page_snippets_match_examples() -> None:
     snippets = page.snippets(PAGE.read_text())
     assert {file for file, _ in snippets} == {"orders.py", "payments.py", "stock.py"}
     for file, text in snippets:

@@ -22,7 +22,7 @@ class Receipt:
     number: int
 
 
-def test_every_snippet_can_be_defined() -> None:
+def test_transactions_page_snippets_execute() -> None:
     accounts, ledger = (PostgreSQL(name, f"dbname={name}") for name in ("accounts", "ledger"))
     coordinator = Coordinator("memory:", cluster="shop", participants=[accounts, ledger])
     names = {"coordinator": coordinator, "Kafka": Kafka, "Order": Order, "Receipt": Receipt}

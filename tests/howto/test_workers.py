@@ -19,15 +19,15 @@ import httpx
 import pytest
 
 from tests.howto.served import WORKER
-from tests.howto.serving import SECONDS_MAX, Server, Shop, command, serving, wait_until
+from tests.howto.serving import TIMEOUT, Server, Shop, command, serving, wait_until
 from tests.support.postgres import gids
 
 UVICORN = command("fastapi", "fastapi_app:app", "tests.howto.served:fastapi")
 GUNICORN = command("flask", "flask_app:app", "tests.howto.served:flask")
 CLIENTS = 8
-CALM = 40
+MAX_RESPONSES_BETWEEN_KILLS = 40
 """Maximum number of responses before the next kill."""
-KILLS_MAX = 8
+MAX_KILLS = 8
 RECOVERED = ": recovered: "
 SWEEP_SECONDS = 3.0
 
@@ -58,7 +58,7 @@ class Load:
         choice = random.Random(seed)
         # A connection a request: then the kernel spreads them over the workers.
         limits = httpx.Limits(max_keepalive_connections=0)
-        with httpx.Client(base_url=self._url, limits=limits, timeout=SECONDS_MAX,
+        with httpx.Client(base_url=self._url, limits=limits, timeout=TIMEOUT,
                           trust_env=False) as client:  # fmt: skip
             while not self._stop.is_set():
                 with self._lock:
@@ -69,7 +69,7 @@ class Load:
         key = f"k{number}"
         order = {"source": f"a{number % 10}", "target": "bob", "amount": 1}
         patient = choice.random() < 0.7
-        give_up = time.monotonic() + SECONDS_MAX
+        give_up = time.monotonic() + TIMEOUT
         while not self._is_answered(client, key, order):
             if not patient:
                 self.given_up.add(key)
@@ -110,7 +110,7 @@ def kill_one(load: Load, killed: set[int], choice: random.Random) -> None:
         return [item for item in load.workers[seen:] if item not in killed]
 
     load.wait_until(lambda: len(set(living())) == 2, "one worker answers everything")
-    load.wait_for(len(load.workers) + choice.randrange(CALM))
+    load.wait_for(len(load.workers) + choice.randrange(MAX_RESPONSES_BETWEEN_KILLS))
     victim = living()[-1]
     killed.add(victim)
     os.kill(victim, signal.SIGKILL)
@@ -130,7 +130,7 @@ def was_swept(server: Server) -> bool:
     ("words", "socket_option"), [(UVICORN, "--fd={}"), (GUNICORN, "--bind=fd://{}")],
     ids=["uvicorn", "gunicorn"],
 )  # fmt: skip
-def test_a_killed_worker_leaves_nothing_behind(
+def test_killed_worker_leaves_nothing_in_doubt(
     shop: Shop, words: Sequence[str], socket_option: str
 ) -> None:
     choice = random.Random(words[0])
@@ -141,11 +141,11 @@ def test_a_killed_worker_leaves_nothing_behind(
                 for _ in range(CLIENTS):
                     threads.submit(load.client, choice.random())
                 killed: set[int] = set()
-                for _ in range(KILLS_MAX):
+                for _ in range(MAX_KILLS):
                     kill_one(load, killed, choice)
                     if load.cut_off and was_swept(server):
                         break
-                load.wait_for(len(load.workers) + CALM)
+                load.wait_for(len(load.workers) + MAX_RESPONSES_BETWEEN_KILLS)
             finally:
                 load.stop()
         assert load.failure is None, load.failure

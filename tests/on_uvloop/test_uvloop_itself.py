@@ -5,5 +5,5 @@ from __future__ import annotations
 import asyncio
 
 
-async def test_it_is_the_one_that_runs() -> None:
+async def test_event_loop_is_uvloop() -> None:
     assert type(asyncio.get_running_loop()).__module__ == "uvloop"

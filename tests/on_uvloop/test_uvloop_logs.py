@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.conformance.log_suite import CHECKS, Place
-from tests.conformance.test_log import place  # noqa: F401
+from tests.conformance.log_suite import CHECKS, LogHarness
+from tests.conformance.test_log import harness  # noqa: F401
 
 
 @pytest.mark.parametrize(
@@ -19,5 +19,5 @@ from tests.conformance.test_log import place  # noqa: F401
         "reopening_keeps_everything",
     ],
 )
-async def test_promise(place: Place, name: str) -> None:  # noqa: F811
-    await CHECKS[name](place)
+async def test_log_conformance(harness: LogHarness, name: str) -> None:  # noqa: F811
+    await CHECKS[name](harness)

@@ -8,7 +8,7 @@ from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.etcd import EtcdNode as Node
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.partitions.network import SUBNET, Host, Network
-from tests.support.paxos import url_of
+from tests.support.paxos import build_paxos_url
 from tests.support.postgres import query
 from tests.torture.failover.model import DATABASES, SCHEMA
 from tests.torture.failover.servers import SETTINGS
@@ -69,6 +69,8 @@ class Cluster:
         if log == "etcd":
             self.log_url = etcd.url()
         elif log == "paxos":
-            self.log_url = url_of([member.address for member in members], members[0], "syncpoint")
+            self.log_url = build_paxos_url(
+                [member.address for member in members], members[0], "syncpoint"
+            )
         else:
             self.log_url = members[0].url()

@@ -43,19 +43,19 @@ from tests.protocol.values import (
     delegated,
     lock,
     preparing,
+    snapshot_state,
     start,
-    state_of,
 )
 
 KEY = Claim("key", "order-7")
 START = start("order-7")
 LOCK = lock("order-7")
-STRANGER = branch("stranger")
+FOREIGN_BRANCH = branch("stranger")
 DEPTH = 8
-STATES_MAX = 2_000
+MAX_STATES = 2_000
 
 
-def _starts() -> list[TransactionStateMachine]:
+def _initial_states() -> list[TransactionStateMachine]:
     return [
         TransactionStateMachine(ID),
         TransactionStateMachine(ID, claims=(KEY,)),
@@ -81,7 +81,7 @@ EVENTS: tuple[Event, ...] = (
     *(Voted(A.id, vote) for vote in (PREPARED, READY, READ_ONLY, ABORTED)),
     Voted(B.id, READ_ONLY),
     *(Voted(K.id, vote) for vote in (PREPARED, ABORTED)),
-    Voted(STRANGER.id, PREPARED),
+    Voted(FOREIGN_BRANCH.id, PREPARED),
     Decided(ABORT),
     Decided(commit(A, B)),
     Decided(commit(A), ended=frozenset({A.id})),
@@ -98,7 +98,7 @@ EVENTS: tuple[Event, ...] = (
     NotRecorded("no room"),
     *(ResourceDecided(verdict) for verdict in Verdict),
     *(Resolved(verdict) for verdict in Verdict),
-    *(Finished(each.id) for each in (A, B, K, STRANGER)),
+    *(Finished(each.id) for each in (A, B, K, FOREIGN_BRANCH)),
     Finished(A.id, BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "seen")),
 )
 
@@ -119,21 +119,21 @@ class Step:
 
 def _copy(transaction: TransactionStateMachine) -> TransactionStateMachine:
     twin = TransactionStateMachine.__new__(TransactionStateMachine)
-    for slot, value in state_of(transaction).items():
+    for slot, value in snapshot_state(transaction).items():
         setattr(twin, slot, value)
     return twin
 
 
 def _fingerprint(transaction: TransactionStateMachine) -> str:
     """Return the parts of the state that affect behaviour."""
-    state = state_of(transaction)
+    state = snapshot_state(transaction)
     for description in ("reason", "retryable", "_heuristic", "_attachment"):
         del state[description]
     return repr(state)
 
 
 def _explore() -> Iterator[Step]:
-    frontier = _starts()
+    frontier = _initial_states()
     visited = {_fingerprint(start) for start in frontier}
     for _ in range(DEPTH):
         reached = []
@@ -144,7 +144,7 @@ def _explore() -> Iterator[Step]:
                 if step.actions is None:
                     continue
                 fingerprint = _fingerprint(step.after)
-                if fingerprint not in visited and len(visited) < STATES_MAX:
+                if fingerprint not in visited and len(visited) < MAX_STATES:
                     visited.add(fingerprint)
                     reached.append(step.after)
         frontier = reached

@@ -57,7 +57,7 @@ RETURNED = {
 OTHER_ALIASES = {"QUICK": "FAST_SETTINGS", "AnswerLost": "ResponseLost"}
 """Aliases that `__qualname__` does not reveal, with their standard names."""
 
-MADE_BY_SYNCPOINT = {"GlobalTransaction", "Lock", "Crash", "Fault"}
+NOT_INSTANTIATED = {"GlobalTransaction", "Lock", "Crash", "Fault"}
 """Classes that applications never instantiate."""
 
 INTERNAL = {
@@ -82,7 +82,7 @@ INTERNAL = {
 }
 """Internal members that have no leading underscore because other modules use them."""
 
-PORT = {
+PARTICIPANT_METHODS = {
     name
     for port in vars(participant).values()
     if isinstance(port, type) and getattr(port, "_is_protocol", False)
@@ -143,9 +143,9 @@ def _entry(name: str, value: Any) -> str:
 def _class(name: str, cls: type) -> str:
     base = cls.__mro__[1]
     if issubclass(cls, BaseException):
-        fields = [f"{field}: {kind}" for field, kind in _kept_arguments(cls)]
+        fields = [f"{field}: {kind}" for field, kind in _stored_arguments(cls)]
         head = _code(f"class {name}({base.__name__})", *fields)
-    elif name in MADE_BY_SYNCPOINT:
+    elif name in NOT_INSTANTIATED:
         head = ""
     elif issubclass(cls, msgspec.Struct):
         head = _code(f"{name}(*, ...)")
@@ -154,10 +154,10 @@ def _class(name: str, cls: type) -> str:
     attributes = _settings() if cls is Settings else _attributes(name, cls)
     items = [_attribute(*attribute) for attribute in attributes]
     members = dict(_members(name, cls))
-    return _laid_out([head, _doc(cls)], items, members)
+    return _format_members([head, _doc(cls)], items, members)
 
 
-def _laid_out(head: list[str], items: list[str], members: dict[str, Any]) -> str:
+def _format_members(head: list[str], items: list[str], members: dict[str, Any]) -> str:
     """Format attributes and properties as a list, followed by the methods."""
     is_property = {name: isinstance(value, property) for name, value in members.items()}
     items = items + [_property(name, members[name]) for name in is_property if is_property[name]]
@@ -171,14 +171,14 @@ def _laid_out(head: list[str], items: list[str], members: dict[str, Any]) -> str
 
 def _returned(title: str, cls: type, names: tuple[str, ...]) -> str:
     members = dict(inspect.getmembers_static(cls))
-    return _laid_out([f"### {title}"], [], {name: members[name] for name in names})
+    return _format_members([f"### {title}"], [], {name: members[name] for name in names})
 
 
 def _members(name: str, cls: type) -> Iterator[tuple[str, Any]]:
     """Yield the public methods and properties in source order."""
     hidden = INTERNAL.get(name, set())
     if hasattr(cls, "recover") and hasattr(cls, "prepare"):
-        hidden = hidden | PORT
+        hidden = hidden | PARTICIPANT_METHODS
     ours = [base for base in cls.__mro__ if base.__module__.startswith("syncpoint.")]
     for base in () if issubclass(cls, BaseException) else ours:
         for member, value in vars(base).items():
@@ -219,7 +219,7 @@ def _signature(name: str, function: Any, *, is_method: bool = False) -> str:
     """Format a signature on one line, or with one line per parameter if it is too long."""
     signature = inspect.signature(function)
     parameters = list(signature.parameters.values())[1 if is_method else 0 :]
-    formatted = _shown(parameters)
+    formatted = _format_parameters(parameters)
     returned = "" if isinstance(function, type) else str(signature.return_annotation)
     if hasattr(function, "__wrapped__"):  # by `contextmanager`
         returned = returned.replace("Iterator[", "ContextManager[")
@@ -234,7 +234,7 @@ def _signature(name: str, function: Any, *, is_method: bool = False) -> str:
     return "\n".join([f"{start}{name}(", *(f"    {parameter}," for parameter in formatted), end])
 
 
-def _shown(parameters: list[inspect.Parameter]) -> list[str]:
+def _format_parameters(parameters: list[inspect.Parameter]) -> list[str]:
     formatted, is_keyword_only, is_positional_only = [], False, False
     for parameter in parameters:
         if is_positional_only and parameter.kind is not parameter.POSITIONAL_ONLY:
@@ -342,7 +342,7 @@ def _documented(body: list[ast.stmt]) -> Iterator[tuple[str, str, str]]:
                 yield name, "", doc
 
 
-def _kept_arguments(cls: type) -> Iterator[tuple[str, str]]:
+def _stored_arguments(cls: type) -> Iterator[tuple[str, str]]:
     """Yield the name and type of each exception argument that is stored as an attribute."""
     if "__init__" in vars(cls):
         stored = re.findall(r"self\.(\w+) = \1\n", inspect.getsource(cls))
@@ -355,12 +355,12 @@ def _constant_doc(name: str, value: Any) -> str:
     for module in [
         loaded for key, loaded in sorted(sys.modules.items()) if key[:10] == "syncpoint."
     ]:
-        if vars(module).get(name) is value and name in (texts := _module_texts(module)):
+        if vars(module).get(name) is value and name in (texts := _constant_docstrings(module)):
             return texts[name]
     raise LookupError(f"{name} has no docstring")
 
 
 @cache
-def _module_texts(module: Any) -> dict[str, str]:
+def _constant_docstrings(module: Any) -> dict[str, str]:
     body = ast.parse(inspect.getsource(module)).body
     return {name: inspect.cleandoc(doc) for name, _, doc in _documented(body)}

@@ -78,7 +78,7 @@ from syncpoint.saga.core.model import (
     WriterToken,
 )
 from syncpoint.saga.core.protocol import SagaStateMachine
-from tests.support.saga_telling import tell
+from tests.support.saga_telling import format_saga_value
 
 _COMMAND = re.compile(r"(?P<who>[a-z]*)> (?P<words>\S.*)")
 _INDENT = "    "
@@ -109,7 +109,7 @@ class SagaScript:
     def _perform(self, who: str, words: str) -> list[str]:
         verb, *rest = words.split()
         if verb in ("cancel", "resume", "skip", "send"):
-            self._journal.append(self._entry(who, (_said(who, verb, rest),)))
+            self._journal.append(self._entry(who, (_parse_intervention(who, verb, rest),)))
             return [f"entry {len(self._journal) - 1} stands"]
         if verb == "writes":
             self._write(who)
@@ -125,7 +125,7 @@ class SagaScript:
         for action in actions:
             if isinstance(action, AppendEntry):
                 self._appends[who] = action
-        return [str(saga.phase), *map(tell, actions)]
+        return [str(saga.phase), *map(format_saga_value, actions)]
 
     def _write(self, who: str) -> EntryRecorded:
         """Return the entry at this owner's append position: its own, unless another came first."""
@@ -151,13 +151,13 @@ class SagaScript:
             case "finds", []:
                 number = self._sagas[who].next_entry
                 return EntryRecorded(number, self._journal[number])
-            case "answer", [*undo, step, how, what] if how in _ANSWERS:
-                return _answered(undo, step, _ANSWERS[how](what))
+            case "answer", [*undo, step, how, what] if how in _RESULTS:
+                return _parse_result(undo, step, _RESULTS[how](what))
             case "answer", [*undo, step, "raises", what, "outage" | "final" as how]:
                 failure, is_final = StepFailure(what, ""), how == "final"
-                return _answered(undo, step, failure, counts=is_final, is_final=is_final)
+                return _parse_result(undo, step, failure, counts=is_final, is_final=is_final)
             case "answer", [*undo, step, "stops"]:
-                return _answered(undo, step, StepAbandoned())
+                return _parse_result(undo, step, StepAbandoned())
             case "answer", [*undo, step, "not", "now"]:
                 return CallDeferred(StepId(step), _operation(undo))
             case "closed", [*undo, step, what]:
@@ -172,18 +172,18 @@ class SagaScript:
                 return TimerDue(StepId(sleep), BEGAN_MS)
             case "gone", []:
                 return JournalPurged()
-        asked, outcome = _turn(verb, rest)
+        asked, outcome = _parse_activation(verb, rest)
         return ActivationCompleted(asked, outcome)
 
 
-_ANSWERS = {
+_RESULTS = {
     "returns": lambda what: StepResult(what.encode()),
     "declares": lambda what: DeclaredError(what.encode()),
     "raises": lambda what: StepFailure(what, ""),
 }
 
 
-def _answered(undo: list[str], step: str, answer: StepOutcome, **how: bool) -> CallCompleted:
+def _parse_result(undo: list[str], step: str, answer: StepOutcome, **how: bool) -> CallCompleted:
     return CallCompleted(StepId(step), _operation(undo), answer, BEGAN_MS, **how)
 
 
@@ -195,7 +195,7 @@ def _token(who: str) -> WriterToken:
     return WriterToken(who.encode().hex().rjust(16, "0"))
 
 
-def _said(who: str, verb: str, rest: list[str]) -> JournalEvent:
+def _parse_intervention(who: str, verb: str, rest: list[str]) -> JournalEvent:
     if verb == "skip":
         return CompensationSkipped(StepId(rest[0]), who, " ".join(rest[1:]))
     if verb == "send":
@@ -205,10 +205,12 @@ def _said(who: str, verb: str, rest: list[str]) -> JournalEvent:
     return CancelRequested(who, reason) if verb == "cancel" else SagaResumed(who, reason)
 
 
-def _turn(verb: str, rest: list[str]) -> tuple[tuple[SagaCommand, ...], FunctionOutcome | None]:
+def _parse_activation(
+    verb: str, rest: list[str]
+) -> tuple[tuple[SagaCommand, ...], FunctionOutcome | None]:
     match verb, rest:
         case "asks", steps:
-            return tuple(_asked(item) for item in steps if item != "nothing"), None
+            return tuple(_parse_step_request(item) for item in steps if item != "nothing"), None
         case "sleeps", [name, seconds]:
             return (TimerCommand(StepId(name), float(seconds)),), None
         case "awaits", [key, name]:
@@ -222,7 +224,7 @@ def _turn(verb: str, rest: list[str]) -> tuple[tuple[SagaCommand, ...], Function
     raise AssertionError(f"unknown command: {verb} {' '.join(rest)}")
 
 
-def _asked(text: str) -> StepCommand:
+def _parse_step_request(text: str) -> StepCommand:
     name, *words = text.split("/")
     manner = next((StepMode(word) for word in words if word in set(StepMode)), StepMode.PLAIN)
     kind = StepPolicy(

@@ -46,12 +46,12 @@ from tests.protocol.values import (
 KEY = Claim("key", "order-7")
 
 
-def test_an_abort_while_a_commit_is_proposed() -> None:
+def test_abort_during_commit_proposal_does_not_roll_back() -> None:
     """An AbortRequested while a commit proposal is out yields only Decide, never Rollback."""
     assert proposed(A).step(AbortRequested()) == [Decide(ABORT)]
 
 
-def test_an_abort_is_proposed_once() -> None:
+def test_abort_is_proposed_once() -> None:
     """Decide means: propose until the log responds. A second abort request adds nothing."""
     transaction = proposed(A)
     steps(transaction, AbortRequested("first"))
@@ -59,19 +59,19 @@ def test_an_abort_is_proposed_once() -> None:
     assert transaction.reason == "first"
 
 
-def test_delegated_is_a_value_of_the_register() -> None:
+def test_delegation_is_a_register_value() -> None:
     """Delegation is a third value of the register, not separate metadata."""
     transaction = preparing(A, K)
     steps(transaction, Voted(K.id, PREPARED))
     assert transaction.step(Voted(A.id, PREPARED)) == [Decide(delegated(A))]
 
 
-def test_delegated_stands_before_the_last_resource_is_asked() -> None:
+def test_delegation_is_recorded_before_last_resource_commits() -> None:
     """The delegation is recorded before EndTxn(commit) is sent."""
     assert proposed(A, K).step(Decided(delegated(A))) == [AskLastResource(K, commit=True)]
 
 
-def test_the_answer_stands_before_others_are_touched() -> None:
+def test_last_resource_result_is_recorded_before_second_phase() -> None:
     """The last resource's result is recorded before any other branch is completed."""
     transaction = proposed(A, K)
     steps(transaction, Decided(delegated(A)))
@@ -79,21 +79,21 @@ def test_the_answer_stands_before_others_are_touched() -> None:
     assert transaction.step(Resolved(Verdict.COMMIT)) == [Commit(A)]
 
 
-def test_the_answer_that_stands_counts() -> None:
+def test_last_resource_recorded_result_wins() -> None:
     """The first recorded result wins: coordinators apply it, not the response they received."""
     transaction = proposed(A, K)
     steps(transaction, Decided(delegated(A)), ResourceDecided(Verdict.ABORT))
     assert transaction.step(Resolved(Verdict.COMMIT)) == [Commit(A)]
 
 
-def test_a_stranger_asks_the_last_resource_for_abort() -> None:
+def test_recovery_asks_last_resource_to_abort() -> None:
     """After a delegation, only its proposer asks the last resource to commit."""
     recovery = TransactionStateMachine.in_doubt(ID, [A])
     steps(recovery, AbortRequested())
     assert recovery.step(Decided(delegated(A))) == [AskLastResource(K, commit=False)]
 
 
-def test_a_last_resource_that_answered_is_not_rolled_back() -> None:
+def test_last_resource_is_not_rolled_back_after_its_result() -> None:
     """A last resource with a result is not completed again, which could erase that result."""
     transaction = proposed(A, K)
     steps(
@@ -103,7 +103,7 @@ def test_a_last_resource_that_answered_is_not_rolled_back() -> None:
     assert (transaction.reason, transaction.retryable) == ("fenced", True)
 
 
-def test_a_late_vote_of_the_last_resource_changes_nothing() -> None:
+def test_last_resource_late_vote_is_ignored() -> None:
     """A last resource that may commit is not touched, since its commit is the decision."""
     transaction = preparing(A, K, handed=True)
     steps(transaction, Voted(A.id, PREPARED), AbortRequested(), Decided(delegated(A)))
@@ -111,7 +111,7 @@ def test_a_late_vote_of_the_last_resource_changes_nothing() -> None:
     assert transaction.step(Voted(K.id, PREPARED)) == []
 
 
-def test_a_read_only_branch_ends_after_the_decision() -> None:
+def test_read_only_branch_completes_after_decision() -> None:
     """A read-only branch takes no part in the record and is ended after the decision."""
     transaction = preparing(A, B)
     steps(transaction, Voted(B.id, READ_ONLY))
@@ -119,7 +119,7 @@ def test_a_read_only_branch_ends_after_the_decision() -> None:
     assert kinds(transaction.step(Decided(commit(A)))) == ["Commit A", "Commit B"]
 
 
-def test_one_phase() -> None:
+def test_one_phase_commit_for_single_private_branch() -> None:
     """A single unprepared local branch commits in one phase if the id is private."""
     transaction = TransactionStateMachine(ID)
     steps(transaction, Enlisted(A, one_phase=True))
@@ -183,7 +183,7 @@ def test_one_phase() -> None:
         "two",
     ],
 )
-def test_in_every_other_case_the_commit_is_recorded(
+def test_commit_is_recorded_unless_one_phase_applies(
     transaction: TransactionStateMachine, before: list[Event], request_: CommitRequested
 ) -> None:
     """No header sent, nothing published, no idempotency key, no saga step, not Kafka."""
@@ -191,13 +191,13 @@ def test_in_every_other_case_the_commit_is_recorded(
     assert all(isinstance(action, Prepare) for action in transaction.step(request_))
 
 
-def test_a_remote_branch_is_no_one_phase_branch() -> None:
+def test_one_phase_excludes_remote_branch() -> None:
     """A sole writing branch that is remote is prepared already."""
     with pytest.raises(ProtocolError):
         TransactionStateMachine(ID).step(Enlisted(A, PREPARED, one_phase=True))
 
 
-def test_there_is_at_most_one_last_resource() -> None:
+def test_last_resource_is_limited_to_one() -> None:
     """Its own commit is the decision, and there is one decision."""
     transaction = TransactionStateMachine(ID)
     steps(transaction, Enlisted(K, last_resource=True))
@@ -211,14 +211,14 @@ def test_kafka_never_commits_in_one_phase() -> None:
         TransactionStateMachine(ID).step(Enlisted(K, one_phase=True, last_resource=True))
 
 
-def test_a_commit_covers_exactly_what_it_names() -> None:
+def test_commit_covers_only_named_branches() -> None:
     """A prepared branch of a committed transaction that the record does not name is rolled back."""
     sweep = TransactionStateMachine.in_doubt(ID, [B])
     steps(sweep, AbortRequested())
     assert kinds(sweep.step(Decided(commit(A), frozenset({A.id})))) == ["Rollback B"]
 
 
-def test_the_record_carries_what_a_stranger_needs() -> None:
+def test_commit_record_has_tokens_for_recovery() -> None:
     """A commit record lists its branches with the tokens that another process needs."""
     transaction = preparing(A)
     with_token = Branch(A.xid, A.participant, b"xid8 7711")
@@ -226,7 +226,7 @@ def test_the_record_carries_what_a_stranger_needs() -> None:
     assert transaction.step(Voted(A.id, vote)) == [Decide(commit(with_token))]
 
 
-def test_a_branch_of_another_transaction_is_refused() -> None:
+def test_foreign_branch_is_rejected() -> None:
     """I8: never touch a branch that is not ours."""
     stranger = branch("A", transaction=OTHER_ID)
     with pytest.raises(ProtocolError):

@@ -52,7 +52,7 @@ from tests.protocol.values import (
 KEY = Claim("key", "order-7")
 
 
-def test_absent_is_not_permission() -> None:
+def test_recovery_proposes_abort_when_record_is_missing() -> None:
     """Recovery must propose abort, then apply the recorded decision."""
     recovery = TransactionStateMachine.in_doubt(ID, [A])
     with pytest.raises(ProtocolError):
@@ -61,7 +61,7 @@ def test_absent_is_not_permission() -> None:
     assert recovery.outcome is None
 
 
-def test_refused_is_not_abort() -> None:
+def test_rejected_proposal_is_not_abort() -> None:
     """A coordinator that may have committed reports unknown and touches no branch."""
     for transaction in (proposed(A), TransactionStateMachine.in_doubt(ID, [A])):
         steps(transaction, AbortRequested())
@@ -69,7 +69,7 @@ def test_refused_is_not_abort() -> None:
         assert (transaction.phase, transaction.outcome) == (Phase.UNKNOWN, Outcome.UNKNOWN)
 
 
-def test_handed_votes_make_refused_unknown() -> None:
+def test_rejected_proposal_with_handed_votes_is_unknown() -> None:
     """Only a coordinator that neither proposed commit nor handed on the votes reports aborted."""
     transaction = preparing(A, handed=True)
     assert transaction.step(AbortRequested()) == [Decide(ABORT)]
@@ -77,7 +77,7 @@ def test_handed_votes_make_refused_unknown() -> None:
     assert transaction.outcome is Outcome.UNKNOWN
 
 
-def test_an_own_session_that_only_read_ends_also_when_unknown() -> None:
+def test_unknown_outcome_still_ends_read_only_session() -> None:
     """A branch that may be prepared is left alone; a read-only one need not stay open."""
     transaction = preparing(A, B)
     steps(transaction, Voted(A.id, PREPARED), Voted(B.id, READ_ONLY))
@@ -87,28 +87,28 @@ def test_an_own_session_that_only_read_ends_also_when_unknown() -> None:
     assert kinds(transaction.step(Decided(commit(A)))) == ["Commit A"]
 
 
-def test_an_unknown_outcome_touches_nothing_of_handed_branches() -> None:
+def test_unknown_outcome_leaves_handed_branches() -> None:
     """Handed branches are left alone, since another daemon may be committing them."""
     transaction = TransactionStateMachine(ID, votes_shared=True)
     steps(transaction, Enlisted(A, PREPARED), Enlisted(B, READ_ONLY), CommitRequested())
     assert transaction.step(ProposalRejected()) == []
 
 
-def test_an_unknown_outcome_touches_nothing_that_recovery_found() -> None:
+def test_unknown_outcome_leaves_recovered_branches() -> None:
     """Recovery did not prepare the branches, so another process may be committing them."""
     transaction = TransactionStateMachine.in_doubt(ID, [A])
     steps(transaction, AbortRequested(), Voted(A.id, READ_ONLY))
     assert transaction.step(ProposalRejected()) == []
 
 
-def test_an_abort_needs_no_record() -> None:
+def test_abort_needs_no_record() -> None:
     """An abort needs no record as long as no commit was proposed and no votes were handed on."""
     transaction = preparing(A)
     assert transaction.step(AbortRequested()) == [Rollback(A)]
     assert transaction.outcome is Outcome.ABORTED
 
 
-def test_an_unrecorded_abort_is_not_followed_by_a_commit() -> None:
+def test_commit_after_unrecorded_abort_is_rejected() -> None:
     """No process can commit after such an abort, so a recorded commit is a bug."""
     for standing in (commit(A), delegated(A)):
         transaction = preparing(A)
@@ -117,14 +117,14 @@ def test_an_unrecorded_abort_is_not_followed_by_a_commit() -> None:
             transaction.step(Decided(standing))
 
 
-def test_an_abort_under_a_key_is_recorded() -> None:
+def test_abort_with_idempotency_key_is_recorded() -> None:
     """The next attempt starts only after the previous attempt's abort is recorded."""
     transaction = TransactionStateMachine(ID, claims=(KEY,))
     steps(transaction, Enlisted(A))
     assert Decide(ABORT) in transaction.step(AbortRequested())
 
 
-def test_a_claim_that_stands_refuses_the_commit() -> None:
+def test_claim_conflict_rejects_commit() -> None:
     """A claim conflict rejects the proposal, but does not by itself abort the transaction."""
     transaction = TransactionStateMachine(ID, claims=(KEY,))
     assert steps(transaction, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED)) == [
@@ -134,7 +134,7 @@ def test_a_claim_that_stands_refuses_the_commit() -> None:
     assert transaction.outcome is None
 
 
-def test_ones_own_claim_is_not_somebody_elses() -> None:
+def test_own_claim_is_not_a_conflict() -> None:
     """A claim that names this transaction means it committed, so abort is not proposed."""
     transaction = TransactionStateMachine(ID, claims=(KEY,))
     steps(transaction, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED))
@@ -142,7 +142,7 @@ def test_ones_own_claim_is_not_somebody_elses() -> None:
         transaction.step(ClaimConflict(KEY, ID))
 
 
-def test_an_attachment_is_decided_with_the_outcome() -> None:
+def test_attachment_is_recorded_with_decision() -> None:
     """An attachment is a few bytes that must be decided together with the outcome."""
     transaction = TransactionStateMachine(ID)
     steps(transaction, Enlisted(A, one_phase=True), CommitRequested(b"result"))
@@ -152,7 +152,7 @@ def test_an_attachment_is_decided_with_the_outcome() -> None:
 # Branch outcomes, and the outcome reported to the caller.
 
 
-def test_a_prepare_that_lands_after_its_rollback() -> None:
+def test_late_prepare_is_rolled_back_again() -> None:
     """A PREPARE that lands after its ROLLBACK leaves a branch that must be rolled back again."""
     transaction = preparing(A)
     steps(transaction, AbortRequested(), Finished(A.id))
@@ -162,7 +162,7 @@ def test_a_prepare_that_lands_after_its_rollback() -> None:
     assert transaction.phase is Phase.ENDED
 
 
-def test_the_end_waits_for_the_second_rollback() -> None:
+def test_transaction_end_waits_for_second_rollback() -> None:
     """The response to a rollback that overtook its PREPARE does not end the transaction."""
     transaction = preparing(A)
     steps(transaction, AbortRequested(), Voted(A.id, PREPARED))
@@ -173,14 +173,14 @@ def test_the_end_waits_for_the_second_rollback() -> None:
     assert phases == [Phase.ROLLING_BACK, Phase.ENDED]
 
 
-def test_a_branch_seen_prepared_is_ended_though_marked() -> None:
+def test_prepared_branch_is_completed_despite_completion_record() -> None:
     """I7: no orphan branch, also after its database came back from a backup."""
     recovery = TransactionStateMachine.in_doubt(ID, [A])
     steps(recovery, AbortRequested())
     assert recovery.step(Decided(commit(A), frozenset({A.id}))) == [Commit(A)]
 
 
-def test_only_named_branches_are_marked() -> None:
+def test_completion_records_cover_only_named_branches() -> None:
     """I9: a commit record is deleted only when every named branch has acknowledged."""
     transaction = preparing(A, B)
     steps(transaction, Voted(A.id, PREPARED), Voted(B.id, READ_ONLY), Decided(commit(A)))
@@ -188,7 +188,7 @@ def test_only_named_branches_are_marked() -> None:
     assert transaction.step(Finished(A.id)) == [Forget(A.id)]
 
 
-def test_a_heuristic_ending_never_counts_as_acknowledged() -> None:
+def test_heuristic_outcome_is_not_acknowledged() -> None:
     """A branch that cannot complete safely is reported to an operator with the evidence."""
     transaction = proposed(A)
     steps(transaction, Decided(commit(A)))
@@ -198,7 +198,7 @@ def test_a_heuristic_ending_never_counts_as_acknowledged() -> None:
     assert (transaction.phase, transaction.outcome) == (Phase.ENDED, Outcome.COMMITTED)
 
 
-def test_an_aborted_transaction_has_a_reason() -> None:
+def test_aborted_transaction_has_reason() -> None:
     """An abort by another process is reported as such, and is retryable."""
     transaction = proposed(A)
     steps(transaction, Decided(ABORT))
@@ -206,7 +206,7 @@ def test_an_aborted_transaction_has_a_reason() -> None:
     assert transaction.retryable
 
 
-def test_a_commit_has_no_reason_to_give() -> None:
+def test_committed_transaction_has_no_reason() -> None:
     """An abort request that came too late leaves no reason on a committed transaction."""
     transaction = proposed(A)
     steps(transaction, AbortRequested("the deadline", retryable=True), Decided(commit(A)))
@@ -214,7 +214,7 @@ def test_a_commit_has_no_reason_to_give() -> None:
 
 
 @pytest.mark.parametrize("verdict_of", [ResourceDecided, Resolved])
-def test_a_last_resource_answers_commit_or_abort(verdict_of: type) -> None:
+def test_last_resource_result_is_commit_or_abort(verdict_of: type) -> None:
     """The register holds one of three values; a last resource's result is one of two."""
     transaction = proposed(A, K)
     steps(transaction, Decided(delegated(A)))
@@ -224,7 +224,7 @@ def test_a_last_resource_answers_commit_or_abort(verdict_of: type) -> None:
         transaction.step(verdict_of(Verdict.DELEGATED))
 
 
-def test_an_answer_beside_the_record_is_taken_at_once() -> None:
+def test_last_resource_recorded_result_is_reused() -> None:
     """A result that another replica recorded is used without asking the last resource again."""
     transaction = proposed(A, K)
     steps(transaction, AbortRequested(), Decided(delegated(A)))
@@ -232,7 +232,7 @@ def test_an_answer_beside_the_record_is_taken_at_once() -> None:
     assert transaction.step(ResourceDecided(Verdict.COMMIT)) == []
 
 
-def test_an_answer_that_contradicts_the_outcome_is_refused() -> None:
+def test_last_resource_contradicting_result_is_rejected() -> None:
     """I3: the register and the last resource's result are each written once."""
     transaction = proposed(A, K)
     steps(

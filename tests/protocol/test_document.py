@@ -10,11 +10,11 @@ import pytest
 from tests.protocol import reference, table
 
 DOCS = Path(__file__).parents[2] / "docs"
-MADE = {"protocol.md": table.document, "reference.md": reference.document}
+GENERATORS = {"protocol.md": table.document, "reference.md": reference.document}
 
 
-@pytest.mark.parametrize(("name", "document"), MADE.items(), ids=MADE)
-def test_the_document_is_current(name: str, document: Callable[[], str], rewrite: bool) -> None:
+@pytest.mark.parametrize(("name", "document"), GENERATORS.items(), ids=GENERATORS)
+def test_generated_page_is_current(name: str, document: Callable[[], str], rewrite: bool) -> None:
     page = DOCS / name
     if rewrite:
         page.write_text(document(), "utf-8")

@@ -55,14 +55,14 @@ def test_consistency() -> None:
     assert kinds(recovery.step(Decided(commit(A, B)))) == ["Commit A", "Commit B"]
 
 
-def test_an_rm_may_abort_while_working() -> None:
+def test_rm_may_abort_while_working() -> None:
     """[RMChooseToAbort] An RM can spontaneously decide to abort while it is working."""
     transaction = preparing(A, B)
     assert kinds(transaction.step(Voted(A.id, ABORTED))) == ["Rollback A", "Rollback B"]
     assert (transaction.outcome, transaction.reason) == (Outcome.ABORTED, "duplicate key")
 
 
-def test_commit_needs_all() -> None:
+def test_commit_requires_all_rms_prepared() -> None:
     """The transaction can commit only if all RMs are in the prepared (or committed) state."""
     transaction = preparing(A, B)
     assert transaction.step(Voted(A.id, PREPARED)) == []
@@ -73,7 +73,7 @@ def test_commit_needs_all() -> None:
 # The paper, section 3: two-phase commit.
 
 
-def test_the_tm_asks_all_the_others() -> None:
+def test_tm_sends_prepare_to_every_rm() -> None:
     """The TM sends a Prepare message to every RM; they are sent in parallel."""
     transaction = TransactionStateMachine(ID)
     assert steps(transaction, Enlisted(A), Enlisted(B), CommitRequested()) == [
@@ -82,14 +82,14 @@ def test_the_tm_asks_all_the_others() -> None:
     ]
 
 
-def test_the_tm_may_abort_before_it_commits() -> None:
+def test_tm_may_abort_before_commit() -> None:
     """The TM can abort as long as it has not decided to commit. [TMAbort]"""
     transaction = preparing(A, B)
     steps(transaction, Voted(A.id, PREPARED))
     assert kinds(transaction.step(AbortRequested("timeout"))) == ["Rollback A", "Rollback B"]
 
 
-def test_an_rm_may_vote_unasked() -> None:
+def test_rm_may_vote_unsolicited() -> None:
     """An RM may enter the prepared state and send its Prepared message before it is asked to."""
     transaction = TransactionStateMachine(ID)
     steps(transaction, Enlisted(A, PREPARED), Enlisted(B, PREPARED))
@@ -110,7 +110,7 @@ def test_messages_may_be_received_twice() -> None:
 # The paper, section 4: Paxos Commit, whose register is our log.
 
 
-def test_the_decision_is_what_the_log_chose() -> None:
+def test_decision_is_chosen_by_log() -> None:
     """The decision to commit is made when the consensus has chosen it, not when a leader wishes."""
     transaction = proposed(A, B)
     assert transaction.outcome is None
@@ -131,7 +131,7 @@ def test_several_leaders_are_safe() -> None:
     assert {leader.outcome for leader in leaders} == {Outcome.ABORTED}
 
 
-def test_a_new_leader_proposes_abort() -> None:
+def test_new_leader_proposes_abort() -> None:
     """A leader that does not know what was chosen proposes abort, and learns the decision."""
     recovery = TransactionStateMachine.in_doubt(ID, [A])
     assert recovery.step(AbortRequested()) == [Decide(ABORT)]

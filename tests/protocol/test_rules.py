@@ -38,7 +38,7 @@ from tests.protocol.values import (
     ID,
     PREPARED,
     READ_ONLY,
-    state_of,
+    snapshot_state,
 )
 
 EVENT_TYPES = get_args(Event)
@@ -49,7 +49,7 @@ def failing(wrong: Iterator[Step]) -> str:
     return "\n".join(str(step) for step, _ in zip(wrong, range(5), strict=False))
 
 
-def test_the_exploration_is_not_trivial() -> None:
+def test_exploration_is_not_trivial() -> None:
     taken = [step for step in steps() if step.actions is not None]
     assert len(steps()) > 30_000
     assert {step.before.phase for step in taken} == set(Phase)
@@ -58,7 +58,7 @@ def test_the_exploration_is_not_trivial() -> None:
 
 
 @pytest.mark.parametrize("phase", Phase)
-def test_a_pair_is_in_the_table_or_is_refused(phase: Phase) -> None:
+def test_unlisted_pair_is_rejected(phase: Phase) -> None:
     for event_type in EVENT_TYPES:
         if (phase, event_type) in RULES:
             continue
@@ -67,24 +67,24 @@ def test_a_pair_is_in_the_table_or_is_refused(phase: Phase) -> None:
         assert all(isinstance(step.error, ProtocolError) for step in tried)
 
 
-def test_a_refused_event_changes_nothing() -> None:
+def test_rejected_event_changes_nothing() -> None:
     refused = [step for step in steps() if step.actions is None]
     assert refused
     wrong = (
         step
         for step in refused
         if not isinstance(step.error, ProtocolError)
-        or state_of(step.before) != state_of(step.after)
+        or snapshot_state(step.before) != snapshot_state(step.after)
     )
     assert not failing(wrong)
 
 
-def test_every_rule_can_be_taken() -> None:
+def test_every_rule_is_reachable() -> None:
     taken = {(step.before.phase, type(step.event)) for step in steps() if step.actions is not None}
     assert set(RULES) - taken == set()
 
 
-def test_a_decided_outcome_never_changes() -> None:
+def test_decided_outcome_never_changes() -> None:
     wrong = (
         step
         for step in steps()
@@ -106,7 +106,7 @@ def _permits_commit(step: Step) -> bool:
     return False
 
 
-def test_no_commit_leaves_before_the_decision() -> None:
+def test_commit_is_not_sent_before_decision() -> None:
     def has_commit(step: Step) -> bool:
         return any(isinstance(action, Commit) for action in step.actions or ())
 
@@ -114,7 +114,7 @@ def test_no_commit_leaves_before_the_decision() -> None:
     assert not failing(s for s in steps() if has_commit(s) and not _permits_commit(s))
 
 
-def test_nothing_is_rolled_back_while_a_commit_is_proposed() -> None:
+def test_rollback_is_not_sent_during_commit_proposal() -> None:
     waiting = (Phase.COMMIT_PROPOSED, Phase.DELEGATED, Phase.ANSWERED, Phase.ONE_PHASE)
     wrong = (
         step
@@ -125,7 +125,7 @@ def test_nothing_is_rolled_back_while_a_commit_is_proposed() -> None:
     assert not failing(wrong)
 
 
-def test_a_named_branch_is_never_rolled_back_after_its_commit() -> None:
+def test_committed_branch_is_never_rolled_back() -> None:
     wrong = (
         step
         for step in steps()
@@ -136,7 +136,7 @@ def test_a_named_branch_is_never_rolled_back_after_its_commit() -> None:
     assert not failing(wrong)
 
 
-def test_nothing_is_committed_after_an_abort() -> None:
+def test_commit_is_not_sent_after_abort() -> None:
     wrong = (
         step
         for step in steps()
@@ -146,7 +146,7 @@ def test_nothing_is_committed_after_an_abort() -> None:
     assert not failing(wrong)
 
 
-def test_an_unknown_outcome_touches_nothing_that_may_be_prepared() -> None:
+def test_unknown_outcome_leaves_possibly_prepared_branches() -> None:
     wrong = (
         step
         for step in steps()
@@ -172,7 +172,7 @@ def test_an_unknown_outcome_touches_nothing_that_may_be_prepared() -> None:
         (ReportHeuristic, {Finished}, {Phase.COMMITTING, Phase.ROLLING_BACK, Phase.ENDED}),
     ],
 )
-def test_an_action_has_one_origin(
+def test_action_has_one_origin(
     action_type: type, event_types: set[type], phases: set[Phase]
 ) -> None:
     origins = [
@@ -184,7 +184,7 @@ def test_an_action_has_one_origin(
     assert {phase for _, phase in origins} <= phases
 
 
-def test_only_what_is_private_commits_in_one_phase() -> None:
+def test_one_phase_requires_private_transaction() -> None:
     wrong = (
         step
         for step in steps()
@@ -199,7 +199,7 @@ def test_only_what_is_private_commits_in_one_phase() -> None:
     assert not failing(wrong)
 
 
-def test_a_delegation_is_proposed_never_assumed() -> None:
+def test_delegation_is_proposed_never_assumed() -> None:
     wrong = (
         step
         for step in steps()
@@ -222,7 +222,7 @@ def test_commit_and_delegation_are_proposed_once() -> None:
     assert not failing(wrong)
 
 
-def test_ended_means_decided_and_nothing_left() -> None:
+def test_ended_phase_is_decided_with_no_pending_branches() -> None:
     wrong = (
         step
         for step in steps()
@@ -231,5 +231,5 @@ def test_ended_means_decided_and_nothing_left() -> None:
     assert not failing(wrong)
 
 
-def test_what_is_shown_fits_a_log_line() -> None:
+def test_repr_fits_log_line() -> None:
     assert repr(TransactionStateMachine(ID)) == f"<Transaction {ID} active 0/0 voted, 0 to end>"

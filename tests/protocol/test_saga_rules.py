@@ -92,7 +92,7 @@ def sagas() -> dict[SagaPhase, SagaStateMachine]:
 
 
 @pytest.mark.parametrize("phase", SagaPhase)
-def test_a_pair_is_in_the_table_or_is_refused(
+def test_saga_unlisted_pair_is_rejected(
     sagas: dict[SagaPhase, SagaStateMachine], phase: SagaPhase
 ) -> None:
     saga = sagas[phase]
@@ -109,7 +109,7 @@ def test_a_pair_is_in_the_table_or_is_refused(
 
 
 @pytest.mark.parametrize("phase", [SagaPhase.FORWARD, SagaPhase.BACKWARD])
-def test_an_answer_that_nobody_asked_for_is_refused(
+def test_saga_unsolicited_result_is_rejected(
     sagas: dict[SagaPhase, SagaStateMachine], phase: SagaPhase
 ) -> None:
     saga = sagas[phase]

@@ -17,11 +17,11 @@ from syncpoint.saga.core.state import SagaJournalState
 from tests.protocol.saga_script import SagaScript
 from tests.saga_simulation.planting import Bug, planted
 
-STORIES = sorted((Path(__file__).parent / "testdata" / "sagas").glob("*.txt"))
+TRANSCRIPTS = sorted((Path(__file__).parent / "testdata" / "sagas").glob("*.txt"))
 
 
-@pytest.mark.parametrize("story", STORIES, ids=lambda story: story.stem)
-def test_story(story: Path, rewrite: bool) -> None:
+@pytest.mark.parametrize("story", TRANSCRIPTS, ids=lambda story: story.stem)
+def test_saga_transcript(story: Path, rewrite: bool) -> None:
     recorded = story.read_text("utf-8")
     played = SagaScript().play(recorded)
     if rewrite:
@@ -67,7 +67,7 @@ BUGS = {
 
 
 @pytest.mark.parametrize("story", BUGS)
-def test_a_story_notices_the_rule_that_is_left_out(story: str) -> None:
-    recorded = next(path for path in STORIES if path.stem == story).read_text("utf-8")
+def test_saga_transcript_detects_planted_bug(story: str) -> None:
+    recorded = next(path for path in TRANSCRIPTS if path.stem == story).read_text("utf-8")
     with planted(BUGS[story]):
         assert SagaScript().play(recorded) != recorded

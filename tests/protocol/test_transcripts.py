@@ -13,11 +13,11 @@ import pytest
 from tests.protocol.script import Script
 
 TESTDATA = Path(__file__).parent / "testdata"
-STORIES = sorted(TESTDATA.glob("*.txt"))
+TRANSCRIPTS = sorted(TESTDATA.glob("*.txt"))
 
 
-@pytest.mark.parametrize("story", STORIES, ids=lambda story: story.stem)
-def test_story(story: Path, rewrite: bool) -> None:
+@pytest.mark.parametrize("story", TRANSCRIPTS, ids=lambda story: story.stem)
+def test_transcript(story: Path, rewrite: bool) -> None:
     recorded = story.read_text("utf-8")
     played = Script().play(recorded)
     if rewrite:
@@ -26,6 +26,8 @@ def test_story(story: Path, rewrite: bool) -> None:
     assert played == recorded, f"{story.name} differs from the current output (see --rewrite)"
 
 
-def test_each_story_has_a_title() -> None:
-    untitled = [story.name for story in STORIES if not story.read_text("utf-8").startswith("# ")]
+def test_transcripts_have_titles() -> None:
+    untitled = [
+        story.name for story in TRANSCRIPTS if not story.read_text("utf-8").startswith("# ")
+    ]
     assert not untitled

@@ -102,7 +102,7 @@ def proposed(*branches: Branch) -> TransactionStateMachine:
     return transaction
 
 
-def state_of(transaction: TransactionStateMachine) -> dict[str, object]:
+def snapshot_state(transaction: TransactionStateMachine) -> dict[str, object]:
     """Return a deep snapshot of a transaction's state, for comparison after a later step."""
     held: dict[str, object] = {}
     for slot in TransactionStateMachine.__slots__:
@@ -140,7 +140,7 @@ def describe(action: Action, names: dict[BranchId, str]) -> str:
             return f"{type(action).__name__} {target.participant}"
 
 
-def tell(event: Event) -> str:
+def describe_event(event: Event) -> str:
     """Format an event for a transcript."""
     match event:
         case Enlisted(enlisted, vote):

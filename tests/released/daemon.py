@@ -20,7 +20,7 @@ PATHS = """
 """
 
 
-class Visitor:
+class DaemonClient:
     """An HTTP client with the token that 0.1.0 created."""
 
     def __init__(self, url: str, token: str) -> None:
@@ -41,7 +41,7 @@ class Visitor:
 
 
 @contextmanager
-def daemon(version: Path, shop: Path) -> Iterator[Visitor]:
+def daemon(version: Path, shop: Path) -> Iterator[DaemonClient]:
     """Run the daemon during the block."""
     token = json.loads((shop / "ids.json").read_text())["token"]
     process = subprocess.Popen(
@@ -53,7 +53,7 @@ def daemon(version: Path, shop: Path) -> Iterator[Visitor]:
     try:
         assert process.stderr is not None
         records = (json.loads(line) for line in process.stderr)
-        yield Visitor(
+        yield DaemonClient(
             next(record["url"] for record in records if record.get("what") == "listening"), token
         )
     finally:

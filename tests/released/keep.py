@@ -13,12 +13,19 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.released.versions import COMMITS, FIRST, ROOT, build_present, leave, unpack_first
+from tests.released.versions import (
+    COMMITS,
+    FIRST,
+    ROOT,
+    build_present,
+    leave_shop_unfinished,
+    unpack_first,
+)
 
-LEFT_OUT = ("-shm", ".lock", "lock")
+EXCLUDED_SUFFIXES = ("-shm", ".lock", "lock")
 
 
-def keep_source(commit: str, target: Path) -> None:
+def record_source(commit: str, target: Path) -> None:
     """Archive the files that `pip install` installs from the commit."""
     files = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
     assert files.returncode == 0, f"{files.stderr.decode()}: `git fetch --unshallow` gets it"
@@ -30,13 +37,13 @@ def keep_source(commit: str, target: Path) -> None:
         pack(build_present(installed, source), target)
 
 
-def keep_data(target: Path) -> None:
+def record_data(target: Path) -> None:
     """Archive the shop directory that killed processes of 0.1.0 leave behind."""
     with tempfile.TemporaryDirectory() as name:
         version, shop = Path(name, "version"), Path(name, "shop")
         shop.mkdir()
-        leave(unpack_first(version), shop)
-        pack(shop, target, LEFT_OUT)
+        leave_shop_unfinished(unpack_first(version), shop)
+        pack(shop, target, EXCLUDED_SUFFIXES)
 
 
 def pack(folder: Path, target: Path, left_out: Sequence[str] = ("\0",)) -> None:
@@ -59,6 +66,6 @@ if __name__ == "__main__":
     parser.add_argument("version", choices=releases)
     release = releases[parser.parse_args().version]
     release.mkdir(exist_ok=True)
-    keep_source(COMMITS[release], release / "source.tar.xz")
+    record_source(COMMITS[release], release / "source.tar.xz")
     if release == FIRST:
-        keep_data(FIRST / "data.tar.xz")
+        record_data(FIRST / "data.tar.xz")

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
-from tests.released.versions import SECOND, SECONDS_MAX, command, environment
+from tests.released.versions import SECOND, TIMEOUT, command, environment
 
 T = TypeVar("T")
 
@@ -69,7 +69,7 @@ class Process:
             RemoteError: The command raised an exception.
         """
         print(json.dumps([name, *arguments]), file=self._process.stdin, flush=True)
-        readable, _, _ = select.select([self._process.stdout], [], [], SECONDS_MAX)
+        readable, _, _ = select.select([self._process.stdout], [], [], TIMEOUT)
         line = self._process.stdout.readline() if readable else ""
         assert line, f"no response to {name}{arguments}"
         response = json.loads(line)
@@ -80,7 +80,7 @@ class Process:
 
 def until(condition: Callable[[], T]) -> T:
     """Poll `condition` until it returns a true value, and return that value."""
-    deadline = time.monotonic() + SECONDS_MAX
+    deadline = time.monotonic() + TIMEOUT
     while not (value := condition()):
         assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.05)

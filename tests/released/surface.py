@@ -211,14 +211,14 @@ def parameters(function: Any) -> str:
             annotation=inspect.Parameter.empty,
             default=parameter.default
             if parameter.default is parameter.empty
-            else _Shown(parameter.default),
+            else _DefaultRepr(parameter.default),
         )
         for parameter in signature.parameters.values()
     ]
     return str(signature.replace(parameters=stripped, return_annotation=signature.empty))
 
 
-class _Shown:
+class _DefaultRepr:
     """A default value whose `repr` is the same in every process."""
 
     def __init__(self, value: object) -> None:
@@ -312,7 +312,7 @@ def commands() -> dict[str, Any]:
 
 def _option(command: Any, param: Any) -> dict[str, Any]:
     takes = "nothing" if getattr(param, "is_flag", False) else VALUE
-    need = "needed" if param.required else f"else {_Shown(param.default)}"
+    need = "needed" if param.required else f"else {_DefaultRepr(param.default)}"
     declared = inspect.signature(command.callback, eval_str=True).parameters.get(param.name)
     choices = _choices(getattr(declared, "annotation", None))
     return {"takes": f"{takes}, {need}"} | ({"choices": choices} if choices else {})

@@ -12,9 +12,9 @@ from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import Branch, Decision, Verdict
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.testing import QUICK
-from tests.conformance.log_suite import Place
-from tests.released.versions import SECONDS_MAX, command, environment, run
-from tests.support.lra import coordinating
+from tests.conformance.log_suite import LogHarness
+from tests.released.versions import TIMEOUT, command, environment, run
+from tests.support.lra import lra_coordinator
 
 WITHOUT_EVENTS = """
 import asyncio, logging, pathlib, sys
@@ -47,7 +47,7 @@ asyncio.run(main())
 """
 
 
-async def test_an_earlier_process_passes_events_over_and_leaves_who_waits_for_them_alone(
+async def test_0_1_0_ignores_events_and_leaves_waiting_saga_alone(
     first: Path, tmp_path: Path
 ) -> None:
     coordinator = Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop", settings=QUICK)
@@ -69,7 +69,7 @@ async def test_an_earlier_process_passes_events_over_and_leaves_who_waits_for_th
     )
     assert earlier.stdout is not None
     try:
-        async with coordinator, asyncio.timeout(SECONDS_MAX):
+        async with coordinator, asyncio.timeout(TIMEOUT):
             while "enter" not in str(await _doing(sagas, "old")):
                 await asyncio.sleep(0.02)
             await sagas.send("old", "approved", "ada")
@@ -78,9 +78,9 @@ async def test_an_earlier_process_passes_events_over_and_leaves_who_waits_for_th
             await approve.with_id("new").start("table")
             while "approved" not in str(await _doing(sagas, "new")):
                 await asyncio.sleep(0.02)
-        async with asyncio.timeout(SECONDS_MAX):
+        async with asyncio.timeout(TIMEOUT):
             assert b"let a process of that version go on" in await earlier.stdout.readline()
-        async with coordinator, asyncio.timeout(SECONDS_MAX):
+        async with coordinator, asyncio.timeout(TIMEOUT):
             await sagas.send("new", "approved", "ada")
             assert await sagas.handle("new").result() == "ada"
     finally:
@@ -95,7 +95,7 @@ async def _doing(sagas: Sagas, saga: str) -> list[str]:
         return []
 
 
-EARLIER = """
+READ_RECORD = """
 import asyncio, sys
 from coordinator.log.sqlite import SQLiteLog
 from participants.postgres.statements import Token
@@ -113,11 +113,11 @@ asyncio.run(main())
 """
 
 
-def test_an_earlier_process_keeps_what_it_does_not_know(first: Path, tmp_path: Path) -> None:
+def test_0_1_0_preserves_unknown_token_fields_and_metadata(first: Path, tmp_path: Path) -> None:
     path = tmp_path / "log.db"
 
     async def write() -> None:
-        harness = Place(lambda: SQLiteLog(path))
+        harness = LogHarness(lambda: SQLiteLog(path))
         log = await harness.open()
         await log.remember("accounts", "its past")
         transaction = harness.draw()
@@ -134,21 +134,19 @@ def test_an_earlier_process_keeps_what_it_does_not_know(first: Path, tmp_path: P
         return metadata
 
     asyncio.run(write())
-    output = run(first, "-c", EARLIER, path, cwd=tmp_path)
+    output = run(first, "-c", READ_RECORD, path, cwd=tmp_path)
     assert output.strip() == "Token(xid8=5, system_identifier=7, timeline=1)"
     assert asyncio.run(read()) == {"accounts": "its past"}
 
 
-async def test_an_earlier_process_shows_an_action_and_can_have_it_cancelled(
-    first: Path, tmp_path: Path
-) -> None:
+async def test_0_1_0_lists_and_cancels_lra(first: Path, tmp_path: Path) -> None:
     log = "sqlite:///log.db"
     (tmp_path / "syncpoint.toml").write_text(f'cluster = "shop"\nlog = "{log}"\n')
 
     def syncpoint(*arguments: str) -> str:
         return run(first, "-m", "coordinator", "sagas", *arguments, cwd=tmp_path)
 
-    async with coordinating(tmp_path, f"sqlite:///{tmp_path}/log.db") as lras:
+    async with lra_coordinator(tmp_path, f"sqlite:///{tmp_path}/log.db") as lras:
         actions = [await lras.begin(), await lras.begin()]
         assert await lras.close_action(actions[0]) == "Closed"
         output = json.loads(await asyncio.to_thread(syncpoint, "list", "--all", "--json"))
@@ -160,7 +158,7 @@ async def test_an_earlier_process_shows_an_action_and_can_have_it_cancelled(
             await asyncio.sleep(0.02)
 
 
-BESIDE_LOCKS = """
+KEYED_TRANSACTION = """
 import asyncio, sys
 from coordinator import Coordinator
 
@@ -176,11 +174,11 @@ asyncio.run(main())
 """
 
 
-async def test_an_earlier_process_leaves_locks_alone(first: Path, tmp_path: Path) -> None:
+async def test_0_1_0_leaves_locks_alone(first: Path, tmp_path: Path) -> None:
     url = f"sqlite:///{tmp_path}/log.db"
     async with Coordinator(url, cluster="shop") as coordinator:
         async with coordinator.lock("stock/17") as lock:
-            output = await asyncio.to_thread(run, first, "-c", BESIDE_LOCKS, url, cwd=tmp_path)
+            output = await asyncio.to_thread(run, first, "-c", KEYED_TRANSACTION, url, cwd=tmp_path)
             assert output.strip() == "done"
             token = lock.token
             async with coordinator.transaction():

@@ -12,7 +12,14 @@ import pytest
 
 from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.audit import AuditLog
-from tests.released.versions import FIRST, command, environment, leave, run, unpack_data
+from tests.released.versions import (
+    FIRST,
+    command,
+    environment,
+    leave_shop_unfinished,
+    run,
+    unpack_data,
+)
 from tests.support.etcd import new_prefix
 
 
@@ -29,27 +36,27 @@ class Shop:
         ids: dict[str, str] = json.loads((self.folder / "ids.json").read_text())
         return ids
 
-    def say(self, *arguments: str, code: int = 0) -> str:
+    def cli(self, *arguments: str, code: int = 0) -> str:
         command = ("-m", "coordinator", *arguments, "--app", "shop:coordinator")
         return run(self.version, *command, cwd=self.folder, codes=[code], variables=self.variables)
 
     def json(self, *arguments: str) -> Any:
-        return json.loads(self.say(*arguments, "--json"))
+        return json.loads(self.cli(*arguments, "--json"))
 
     def finish(self) -> None:
         """Recover in-doubt transactions from the log, then resolve those that need an operator."""
         assert self.json("sagas", "show", "sleeping")["state"] == "RUNNING"
-        self.say("sagas", "resume", "parked", "--reason", "the code is mended")
+        self.cli("sagas", "resume", "parked", "--reason", "the code is mended")
         run(self.version, FIRST / "finish.py", cwd=self.folder, variables=self.variables)
         ids = self.ids
         needs_attention = {row["transaction"] for row in self.json("list")["transactions"]}
         assert needs_attention == {ids["quarantined"], ids["broken"]}
         for branch in self.json("show", ids["quarantined"])["branches"]:
             order = ("--branch", branch["branch"], "rollback", "--reason", "nothing was sent")
-            self.say("resolve", ids["quarantined"], *order)
-        self.say("forget", ids["broken"], "--reason", "put there by hand")
-        self.say("recover")
-        assert "the customer has left" in self.say("show", ids["resolved"])
+            self.cli("resolve", ids["quarantined"], *order)
+        self.cli("forget", ids["broken"], "--reason", "put there by hand")
+        self.cli("recover")
+        assert "the customer has left" in self.cli("show", ids["resolved"])
         assert not list(self.folder.glob("*/*.prepared"))
 
 
@@ -58,26 +65,28 @@ def shop(present: Path, tmp_path: Path) -> Shop:
     return Shop(present, unpack_data(tmp_path))
 
 
-def test_a_log_in_a_file(shop: Shop) -> None:
+def test_data_of_0_1_0_is_finished_in_sqlite(shop: Shop) -> None:
     shop.finish()
 
 
-def test_a_log_in_etcd(first: Path, present: Path, etcd: Any, tmp_path: Path) -> None:
+def test_data_of_0_1_0_is_finished_in_etcd(
+    first: Path, present: Path, etcd: Any, tmp_path: Path
+) -> None:
     log = etcd.url(new_prefix())
-    leave(first, tmp_path, SHOP_LOG=log)
+    leave_shop_unfinished(first, tmp_path, SHOP_LOG=log)
     Shop(present, tmp_path, log).finish()
 
 
 def test_shop_of_0_2_0_is_finished(second: Path, present: Path, tmp_path: Path) -> None:
     """Covers what the depot lacks: parked sagas, incidents, operator decisions, the audit log."""
-    leave(second, tmp_path)
+    leave_shop_unfinished(second, tmp_path)
     shop = Shop(present, tmp_path)
     shop.finish()
-    shop.say("audit", "verify")
+    shop.cli("audit", "verify")
     assert [token["name"] for token in shop.json("token", "list")] == ["ann"]
 
 
-def test_tokens_and_the_audit_log(shop: Shop, first: Path) -> None:
+def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop, first: Path) -> None:
     audited = shop.json("audit", "list")
     assert [row["action"] for row in audited] == ["revoke token"] * 2 + ["create token"] * 4
     arguments = ("-m", "coordinator", "serve", "--port", "0", "--app", "shop:coordinator")
@@ -98,15 +107,15 @@ def test_tokens_and_the_audit_log(shop: Shop, first: Path) -> None:
         finally:
             daemon.terminate()
             daemon.communicate()
-    shop.say("token", "create", "eve", "--role", "reader")
-    shop.say("audit", "verify", "--last", audited[0]["hash"])
+    shop.cli("token", "create", "eve", "--role", "reader")
+    shop.cli("audit", "verify", "--last", audited[0]["hash"])
     assert [row["name"] for row in shop.json("token", "list")] == ["ann", "eve"]
 
     (file,) = shop.folder.glob("*.access/audit.jsonl")
     ann = Principal("ann", Role.RESOLVER, "token")
     AuditLog(file).write(ann, "abort-many", "all", "the host is gone", targets=["t1", "t2"])
     old_shop = Shop(first, shop.folder)
-    old_shop.say("token", "revoke", "eve")
+    old_shop.cli("token", "revoke", "eve")
     assert old_shop.json("audit", "list")[2]["action"] == "abort-many"
-    old_shop.say("audit", "verify")
-    shop.say("audit", "verify")
+    old_shop.cli("audit", "verify")
+    shop.cli("audit", "verify")

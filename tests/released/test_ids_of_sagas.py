@@ -36,7 +36,7 @@ asyncio.run(main(sys.argv[1], sys.argv[2:]))
 """
 
 
-def test_an_id_that_an_older_process_forgets_runs_no_more(
+def test_saga_id_purged_by_0_1_0_does_not_run_again(
     first: Path, present: Path, tmp_path: Path
 ) -> None:
     program = tmp_path / "pay.py"

@@ -42,7 +42,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("kind", ["file", "etcd"])
-def test_keys_of_both_versions_answer_in_both(
+def test_idempotency_keys_work_across_versions(
     first: Path, present: Path, tmp_path: Path, request: pytest.FixtureRequest, kind: str
 ) -> None:
     etcd = request.getfixturevalue("etcd") if kind == "etcd" else None

@@ -14,13 +14,13 @@ import pytest
 from tests.released.versions import ROOT, build_present, run
 
 NAMES = ("coordinator", "participants", "saga")
-OWN = {
+APPLICATION_MODULES = {
     "coordinator.py": "PLACE = 'a module of the application'",
     "participants/__init__.py": "",
     "participants/models.py": "PLACE = 'a module of its package'",
     "saga.py": "PLACE = 'another one'",
 }
-BESIDE_THEM = """
+USE_APPLICATION_MODULES = """
 import asyncio
 import coordinator, participants.models, saga
 from syncpoint import Coordinator, Sagas
@@ -48,7 +48,7 @@ async def main():
 asyncio.run(main())
 assert [each.PLACE for each in (coordinator, participants.models, saga)]
 """
-BOTH = """
+IMPORT_BOTH_NAMES = """
 import coordinator.engine, coordinator.log.base, coordinator.testing.fixtures
 import participants.postgres, saga
 import syncpoint.coordinator.engine.engine, syncpoint.postgres, syncpoint.testing.fixtures
@@ -68,7 +68,7 @@ except TransactionAborted:
     pass
 """
 
-SAME_FOLDER = {
+COLOCATED_MODULES = {
     "participants/__init__.py": "",
     "participants/memory.py": "PLACE = 'a module that Syncpoint has too'",
     "saga/model.py": "PLACE = 'another one'",
@@ -96,18 +96,18 @@ async def main() -> None:
 """
 
 
-def test_an_application_has_modules_of_the_former_names(present: Path, tmp_path: Path) -> None:
-    for name, content in OWN.items():
+def test_application_can_own_legacy_module_names(present: Path, tmp_path: Path) -> None:
+    for name, content in APPLICATION_MODULES.items():
         path = tmp_path / name
         path.parent.mkdir(exist_ok=True)
         path.write_text(content)
-    (tmp_path / "program.py").write_text(BESIDE_THEM)
+    (tmp_path / "program.py").write_text(USE_APPLICATION_MODULES)
     run(present, tmp_path / "program.py", cwd=tmp_path)
 
 
-def test_an_application_is_installed_into_the_same_folder(present: Path, tmp_path: Path) -> None:
+def test_application_can_share_installation_directory(present: Path, tmp_path: Path) -> None:
     both = shutil.copytree(present, tmp_path / "both")
-    for name, content in SAME_FOLDER.items():
+    for name, content in COLOCATED_MODULES.items():
         (both / name).parent.mkdir(exist_ok=True)
         (both / name).write_text(content)
     program = tmp_path / "program.py"
@@ -120,7 +120,7 @@ def test_an_application_is_installed_into_the_same_folder(present: Path, tmp_pat
     run(both, program, cwd=tmp_path)
 
 
-def test_type_checkers_know_the_former_names(present: Path, tmp_path: Path) -> None:
+def test_mypy_resolves_legacy_names(present: Path, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(TYPED)
     output = run(
         present,
@@ -131,8 +131,8 @@ def test_type_checkers_know_the_former_names(present: Path, tmp_path: Path) -> N
     assert [line.rpartition(" ")[2] for line in output.splitlines()[:2]] == ['"str"', '"bool"']
 
 
-def test_former_names_give_the_same_objects(present: Path, tmp_path: Path) -> None:
-    (tmp_path / "program.py").write_text(BOTH)
+def test_legacy_names_are_the_same_objects(present: Path, tmp_path: Path) -> None:
+    (tmp_path / "program.py").write_text(IMPORT_BOTH_NAMES)
     for installed in (present, ROOT):  # a regular and an editable installation
         run(installed, tmp_path / "program.py", cwd=tmp_path)
     assert run(present, "-m", "coordinator", "--version", cwd=tmp_path) == run(
@@ -306,5 +306,5 @@ imports[0].result()
         ("from coordinator.errors import TransactionAborted", "alias_module"),
     ],
 )
-def test_former_name_is_imported_by_two_threads(statement, function, present, tmp_path):
+def test_legacy_name_is_imported_by_two_threads(statement, function, present, tmp_path):
     run(present, "-c", CONCURRENT_IMPORT, statement, function, cwd=tmp_path)

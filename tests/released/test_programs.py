@@ -26,14 +26,14 @@ def databases(postgres_server: EmbeddedServer, tmp_path: Path) -> dict[str, str]
 
 
 @pytest.mark.parametrize("program", ["transactions", "threads", "orders", "services"])
-def test_on_databases(
+def test_database_programs(
     program: str, present: Path, databases: dict[str, str], tmp_path: Path
 ) -> None:
     assert "done" in run(present, PROGRAMS / f"{program}.py", cwd=tmp_path, variables=databases)
 
 
 @pytest.mark.parametrize("program", ["messages", "commands"])
-def test_with_topics(
+def test_kafka_programs(
     program: str, present: Path, databases: dict[str, str], broker: Brokers, tmp_path: Path
 ) -> None:
     topics = {"TOPIC": new_topic(broker), "TOPIC_DONE": new_topic(broker)}
@@ -41,7 +41,7 @@ def test_with_topics(
     assert "done" in run(present, PROGRAMS / f"{program}.py", cwd=tmp_path, variables=variables)
 
 
-async def test_what_waits_in_an_outbox_of_0_1_0(
+async def test_outbox_of_0_1_0_is_relayed(
     first: Path, present: Path, databases: dict[str, str], broker: Brokers, tmp_path: Path
 ) -> None:
     topic = new_topic(broker)
@@ -56,5 +56,5 @@ async def test_what_waits_in_an_outbox_of_0_1_0(
     assert ("kind", b"order") in record.headers
 
 
-def test_of_a_service(present: Path, tmp_path: Path) -> None:
+def test_service_test_suite(present: Path, tmp_path: Path) -> None:
     assert "7 passed" in run(present, *PYTEST, PROGRAMS / "service_tests.py", cwd=tmp_path)

@@ -8,7 +8,7 @@ import json
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.incidents import advance_timeline, promotion_incident, timeline_key
 from syncpoint.coordinator.stores.base import StoreRolledBack
-from tests.conformance.log_suite import Place
+from tests.conformance.log_suite import LogHarness
 from tests.released.versions import run
 from tests.support.postgres import new_log
 
@@ -30,7 +30,7 @@ def test_release_0_2_0_respects_a_recorded_restore(second, postgres_server, tmp_
     url = new_log(postgres_server)
 
     async def record():
-        harness = Place(lambda: open_log(url)[0])
+        harness = LogHarness(lambda: open_log(url)[0])
         log = await harness.open()
         undecided = harness.draw()
         timeline = advance_timeline(None, 2, promotion_incident("accounts", "promoted", 1))

@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 
 from tests.released.processes import until
-from tests.released.versions import FIRST, SECONDS_MAX, command, environment, run
+from tests.released.versions import FIRST, TIMEOUT, command, environment, run
 from tests.support.postgres import gids, new_database, query
 
 BOOKINGS = "CREATE TABLE booking (name text PRIMARY KEY, amount int)"
 
 
-class Town:
+class Deployment:
     """Two databases, a log, and processes of any version that move money."""
 
     def __init__(self, folder: Path, log: str, accounts: str, ledger: str) -> None:
@@ -47,19 +47,19 @@ class Town:
                 process.kill()
                 process.communicate()
 
-    def told(self, name: str) -> list[str]:
+    def confirmed(self, name: str) -> list[str]:
         """Return the operations that the process has seen succeed."""
         return (self.folder / f"{name}.txt").read_text().splitlines()
 
     def wait_for(self, *names: str) -> None:
         """Wait until each process has done ten more transfers."""
-        counts = {name: len(self.told(name)) + 10 for name in names}
-        until(lambda: all(len(self.told(name)) >= counts[name] for name in names))
+        counts = {name: len(self.confirmed(name)) + 10 for name in names}
+        until(lambda: all(len(self.confirmed(name)) >= counts[name] for name in names))
 
     def kill(self, name: str, process: subprocess.Popen[str]) -> None:
         """Kill a process after it logs a decision, and wait until others resolve its branches."""
         (self.folder / f"die {name}").touch()
-        assert process.wait(SECONDS_MAX) == -signal.SIGKILL
+        assert process.wait(TIMEOUT) == -signal.SIGKILL
         in_doubt = set(self.prepared())
         assert in_doubt, "it died between its decision and its commits"
         until(lambda: not in_doubt & set(self.prepared()))
@@ -67,7 +67,7 @@ class Town:
     def prepared(self) -> list[str]:
         return [gid for url in self.urls for gid in gids(url)]
 
-    def say(self, version: Path, *arguments: str) -> Any:
+    def run_json(self, version: Path, *arguments: str) -> Any:
         app = ("--json", "--app", "moving:coordinator")
         line = ("-m", "coordinator", *arguments, *app)
         return json.loads(run(version, *line, cwd=self.folder, variables=self.variables))
@@ -78,8 +78,10 @@ class Town:
 
 
 @pytest.fixture
-def town(log_url: str, postgres_server: Any, tmp_path: Path) -> Town:
-    return Town(tmp_path, log_url, new_database(postgres_server), new_database(postgres_server))
+def deployment(log_url: str, postgres_server: Any, tmp_path: Path) -> Deployment:
+    return Deployment(
+        tmp_path, log_url, new_database(postgres_server), new_database(postgres_server)
+    )
 
 
 @pytest.mark.parametrize(
@@ -88,29 +90,31 @@ def town(log_url: str, postgres_server: Any, tmp_path: Path) -> Town:
     indirect=["log_url"],
 )
 def test_both_versions_work_on_one_log(
-    town: Town, release: str, present: Path, request: pytest.FixtureRequest
+    deployment: Deployment, release: str, present: Path, request: pytest.FixtureRequest
 ) -> None:
     earlier = request.getfixturevalue(release)
     create = ("-m", "coordinator", "barrier", "create", "accounts", "--app", "moving:coordinator")
-    run(earlier, *create, cwd=town.folder, variables=town.variables)
+    run(earlier, *create, cwd=deployment.folder, variables=deployment.variables)
     with ExitStack() as running:
-        old = running.enter_context(town.process(earlier, "old"))
-        new = running.enter_context(town.process(present, "new"))
-        town.wait_for("old", "new")
-        town.kill("old", old)
-        town.wait_for("new")
-        running.enter_context(town.process(earlier, "old again"))
-        town.wait_for("old again", "new")
-        town.kill("new", new)
-        running.enter_context(town.process(present, "new again"))
-        town.wait_for("old again", "new again")
-        (town.folder / "stop").touch()
-        until(lambda: town.say(earlier, "sagas", "list")["sagas"] == [])
-        until(lambda: town.say(present, "list")["transactions"] == [])
-    accounts, ledger = town.booked()
-    assert sum(accounts.values()) == sum(ledger.values()) and not town.prepared()
+        old = running.enter_context(deployment.process(earlier, "old"))
+        new = running.enter_context(deployment.process(present, "new"))
+        deployment.wait_for("old", "new")
+        deployment.kill("old", old)
+        deployment.wait_for("new")
+        running.enter_context(deployment.process(earlier, "old again"))
+        deployment.wait_for("old again", "new")
+        deployment.kill("new", new)
+        running.enter_context(deployment.process(present, "new again"))
+        deployment.wait_for("old again", "new again")
+        (deployment.folder / "stop").touch()
+        until(lambda: deployment.run_json(earlier, "sagas", "list")["sagas"] == [])
+        until(lambda: deployment.run_json(present, "list")["transactions"] == [])
+    accounts, ledger = deployment.booked()
+    assert sum(accounts.values()) == sum(ledger.values()) and not deployment.prepared()
     confirmed = {
-        line for name in ("old", "new", "old again", "new again") for line in town.told(name)
+        line
+        for name in ("old", "new", "old again", "new again")
+        for line in deployment.confirmed(name)
     }
     assert confirmed - {"stopped"} <= ledger.keys()
     orders = [name for name in ledger if name.startswith("order ")]

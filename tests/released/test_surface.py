@@ -132,12 +132,14 @@ def incompatibilities(old: Any, present: Any, path: str = "") -> Iterator[str]:
             if all(any(incompatibilities(value, item)) for item in present):
                 yield f"{path} has no {json.dumps(value):.200} any more"
     elif all(isinstance(text, str) and text.startswith("(") for text in (old, present)):
-        yield from (f"{path}{present} {reason}" for reason in refusals(old, present))
+        yield from (
+            f"{path}{present} {reason}" for reason in signature_incompatibilities(old, present)
+        )
     elif old != present and not (old == "a value, needed" and "a value" in str(present)):
         yield f"{path} was {old}, and is {present}"
 
 
-def refusals(old: str, present: str) -> Iterator[str]:
+def signature_incompatibilities(old: str, present: str) -> Iterator[str]:
     """Yield the reasons why a call that fits the former signature may not fit the present one."""
     known, new = parameters(old), parameters(present)
     positional = [

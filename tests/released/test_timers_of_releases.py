@@ -60,7 +60,7 @@ def program(tmp_path):
 
 
 @pytest.mark.parametrize("release", ["first", "second"])
-def test_timer_firing_of_a_release_goes_to_no_longer_timer(release, request, present, program):
+def test_timer_firing_of_release_is_not_matched_to_longer_timer(release, request, present, program):
     program(request.getfixturevalue(release), "start", [0.2, TRIAL, "charge"])
     versions = [[0.2, TRIAL, "charge"], [0, TRIAL, "charge"], [TRIAL, 0.2, "charge"]]
     assert program(present, "check", versions).split() == ["ok", "parked", "parked"]

@@ -27,7 +27,7 @@ COMMITS = {FIRST: "76ae34e", SECOND: "2b4df4d"}
 """The commit of each release, by the directory that records it."""
 DEPENDENCIES = ".dependencies"
 """The link from an installed release to its pinned dependencies."""
-SECONDS_MAX = 120.0
+TIMEOUT = 120.0
 
 
 def unpack_release(release: Path, folder: Path) -> Path:
@@ -96,7 +96,7 @@ def run(
         env=environment(version, programs, **(variables or {})),
         capture_output=True,
         text=True,
-        timeout=SECONDS_MAX,
+        timeout=TIMEOUT,
     )
     assert result.returncode in codes, (
         f"{arguments} ended with {result.returncode}\n{result.stdout}\n{result.stderr}"
@@ -107,7 +107,7 @@ def run(
 STUCK = "reserve reserving,charge charging,ship shipping,put back compensating"
 
 
-def leave(first: Path, shop: Path, **variables: str) -> None:
+def leave_shop_unfinished(first: Path, shop: Path, **variables: str) -> None:
     """Run the shop's processes on an installed release, and kill them halfway."""
     variables |= {"SHOP": str(shop), "SHOP_STUCK": STUCK}
     run(first, FIRST / "leave.py", cwd=shop, variables=variables)

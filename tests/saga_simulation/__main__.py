@@ -12,10 +12,10 @@ from collections import Counter
 from tests.saga_simulation.bugs import BUGS, BY_NAME
 from tests.saga_simulation.faults import KINDS, Options
 from tests.saga_simulation.planting import Bug, planted
-from tests.saga_simulation.runner import Summary, run_seeds, shrink, violation_of
+from tests.saga_simulation.runner import Summary, find_violation, run_seeds, shrink
 
-BUG_SEEDS_MOST = 1_000
-FAILURES_SHOWN = 10
+MAX_BUG_SEEDS = 1_000
+MAX_FAILURES_SHOWN = 10
 _BLOCK = 100
 
 
@@ -59,7 +59,7 @@ def run_many(start: int, seeds: int, jobs: int, bug: Bug | None) -> int:
     with multiprocessing.get_context("fork").Pool(jobs) as pool:
         for summary in pool.imap(run_seeds, blocks):
             total = total.plus(summary)
-            if len(total.failures) >= FAILURES_SHOWN:
+            if len(total.failures) >= MAX_FAILURES_SHOWN:
                 break
     seconds = time.perf_counter() - started
     print(f"{total.worlds} worlds in {seconds:.1f} s")
@@ -73,18 +73,18 @@ def run_many(start: int, seeds: int, jobs: int, bug: Bug | None) -> int:
 
 def replay(options: Options, bug: Bug | None, *, shrinks: bool) -> int:
     """Print one world's trace, after shrinking its faults if it fails."""
-    violation = violation_of(options)
+    violation = find_violation(options)
     if violation is not None and shrinks:
         options = shrink(options, violation.name)
     trace: list[str] = []
-    violation = violation_of(options, trace)
+    violation = find_violation(options, trace)
     print("\n".join([options.describe(), *trace]))
     print(f"\n{violation or 'no invariant broke'}")
     print(f"replay: {options.command(bug.name if bug else '')}")
     return 0 if violation is None else 1
 
 
-def find_bug(bug: Bug, max_seeds: int = BUG_SEEDS_MOST) -> tuple[int, str] | None:
+def find_bug(bug: Bug, max_seeds: int = MAX_BUG_SEEDS) -> tuple[int, str] | None:
     """Return the number of seeds needed to detect the bug, and the invariant that did."""
     with planted(bug):
         seeds = range(bug.first_seed, bug.first_seed + max_seeds)
@@ -98,7 +98,7 @@ def bug_table() -> int:
     print("| planted bug | rule that it breaks | found by | after seeds |\n|---|---|---|---|")
     missed = 0
     for bug in BUGS:
-        seeds, name = find_bug(bug) or (BUG_SEEDS_MOST, "**nothing**")
+        seeds, name = find_bug(bug) or (MAX_BUG_SEEDS, "**nothing**")
         missed += name not in ("I3", "I4", "I6", "I10", "order", "table")
         print(f"| {bug.name} | {bug.rule} | {name} | {bug.first_seed + seeds} |", flush=True)
     return 1 if missed else 0

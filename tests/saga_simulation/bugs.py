@@ -33,7 +33,7 @@ from tests.saga_simulation.planting import Bug, Change
 from tests.saga_simulation.services import Database
 from tests.saga_simulation.worker import Session
 
-_next_move, _attempt, _ending = (
+_original_next_action, _attempt, _ending = (
     next_action.next_action,
     next_action._next_attempt_action,
     next_action._outcome_unless_applied,
@@ -41,7 +41,7 @@ _next_move, _attempt, _ending = (
 _may_have_happened = next_action._may_have_happened
 
 
-def _moves(instead: Any) -> tuple[Change, ...]:
+def _replace_next_action(instead: Any) -> tuple[Change, ...]:
     return ((protocol, "next_action", instead),)
 
 
@@ -52,7 +52,7 @@ def _key_by_caller(self: Any, run: Any, step: Any, operation: Any) -> Any:
     return ("order-42", step, operation)
 
 
-def _append_to_what_is_gone(self: Any, run: Any, number: int, entry: bytes, **more: Any) -> Any:
+def _append_to_purged_run(self: Any, run: Any, number: int, entry: bytes, **more: Any) -> Any:
     return _append(self, run, number, entry, **more) or entry
 
 
@@ -71,21 +71,21 @@ def _never_overtaken(self: Any, entry: Any) -> bool:
     return False
 
 
-def _begin_standing(self: Any, attempt: Any, *, durable: bool) -> None:
-    _begin(self, attempt, durable=durable)
+def _start_as_durable(self: Any, attempt: Any, *, durable: bool) -> None:
+    _original_start_attempt(self, attempt, durable=durable)
     self.is_durable = True
 
 
-_begin = StepOperation.start_attempt
+_original_start_attempt = StepOperation.start_attempt
 
 
-def _tell_at_once(self: Any) -> None:
-    _write(self)
+def _report_before_durable(self: Any) -> None:
+    _original_flush(self)
     if self._appending and isinstance(self._appending[-1], SagaFinished):
         self._emit(ReportOutcome(self._appending[-1]))
 
 
-_write = SagaStateMachine._flush
+_original_flush = SagaStateMachine._flush
 
 
 def _forget_without_horizon(self: Any, run: Any) -> None:
@@ -95,7 +95,7 @@ def _forget_without_horizon(self: Any, run: Any) -> None:
 # Steps.
 
 
-def _retry_at_once(step: Any, work: Any) -> NextAction:
+def _retry_without_fencing(step: Any, work: Any) -> NextAction:
     action = _attempt(step, work)
     return NextAction.RETRY if action is NextAction.FENCE else action
 
@@ -106,7 +106,7 @@ def _refused_is_aborted(self: Any, run: Any, step: Any, operation: Any, attempt:
 
 
 def _never_called(self: Any, attempt: Any, *, durable: bool) -> None:
-    _begin(self, attempt, durable=durable)
+    _original_start_attempt(self, attempt, durable=durable)
     self.called = False
 
 
@@ -114,8 +114,8 @@ def _declared_is_definite(state: Any, step: Any) -> bool:
     return step.declared is None and _may_have_happened(state, step)
 
 
-def _closes_nothing(state: Any, step: Any) -> Any:
-    action, outcome = _next_move(state, step)
+def _declared_error_skips_fence(state: Any, step: Any) -> Any:
+    action, outcome = _original_next_action(state, step)
     if action is NextAction.FENCE and step.compensation is None and step.declared is not None:
         return NextAction.END, step.declared
     return action, outcome
@@ -123,7 +123,7 @@ def _closes_nothing(state: Any, step: Any) -> Any:
 
 def _ends_before_undone(kind: type) -> Any:
     def instead(state: Any, step: Any) -> Any:
-        action, outcome = _next_move(state, step)
+        action, outcome = _original_next_action(state, step)
         return (
             NextAction.END if isinstance(outcome, kind) and state.cause is None else action
         ), outcome
@@ -131,32 +131,32 @@ def _ends_before_undone(kind: type) -> Any:
     return instead
 
 
-def _holds_nothing_back(state: Any, step: Any) -> bool:
+def _never_defers_cancellation(state: Any, step: Any) -> bool:
     return False
 
 
 def _done_with_open_steps(self: Any) -> Any:
     if self.phase is SagaPhase.FORWARD and isinstance(self._outcome, protocol.FunctionReturned):
         return SagaFinished(SagaState.COMPLETED, self._outcome.value)
-    return _done(self)
+    return _original_final_event(self)
 
 
-_done = SagaStateMachine._final_event
+_original_final_event = SagaStateMachine._final_event
 
 
-def _close_at_once(self: Any, step: Any, operation: Any, work: Any) -> None:
+def _fence_before_durable(self: Any, step: Any, operation: Any, work: Any) -> None:
     step.fence_after = 0
-    _close(self, step, operation, work)
+    _original_fence(self, step, operation, work)
 
 
-_close = SagaStateMachine._fence
+_original_fence = SagaStateMachine._fence
 
 
 # Compensation.
 
 
-def _compensate_without_closing(state: Any, step: Any) -> Any:
-    action, outcome = _next_move(state, step)
+def _compensate_without_fencing(state: Any, step: Any) -> Any:
+    action, outcome = _original_next_action(state, step)
     if action is NextAction.FENCE and step.compensation is None and state.cause is not None:
         return NextAction.END, None
     return action, outcome
@@ -166,7 +166,7 @@ def _one_key_for_both(self: Any, run: Any, step: Any, operation: Any) -> Any:
     return (run, step, OperationKind.STEP)
 
 
-def _all_at_once(self: Any) -> Any:
+def _compensate_all_concurrently(self: Any) -> Any:
     return [
         step
         for step in self.steps_to_undo()
@@ -181,19 +181,19 @@ def _by_entry(self: Any) -> Any:
     return [s for s in left if s.compensation is None and s.ended_at and s.ended_at >= newest - 1]
 
 
-def _refuses_nothing(state: Any, command: Any, batch: Any) -> str:
+def _rejects_nothing(state: Any, command: Any, batch: Any) -> str:
     return ""
 
 
-def _refuses_only(part: str) -> Any:
+def _ignore_rejection(part: str) -> Any:
     def instead(state: Any, command: Any, batch: Any) -> str:
-        reason = _refusal(state, command, batch)
+        reason = _original_rejection(state, command, batch)
         return "" if part in reason else reason
 
     return instead
 
 
-_refusal = next_action.explain_step_rejection
+_original_rejection = next_action.explain_step_rejection
 
 
 def _pivot_is_exhausted(state: Any, step: Any) -> bool:
@@ -201,15 +201,15 @@ def _pivot_is_exhausted(state: Any, step: Any) -> bool:
 
 
 def _cancels_always(self: Any, event: Any) -> None:
-    _hear(self, event)
+    _original_apply_external(self, event)
     if isinstance(event, CancelRequested) and self.phase is SagaPhase.FORWARD:
         self._start_compensation(protocol.CompensationCause("Cancelled", event.reason))
 
 
-_hear = SagaStateMachine._apply_external
+_original_apply_external = SagaStateMachine._apply_external
 
 
-def _late_is_late(self: Any) -> bool:
+def _deadline_ignores_pivot(self: Any) -> bool:
     if self.phase is SagaPhase.FORWARD and self._deadline_fired:
         self._deadline_fired = False
         self._start_compensation(protocol.CompensationCause("Cancelled", "too late"))
@@ -217,7 +217,7 @@ def _late_is_late(self: Any) -> bool:
     return False
 
 
-def _goes_back_past_the_pivot(self: Any, reason: str) -> None:
+def _compensates_past_pivot(self: Any, reason: str) -> None:
     if "past the pivot" in reason:
         self._start_compensation(protocol.CompensationCause("", reason))
     else:
@@ -228,7 +228,7 @@ _park = SagaStateMachine._park
 
 
 def _skipped_is_compensated(self: Any) -> Any:
-    done = _done(self)
+    done = _original_final_event(self)
     return done and SagaFinished(
         SagaState.COMPENSATED if done.skipped else done.state, done.result, done.cause
     )
@@ -245,15 +245,15 @@ def _runs_the_function_again(self: Any, event: Any) -> None:
         )
         for e in event.entries
     )
-    _opened(self, protocol.JournalLoaded(entries))
+    _original_on_journal_loaded(self, protocol.JournalLoaded(entries))
 
 
-_opened = SagaStateMachine._on_journal_loaded
+_original_on_journal_loaded = SagaStateMachine._on_journal_loaded
 
 
-def _answers_out_of_order(self: Any, event: Any) -> None:
+def _responses_out_of_order(self: Any, event: Any) -> None:
     _opened_before = event.entries
-    _opened(self, event)
+    _original_on_journal_loaded(self, event)
     history = list(self._history)
     ends = [n for n, item in enumerate(history) if isinstance(item, StepEnded)]
     for first, then in itertools.pairwise(ends):
@@ -263,7 +263,7 @@ def _answers_out_of_order(self: Any, event: Any) -> None:
     self._history.extend(history)
 
 
-def _goes_on_though_changed(self: Any, expected: Any, command: str = "") -> None:
+def _ignores_divergence(self: Any, expected: Any, command: str = "") -> None:
     """Ignore a divergence from the journal."""
 
 
@@ -280,7 +280,7 @@ _send = interventions.send
 
 
 def _newest_first(self: Any) -> Any:
-    arrival = _next_arrival(self)
+    arrival = _original_next_event(self)
     if arrival is None:
         return None
     key, sent = arrival
@@ -289,12 +289,12 @@ def _newest_first(self: Any) -> Any:
     ][-1]
 
 
-_next_arrival = SagaStateMachine._next_deliverable_event
+_original_next_event = SagaStateMachine._next_deliverable_event
 
 
-def _hears_what_it_waits_for(self: Any, event: Any) -> None:
+def _drops_early_events(self: Any, event: Any) -> None:
     if not isinstance(event, EventSent) or event.name in self._awaited.values():
-        _hear(self, event)
+        _original_apply_external(self, event)
 
 
 BUGS = (
@@ -306,7 +306,7 @@ BUGS = (
     Bug(
         "append-to-what-is-gone",
         "an entry is written only while the start record exists",
-        ((JournalState, "append", _append_to_what_is_gone),),
+        ((JournalState, "append", _append_to_purged_run),),
     ),
     Bug(
         "one-token-a-member",
@@ -321,12 +321,12 @@ BUGS = (
     Bug(
         "call-before-it-stands",
         "a step is not called before its start is durable",
-        ((StepOperation, "start_attempt", _begin_standing),),
+        ((StepOperation, "start_attempt", _start_as_durable),),
     ),
     Bug(
         "tell-before-it-stands",
         "the outcome is reported only when it is durable",
-        ((SagaStateMachine, "_flush", _tell_at_once),),
+        ((SagaStateMachine, "_flush", _report_before_durable),),
     ),
     Bug(
         "rows-without-horizon",
@@ -336,7 +336,7 @@ BUGS = (
     Bug(
         "retry-at-once",
         "the next attempt starts after the previous one's abort is recorded",
-        ((next_action, "_next_attempt_action", _retry_at_once),),
+        ((next_action, "_next_attempt_action", _retry_without_fencing),),
     ),
     Bug(
         "refused-is-aborted",
@@ -356,22 +356,22 @@ BUGS = (
     Bug(
         "declared-closes-nothing",
         "a declared error fences the step before it is recorded",
-        _moves(_closes_nothing),
+        _replace_next_action(_declared_error_skips_fence),
     ),
     Bug(
         "raise-before-undone",
         "a failed step is undone before its exception is raised",
-        _moves(_ends_before_undone(protocol.StepFailure)),
+        _replace_next_action(_ends_before_undone(protocol.StepFailure)),
     ),
     Bug(
         "given-up-is-left",
         "an abandoned step is compensated",
-        _moves(_ends_before_undone(StepAbandoned)),
+        _replace_next_action(_ends_before_undone(StepAbandoned)),
     ),
     Bug(
         "pivot-given-up",
         "a pivot defers cancellation",
-        ((protocol, "defers_cancellation", _holds_nothing_back),),
+        ((protocol, "defers_cancellation", _never_defers_cancellation),),
         first_seed=580,
     ),
     Bug(
@@ -382,12 +382,12 @@ BUGS = (
     Bug(
         "close-at-once",
         "a step is fenced only when all preceding events are durable",
-        ((SagaStateMachine, "_fence", _close_at_once),),
+        ((SagaStateMachine, "_fence", _fence_before_durable),),
     ),
     Bug(
         "compensate-without-closing",
         "compensation starts by fencing the step",
-        _moves(_compensate_without_closing),
+        _replace_next_action(_compensate_without_fencing),
     ),
     Bug(
         "one-key-for-both",
@@ -397,7 +397,7 @@ BUGS = (
     Bug(
         "all-at-once",
         "compensations run in reverse order of dependency",
-        ((SagaJournalState, "take_compensable", _all_at_once),),
+        ((SagaJournalState, "take_compensable", _compensate_all_concurrently),),
     ),
     Bug(
         "order-by-entry",
@@ -407,7 +407,7 @@ BUGS = (
     Bug(
         "pivot-in-company",
         "a pivot starts when every other step has ended",
-        ((protocol, "explain_step_rejection", _refuses_only("is the pivot and cannot")),),
+        ((protocol, "explain_step_rejection", _ignore_rejection("is the pivot and cannot")),),
     ),
     Bug(
         "beside-the-pivot",
@@ -416,14 +416,14 @@ BUGS = (
             (
                 protocol,
                 "explain_step_rejection",
-                _refuses_only("cannot run concurrently with the pivot"),
+                _ignore_rejection("cannot run concurrently with the pivot"),
             ),
         ),
     ),
     Bug(
         "uncompensated-before-pivot",
         "before the pivot each step can be undone",
-        ((protocol, "explain_step_rejection", _refuses_only("has no compensation")),),
+        ((protocol, "explain_step_rejection", _ignore_rejection("has no compensation")),),
     ),
     Bug(
         "pivot-exhausted",
@@ -438,12 +438,12 @@ BUGS = (
     Bug(
         "late-is-late",
         "a deadline waits for the pivot, and counts only before it",
-        ((SagaStateMachine, "_must_time_out", _late_is_late),),
+        ((SagaStateMachine, "_must_time_out", _deadline_ignores_pivot),),
     ),
     Bug(
         "back-past-the-pivot",
         "past the pivot nothing is compensated",
-        ((SagaStateMachine, "_park", _goes_back_past_the_pivot),),
+        ((SagaStateMachine, "_park", _compensates_past_pivot),),
     ),
     Bug(
         "skipped-is-compensated",
@@ -460,7 +460,7 @@ BUGS = (
     Bug(
         "answers-out-of-order",
         "a replay receives responses in journal order",
-        ((SagaStateMachine, "_on_journal_loaded", _answers_out_of_order),),
+        ((SagaStateMachine, "_on_journal_loaded", _responses_out_of_order),),
     ),
     Bug(
         "events-without-keys",
@@ -475,12 +475,12 @@ BUGS = (
     Bug(
         "early-events-are-lost",
         "an event is kept until the saga function asks for it",
-        ((SagaStateMachine, "_apply_external", _hears_what_it_waits_for),),
+        ((SagaStateMachine, "_apply_external", _drops_early_events),),
     ),
     Bug(
         "goes-on-though-changed",
         "a function that diverges from its journal is parked",
-        ((SagaStateMachine, "_park_diverged", _goes_on_though_changed),),
+        ((SagaStateMachine, "_park_diverged", _ignores_divergence),),
         first_seed=230,
     ),
 )

@@ -26,7 +26,7 @@ from syncpoint.saga.core.model import (
     StepResult,
     StepStarted,
 )
-from tests.saga_simulation.plans import Plan, Spec
+from tests.saga_simulation.plans import Plan, StepSpec
 
 INVARIANTS = {
     "I3": "irrevocability: an entry is written once, by one owner after the other, the end last",
@@ -65,7 +65,7 @@ class Checker:
         self.effects: dict[StepId, list[float]] = {}
         self.undone: dict[StepId, list[float]] = {}
         self.asked_after: dict[StepId, tuple[StepId, ...]] = {}
-        self.answers: dict[StepId, StepOutcome] = {}
+        self.outcomes: dict[StepId, StepOutcome] = {}
         self.skipped: set[StepId] = set()
         self.sent: list[SentEventId] = []
         self.received: set[SentEventId] = set()
@@ -73,7 +73,7 @@ class Checker:
         self._started: set[StepId] = set()
         self._is_cancelled = False
 
-    def _break(self, name: str, detail: str) -> None:
+    def _fail(self, name: str, detail: str) -> None:
         raise Violation(name, f"run {self.run[-4:]}: {detail}")
 
     @property
@@ -83,37 +83,39 @@ class Checker:
 
     # Checks during the run.
 
-    def wrote(self, entry: JournalEntry, asked_after: dict[StepId, tuple[StepId, ...]]) -> None:
+    def check_entry(
+        self, entry: JournalEntry, asked_after: dict[StepId, tuple[StepId, ...]]
+    ) -> None:
         """Check a new entry; `asked_after` maps each step to the results that preceded its call."""
         if self.is_deleted:
-            self._break("I3", "an entry was written after the run was deleted")
+            self._fail("I3", "an entry was written after the run was deleted")
         for event in entry.events:
             if self.done is not None:
-                self._break("I3", f"{event} was written after the end")
+                self._fail("I3", f"{event} was written after the end")
             match event:
                 case StepStarted(step, kind=kind):
                     if step in self._started:
-                        self._break("I10", f"step {step} was recorded twice")
-                    running = self._started - self.answers.keys()
+                        self._fail("I10", f"step {step} was recorded twice")
+                    running = self._started - self.outcomes.keys()
                     if any(kind.pivot or self.plan.steps[other].kind.pivot for other in running):
-                        self._break(
+                        self._fail(
                             "I10",
                             f"{step} started concurrently with {running}, one of them a pivot",
                         )
                     if kind.pivot and self._is_cancelled:
-                        self._break("I4", f"pivot {step} started after a cancellation was recorded")
+                        self._fail("I4", f"pivot {step} started after a cancellation was recorded")
                     self._started.add(step)
                     self.asked_after[step] = asked_after[step]
                 case StepEnded(step):
-                    if step in self.answers:
-                        self._break("I10", f"the end of step {step} was recorded twice")
-                    self.answers[step] = event.outcome
+                    if step in self.outcomes:
+                        self._fail("I10", f"the end of step {step} was recorded twice")
+                    self.outcomes[step] = event.outcome
                     if not isinstance(event.outcome, StepResult):
                         self.may_park |= self.pivot is not None
                         self._check_undone(step, "where its end says otherwise")
                 case EventSent():
                     if event.id in self.sent:
-                        self._break("events", f"{event.id} was sent twice")
+                        self._fail("events", f"{event.id} was sent twice")
                     self.sent.append(event.id)
                 case EventReceived(_, sent):
                     self._check_received(sent)
@@ -126,10 +128,10 @@ class Checker:
 
     def _check_received(self, sent: SentEventId) -> None:
         if sent in self.received or sent not in self.sent:
-            self._break("events", f"{sent} was received twice, or never sent")
+            self._fail("events", f"{sent} was received twice, or never sent")
         before = [other for other in self.sent[: self.sent.index(sent)] if other[0] == sent[0]]
         if not set(before) <= self.received:
-            self._break("events", f"{sent} was received before {before}")
+            self._fail("events", f"{sent} was received before {before}")
         self.received.add(sent)
         self.seen["received an event"] += 1
 
@@ -137,49 +139,49 @@ class Checker:
     def _has_pivot_started(self) -> bool:
         return any(self.plan.steps[step].kind.pivot for step in self._started)
 
-    def took_effect(self, spec: Spec, operation: OperationKind, now: float) -> None:
+    def check_effect(self, spec: StepSpec, operation: OperationKind, now: float) -> None:
         """Check an effect of a step or of its compensation."""
         step = StepId(spec.name)
         is_exact = spec.kind.mode is not StepMode.PLAIN
         if step not in self._started:
-            self._break("I10", f"step {step} took effect before its start was recorded")
+            self._fail("I10", f"step {step} took effect before its start was recorded")
         if operation is OperationKind.COMPENSATION:
             if self.pivot is not None and step not in self.undone:
-                self._break("I10", f"{step} was compensated after the pivot's effect")
+                self._fail("I10", f"{step} was compensated after the pivot's effect")
             if is_exact and step in self.undone:
-                self._break("I10", f"{step} was compensated twice")
+                self._fail("I10", f"{step} was compensated twice")
             if is_exact and step not in self.effects:
-                self._break("I10", f"{step} was compensated but never happened")
+                self._fail("I10", f"{step} was compensated but never happened")
             self.undone.setdefault(step, []).append(now)
             return
         if is_exact and step in self.effects:
-            self._break("I10", f"{step} took effect twice")
+            self._fail("I10", f"{step} took effect twice")
         if is_exact and (step in self.undone or self.done is not None):
-            self._break("I10", f"{step} took effect after its compensation or the saga's end")
+            self._fail("I10", f"{step} took effect after its compensation or the saga's end")
         self.effects.setdefault(step, []).append(now)
 
-    def compensates_with(self, spec: Spec, result: bytes | None) -> None:
+    def check_compensation_input(self, spec: StepSpec, result: bytes | None) -> None:
         if result is None and spec.kind.mode is not StepMode.PLAIN:
-            self._break("I10", f"the compensation of {spec.name} did not receive the step's result")
+            self._fail("I10", f"the compensation of {spec.name} did not receive the step's result")
 
-    def calls_what_is_closed(self, step: StepId) -> None:
-        self._break("I6", f"the saga's owner waits for {step}, which can never happen any more")
+    def report_call_of_fenced_step(self, step: StepId) -> None:
+        self._fail("I6", f"the saga's owner waits for {step}, which can never happen any more")
 
-    def asked(self, step: StepId, after: tuple[StepId, ...]) -> None:
+    def check_replayed_step(self, step: StepId, after: tuple[StepId, ...]) -> None:
         """Check that a replay requests the step after the same results as before."""
         known = self.asked_after.get(step, after)
         if known != after:
-            self._break("order", f"{step} is asked for after {after}, and was after {known}")
+            self._fail("order", f"{step} is asked for after {after}, and was after {known}")
 
     def _check_undone(self, step: StepId, when: str) -> None:
         spec = self.plan.steps[step]
         happened, undone = step in self.effects, step in self.undone
         if happened and not undone and not spec.kind.harmless and step not in self.skipped:
-            self._break("I10", f"the effect of {step} remains {when}")
+            self._fail("I10", f"the effect of {step} remains {when}")
 
-    def tells(self, done: SagaFinished) -> None:
+    def check_reported_outcome(self, done: SagaFinished) -> None:
         if self.done is None or self.done != done:
-            self._break("I4", f"{done.state} was reported, but {self.done} is recorded")
+            self._fail("I4", f"{done.state} was reported, but {self.done} is recorded")
 
     # Checks at the end.
 
@@ -187,7 +189,7 @@ class Checker:
         done = self.done
         if done is None:
             if not (parked and self.may_park):
-                self._break("I6", f"the saga has not ended; parked: {parked or 'no'}")
+                self._fail("I6", f"the saga has not ended; parked: {parked or 'no'}")
             return
         self.seen[str(done.state)] += 1
         if done.state is SagaState.COMPLETED:
@@ -197,27 +199,27 @@ class Checker:
 
     def _check_completed(self) -> None:
         if self._is_cancelled:
-            self._break("I4", "the saga completed although a cancellation was recorded in time")
+            self._fail("I4", "the saga completed although a cancellation was recorded in time")
         if self.skipped:
-            self._break("I4", "the saga completed although a compensation was skipped")
+            self._fail("I4", "the saga completed although a compensation was skipped")
         for step in self._started:
-            outcome = self.answers.get(step)
+            outcome = self.outcomes.get(step)
             if isinstance(outcome, StepResult):
                 if step not in self.effects:
-                    self._break("I10", f"{step} has a result and no effect")
+                    self._fail("I10", f"{step} has a result and no effect")
                 if step in self.undone:
-                    self._break("I10", f"{step} ended well and was compensated")
+                    self._fail("I10", f"{step} ended well and was compensated")
             else:
                 self._check_undone(step, "in a completed saga that did not get its result")
 
     def _check_compensated(self, done: SagaFinished) -> None:
         if self.pivot is not None:
-            self._break("I10", f"the saga was compensated after its pivot {self.pivot}")
+            self._fail("I10", f"the saga was compensated after its pivot {self.pivot}")
         remaining = {s for s in self.skipped if s in self.effects and s not in self.undone}
         if remaining and (
             done.state is SagaState.COMPENSATED or remaining - {s.step for s in done.skipped}
         ):
-            self._break("I4", f"{done.state} was reported, but the effect of {remaining} remains")
+            self._fail("I4", f"{done.state} was reported, but the effect of {remaining} remains")
         for step in self._started:
             self._check_undone(step, f"in a saga that is {done.state}")
             for earlier in self.asked_after.get(step, ()):
@@ -226,4 +228,4 @@ class Checker:
     def _check_order(self, earlier: StepId, later: StepId) -> None:
         first, then = self.undone.get(later), self.undone.get(earlier)
         if first and then and then[0] < first[0]:
-            self._break("I10", f"{earlier} was compensated before {later}, which came after it")
+            self._fail("I10", f"{earlier} was compensated before {later}, which came after it")

@@ -77,16 +77,16 @@ class Task(Future):
         self.waits_for: Future | None = None
 
 
-class Function:
+class SimulatedFunction:
     """One run of a saga function, live or at replay."""
 
     def __init__(self) -> None:
-        self.heard: list[StepId] = []
+        self.succeeded: list[StepId] = []
         """The steps that succeeded, in the order in which their results were delivered."""
         self.asked_after: dict[StepId, tuple[StepId, ...]] = {}
         self._futures: dict[StepId, Future] = {}
         self._ready: deque[tuple[Task, BaseException | None]] = deque()
-        self._asked: list[SagaCommand] = []
+        self._commands: list[SagaCommand] = []
         self._sleeps = 0
         self._is_held = False
         self._tasks: list[Task] = []
@@ -94,13 +94,13 @@ class Function:
 
     def begin(self, main: Coroutine[Any, Any, bytes]) -> ActivationCompleted:
         self.main = self.spawn(main)
-        return self._turn()
+        return self._activate()
 
     def reply(self, key: StepId, response: CommandResponse) -> ActivationCompleted:
         future = self._futures.pop(key)
         match response:
             case StepResult(value):
-                self.heard.append(key)
+                self.succeeded.append(key)
                 self._finish(future, value)
             case VersionResponse(number):
                 self._finish(future, number)
@@ -115,18 +115,18 @@ class Function:
                 self._finish(future, error=Cancelled())
             case DeclaredError() | StepFailure() | StepRejected():
                 self._finish(future, error=Failure(type(response).__name__))
-        return self._turn()
+        return self._activate()
 
     def drop(self) -> None:
         """Close all coroutines without finishing them."""
         for task in self._tasks:
             task.coroutine.close()
 
-    def _turn(self) -> ActivationCompleted:
+    def _activate(self) -> ActivationCompleted:
         while self._ready and not self._is_held:
             task, error = self._ready.popleft()
             self._run(task, error)
-        commands, self._asked = tuple(self._asked), []
+        commands, self._commands = tuple(self._commands), []
         main = self.main
         if main is None or not main.is_done:
             return ActivationCompleted(commands)
@@ -183,7 +183,7 @@ class Function:
                 self._finish(task, error=Cancelled())
             return  # a started task continues with the response it just received
         if future.key is not None:
-            self._asked.append(AbandonCommand(future.key))
+            self._commands.append(AbandonCommand(future.key))
             if not future.key.startswith(("sleep", "event")):
                 return
             del self._futures[future.key]
@@ -192,27 +192,27 @@ class Function:
 
     async def step(self, name: str, kind: StepPolicy) -> bytes:
         key = StepId(name)
-        self.asked_after[key] = tuple(self.heard)
-        self._asked.append(StepCommand(key, name, b"", kind))
+        self.asked_after[key] = tuple(self.succeeded)
+        self._commands.append(StepCommand(key, name, b"", kind))
         result: bytes = await self._future(key)
         return result
 
     async def sleep(self, seconds: float) -> None:
         self._sleeps += 1
         key = StepId(f"sleep{self._sleeps}")
-        self._asked.append(TimerCommand(key, seconds))
+        self._commands.append(TimerCommand(key, seconds))
         await self._future(key)
 
     async def event(self, name: str) -> None:
         self._sleeps += 1
         key = StepId(f"event{self._sleeps}")
-        self._asked.append(EventCommand(key, name))
+        self._commands.append(EventCommand(key, name))
         await self._future(key)
 
     async def version(self, name: str, newest: int) -> int:
         key = StepId(f"version {name}")
         self._is_held = True
-        self._asked.append(VersionCommand(key, name, newest))
+        self._commands.append(VersionCommand(key, name, newest))
         number: int = await self._future(key)
         return number
 

@@ -12,9 +12,9 @@ from random import Random
 from typing import Any, NamedTuple
 
 from syncpoint.saga.core.model import StepId, StepMode, StepPolicy
-from tests.saga_simulation.function import Failure, Function
+from tests.saga_simulation.function import Failure, SimulatedFunction
 
-WELL, DECLARES, DECLARES_LATE, FAILS, FAILS_LATE = range(5)
+SUCCEEDS, DECLARES, DECLARES_LATE, FAILS, FAILS_LATE = range(5)
 """The behaviour of one attempt; `LATE` means after it has taken effect."""
 
 
@@ -29,7 +29,7 @@ class Behaviour(NamedTuple):
     forgets_keys: bool
 
 
-class Spec(NamedTuple):
+class StepSpec(NamedTuple):
     name: str
     kind: StepPolicy
     behaviour: Behaviour
@@ -47,7 +47,7 @@ class Plan:
     """One saga function with all of its steps."""
 
     def __init__(self, draw: Random, size: int) -> None:
-        self.steps: dict[StepId, Spec] = {}
+        self.steps: dict[StepId, StepSpec] = {}
         self._draw = draw
         self._has_pivot = draw.random() < 0.55
         before = [self._node(2, past=False) for _ in range(1 + int(draw.random() * size))]
@@ -113,7 +113,7 @@ class Plan:
         parts = tuple(self._node(depth - 1, past=past) for _ in range(count))
         return Node(shape, parts, draw())
 
-    def _spec(self, *, pivot: bool, past: bool) -> Spec:
+    def _spec(self, *, pivot: bool, past: bool) -> StepSpec:
         draw = self._draw
         mode = draw.choice(tuple(StepMode))
         retriable = not pivot and draw.random() < (0.6 if past else 0.15)
@@ -134,26 +134,26 @@ class Plan:
         behaviours = [FAILS, FAILS_LATE]
         if not retriable:  # retriable steps declare no errors
             behaviours += [DECLARES, DECLARES_LATE] if mode is StepMode.BARRIER else [DECLARES]
-        attempts = [draw.choice(behaviours) if draw.random() < 0.25 else WELL for _ in range(3)]
+        attempts = [draw.choice(behaviours) if draw.random() < 0.25 else SUCCEEDS for _ in range(3)]
         if attempts[-1] in (FAILS, FAILS_LATE) and (past or retriable or pivot):
-            attempts.append(WELL)  # it may be repeated until it succeeds
+            attempts.append(SUCCEEDS)  # it may be repeated until it succeeds
         undoing = [draw.choice((FAILS, FAILS_LATE)) for _ in range(draw.choice((0, 0, 0, 1, 2, 3)))]
         forgets = mode is StepMode.PLAIN and not pivot and not past and draw.random() < 0.3
-        behaviour = Behaviour(tuple(attempts), (*undoing, WELL), forgets)
-        spec = self.steps[StepId(name)] = Spec(name, kind, behaviour)
+        behaviour = Behaviour(tuple(attempts), (*undoing, SUCCEEDS), forgets)
+        spec = self.steps[StepId(name)] = StepSpec(name, kind, behaviour)
         return spec
 
-    def main(self, function: Function, code: int) -> Coroutine[Any, Any, bytes]:
+    def main(self, function: SimulatedFunction, code: int) -> Coroutine[Any, Any, bytes]:
         """The saga function; `code` is the version of the program that runs it."""
         return _main(function, self.root, code)
 
 
-async def _main(function: Function, root: Node, code: int) -> bytes:
+async def _main(function: SimulatedFunction, root: Node, code: int) -> bytes:
     await _follow(function, root, code)
-    return " ".join(function.heard).encode()
+    return " ".join(function.succeeded).encode()
 
 
-async def _follow(function: Function, node: Node, code: int) -> None:
+async def _follow(function: SimulatedFunction, node: Node, code: int) -> None:
     parts = node.parts
     match node.shape:
         case "step":

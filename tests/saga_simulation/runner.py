@@ -33,12 +33,12 @@ class Summary(NamedTuple):
         return Summary(self.worlds + other.worlds, self.seen + other.seen, failures)
 
 
-def violation_of(options: Options, trace: list[str] | None = None) -> Violation | None:
+def find_violation(options: Options, trace: list[str] | None = None) -> Violation | None:
     """Run one world and return the violation, if any."""
-    return _live(World(options, trace))
+    return _run_world(World(options, trace))
 
 
-def _live(world: World) -> Violation | None:
+def _run_world(world: World) -> Violation | None:
     try:
         world.run()
     except Violation as violation:
@@ -52,9 +52,9 @@ def run_seeds(seeds: Iterable[int], *, stop_at_failure: bool = False) -> Summary
     worlds, seen, failures = 0, Counter[str](), list[Failure]()
     for seed in seeds:
         world = World(Options(seed))
-        violation = _live(world)
+        violation = _run_world(world)
         worlds += 1
-        seen += world.seen
+        seen += world.coverage
         for checker in world.checkers.values():
             seen += checker.seen
         if violation is not None:
@@ -72,7 +72,7 @@ def shrink(options: Options, name: str) -> Options:
             continue
         for salt in range(SALTS):
             smaller = Options(options.seed, dropped=(*best.dropped, kind), salt=salt)
-            violation = violation_of(smaller)
+            violation = find_violation(smaller)
             if violation is not None and violation.name == name:
                 best = smaller
                 break

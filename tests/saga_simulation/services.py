@@ -54,12 +54,12 @@ class Attempts:
 
     def take_effect(self, run: RunId, call: CallStep) -> StepResult:
         spec = self.world.plan.steps[call.started.step]
-        self.world.say("effect", f"{call.operation} of {spec.name}")
-        self.world.checkers[run].took_effect(spec, call.operation, self.world.now)
+        self.world.trace_event("effect", f"{call.operation} of {spec.name}")
+        self.world.checkers[run].check_effect(spec, call.operation, self.world.now)
         return StepResult(spec.name.encode())
 
 
-def said(behaviour: int, result: StepResult) -> StepOutcome:
+def outcome_after_effect(behaviour: int, result: StepResult) -> StepOutcome:
     """Return the outcome that the caller sees for an attempt that took effect."""
     if behaviour == FAILS_LATE:
         return FAILED
@@ -87,7 +87,7 @@ class Services(Attempts):
         if behaviour == DECLARES:
             return self._known.setdefault(key, DECLARED)
         result = self._known[key] = self.take_effect(run, call)
-        return said(behaviour, result)
+        return outcome_after_effect(behaviour, result)
 
 
 class Database(Attempts):
@@ -109,14 +109,14 @@ class Database(Attempts):
         if run in self.forgotten:
             return StepFailure("Forgotten", "below the horizon of the rows")
         if self._closed_at.get(key, sent) < sent and self.world.owners[run] == caller:
-            self.world.checkers[run].calls_what_is_closed(call.started.step)
+            self.world.checkers[run].report_call_of_fenced_step(call.started.step)
         if key in self.rows:
             return self.rows[key] or StepFailure("Closed", "nothing can happen here any more")
         behaviour = self.next(run, call)
         if behaviour in (FAILS, DECLARES):
             return DECLARED if behaviour == DECLARES else FAILED
         result = self.rows[key] = self.take_effect(run, call)
-        return said(behaviour, result)
+        return outcome_after_effect(behaviour, result)
 
     def close_barrier(self, run: RunId, step: StepId, operation: OperationKind) -> bytes | None:
         key = self.key(run, step, operation)
@@ -148,7 +148,7 @@ class Database(Attempts):
             raise Unavailable("somebody else recorded an abort")
         if response.created:
             self.take_effect(run, call)
-        return said(behaviour, StepResult(response.record.attachment))
+        return outcome_after_effect(behaviour, StepResult(response.record.attachment))
 
     def decide(
         self, run: RunId, step: StepId, operation: OperationKind, attempt: TransactionId

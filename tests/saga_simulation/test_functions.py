@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.saga.core.commands import FunctionOutcome, FunctionReturned, SagaCommand
 from syncpoint.saga.replay.runner import FunctionRunner
-from tests.support.saga_history import BEGAN_MS, Changed, History, Turn
+from tests.support.saga_history import START_MS, History, RecordedActivation, ReplayMismatch
 from tests.support.saga_programs import Call, Gather, Program, Sequence, perform, programs, sagas
 
 
@@ -26,40 +26,38 @@ def arguments(program: Program) -> bytes:
     return perform.parameters.encode((program,), {})[0]
 
 
-def live(program: Program, chance: Random, turns: int = 10_000) -> History:
+def run_program(program: Program, chance: Random, turns: int = 10_000) -> History:
     return History(perform, arguments(program), sagas.steps).go_on(chance, turns)
 
 
-chances = st.randoms(use_true_random=False)
+randoms = st.randoms(use_true_random=False)
 
 
 @settings(max_examples=150)
-@given(programs(), chances)
-def test_a_replay_asks_the_same_and_ends_the_same(program: Program, chance: Random) -> None:
-    first = live(program, chance)
+@given(programs(), randoms)
+def test_replay_repeats_commands_and_outcome(program: Program, chance: Random) -> None:
+    first = run_program(program, chance)
     again = History(perform, arguments(program), sagas.steps, first.turns)
     assert again.outcome == first.outcome is not None
 
 
 @settings(max_examples=100)
-@given(programs(), chances, st.integers(0, 12))
-def test_another_process_goes_on_where_one_stopped(
-    program: Program, chance: Random, turns: int
-) -> None:
-    first = live(program, chance, turns)
+@given(programs(), randoms, st.integers(0, 12))
+def test_replay_continues_after_interruption(program: Program, chance: Random, turns: int) -> None:
+    first = run_program(program, chance, turns)
     first.drop()
     second = History(perform, arguments(program), sagas.steps, first.turns).go_on(chance)
     third = History(perform, arguments(program), sagas.steps, second.turns)
     assert third.outcome == second.outcome is not None
 
 
-def test_a_process_with_other_hashes_replays_the_same(tmp_path: Path) -> None:
-    recorded: list[tuple[bytes, list[Turn], FunctionOutcome | None]] = []
+def test_replay_is_independent_of_hash_seed(tmp_path: Path) -> None:
+    recorded: list[tuple[bytes, list[RecordedActivation], FunctionOutcome | None]] = []
 
     @settings(max_examples=100)
-    @given(programs(), chances)
+    @given(programs(), randoms)
     def record(program: Program, chance: Random) -> None:
-        history = live(program, chance)
+        history = run_program(program, chance)
         recorded.append((arguments(program), history.turns, history.outcome))
 
     record()
@@ -77,13 +75,13 @@ def test_a_process_with_other_hashes_replays_the_same(tmp_path: Path) -> None:
         assert done.stdout == f"{len(recorded)} replayed\n", done.stderr
 
 
-def test_the_programs_that_are_drawn_do_a_lot() -> None:
+def test_generated_programs_cover_all_features() -> None:
     coverage: Counter[str] = Counter()
 
     @settings(max_examples=150)
-    @given(programs(), chances)
+    @given(programs(), randoms)
     def check(program: Program, chance: Random) -> None:
-        history = live(program, chance)
+        history = run_program(program, chance)
         coverage[type(history.outcome).__name__] += 1
         coverage["long"] += len(history.turns) > 5
         coverage["parallel"] += any(len(turn.asked) > 2 for turn in history.turns)
@@ -100,26 +98,32 @@ def test_the_programs_that_are_drawn_do_a_lot() -> None:
 # A changed function.
 
 
-def test_a_changed_function_is_found_and_both_are_named() -> None:
+def test_changed_function_error_names_both_commands() -> None:
     old = Sequence((Call("lasting", "a"), Gather((Call("lasting", "b"), Call("lasting", "c")))))
     new = Sequence((Call("lasting", "a"), Gather((Call("lasting", "b"), Call("lasting", "d")))))
-    turns = live(old, Random(1)).turns
-    with pytest.raises(Changed, match=r'recorded was .*"name":"c".*, and now came .*"name":"d"'):
+    turns = run_program(old, Random(1)).turns
+    with pytest.raises(
+        ReplayMismatch, match=r'recorded was .*"name":"c".*, and now came .*"name":"d"'
+    ):
         History(perform, arguments(new), sagas.steps, turns)
 
 
 # Planted bugs: replays that deliver responses differently from the recording.
 
-Deliver = Callable[[FunctionRunner, list[Turn]], Iterator[list[SagaCommand]]]
+Deliver = Callable[[FunctionRunner, list[RecordedActivation]], Iterator[list[SagaCommand]]]
 
 
-def two_at_a_time(run: FunctionRunner, turns: list[Turn]) -> Iterator[list[SagaCommand]]:
+def two_at_a_time(
+    run: FunctionRunner, turns: list[RecordedActivation]
+) -> Iterator[list[SagaCommand]]:
     for number, turn in enumerate(turns):
         run.is_paused = number % 2 == 0 and turn is not turns[-1]
         yield run.resume(turn.key, turn.answer, turn.clock_ms)
 
 
-def in_order_of_their_names(run: FunctionRunner, turns: list[Turn]) -> Iterator[list[SagaCommand]]:
+def in_order_of_their_names(
+    run: FunctionRunner, turns: list[RecordedActivation]
+) -> Iterator[list[SagaCommand]]:
     remaining = {turn.key: turn for turn in turns}
     while remaining and run.outcome is None:
         for key in sorted(remaining):
@@ -131,22 +135,22 @@ def in_order_of_their_names(run: FunctionRunner, turns: list[Turn]) -> Iterator[
             yield commands
             break
         else:
-            raise Changed("nobody waits for what is left")
+            raise ReplayMismatch("nobody waits for what is left")
 
 
-def one_by_one(run: FunctionRunner, turns: list[Turn]) -> Iterator[list[SagaCommand]]:
+def one_by_one(run: FunctionRunner, turns: list[RecordedActivation]) -> Iterator[list[SagaCommand]]:
     for turn in turns:
         yield run.resume(turn.key, turn.answer, turn.clock_ms)
 
 
-def differs(program: Program, turns: list[Turn], deliver: Deliver) -> bool:
+def differs(program: Program, turns: list[RecordedActivation], deliver: Deliver) -> bool:
     """Return whether the replay issued different commands or had a different outcome."""
     run = FunctionRunner(perform, arguments(program), "run")
-    commands = run.start(BEGAN_MS)
+    commands = run.start(START_MS)
     try:
         for more in deliver(run, turns):
             commands += more
-    except (ProtocolError, Changed):
+    except (ProtocolError, ReplayMismatch):
         return True
     finally:
         outcome = run.outcome
@@ -158,14 +162,14 @@ def differs(program: Program, turns: list[Turn], deliver: Deliver) -> bool:
 @pytest.mark.parametrize(
     ("deliver", "at_least"), [(one_by_one, 0), (two_at_a_time, 5), (in_order_of_their_names, 5)]
 )
-def test_a_replay_that_delivers_otherwise_is_found(deliver: Deliver, at_least: int) -> None:
+def test_replay_with_wrong_delivery_is_detected(deliver: Deliver, at_least: int) -> None:
     detected = 0
 
     @settings(max_examples=100)
-    @given(programs(), chances)
+    @given(programs(), randoms)
     def check(program: Program, chance: Random) -> None:
         nonlocal detected
-        turns = live(program, chance).turns
+        turns = run_program(program, chance).turns
         detected += differs(program, turns, deliver)
 
     check()
@@ -173,7 +177,7 @@ def test_a_replay_that_delivers_otherwise_is_found(deliver: Deliver, at_least: i
     assert at_least or not detected
 
 
-def test_what_was_returned_holds_everything_that_was_heard() -> None:
-    history = live(Sequence((Call("lasting", "a"),), 3), Random(2))
+def test_program_result_includes_every_response() -> None:
+    history = run_program(Sequence((Call("lasting", "a"),), 3), Random(2))
     assert isinstance(history.outcome, FunctionReturned)
     assert history.outcome.value.count(b",") == 2

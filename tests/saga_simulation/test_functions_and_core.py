@@ -11,20 +11,20 @@ from hypothesis import strategies as st
 from syncpoint.saga.core.model import SagaState, StepEnded, StepResult
 from syncpoint.saga.core.state import SagaJournalState
 from tests.support.saga_programs import Program, perform, programs, sagas
-from tests.support.saga_worker import Worker
+from tests.support.saga_worker import SimulatedWorker
 
-chances = st.integers(0, 2**32).map(Random)
+randoms = st.integers(0, 2**32).map(Random)
 
 
-def worker(program: Program, chance: Random) -> Worker:
+def make_worker(program: Program, chance: Random) -> SimulatedWorker:
     arguments, _ = perform.parameters.encode((program,), {})
-    return Worker(sagas, perform, arguments, chance)
+    return SimulatedWorker(sagas, perform, arguments, chance)
 
 
 @settings(max_examples=150)
-@given(programs(), chances)
-def test_every_saga_ends_whoever_dies(program: Program, chance: Random) -> None:
-    one = worker(program, chance)
+@given(programs(), randoms)
+def test_every_saga_ends_despite_crashes(program: Program, chance: Random) -> None:
+    one = make_worker(program, chance)
     done = one.run(crash_rate=0.2)
     assert done is not None, one.parked
     state = SagaJournalState.from_entries(one.journal)
@@ -34,13 +34,13 @@ def test_every_saga_ends_whoever_dies(program: Program, chance: Random) -> None:
         assert all(step.undone for step in booked)
 
 
-def test_both_ends_and_crashes_are_covered() -> None:
+def test_generated_runs_cover_both_outcomes_and_crashes() -> None:
     coverage: Counter[str] = Counter()
 
     @settings(max_examples=100)
-    @given(programs(), chances)
+    @given(programs(), randoms)
     def check(program: Program, chance: Random) -> None:
-        one = worker(program, chance)
+        one = make_worker(program, chance)
         done = one.run(crash_rate=0.2)
         assert done is not None
         events = [event for entry in one.journal for event in entry.events]

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.saga_simulation.__main__ import BUG_SEEDS_MOST, find_bug
+from tests.saga_simulation.__main__ import MAX_BUG_SEEDS, find_bug
 from tests.saga_simulation.bugs import BUGS
 from tests.saga_simulation.checker import INVARIANTS
 from tests.saga_simulation.planting import Bug
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
-def test_a_planted_bug_is_found(bug: Bug) -> None:
+def test_planted_bug_is_detected(bug: Bug) -> None:
     detection = find_bug(bug)
-    assert detection is not None, f"{bug.name} is not found in {BUG_SEEDS_MOST} seeds: {bug.rule}"
+    assert detection is not None, f"{bug.name} is not found in {MAX_BUG_SEEDS} seeds: {bug.rule}"
     assert detection[1] in INVARIANTS

@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[2]
 START = 1_000_000 * int(os.environ.get("SYNCPOINT_SEED", "0"))
 SEEDS = 3_000
 
-FLOORS = {
+MIN_COVERAGE = {
     "COMPLETED": 1_000,
     "COMPENSATED": 1_000,
     "FAILED_TO_COMPENSATE": 10,
@@ -42,15 +42,15 @@ def _run(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-def test_no_invariant_breaks_and_all_is_reached() -> None:
+def test_invariants_hold_and_coverage_is_reached() -> None:
     done = _run("--seeds", SEEDS, "--start", START, "--jobs", 2)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2_000:]
     seen = {name: int(n) for n, name in re.findall(r"^ *(\d+)  (.+)$", done.stdout, re.M)}
-    missed = {name: seen.get(name, 0) for name, n in FLOORS.items() if seen.get(name, 0) < n}
+    missed = {name: seen.get(name, 0) for name, n in MIN_COVERAGE.items() if seen.get(name, 0) < n}
     assert not missed, f"reached too rarely: {missed}"
 
 
-def test_a_bad_world_is_named_with_the_command_that_replays_it() -> None:
+def test_failing_world_prints_replay_command() -> None:
     done = _run("--seeds", 100, "--jobs", 1, "--bug", "raise-before-undone")
     assert done.returncode == 1
     replay = re.search(r"^replay: python -m tests.saga_simulation (--seed .*)$", done.stdout, re.M)
@@ -66,12 +66,12 @@ def _history(seed: int) -> list[str]:
     return trace
 
 
-def test_the_same_seed_gives_the_same_history() -> None:
+def test_same_seed_gives_same_history() -> None:
     assert _history(7) == _history(7)
     assert _history(7) != _history(8)
 
 
-def test_the_history_does_not_depend_on_the_hash_seed() -> None:
+def test_history_is_independent_of_hash_seed() -> None:
     program = (
         "import hashlib\n"
         "from tests.saga_simulation.test_saga_seeds import _history\n"

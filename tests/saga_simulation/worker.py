@@ -39,7 +39,7 @@ from syncpoint.saga.core.model import (
 )
 from syncpoint.saga.core.protocol import SagaPhase, SagaStateMachine
 from syncpoint.saga.journal import codec
-from tests.saga_simulation.function import Function
+from tests.saga_simulation.function import SimulatedFunction
 from tests.saga_simulation.services import Unavailable
 
 if TYPE_CHECKING:
@@ -61,22 +61,22 @@ class Worker:
         self.is_alive = False
         self.awake_at = 0.0
         self.code = 1 if world.chance("old-code", 1.0) else NEWEST_CODE
-        self._looks: dict[RunId, int] = {}
+        self._scan_counts: dict[RunId, int] = {}
 
     def begin(self) -> None:
         """Start the process."""
         self.is_alive = True
         self.member = MemberId(self.world.token())
         self.sessions = {}
-        self._looks = {}
-        self.world.at(0.5 + self.world.random(), self.look, self.member)
+        self._scan_counts = {}
+        self.world.at(0.5 + self.world.random(), self.scan, self.member)
         if self.world.chance("crash", 1.0):
             self.world.at(6.0 * self.world.random() ** 2, self.crash, self.member)
 
     def crash(self, member: MemberId) -> None:
         if member != self.member or not self.is_alive or self.world.healed:
             return
-        self.world.say(self.name, "crashes")
+        self.world.trace_event(self.name, "crashes")
         self.is_alive = False
         self.world.at(2.0 * self.world.random(), self.begin)
 
@@ -89,11 +89,11 @@ class Worker:
     def start(self) -> None:
         """Start the saga under its id, as a caller does."""
         if self.is_alive:
-            run = self.world.draw_run()
+            run = self.world.new_run()
             session = self.sessions[run] = Session(self, run, begins=True)
             session.post(JournalLoaded(()))
 
-    def take_what_stands(self) -> None:
+    def take_existing_run(self) -> None:
         """Take over the run that already holds the saga's id."""
         saga = self.world.register.sagas.find(SAGA)
         if saga is not None and saga.ended_ms is None and saga.start.run not in self.sessions:
@@ -103,26 +103,26 @@ class Worker:
         self.sessions[run] = Session(self, run)
         self.sessions[run].open()
 
-    def look(self, member: MemberId) -> None:
+    def scan(self, member: MemberId) -> None:
         """Scan for sagas whose owner is dead or has stalled."""
         world = self.world
         if member != self.member or not self.is_alive:
             return
         if world.now < self.awake_at:
-            world.at(self.awake_at - world.now, self.look, member)
+            world.at(self.awake_at - world.now, self.scan, member)
             return
         for saga in world.register.sagas.page(None, 10).runs:
             run = saga.start.run
             session = self.sessions.get(run)
             if session is not None and not session.has_left:
-                session.look_for_entries()
+                session.poll_journal()
                 if not world.chance("members-wrong", 0.5):
                     continue  # otherwise this process takes the saga over from itself
-            scans = self._looks[run] = self._looks.get(run, 0) + 1
+            scans = self._scan_counts[run] = self._scan_counts.get(run, 0) + 1
             if not world.is_owner_alive(run) or world.random() < 0.02 * scans:
-                self._looks[run] = 0
+                self._scan_counts[run] = 0
                 self.take(run)
-        world.at(0.5 + world.random(), self.look, member)
+        world.at(0.5 + world.random(), self.scan, member)
 
 
 class Session:
@@ -139,36 +139,40 @@ class Session:
         self.core = SagaStateMachine(
             self.token, worker.member, began_ms, self.world.options.timeout
         )
-        self.function = Function()
+        self.function = SimulatedFunction()
         self.world.functions.append(self.function)
         self.has_left = False
         self._calls: dict[tuple[StepId, OperationKind], object] = {}
         self._events: deque[SagaInput] = deque()
 
     def open(self) -> None:
-        self.ask("log", lambda: tuple(self.world.entries(self.run)), self._opened)
+        self.request("log", lambda: tuple(self.world.entries(self.run)), self._on_loaded)
 
-    def _opened(self, entries: tuple[JournalEntry, ...] | Unavailable) -> None:
+    def _on_loaded(self, entries: tuple[JournalEntry, ...] | Unavailable) -> None:
         if isinstance(entries, Unavailable):
             self.has_left = True
         else:
-            self.world.say(self.worker.name, f"opens {self.run[-4:]} with {len(entries)} entries")
+            self.world.trace_event(
+                self.worker.name, f"opens {self.run[-4:]} with {len(entries)} entries"
+            )
             self.post(JournalLoaded(entries))
 
-    def look_for_entries(self) -> None:
+    def poll_journal(self) -> None:
         """Poll the journal for entries that an operator has written."""
         if self.core.phase is SagaPhase.NEW:
             return
         number = self.core.next_entry
-        self.ask("log", lambda: self.world.entries(self.run, number)[:1], self._found, number)
+        self.request(
+            "log", lambda: self.world.entries(self.run, number)[:1], self._on_polled, number
+        )
 
-    def _found(self, entries: list[JournalEntry] | Unavailable, number: int) -> None:
+    def _on_polled(self, entries: list[JournalEntry] | Unavailable, number: int) -> None:
         if isinstance(entries, list) and entries:
             self.post(EntryRecorded(number, entries[0]))
 
     # Messages.
 
-    def ask(
+    def request(
         self, server: str, operation: Callable[[], Any], then: Callable[..., None], *more: Any
     ) -> None:
         """Run `operation` on a server and pass its response, or `Unavailable`, to `then`."""
@@ -198,30 +202,32 @@ class Session:
                 world.at(worker.awake_at - world.now + 0.001, receive, response)
             elif world.chance("pause", 0.03):
                 worker.awake_at = world.now + 10.0 * world.random()
-                world.say(worker.name, f"sleeps until {worker.awake_at:.3f}")
+                world.trace_event(worker.name, f"sleeps until {worker.awake_at:.3f}")
                 world.at(worker.awake_at - world.now, receive, response)
             else:
                 then(response, *more)
 
         world.at(world.delay(), lambda: arrive(again=False))
 
-    def insist(self, server: str, operation: Callable[[], Any], then: Callable[..., None]) -> None:
+    def request_with_retries(
+        self, server: str, operation: Callable[[], Any], then: Callable[..., None]
+    ) -> None:
         """Repeat the request until a response arrives."""
 
         def on_response(response: Any) -> None:
             if isinstance(response, Unavailable):
-                self.insist(server, operation, then)
+                self.request_with_retries(server, operation, then)
             else:
                 then(response)
 
-        self.ask(server, operation, on_response)
+        self.request(server, operation, on_response)
 
     # The loop.
 
     def post(self, event: SagaInput) -> None:
         self._events.append(event)
         while self._events and not self.has_left:
-            self.world.say(self.worker.name, self._events[0])
+            self.world.trace_event(self.worker.name, self._events[0])
             for action in self.core.step(self._events.popleft()):
                 self.perform(action)
 
@@ -239,24 +245,24 @@ class Session:
             case CallStep():
                 self._call(action)
             case FenceStep():
-                self._close(action)
+                self._fence(action)
             case StartTimer(sleep, due_ms):
-                self._wait(max(due_ms - self.world.clock_ms, 0) / 1000, self._ring, sleep)
+                self._wait(max(due_ms - self.world.clock_ms, 0) / 1000, self._fire_timer, sleep)
             case CancelOperation(key):
                 self._stop(key)
             case ReportOutcome(done):
-                self.world.checkers[self.run].tells(done)
+                self.world.checkers[self.run].check_reported_outcome(done)
                 self.has_left = True
             case ReleaseSaga():
-                self.world.say(self.worker.name, f"leaves {action.parked}")
-                self.world.seen["overtaken"] += not action.parked
+                self.world.trace_event(self.worker.name, f"leaves {action.parked}")
+                self.world.coverage["overtaken"] += not action.parked
                 self.has_left = True
 
     def _turn(self, activation: ActivationCompleted) -> ActivationCompleted:
-        checker = self.world.checker_of(self.run)
+        checker = self.world.checker_for(self.run)
         for command in activation.commands:
             if isinstance(command, StepCommand) and self.core._history:
-                checker.asked(command.step, self.function.asked_after[command.step])
+                checker.check_replayed_step(command.step, self.function.asked_after[command.step])
         if isinstance(activation.outcome, FunctionRaised):
             checker.may_park = True
         return activation
@@ -276,7 +282,7 @@ class Session:
 
         self.world.at(seconds, awake)
 
-    def _ring(self, sleep: StepId) -> None:
+    def _fire_timer(self, sleep: StepId) -> None:
         self.post(TimerDue(sleep, self.world.clock_ms))
 
     def _append(self, action: AppendEntry) -> None:
@@ -289,7 +295,7 @@ class Session:
         def appended(stored: JournalEntry | None) -> None:
             self.post(JournalPurged() if stored is None else EntryRecorded(action.number, stored))
             if stored is None and begins:
-                self.worker.take_what_stands()
+                self.worker.take_existing_run()
 
         if self.world.chance("crash-at-append", 0.15):
             if self.world.random() < 0.5:
@@ -298,9 +304,11 @@ class Session:
             self.world.at(0.03 * self.world.random(), self.worker.crash, self.worker.member)
         asked_after = self.function.asked_after
         if begins:
-            self.insist("log", lambda: self.world.start(self.run, written, asked_after), appended)
+            self.request_with_retries(
+                "log", lambda: self.world.start(self.run, written, asked_after), appended
+            )
             return
-        self.insist(
+        self.request_with_retries(
             "log",
             lambda: self.world.append(self.run, action.number, written, asked_after),
             appended,
@@ -319,7 +327,7 @@ class Session:
             return  # it was stopped before it began
         world = self.world
         if call.operation is OperationKind.COMPENSATION:
-            world.checkers[self.run].compensates_with(
+            world.checkers[self.run].check_compensation_input(
                 world.plan.steps[call.started.step], call.result
             )
         run, database, sent = self.run, world.database, world.now
@@ -329,15 +337,17 @@ class Session:
             StepMode.BARRIER: ("database", lambda: database.run_barrier(run, call, caller, sent)),
             StepMode.TRANSACTIONAL: ("log", lambda: database.run_transaction(run, call)),
         }[call.started.kind.mode]
-        self.ask(server, work, self._answered, call, mark)
+        self.request(server, work, self._on_response, call, mark)
 
-    def _answered(self, response: StepOutcome | Unavailable, call: CallStep, mark: object) -> None:
+    def _on_response(
+        self, response: StepOutcome | Unavailable, call: CallStep, mark: object
+    ) -> None:
         key = (call.started.step, call.operation)
         if self._calls.get(key) is not mark:
             return
         del self._calls[key]
         if self.world.chance("short", 0.3):
-            self.world.seen["ran short"] += 1
+            self.world.coverage["ran short"] += 1
             self.post(CallDeferred(*key))
             return
         counts = True
@@ -358,17 +368,19 @@ class Session:
             del self._calls[step, operation]
             self.post(CallCompleted(step, operation, StepAbandoned(), self.world.clock_ms))
 
-    def _close(self, action: FenceStep) -> None:
+    def _fence(self, action: FenceStep) -> None:
         step, operation, attempt = action.started.step, action.operation, action.attempt
         database = self.world.database
 
         def closed(result: bytes | None) -> None:
-            self.world.seen["closed a step that had happened"] += result is not None
+            self.world.coverage["closed a step that had happened"] += result is not None
             self.post(StepFenced(step, operation, result, self.world.clock_ms))
 
         if attempt is None:
-            self.insist(
+            self.request_with_retries(
                 "database", lambda: database.close_barrier(self.run, step, operation), closed
             )
         else:
-            self.insist("log", lambda: database.decide(self.run, step, operation, attempt), closed)
+            self.request_with_retries(
+                "log", lambda: database.decide(self.run, step, operation, attempt), closed
+            )

@@ -34,18 +34,18 @@ from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal import codec
 from tests.saga_simulation.checker import Checker
 from tests.saga_simulation.faults import Options
-from tests.saga_simulation.function import Function
+from tests.saga_simulation.function import SimulatedFunction
 from tests.saga_simulation.plans import Plan
 from tests.saga_simulation.services import Database, Services
 from tests.saga_simulation.worker import SAGA, Worker
-from tests.support.saga_telling import tell
+from tests.support.saga_telling import format_saga_value
 
 EPOCH_MS = 1_760_000_000_000
-CALM_SECONDS = 120.0
+RECOVERY_SECONDS = 120.0
 """The time allowed for all sagas to end after the faults have stopped."""
 
 
-def _ends(entry: JournalEntry) -> bool:
+def _is_final(entry: JournalEntry) -> bool:
     return any(isinstance(event, SagaFinished) for event in entry.events)
 
 
@@ -67,17 +67,17 @@ class World:
         self.down_until = {"log": 0.0, "database": 0.0}
         self.plan = Plan(Random(f"saga plan {options.seed}"), options.size)
         self.checkers: dict[RunId, Checker] = {}
-        self._unbegun: dict[RunId, Checker] = {}
+        self._unstarted: dict[RunId, Checker] = {}
         self.owners: dict[RunId, MemberId] = {}
-        self.functions: list[Function] = []
-        self.seen: Counter[str] = Counter()
+        self.functions: list[SimulatedFunction] = []
+        self.coverage: Counter[str] = Counter()
         """Coverage counters for situations that a run of many worlds must reach."""
         self.workers = [Worker(self, number) for number in range(options.workers)]
 
-    def say(self, actor: str, what: object) -> None:
+    def trace_event(self, actor: str, what: object) -> None:
         """Add a line to the trace; `what` is formatted only if tracing is on."""
         if self.trace is not None:
-            text = what if isinstance(what, str) else tell(what)
+            text = what if isinstance(what, str) else format_saga_value(what)
             self.trace.append(f"{self.now:8.3f} {actor:8} {text}")
 
     # Time and numbers.
@@ -111,14 +111,14 @@ class World:
 
     # The log.
 
-    def draw_run(self) -> RunId:
+    def new_run(self) -> RunId:
         run = RunId(self.draw())
-        self._unbegun[run] = Checker(run, self.plan)
+        self._unstarted[run] = Checker(run, self.plan)
         return run
 
-    def checker_of(self, run: RunId) -> Checker:
+    def checker_for(self, run: RunId) -> Checker:
         """Return the checker of a run, whether or not it has started."""
-        return self.checkers.get(run) or self._unbegun[run]
+        return self.checkers.get(run) or self._unstarted[run]
 
     def start(
         self, run: RunId, written: bytes, asked_after: dict[StepId, tuple[StepId, ...]]
@@ -127,22 +127,22 @@ class World:
         entry = codec.decode_entry(written, run=run, number=0)
         if run in self.checkers and self.checkers[run].is_deleted:
             return None  # messages are never delayed beyond the retention of a finished saga
-        ended_ms = self.clock_ms if _ends(entry) else None
+        ended_ms = self.clock_ms if _is_final(entry) else None
         start = SagaStart(SAGA, run, "plan")
         if self.register.sagas.start(start, written, ended_ms=ended_ms).start.run != run:
             return None
-        if run in self._unbegun:
-            self.checkers[run] = self._unbegun.pop(run)
-            self.say("log", f"saga begins as run {run[-4:]}")
+        if run in self._unstarted:
+            self.checkers[run] = self._unstarted.pop(run)
+            self.trace_event("log", f"saga begins as run {run[-4:]}")
             self._wrote(run, 0, entry)
-            self.checkers[run].wrote(entry, asked_after)
+            self.checkers[run].check_entry(entry, asked_after)
         return entry
 
-    def call_until_it_begins(self, calls: int = 0) -> None:
+    def start_until_recorded(self, calls: int = 0) -> None:
         """Retry the start on another worker until it is recorded."""
         if not self.checkers:
             self.workers[calls % len(self.workers)].start()
-            self.at(1.0, self.call_until_it_begins, calls + 1)
+            self.at(1.0, self.start_until_recorded, calls + 1)
 
     def append(
         self,
@@ -153,7 +153,7 @@ class World:
     ) -> JournalEntry | None:
         """Write an entry unless one exists, and return the stored entry."""
         entry = codec.decode_entry(written, run=run, number=number)
-        ended_ms = self.clock_ms if _ends(entry) else None
+        ended_ms = self.clock_ms if _is_final(entry) else None
         sagas = self.register.sagas
         is_new = not sagas.entries(run, number, 1)
         stored = sagas.append(run, number, written, ended_ms=ended_ms)
@@ -161,22 +161,22 @@ class World:
             return None
         if is_new:
             self._wrote(run, number, entry)
-            self.checkers[run].wrote(entry, asked_after)
+            self.checkers[run].check_entry(entry, asked_after)
         return codec.decode_entry(stored, run=run, number=number)
 
     def _wrote(self, run: RunId, number: int, entry: JournalEntry) -> None:
-        self.say("log", AppendEntry(number, entry.events))
+        self.trace_event("log", AppendEntry(number, entry.events))
         for event in entry.events:
             match event:
                 case OwnerChanged(member):
-                    self.seen["taken over"] += run in self.owners
+                    self.coverage["taken over"] += run in self.owners
                     self.owners[run] = member
                 case AttemptRetried():
-                    self.seen["repeated a step"] += 1
+                    self.coverage["repeated a step"] += 1
                 case SagaParked():
-                    self.seen["parked"] += 1
+                    self.coverage["parked"] += 1
                 case CancelRequested(by):
-                    self.seen["too late" if by == DEADLINE else "cancelled"] += 1
+                    self.coverage["too late" if by == DEADLINE else "cancelled"] += 1
 
     def entries(self, run: RunId, first: int = 0) -> list[JournalEntry]:
         read = self.register.sagas.entries(run, first, 1_000_000)
@@ -184,7 +184,7 @@ class World:
 
     # Operators and housekeeping.
 
-    def person_asks(
+    def intervene(
         self, run: RunId, intervention: Callable[[SagaJournalState], InterventionResult]
     ) -> None:
         """Evaluate an intervention against the journal and append the resulting event."""
@@ -203,9 +203,9 @@ class World:
         event = CancelRequested("ada", "the customer called")
         for run in list(self.checkers):
             if self.random() < 0.5:
-                self.person_asks(run, lambda _: InterventionResult("too late, perhaps", event))
+                self.intervene(run, lambda _: InterventionResult("too late, perhaps", event))
             else:
-                self.person_asks(
+                self.intervene(
                     run, lambda state: interventions.cancel(state, event.by, event.reason)
                 )
 
@@ -215,16 +215,16 @@ class World:
         key = number if draw.random() < 0.7 else int(number * draw.random())
         event = EventSent("ab"[key % 2], f"{key}", b"true", "eve")
         for run in list(self.checkers):
-            self.person_asks(run, lambda state: interventions.send(state, event))
+            self.intervene(run, lambda state: interventions.send(state, event))
         self.at(0.2 + draw.random(), self.send, number + 1)
 
-    def look_after_the_parked(self) -> None:
+    def handle_parked(self) -> None:
         """Resume, skip or compensate parked sagas, as an operator would."""
         for run in list(self.checkers):
-            self.person_asks(run, self._mend)
-        self.at(5.0, self.look_after_the_parked)
+            self.intervene(run, self._choose_intervention)
+        self.at(5.0, self.handle_parked)
 
-    def _mend(self, state: SagaJournalState) -> InterventionResult:
+    def _choose_intervention(self, state: SagaJournalState) -> InterventionResult:
         parked = [step.id for step in state.steps_to_undo() if step.is_parked]
         roll = self.random()
         if parked and roll < 0.5:
@@ -235,7 +235,7 @@ class World:
             return interventions.resume(state, "ada", "mended")
         return InterventionResult("nothing to do")
 
-    def keep_house(self) -> None:
+    def run_housekeeping(self) -> None:
         """Raise the log's horizon and purge sagas whose retention has expired."""
         if self.chance("horizon", 0.5):
             self.register.raise_horizon(id_floor(self.clock_ms - int(1000 * self.random())))
@@ -246,18 +246,18 @@ class World:
             saga = self.register.sagas.find(SAGA)
             for run in before - ({saga.start.run} if saga else set()):
                 if not self.checkers[run].is_deleted and self.checkers[run].done is not None:
-                    self.say("log", f"{run[-4:]} is forgotten")
+                    self.trace_event("log", f"{run[-4:]} is forgotten")
                     self.checkers[run].is_deleted = True
-                    self.seen["forgotten"] += 1
+                    self.coverage["forgotten"] += 1
                     self.database.forget(run)
-        self.at(0.7, self.keep_house)
+        self.at(0.7, self.run_housekeeping)
 
-    def go_down(self) -> None:
+    def inject_outages(self) -> None:
         for server in self.down_until:
             if self.chance(f"{server}-down", 0.4):
                 self.down_until[server] = self.now + 3.0 * self.random()
-                self.say(server, "is down")
-        self.at(1.0, self.go_down)
+                self.trace_event(server, "is down")
+        self.at(1.0, self.inject_outages)
 
     def is_owner_alive(self, run: RunId) -> bool:
         """Return the failure detector's verdict, which may be wrong."""
@@ -273,38 +273,38 @@ class World:
     def run(self) -> None:
         """Run the fault phase, heal, and wait for all sagas to end. Raises `Violation`."""
         try:
-            self._live()
+            self._simulate()
         finally:
             for function in self.functions:
                 function.drop()
 
-    def _live(self) -> None:
+    def _simulate(self) -> None:
         for worker in self.workers:
             worker.begin()
-        self.at(0.0, self.call_until_it_begins)
+        self.at(0.0, self.start_until_recorded)
         if "deletion" in self.options.rates:
             self.at(self.options.safety * 0.6, self.workers[-1].start)
         if self.chance("cancel", 1.0):
             self.at(self.options.safety * self.random() ** 2, self.cancel)
         if self.plan.events:
             self.at(0.1, self.send)
-        self.at(0.7, self.keep_house)
-        self.at(1.0, self.go_down)
+        self.at(0.7, self.run_housekeeping)
+        self.at(1.0, self.inject_outages)
         self._run_until(self.options.safety, lambda: False)
         self.heal()
-        self._run_until(self.now + CALM_SECONDS, self._is_at_rest)
+        self._run_until(self.now + RECOVERY_SECONDS, self._all_finished)
         for run, checker in self.checkers.items():
             checker.check_end(SagaJournalState.from_entries(self.entries(run)).parked)
 
     def heal(self) -> None:
-        self.say("world", "everything heals")
+        self.trace_event("world", "everything heals")
         self.healed = True
         self.down_until = dict.fromkeys(self.down_until, 0.0)
         for worker in self.workers:
             worker.heal()
-        self.look_after_the_parked()
+        self.handle_parked()
 
-    def _is_at_rest(self) -> bool:
+    def _all_finished(self) -> bool:
         ended = [checker.done is not None for checker in self.checkers.values()]
         return bool(ended) and all(ended)
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from syncpoint._demo.output import DemoReporter, build_comparison_table
 from syncpoint._demo.servers import run_two_servers
 from syncpoint.coordinator.cli.output import stdout_console
-from tests.shop.town import open_town
+from tests.shop.town import open_shop_environment
 from tests.shop.trial import Result, Trial
 
 
@@ -26,7 +26,7 @@ def trial(kills: int, seed: int, clients: int, *, kafka: bool, etcd: bool) -> Re
     with (
         tempfile.TemporaryDirectory(prefix="syncpoint-shop-") as directory,
         run_two_servers() as servers,
-        open_town(Path(directory), servers, kafka=kafka, etcd=etcd) as town,
+        open_shop_environment(Path(directory), servers, kafka=kafka, etcd=etcd) as town,
     ):
         started = time.monotonic()
         kill_trial = Trial(town, kills, seed, clients)

@@ -19,16 +19,18 @@ import httpx
 from syncpoint._demo.output import DemoReporter, build_comparison_table
 from syncpoint._demo.servers import run_two_servers
 from syncpoint.coordinator.cli.output import stdout_console
-from tests.shop.town import Town, open_town
+from tests.shop.town import ShopEnvironment, open_shop_environment
 
 CUSTOMERS = (1, 8, 32)
 ROUNDS = 3
 ALONE = ("tests.shop.alone", "tests.shop.alone_payments", "tests.shop.alone_stock")
 KINDS = {"alone": "alone", "one transaction": "orders"}
-BAR = 0.6
+TARGET_RATIO = 0.6
 
 
-async def load(town: Town, kind: str, customers: int, seconds: float, name: str) -> list[float]:
+async def load(
+    town: ShopEnvironment, kind: str, customers: int, seconds: float, name: str
+) -> list[float]:
     """Place orders for `seconds`, and return the latency of each."""
     times: list[float] = []
     url = town.programs.orders.replace("/orders", f"/{KINDS[kind]}")
@@ -51,7 +53,7 @@ async def load(town: Town, kind: str, customers: int, seconds: float, name: str)
     return times
 
 
-async def measure(town: Town, seconds: float) -> list[tuple[str, ...]]:
+async def measure(town: ShopEnvironment, seconds: float) -> list[tuple[str, ...]]:
     """A row for each kind and number of customers."""
     for kind in KINDS:
         await load(town, kind, 8, 1.0, f"warm {kind}")
@@ -81,10 +83,10 @@ def main() -> None:
     with (
         tempfile.TemporaryDirectory(prefix="syncpoint-shop-") as folder,
         run_two_servers() as servers,
-        open_town(Path(folder), servers, modules=ALONE) as town,
+        open_shop_environment(Path(folder), servers, modules=ALONE) as town,
     ):
         rows = asyncio.run(measure(town, seconds))
-    columns = ["a second", "p50 ms", "p99 ms", f"share, bar {BAR}"]
+    columns = ["a second", "p50 ms", "p99 ms", f"share, bar {TARGET_RATIO}"]
     DemoReporter(stdout_console()).table(build_comparison_table("Three services", columns, rows))
 
 

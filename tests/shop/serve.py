@@ -32,11 +32,11 @@ LOADED = (
     syncpoint.kafka,
     syncpoint.postgres,
 )
-FATE = Path("fate")
+KILL_FILE = Path("fate")
 ANYWHERE = "anywhere"
 
 
-class Fate:
+class KillSwitch:
     """A failpoint handler that kills the process when the kill file says so."""
 
     def __init__(self) -> None:
@@ -44,13 +44,13 @@ class Fate:
 
     def __call__(self, point: str) -> None:
         try:
-            target, count = FATE.read_text("ascii").split()
+            target, count = KILL_FILE.read_text("ascii").split()
         except FileNotFoundError:
             self._reached = 0
             return
         self._reached += target in (point, ANYWHERE)
         if self._reached >= int(count):
-            FATE.unlink(missing_ok=True)
+            KILL_FILE.unlink(missing_ok=True)
             os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -66,7 +66,7 @@ def serve(module: str, port: int, parent_pipe: int) -> None:
         os._exit(0)
 
     threading.Thread(target=exit_with_parent, daemon=True).start()
-    failpoint.install(Fate())
+    failpoint.install(KillSwitch())
     app = import_module(module).app
     if hasattr(app, "wsgi_app"):
         make_server("127.0.0.1", port, app, threaded=True, request_handler=Handler).serve_forever()

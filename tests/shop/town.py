@@ -32,10 +32,10 @@ FILL = f"""
 INSERT INTO wallet SELECT 'c' || n, {MONEY} FROM generate_series(1, {MANY}) AS n;
 INSERT INTO item SELECT 'i' || n, {PIECES} FROM generate_series(1, {MANY}) AS n;
 """
-SECONDS_MAX = 90.0
+WAIT_TIMEOUT = 90.0
 
 
-class Programs(EmbeddedCluster[ClusterNode]):
+class ServiceProcesses(EmbeddedCluster[ClusterNode]):
     """The three services, each a process that is replaced at once when it dies."""
 
     def __init__(self, environment: Mapping[str, str], modules: Sequence[str]) -> None:
@@ -79,10 +79,10 @@ class Programs(EmbeddedCluster[ClusterNode]):
                 time.sleep(0.05)
 
 
-class Found:
+class ShopSnapshot:
     """The contents of the three databases and the topic, once nothing is in doubt."""
 
-    def __init__(self, town: Town) -> None:
+    def __init__(self, town: ShopEnvironment) -> None:
         placed, paid, reserved = (
             Counter(str(row[0]) for row in query(town.databases[name], f"SELECT id FROM {table}"))
             for name, table in zip(SERVICES, ("placed", "payment", "reservation"), strict=True)
@@ -109,14 +109,14 @@ class Found:
         return [f"{label}: {detail}" for label, detail in checks.items() if detail]
 
 
-class Town:
+class ShopEnvironment:
     """The running servers and services."""
 
     def __init__(
         self,
         servers: Sequence[EmbeddedServer],
         databases: dict[str, str],
-        programs: Programs,
+        programs: ServiceProcesses,
         brokers: Brokers | None,
     ) -> None:
         self.servers = servers
@@ -131,7 +131,7 @@ class Town:
         """Wait until nothing is in doubt, and return the seconds that this took."""
         started = time.monotonic()
         while pending := self.in_doubt():
-            assert time.monotonic() < started + SECONDS_MAX, f"in doubt for ever: {pending}"
+            assert time.monotonic() < started + WAIT_TIMEOUT, f"in doubt for ever: {pending}"
             time.sleep(0.05)
         return time.monotonic() - started
 
@@ -145,14 +145,14 @@ class Town:
 
 
 @contextmanager
-def open_town(
+def open_shop_environment(
     folder: Path,
     servers: Sequence[EmbeddedServer],
     *,
     kafka: bool = False,
     etcd: bool = False,
     modules: Sequence[str] = SERVICES,
-) -> Iterator[Town]:
+) -> Iterator[ShopEnvironment]:
     """Start the services in `modules` on two running servers, optionally with Kafka and etcd."""
     with ExitStack() as stack:
         brokers = stack.enter_context(Brokers()) if kafka else None
@@ -167,8 +167,8 @@ def open_town(
         if brokers is not None:
             brokers.create_topic(TOPIC)
             environment["KAFKA_SERVERS"] = brokers.bootstrap_servers
-        programs = stack.enter_context(Programs(environment, modules))
-        yield Town(servers, databases, programs, brokers)
+        programs = stack.enter_context(ServiceProcesses(environment, modules))
+        yield ShopEnvironment(servers, databases, programs, brokers)
 
 
 @contextmanager
@@ -183,5 +183,5 @@ def _database(server: EmbeddedServer, name: str) -> Iterator[str]:
     query(server.url(), f"DROP DATABASE {name} WITH (FORCE)")
 
 
-def _number(town: Town, name: str, statement: str) -> int:
+def _number(town: ShopEnvironment, name: str, statement: str) -> int:
     return int(str(query(town.databases[name], statement)[0][0]))

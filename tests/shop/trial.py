@@ -14,20 +14,20 @@ import httpx
 import msgspec
 
 from tests.shop.serve import ANYWHERE
-from tests.shop.town import MANY, SECONDS_MAX, SERVICES, Found, Town
+from tests.shop.town import MANY, SERVICES, WAIT_TIMEOUT, ShopEnvironment, ShopSnapshot
 
 BEGINNING = ("prepare:before", "prepare:after", "decide:before", "decide:after")
 CALLED = ("prepare:before", "prepare:after", "answer:before", "second-phase:before",
           "second-phase:after")  # fmt: skip
-PLACES = ((*BEGINNING, "commit:before", "commit:after"), CALLED, CALLED)
+KILL_POINTS = ((*BEGINNING, "commit:before", "commit:after"), CALLED, CALLED)
 """The failpoints at which each service is killed, in the order of `SERVICES`."""
-REACH_SECONDS_MAX = 10.0
-COUNT_MOST = 15
+REACH_TIMEOUT = 10.0
+MAX_OCCURRENCE = 15
 DATABASE_EVERY = 8
 """After one in this many kills, a database is also killed or its connections are cut."""
 
 
-class Told(msgspec.Struct):
+class OrderOutcomes(msgspec.Struct):
     """The order ids by the outcome that the customer saw."""
 
     committed: set[str] = msgspec.field(default_factory=set)
@@ -38,7 +38,7 @@ class Told(msgspec.Struct):
 class Result(msgspec.Struct):
     """The result of a trial. Times are in seconds."""
 
-    told: Told
+    told: OrderOutcomes
     deaths: Counter[str]
     seconds: float
     settled: float
@@ -49,12 +49,12 @@ class Result(msgspec.Struct):
 class Trial:
     """One run; `kills` is how many processes and connections are to be killed in all."""
 
-    def __init__(self, town: Town, kills: int, seed: int, clients: int) -> None:
+    def __init__(self, town: ShopEnvironment, kills: int, seed: int, clients: int) -> None:
         self._town = town
         self._kills = kills
         self._random = random.Random(seed)
         self._clients = clients
-        self._told = Told()
+        self._told = OrderOutcomes()
         self._deaths: Counter[str] = Counter()
         self._stop = asyncio.Event()
 
@@ -70,14 +70,14 @@ class Trial:
     async def _until_orders_are_placed(self) -> None:
         """Wait for a commit, which shows that the shop recovered without intervention."""
         before = len(self._told.committed)
-        async with asyncio.timeout(SECONDS_MAX):
+        async with asyncio.timeout(WAIT_TIMEOUT):
             while len(self._told.committed) == before:
                 await asyncio.sleep(0.02)
 
     def judge(self, seconds: float) -> Result:
         """Wait until nothing is in doubt, and check the result."""
         settled = self._town.settle()
-        snapshot = Found(self._town)
+        snapshot = ShopSnapshot(self._town)
         wrong = snapshot.wrong(self._told.committed, self._told.aborted)
         return Result(self._told, self._deaths, seconds, settled, snapshot.orders.total(), wrong)
 
@@ -118,7 +118,7 @@ class Trial:
         """Kill one service at a time, so that the others keep working."""
         points = [
             (number, point)
-            for number, service_points in enumerate(PLACES)
+            for number, service_points in enumerate(KILL_POINTS)
             for point in service_points
         ]
         self._random.shuffle(points)
@@ -133,8 +133,8 @@ class Trial:
     async def _kill(self, number: int, point: str) -> str:
         """Kill a service, and return the failpoint at which it died."""
         kill_file = self._town.programs.fate_of(number)
-        deadline = time.monotonic() + REACH_SECONDS_MAX
-        _write(kill_file, point, self._random.randint(1, COUNT_MOST))
+        deadline = time.monotonic() + REACH_TIMEOUT
+        _write(kill_file, point, self._random.randint(1, MAX_OCCURRENCE))
         while kill_file.exists():
             if time.monotonic() > deadline:  # this failpoint is not being reached
                 point, deadline = ANYWHERE, math.inf

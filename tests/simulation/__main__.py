@@ -17,9 +17,9 @@ from tests.simulation.scenarios import FLOOR_SEEDS, missed
 from tests.simulation.shrink import shrink
 from tests.simulation.world import REAL, Parts
 
-BUG_SEEDS_MOST = 2_000
+MAX_BUG_SEEDS = 2_000
 COMMAND = "python -m tests.simulation"
-FAILURES_MOST = 10
+MAX_FAILURES = 10
 """A run stops after this many failing worlds."""
 
 QUIET_SECONDS = 10.0
@@ -73,13 +73,13 @@ def run_many(arguments: argparse.Namespace) -> int:
     total = Summary()
     began = time.perf_counter()
     interrupted = False
-    work = _work(arguments.start, arguments.seeds, bug, arguments.jobs)
+    work = _run_blocks(arguments.start, arguments.seeds, bug, arguments.jobs)
     try:
         for summary in work:
             total.add(summary)
             _progress(total.seeds, arguments.seeds, began, len(total.failures))
             _show_failures(summary.failures, bug)
-            if total.failures and (bug or len(total.failures) >= FAILURES_MOST):
+            if total.failures and (bug or len(total.failures) >= MAX_FAILURES):
                 break
     except KeyboardInterrupt:
         interrupted = True
@@ -94,7 +94,7 @@ def run_many(arguments: argparse.Namespace) -> int:
     return _verdict(total, bug, interrupted=interrupted, shrunk=not arguments.no_shrink)
 
 
-def _work(start: int, seeds: int, bug: str, jobs: int) -> Generator[Summary, None, None]:
+def _run_blocks(start: int, seeds: int, bug: str, jobs: int) -> Generator[Summary, None, None]:
     """Yield summaries of blocks of worlds, in seed order."""
     end = start + seeds
     blocks = [(first, min(first + _BLOCK, end), bug) for first in range(start, end, _BLOCK)]
@@ -118,7 +118,9 @@ def _run_block(block: tuple[int, int, str]) -> Summary:
 def _progress(done: int, of: int, began: float, failures: int) -> None:
     seconds = time.perf_counter() - began
     rate = done / seconds
-    line = f"{done} of {of} worlds, {rate:.0f} a second, {_clock((of - done) / rate)} left"
+    line = (
+        f"{done} of {of} worlds, {rate:.0f} a second, {_format_duration((of - done) / rate)} left"
+    )
     if failures:
         line += f", {failures} bad"
     if sys.stderr.isatty():
@@ -131,7 +133,7 @@ def _progress(done: int, of: int, began: float, failures: int) -> None:
 _progress_due = [0.0]
 
 
-def _clock(seconds: float) -> str:
+def _format_duration(seconds: float) -> str:
     minutes, rest = divmod(int(seconds), 60)
     return f"{minutes}:{rest:02}"
 
@@ -225,7 +227,7 @@ def print_failure(failure: Failure, parts: Parts, bug: str, *, shrunk: bool) -> 
 # Planted bugs.
 
 
-def find_bug(bug: Bug, most: int = BUG_SEEDS_MOST) -> tuple[int, str] | None:
+def find_bug(bug: Bug, most: int = MAX_BUG_SEEDS) -> tuple[int, str] | None:
     """Return the number of seeds needed to find the bug, and the invariant that it broke."""
     summary = run_seeds(
         range(bug.first_seed, bug.first_seed + most), bug.parts, stop_at_failure=True
@@ -241,7 +243,7 @@ def bug_table() -> int:
     for bug in BUGS:
         result = find_bug(bug)
         missed += result is None
-        seeds, name = result or (BUG_SEEDS_MOST, "**nothing**")
+        seeds, name = result or (MAX_BUG_SEEDS, "**nothing**")
         print(f"| {bug.name} | {bug.rule} | {name} | {bug.first_seed + seeds} |", flush=True)
     return 1 if missed else 0
 

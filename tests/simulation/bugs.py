@@ -32,8 +32,8 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.simulation import bugs_around as around
-from tests.simulation.bugs_of_sagas import OF_SAGAS
-from tests.simulation.bugs_of_servers import OF_SERVERS
+from tests.simulation.bugs_of_sagas import SAGA_BUGS
+from tests.simulation.bugs_of_servers import SERVER_BUGS
 from tests.simulation.planting import Bug, mutant
 from tests.simulation.world import REAL, Parts
 
@@ -51,7 +51,7 @@ _EARLY_ENDS = {
 # The core.
 
 
-def _commit_at_once(self: Any) -> list[Any]:
+def _commit_immediately(self: Any) -> list[Any]:
     actions = TransactionStateMachine._on_all_voted(self)
     named = [
         branch for item in actions if isinstance(item, Decide) for branch in item.decision.branches
@@ -63,7 +63,7 @@ def _roll_back_at_deadline(self: Any, event: Any) -> list[Any]:
     return self._roll_back()
 
 
-def _roll_back_when_refused(self: Any, event: Any) -> list[Any]:
+def _roll_back_when_rejected(self: Any, event: Any) -> list[Any]:
     return self._roll_back()
 
 
@@ -91,7 +91,7 @@ def _claimed_is_private(
     self._private = private and not votes_shared
 
 
-def _ask_beside_the_register(self: Any) -> list[Any]:
+def _commit_last_resource_before_record(self: Any) -> list[Any]:
     actions = TransactionStateMachine._on_all_voted(self)
     decide = actions[0]
     if not isinstance(decide, Decide) or decide.decision.last_resource is None:
@@ -99,7 +99,7 @@ def _ask_beside_the_register(self: Any) -> list[Any]:
     return [AskLastResource(decide.decision.last_resource, True), decide]
 
 
-def _touch_before_the_answer_stands(self: Any, event: Any) -> list[Any]:
+def _complete_before_outcome_is_recorded(self: Any, event: Any) -> list[Any]:
     record = RecordAnswer(event.verdict)
     if event.verdict is Verdict.COMMIT:
         return [*self._commit(self._decision), record]
@@ -159,7 +159,9 @@ def _forget_tokens(self: Any, branch_id: Any) -> Any:
     return self._enlisted[branch_id].branch
 
 
-def _mark_at_once(self: Any, decision: Decision, ended: frozenset[Any] = frozenset()) -> list[Any]:
+def _mark_immediately(
+    self: Any, decision: Decision, ended: frozenset[Any] = frozenset()
+) -> list[Any]:
     actions = TransactionStateMachine._commit(self, decision, ended)
     return [*actions, *(Forget(branch.id) for branch in decision.branches)]
 
@@ -189,7 +191,7 @@ class _HorizonFalls(LogState):
         return to
 
 
-class _ForgetsUnfinished(LogState):
+class _PurgesUnfinished(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         purged = [item for item in self._records if item < self.horizon][:limit]
         for item in purged:
@@ -197,7 +199,7 @@ class _ForgetsUnfinished(LogState):
         return len(purged)
 
 
-class _ForgetsAboveHorizon(LogState):
+class _PurgesAboveHorizon(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         purged = [item for item, record in self._records.items() if record.finished][:limit]
         for item in purged:
@@ -205,7 +207,7 @@ class _ForgetsAboveHorizon(LogState):
         return len(purged)
 
 
-class _KeysGoWithRecords(LogState):
+class _PurgesKeysWithRecords(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         return super().forget(limit, claims_before_ms=id_time_ms(self.horizon))
 
@@ -236,7 +238,7 @@ def _greedy_candidate(**seen: Any) -> Any:
     return REAL.horizon_candidate(**{**seen, "retention_ms": 0, "alive": {}})
 
 
-def _greedy_mark(**seen: Any) -> Any:
+def _greedy_watermark(**seen: Any) -> Any:
     return REAL.clear_mark(**{**seen, "retention_ms": 0, "alive": {}})
 
 
@@ -245,12 +247,14 @@ def _core(**methods: Any) -> Parts:
 
 
 BUGS: tuple[Bug, ...] = (
-    *OF_SERVERS,
-    *OF_SAGAS,
+    *SERVER_BUGS,
+    *SAGA_BUGS,
     Bug(
         "commit-before-decision",
         "the decision is recorded before any branch commits",
-        _core(rules=_EARLY_ENDS, _on_all_voted=_commit_at_once, _on_finished=_tolerant_finished),
+        _core(
+            rules=_EARLY_ENDS, _on_all_voted=_commit_immediately, _on_finished=_tolerant_finished
+        ),
     ),
     Bug(
         "absent-is-permission",
@@ -270,7 +274,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "refused-is-abort",
         "refused is not abort",
-        _core(_on_proposal_rejected=_roll_back_when_refused),
+        _core(_on_proposal_rejected=_roll_back_when_rejected),
     ),
     Bug(
         "deadline-rolls-back",
@@ -291,11 +295,11 @@ BUGS: tuple[Bug, ...] = (
         REAL._replace(register=_HorizonUnchecked, driver=around.ComparesBefore),
     ),
     Bug("horizon-falls", "the horizon only rises", REAL._replace(register=_HorizonFalls)),
-    Bug("forget-unfinished", "unfinished records stay", REAL._replace(register=_ForgetsUnfinished)),
+    Bug("forget-unfinished", "unfinished records stay", REAL._replace(register=_PurgesUnfinished)),
     Bug(
         "forget-above-horizon",
         "records above the horizon stay",
-        REAL._replace(register=_ForgetsAboveHorizon),
+        REAL._replace(register=_PurgesAboveHorizon),
     ),
     Bug(
         "any-log",
@@ -318,13 +322,13 @@ BUGS: tuple[Bug, ...] = (
                     around.ResourceDecided,
                 ): TransactionStateMachine._on_last_resource_result
             },
-            _on_all_voted=_ask_beside_the_register,
+            _on_all_voted=_commit_last_resource_before_record,
         ),
     ),
     Bug(
         "answer-unrecorded",
         "the last resource's answer stands before a branch is touched",
-        _core(_on_last_resource_result=_touch_before_the_answer_stands),
+        _core(_on_last_resource_result=_complete_before_outcome_is_recorded),
     ),
     Bug(
         "commit-all-prepared",
@@ -360,7 +364,9 @@ BUGS: tuple[Bug, ...] = (
         _core(_on_finished=_swallow_heuristics),
     ),
     Bug(
-        "mark-before-end", "a branch is marked after it acknowledged", _core(_commit=_mark_at_once)
+        "mark-before-end",
+        "a branch is marked after it acknowledged",
+        _core(_commit=_mark_immediately),
     ),
     Bug(
         "acknowledge-early",
@@ -385,7 +391,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "key-goes-with-record",
         "keys outlive the horizon",
-        REAL._replace(register=_KeysGoWithRecords, caller=around.CallsLate),
+        REAL._replace(register=_PurgesKeysWithRecords, caller=around.CallsLate),
     ),
     Bug(
         "refused-key-runs-again",
@@ -420,7 +426,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "no-retention",
         "the horizon and the clear marks stay the retention behind",
-        REAL._replace(horizon_candidate=_greedy_candidate, clear_mark=_greedy_mark),
+        REAL._replace(horizon_candidate=_greedy_candidate, clear_mark=_greedy_watermark),
     ),
     Bug(
         "live-while-beating",

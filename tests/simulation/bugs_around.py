@@ -27,7 +27,7 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.protocol import Phase
 from tests.simulation.checkers import WORKING
-from tests.simulation.clients import Teller
+from tests.simulation.clients import OutcomeReporter
 from tests.simulation.drivers import Driver
 from tests.simulation.faults import RETENTION
 from tests.simulation.keys import Caller
@@ -89,7 +89,7 @@ class EverythingIsDue(InDoubtTracker):
         return True
 
 
-class BeatingIsLive(InDoubtTracker):
+class HeartbeatMeansLive(InDoubtTracker):
     def _is_live(self, *_: Any) -> bool:
         return True
 
@@ -104,7 +104,7 @@ class QuarantinesUnseen(Sweeper):
         super()._seen_again(context, [context[1][0]])
 
 
-class IgnoresRefusal(Sweeper):
+class IgnoresRejection(Sweeper):
     def _look_again(self, driver: Driver, branches: list[Branch]) -> None:
         self._case_done()
 
@@ -132,7 +132,7 @@ class UnknownIsDone(Resource):
         return super().rollback(request)
 
 
-class TellsEarly(Teller):
+class ReportsEarly(OutcomeReporter):
     __slots__ = ()
 
     def look(self) -> None:
@@ -144,7 +144,7 @@ class TellsEarly(Teller):
         super().look()
 
 
-class TellsUnknownAsAborted(Teller):
+class ReportsUnknownAsAborted(OutcomeReporter):
     __slots__ = ()
 
     def tell(self) -> None:
@@ -173,7 +173,7 @@ class CallsLate(Caller):
         super().start()
 
 
-class RunsAgainWhenRefused(CallsLate):
+class RerunsWhenRejected(CallsLate):
     def _claim_read(self, _: None, state: KeyState) -> None:
         self.attempt(self.expected)
 
@@ -230,12 +230,12 @@ class OrdersBeforeTheRecord(RemoteClient):
                     self.order_arrives((slot.process, Commit(slot.full), None, True))
 
 
-class TrustsStrangers(RemoteClient):
+class TrustsUnsignedOrders(RemoteClient):
     def obey(self, service: Any, action: Any, waiting: Any, is_ours: bool) -> None:
         super().obey(service, action, waiting, True)
 
 
-class EnlistsGivenUp(RemoteClient):
+class EnlistsAbandoned(RemoteClient):
     """Keeps waiting for the response to a request that it has already rolled back."""
 
     def give_up(self) -> int:

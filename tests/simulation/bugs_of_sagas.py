@@ -32,24 +32,24 @@ def _starts_by_itself(self: Any, event: Any) -> list[Any]:
     return actions
 
 
-class _BeginsAtOnce(JournalState):
+class _StartsImmediately(JournalState):
     def begin(self, starts: Sequence[SagaStart], awaits: TransactionId | None) -> None:
         super().begin(starts, None)
 
 
-class _DelegatedBeginsAtOnce(LogState):
+class _DelegatedStartsImmediately(LogState):
     def __init__(self, identity: Any) -> None:
         super().__init__(identity)
-        self.sagas = _BeginsAtOnce()
+        self.sagas = _StartsImmediately()
 
 
-class _TakenIdsAreNoMatter(LogState):
+class _IgnoresTakenIds(LogState):
     def propose(self, proposal: Proposal) -> ProposalResult:
         free = tuple(saga for saga in proposal.sagas if self.sagas.holder(saga) is None)
         return super().propose(structs.replace(proposal, sagas=free))
 
 
-OF_SAGAS: tuple[Bug, ...] = (
+SAGA_BUGS: tuple[Bug, ...] = (
     Bug(
         "saga-lost",
         "a saga's start is recorded with the commit",
@@ -63,11 +63,11 @@ OF_SAGAS: tuple[Bug, ...] = (
     Bug(
         "saga-before-answer",
         "a saga begins once the last resource has answered commit",
-        REAL._replace(register=_DelegatedBeginsAtOnce),
+        REAL._replace(register=_DelegatedStartsImmediately),
     ),
     Bug(
         "saga-id-taken",
         "a taken id refuses the commit",
-        REAL._replace(register=_TakenIdsAreNoMatter),
+        REAL._replace(register=_IgnoresTakenIds),
     ),
 )

@@ -31,11 +31,11 @@ from tests.simulation.sweeper import Sweeper
 from tests.simulation.world import REAL
 
 
-def _leaves_the_horizon(register: Any, to: Any) -> None:
+def _keep_backup_horizon(register: Any, to: Any) -> None:
     """Leave a restored log's horizon where its backup had it."""
 
 
-class _RollsBackWhenRefused(Sweeper):
+class _RollsBackWhenRejected(Sweeper):
     def _look_again(self, driver: Driver, branches: list[Branch]) -> None:
         for branch in branches:
             resource = self.world.slots[branch.xid.branch].resource
@@ -82,7 +82,7 @@ class _TrustsPostmasterStart(VolatileXid, frozen=True):
         return (self.timeline, self.incarnation) == (server.timeline, server.incarnation)
 
 
-class _SilenceIsYes(Driver):
+class _TimeoutIsYes(Driver):
     __slots__ = ()
 
     def _prepared(self, slot: Slot, vote: Vote | None) -> None:
@@ -109,7 +109,7 @@ class _NamesLate(Caller):
         self.world.checker.attempt_begins(self.key, self.truth)
 
 
-class _BeginsAnyhow(Process):
+class _BeginsNearHorizon(Process):
     def _is_near_horizon(self, transaction: Any) -> bool:
         return False
 
@@ -149,16 +149,16 @@ def _once_is_enough(
     return remaining
 
 
-OF_SERVERS: tuple[Bug, ...] = (
+SERVER_BUGS: tuple[Bug, ...] = (
     Bug(
         "restored-log-keeps-its-horizon",
         "after a restore the horizon is raised to the present before anything is served",
-        REAL._replace(restore=_leaves_the_horizon),
+        REAL._replace(restore=_keep_backup_horizon),
     ),
     Bug(
         "refused-sweep-rolls-back",
         "a branch below the horizon without a record is never presumed aborted",
-        REAL._replace(sweeper=_RollsBackWhenRefused),
+        REAL._replace(sweeper=_RollsBackWhenRejected),
     ),
     Bug(
         "damage-stops-the-sweep",
@@ -193,7 +193,7 @@ OF_SERVERS: tuple[Bug, ...] = (
     Bug(
         "silence-is-yes",
         "a PREPARE without an answer counts as no",
-        REAL._replace(driver=_SilenceIsYes),
+        REAL._replace(driver=_TimeoutIsYes),
     ),
     Bug(
         "lost-one-phase-is-abort",
@@ -208,7 +208,7 @@ OF_SERVERS: tuple[Bug, ...] = (
     Bug(
         "begins-near-the-horizon",
         "who would draw an id near the horizon refuses to begin",
-        REAL._replace(process=_BeginsAnyhow),
+        REAL._replace(process=_BeginsNearHorizon),
     ),
     Bug(
         "behind-the-fastest-clock",

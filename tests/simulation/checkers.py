@@ -22,7 +22,7 @@ WORKING, PREPARED, COMMITTED, ABORTED = range(4)
 STATES = ("working", "prepared", "committed", "aborted")
 
 
-class Truth:
+class GroundTruth:
     """What really happened to one transaction, seen from outside."""
 
     __slots__ = (
@@ -88,7 +88,7 @@ class Truth:
 _RANKS = {Status.UNDECIDED: 0, Status.ABORTED: 1, Status.COMMITTED: 1, Status.FORGOTTEN: 2}
 
 
-def has_begun(truth: Truth, register: LogState) -> bool:
+def saga_has_started(truth: GroundTruth, register: LogState) -> bool:
     """Return True if the saga that the transaction was to start is recorded."""
     saga = None if truth.saga is None else register.sagas.find(truth.saga.saga)
     return saga is not None and saga.start == truth.saga
@@ -98,8 +98,8 @@ class Checker:
     """Checks the invariants of one world."""
 
     def __init__(self) -> None:
-        self.truths: dict[TransactionId, Truth] = {}
-        self.keys: dict[str, list[Truth]] = {}
+        self.truths: dict[TransactionId, GroundTruth] = {}
+        self.keys: dict[str, list[GroundTruth]] = {}
 
     # Branches.
 
@@ -119,7 +119,7 @@ class Checker:
         else:
             self._read_only_committed(slot, truth)
 
-    def _branch_aborted(self, slot: Slot, truth: Truth) -> None:
+    def _branch_aborted(self, slot: Slot, truth: GroundTruth) -> None:
         if not slot.accepted or not slot.writes:
             return
         truth.aborted += 1
@@ -134,7 +134,7 @@ class Checker:
         if delegated and truth.answer is None and slot.named_in(truth.decision):
             raise Violation("I5", f"{slot} ended before the last resource's answer was recorded")
 
-    def _branch_committed(self, slot: Slot, truth: Truth) -> None:
+    def _branch_committed(self, slot: Slot, truth: GroundTruth) -> None:
         truth.committed += 1
         truth.money += slot.delta
         if not slot.accepted:
@@ -155,7 +155,7 @@ class Checker:
         if truth.key is not None and not truth.lost:
             self._key_committed(truth)
 
-    def _read_only_committed(self, slot: Slot, truth: Truth) -> None:
+    def _read_only_committed(self, slot: Slot, truth: GroundTruth) -> None:
         if truth.outcome is Verdict.COMMIT or truth.one_phase:
             return
         if truth.outcome is Verdict.ABORT:
@@ -163,12 +163,12 @@ class Checker:
         if any(other.writes and other.accepted for other in truth.slots):
             raise Violation("I5", f"{slot} sent what it had to say before the decision")
 
-    def _key_committed(self, truth: Truth) -> None:
+    def _key_committed(self, truth: GroundTruth) -> None:
         for other in self.keys.get(truth.key or "", ()):
             if other is not truth and other.committed:
                 raise Violation("keys", f"{truth.key} committed by {other.id} and by {truth.id}")
 
-    def attempt_begins(self, key: str, truth: Truth) -> None:
+    def attempt_begins(self, key: str, truth: GroundTruth) -> None:
         """Check that no previous attempt under a key can commit once another one prepares."""
         attempts = self.keys.setdefault(key, [])
         truth.key = key
@@ -203,7 +203,7 @@ class Checker:
         elif truth.decision != stands:
             raise Violation("I3", f"{truth.id} held {truth.decision}, now {stands}")
 
-    def _decided(self, truth: Truth, decision: Decision) -> None:
+    def _decided(self, truth: GroundTruth, decision: Decision) -> None:
         if truth.one_phase:
             raise Violation("I1", f"{truth.id} committed in one phase, its register says otherwise")
         if decision.verdict is Verdict.ABORT:
@@ -258,7 +258,7 @@ class Checker:
 
     # Outcomes reported to clients and operators.
 
-    def told(self, truth: Truth, outcome: Outcome, *, heuristic: bool = False) -> None:
+    def told(self, truth: GroundTruth, outcome: Outcome, *, heuristic: bool = False) -> None:
         truth.heuristic_told = truth.heuristic_told or heuristic
         if outcome is Outcome.UNKNOWN:
             truth.told = truth.told or outcome
@@ -275,7 +275,7 @@ class Checker:
         elif truth.committed or truth.outcome is Verdict.COMMIT:
             raise Violation("I4", f"{truth.id}: told aborted, but it committed")
 
-    def status_read(self, truth: Truth, status: Status) -> None:
+    def status_read(self, truth: GroundTruth, status: Status) -> None:
         before, truth.status = truth.status, status
         if _RANKS[status] < _RANKS[before] or (
             _RANKS[status] == _RANKS[before] == 1 and status is not before
@@ -328,14 +328,14 @@ class Checker:
                 truth.lost = True
             elif then.get(truth.id) != now.get(truth.id):  # unchanged
                 truth.deleted, truth.status = False, Status.UNDECIDED
-            if has_begun(truth, known) and not has_begun(truth, backup):
+            if saga_has_started(truth, known) and not saga_has_started(truth, backup):
                 truth.saga = None  # even if the transaction's record was purged earlier
 
     def wiped(self, log: object) -> None:
         for truth in self._of(log):
             truth.lost = True
 
-    def _of(self, log: object) -> list[Truth]:
+    def _of(self, log: object) -> list[GroundTruth]:
         self.keys = {
             key: [attempt for attempt in attempts if attempt.log is not log]
             for key, attempts in self.keys.items()
@@ -357,7 +357,7 @@ class Checker:
             if not truth.lost:
                 self._sums(truth)
 
-    def _sums(self, truth: Truth) -> None:
+    def _sums(self, truth: GroundTruth) -> None:
         if truth.disturbed:
             self._nothing_is_silent(truth)
             return
@@ -371,7 +371,7 @@ class Checker:
         if truth.outcome is Verdict.COMMIT and any(s.state != COMMITTED for s in writers):
             raise Violation("I6", f"{truth.id} is decided commit, but {writers}")
 
-    def _nothing_is_silent(self, truth: Truth) -> None:
+    def _nothing_is_silent(self, truth: GroundTruth) -> None:
         """Check that every branch rolled back or lost despite a commit is reported.
 
         The exception is a loss after the resource acknowledged completion, since it is never

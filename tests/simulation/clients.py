@@ -13,7 +13,7 @@ from syncpoint.coordinator.events import AbortRequested, CommitRequested, Enlist
 from syncpoint.coordinator.log.base import Proposal, ProposalResult
 from syncpoint.coordinator.model import ABORT, Branch, BranchId, Outcome, RunId, SagaStart, Xid
 from syncpoint.coordinator.protocol import Phase
-from tests.simulation.checkers import Truth
+from tests.simulation.checkers import GroundTruth
 from tests.simulation.drivers import Driver
 from tests.simulation.faults import DEADLINE, GRACE, SHAPES, Options
 from tests.simulation.processes import Process
@@ -91,12 +91,12 @@ class Plan:
         return deltas
 
 
-class Teller:
+class OutcomeReporter:
     """Waits for one driver as a caller of `commit()` does, and reports the outcome."""
 
     __slots__ = ("driver", "late", "told", "truth", "world")
 
-    def __init__(self, driver: Driver, truth: Truth) -> None:
+    def __init__(self, driver: Driver, truth: GroundTruth) -> None:
         self.driver = driver
         self.truth = truth
         self.world: World = driver.process.world
@@ -151,8 +151,8 @@ class Client:
         self.plan = plan
         self.process: Process
         self.driver: Driver
-        self.teller: Teller
-        self.truth: Truth
+        self.teller: OutcomeReporter
+        self.truth: GroundTruth
 
     def start(self) -> None:
         process = self.world.some_process(self.plan.place)
@@ -241,7 +241,7 @@ class Client:
         self.world.poll(self.truth)
 
 
-def open_slot(process: Process, resource: Resource, truth: Truth) -> Slot:
+def open_slot(process: Process, resource: Resource, truth: GroundTruth) -> Slot:
     """Create a branch at a resource, named by the process that will prepare it."""
     world = process.world
     branch_id = BranchId(f"{world.number():016x}")
@@ -264,4 +264,4 @@ def make(world: World, plan: Plan) -> Client:
     return kinds.get(plan.shape, Client)(world, plan)
 
 
-__all__ = ["Client", "Outcome", "Plan", "Teller", "make", "open_slot"]
+__all__ = ["Client", "Outcome", "OutcomeReporter", "Plan", "make", "open_slot"]

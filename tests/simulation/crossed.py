@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tests.simulation.world import World
 
 PAIRS = 2
-LOOKS_AGAIN = 0.04
+POLL_INTERVAL = 0.04
 
 
 def pairs(world: World, draw: Random) -> list[Client]:
@@ -28,22 +28,22 @@ def pairs(world: World, draw: Random) -> list[Client]:
     for pair in range(PAIRS):
         rows: dict[str, Slot] = {}
         start = world.options.safety * 0.7 * draw.random()
-        both: list[CrossedClient] = []
+        both: list[DeadlockingClient] = []
         for order in (0, 1):
             plan = Plan(first + 2 * pair + order, draw, world.options)
             plan.shape, plan.error, plan.meddle_at = "crossed", False, -1.0
             plan.start, plan.seconds = start + 0.02 * order, 0.6 + 0.5 * draw.random()
             plan.branches = [(order, True, False), (1 - order, True, False)]
-            both.append(CrossedClient(world, plan, rows, both))
+            both.append(DeadlockingClient(world, plan, rows, both))
         clients += both
     return clients
 
 
-class CrossedClient(Client):
+class DeadlockingClient(Client):
     """Locks a row in one resource, works for a while, and then wants the row in the other."""
 
     def __init__(
-        self, world: World, plan: Plan, rows: dict[str, Slot], both: list[CrossedClient]
+        self, world: World, plan: Plan, rows: dict[str, Slot], both: list[DeadlockingClient]
     ) -> None:
         super().__init__(world, plan)
         self.rows = rows
@@ -72,7 +72,7 @@ class CrossedClient(Client):
         if holder is not None and holder.state in (WORKING, PREPARED):
             self.waits = True
             self.deadlocked = self.deadlocked or all(client.waits for client in self.both)
-            self.process.later(LOOKS_AGAIN, self.wait, place, target, slot)
+            self.process.later(POLL_INTERVAL, self.wait, place, target, slot)
             return
         self.waits = False
         self.rows[target.name] = slot

@@ -71,16 +71,16 @@ def locked_out(world: World, which: float, amount: float) -> None:
 
 def promote(world: World, which: float, amount: float) -> None:
     """An asynchronous standby takes over, a moment behind its primary."""
-    _go_back(world, _resource(world, which), 1.5 * amount, "a standby is promoted")
+    _rewind(world, _resource(world, which), 1.5 * amount, "a standby is promoted")
 
 
 def restore_resource(world: World, which: float, amount: float) -> None:
     """A backup of the database is restored."""
     age = 0.5 + 1.5 * RETENTION * amount
-    _go_back(world, _resource(world, which), age, "a database is restored from a backup")
+    _rewind(world, _resource(world, which), age, "a database is restored from a backup")
 
 
-def _go_back(world: World, resource: Resource, age: float, what: str) -> None:
+def _rewind(world: World, resource: Resource, age: float, what: str) -> None:
     """Undo everything that the resource did in the last `age` seconds."""
     then = world.now - age
     world.note(f"{resource.name}: {what}, {age:.2f} s behind")

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from tests.simulation.processes import Process
 
 NO_ANSWER = Vote(VoteKind.ABORTED, reason="did not answer prepare", retryable=True)
-_RESTING = (Phase.ENDED, Phase.UNKNOWN)
+_IDLE_PHASES = (Phase.ENDED, Phase.UNKNOWN)
 
 
 class Driver:
@@ -95,7 +95,7 @@ class Driver:
 
     @property
     def over(self) -> bool:
-        return self.core.phase in _RESTING or (self.gave_up and self.out == 0)
+        return self.core.phase in _IDLE_PHASES or (self.gave_up and self.out == 0)
 
     @property
     def outcome(self) -> Outcome:

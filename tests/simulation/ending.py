@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import Outcome, TransactionId, Verdict
-from tests.simulation.checkers import COMMITTED, PREPARED, WORKING, Violation, has_begun
+from tests.simulation.checkers import COMMITTED, PREPARED, WORKING, Violation, saga_has_started
 from tests.simulation.clients import Client, Plan
 from tests.simulation.faults import BEAT_INTERVAL, RETENTION, SWEEP_INTERVAL, TIMEOUT_MAX
 
@@ -25,16 +25,16 @@ FORGET = RETENTION + 4.0 + 5 * SWEEP_INTERVAL
 """Time limits for completing and for purging everything, in simulated seconds."""
 
 
-def require_an_end(world: World) -> None:
+def check_termination(world: World) -> None:
     world.last_resource.expire()
     if _parked(world):
         _run_while(world, _something_is_open, SETTLE)
-        _nothing_is_left_open(world)
+        _check_nothing_is_open(world)
         world.count("S46 all others end beside a record that cannot be read")
         for log in world.logs:
             log.poisoned.clear()
     _run_while(world, _something_is_open, SETTLE)
-    _nothing_is_left_open(world)
+    _check_nothing_is_open(world)
     for truth in world.checker.truths.values():
         world.poll(truth)
     old = max(world.checker.truths, default=None)
@@ -49,19 +49,19 @@ def require_an_end(world: World) -> None:
     if old is not None:
         _run_while(world, lambda _: any(log.horizon <= old for log in world.logs), FORGET)
         _run_while(world, lambda _: _remains(world, old) is not None, FORGET)
-        _the_log_is_empty(world, old)
+        _check_log_is_empty(world, old)
     world.checker.at_the_end()
-    _sagas_began_with_commits(world)
+    _check_sagas_started_with_commits(world)
     for truth in world.checker.truths.values():
         world.poll(truth)
 
 
-def _sagas_began_with_commits(world: World) -> None:
+def _check_sagas_started_with_commits(world: World) -> None:
     for truth in world.checker.truths.values():
         if truth.saga is None or truth.lost:
             continue
         log: LogServer = truth.log  # type: ignore[assignment]
-        begun = has_begun(truth, log.register)
+        begun = saga_has_started(truth, log.register)
         committed = truth.outcome is Verdict.COMMIT or truth.told is Outcome.COMMITTED
         if begun is not committed:
             raise Violation("sagas", f"{truth.id} committed: {committed}, its saga stands: {begun}")
@@ -98,7 +98,7 @@ def _something_is_open(world: World) -> bool:
     )
 
 
-def _nothing_is_left_open(world: World) -> None:
+def _check_nothing_is_open(world: World) -> None:
     parked = _parked(world)
     world.checker.at_the_end(parked)
     for log in world.logs:
@@ -124,7 +124,7 @@ def _let_time_pass(world: World) -> None:
     world.epoch_ms += int((FORGET + max(world.fastest, 0.0)) * 1000)
 
 
-def _the_log_is_empty(world: World, newest: TransactionId) -> None:
+def _check_log_is_empty(world: World, newest: TransactionId) -> None:
     for log in world.logs:
         if log.horizon <= newest:
             raise Violation("I6", f"the horizon of {log} stays at {log.horizon}")

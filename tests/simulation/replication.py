@@ -22,7 +22,7 @@ from tests.simulation.network import WRITES
 if TYPE_CHECKING:
     from tests.simulation.logserver import LogServer
 
-PLACE = PostgresURL("", "simulated", lossless=True)
+URL = PostgresURL("", "simulated", lossless=True)
 SERVER = ServerState(1, 1, 150000, True, LogLocation("simulated", 1, "true", "syncpoint.log"))
 
 
@@ -34,7 +34,7 @@ class IsolatedPrimary:
         self.visible = visible
         self.writes: list[tuple[Callable[[Any], Any], Any]] = []
         self.decided: set[str] = set()
-        continuity = log.world.parts.continuity(PLACE)
+        continuity = log.world.parts.continuity(URL)
         continuity.accept(
             SERVER, loss="", synchronous=True, has_wal_position=True, may_emit_message=True
         )

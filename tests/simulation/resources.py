@@ -24,7 +24,7 @@ from syncpoint.coordinator.model import (
     Vote,
     VoteKind,
 )
-from tests.simulation.checkers import ABORTED, COMMITTED, PREPARED, STATES, WORKING, Truth
+from tests.simulation.checkers import ABORTED, COMMITTED, PREPARED, STATES, WORKING, GroundTruth
 from tests.simulation.xids import Xids, greeting
 
 if TYPE_CHECKING:
@@ -100,7 +100,7 @@ class Slot:
     )
 
     def __init__(
-        self, branch: Branch, resource: Resource, process: Process, truth: Truth, now: float
+        self, branch: Branch, resource: Resource, process: Process, truth: GroundTruth, now: float
     ) -> None:
         self.branch = branch
         self.full = branch

@@ -30,7 +30,7 @@ from syncpoint.coordinator.model import (
     VoteKind,
 )
 from syncpoint.coordinator.protocol import Phase
-from tests.simulation.clients import Client, Plan, Teller, open_slot
+from tests.simulation.clients import Client, OutcomeReporter, Plan, open_slot
 from tests.simulation.drivers import Driver
 from tests.simulation.processes import Process
 from tests.simulation.resources import STRANGER, Slot
@@ -38,8 +38,8 @@ from tests.simulation.resources import STRANGER, Slot
 if TYPE_CHECKING:
     from tests.simulation.world import World
 
-ANSWER_WITHIN = 0.25
-REQUESTS_MOST = 3
+RESPONSE_TIMEOUT = 0.25
+MAX_REQUESTS = 3
 HASTY, SLEEPY, STALKED = 3, 4, 5
 """Every nth transaction respectively commits before its last call returns, is served by a process
 that pauses before responding, or receives orders from an untrusted party.
@@ -59,7 +59,7 @@ def _nothing(_: Any, __: Any) -> None:
     """Ignore the response."""
 
 
-class Waiting:
+class PendingOrder:
     """A driver's pending order. Only the first response or timeout counts."""
 
     __slots__ = ("action", "driver")
@@ -101,7 +101,7 @@ class Waiting:
         )
 
 
-Order = tuple[Process, Commit | Rollback, Waiting | None, bool]
+Order = tuple[Process, Commit | Rollback, PendingOrder | None, bool]
 """The recipient, the action, the waiter, and whether it has the cluster's signature."""
 
 
@@ -140,12 +140,12 @@ class RemoteClient(Client):
         """The `repeat`-th request for one piece of remote work."""
         self.request += 1
         self.service = self.world.other_process(self.process)
-        if self.service is None or repeat > REQUESTS_MOST:
+        if self.service is None or repeat > MAX_REQUESTS:
             self.teller.roll_back("the service does not answer")
             return
         request = (self.service, self.request, self.wanted)
         self.world.network.call(self.process, WIRE, self.arrives, request, _nothing, None)
-        self.process.later(ANSWER_WITHIN, self.no_answer, self.request, repeat)
+        self.process.later(RESPONSE_TIMEOUT, self.no_answer, self.request, repeat)
 
     def no_answer(self, request: int, repeat: int) -> None:
         if request != self.request or self.driver.core.phase is not Phase.ACTIVE:
@@ -238,17 +238,21 @@ class RemoteClient(Client):
         """Order the service to complete a branch, and wait a while for its response."""
         slot = self.world.slots[action.branch.xid.branch]
         driver.out += 1
-        waiting = Waiting(driver, action)
+        waiting = PendingOrder(driver, action)
         order = (slot.process, action, waiting, True)
         self.world.network.call(driver.process, WIRE, self.order_arrives, order, _nothing, None)
-        driver.process.later(ANSWER_WITHIN, waiting.take, None)
+        driver.process.later(RESPONSE_TIMEOUT, waiting.take, None)
 
     def order_arrives(self, order: Order) -> bool:
         order[0].run(self.obey, order)
         return True
 
     def obey(
-        self, service: Process, action: Commit | Rollback, waiting: Waiting | None, is_ours: bool
+        self,
+        service: Process,
+        action: Commit | Rollback,
+        waiting: PendingOrder | None,
+        is_ours: bool,
     ) -> None:
         """In the service: apply the caller's decision, and ignore unsigned orders."""
         if not is_ours:
@@ -261,13 +265,13 @@ class RemoteClient(Client):
             service, slot.resource, end, request, self.obeyed, (service, waiting)
         )
 
-    def obeyed(self, context: tuple[Process, Waiting], ending: BranchOutcome | None) -> None:
+    def obeyed(self, context: tuple[Process, PendingOrder], ending: BranchOutcome | None) -> None:
         service, waiting = context
         if ending is not None and waiting is not None:
             answer = (waiting, ending)
             self.world.network.call(service, WIRE, self.ending_arrives, answer, _nothing, None)
 
-    def ending_arrives(self, answer: tuple[Waiting, BranchOutcome]) -> bool:
+    def ending_arrives(self, answer: tuple[PendingOrder, BranchOutcome]) -> bool:
         waiting, ending = answer
         waiting.driver.process.run(waiting.take, (ending,))
         return True
@@ -354,7 +358,7 @@ class HandedClient(Client):
         self.process.later(0.3 + 0.5 * self.world.random(), self.hand_again)
 
     def hand_again(self) -> None:
-        if self.answered or self.handed >= REQUESTS_MOST:
+        if self.answered or self.handed >= MAX_REQUESTS:
             return
         self.world.count("votes are handed to a second coordinator")
         give_up = self.world.random() < 0.3
@@ -376,7 +380,7 @@ class HandedClient(Client):
         if not to.ready or transaction in to.drivers:
             return
         driver = to.drive(transaction, self.plan.seconds, (), votes_shared=True)
-        teller = HandedTeller(driver, self.truth, lambda: self.tell_back(to))
+        teller = HandedOutcomeReporter(driver, self.truth, lambda: self.tell_back(to))
         for slot, vote in self.votes.values():
             driver.post(Enlisted(slot.branch, vote))
         to.later(self.plan.seconds, teller.deadline)
@@ -386,7 +390,7 @@ class HandedClient(Client):
         self.world.network.call(to, WIRE, self.answer_arrives, None, _nothing, None)
 
 
-class HandedTeller(Teller):
+class HandedOutcomeReporter(OutcomeReporter):
     """Also notifies the preparer, so that it need not contact another coordinator."""
 
     __slots__ = ("tell_back",)

@@ -14,12 +14,12 @@ from tests.simulation.runner import violation_of
 from tests.simulation.world import Parts, World
 
 SALTS = 6
-RUNS_MOST = 1_500
+MAX_RUNS = 1_500
 
 
 def shrink(options: Options, name: str, parts: Parts) -> Options:
     """The smallest world found that breaks the invariant `name`; at worst the one given."""
-    budget = [RUNS_MOST]
+    budget = [MAX_RUNS]
     best = _with(options, only=tuple(range(options.transactions + 2 * PAIRS)))
     if not _fails(best, name, parts, budget):
         return options

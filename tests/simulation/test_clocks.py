@@ -92,7 +92,7 @@ def is_far_behind(parts: Parts) -> None:
         (is_far_behind, REAL._replace(sweeper=_TimesByItself)),
     ],
 )
-def test_what_a_slow_clock_left_is_not_passed_by_the_horizon(
+def test_horizon_does_not_pass_branch_left_by_slow_clock(
     story: Callable[[Parts], None], without_the_rule: Parts
 ) -> None:
     story(REAL)

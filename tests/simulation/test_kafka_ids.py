@@ -19,20 +19,20 @@ from syncpoint.participants.kafka.twophase.transactional_ids import (
     PooledTransactionalId,
     TransactionalIdPool,
 )
-from tests.support.kafka_ids import FOR_EVER_MS, Process, Village
+from tests.support.kafka_ids import MAX_TIMEOUT_MS, IdSimulation, SimulatedProcess
 from tests.support.virtual import VirtualLoop, virtual
 
 SEEDS = 25
-EPOCH_MOST = 6
+MAX_TEST_EPOCH = 6
 """So that producer ids change often."""
 GENERATIONS, PROCESSES, CLIENTS, TRANSACTIONS = 2, 4, 2, 8
 
 
-async def live(village: Village) -> None:
+async def live(village: IdSimulation) -> None:
     """Start and kill processes, then let one recover everything that they left."""
     await village.open()
 
-    async def work(process: Process) -> None:
+    async def work(process: SimulatedProcess) -> None:
         for _ in range(TRANSACTIONS):
             await process.transact()
             if village.random.random() < 0.2:
@@ -59,7 +59,7 @@ async def live(village: Village) -> None:
         await heir.transact()
 
 
-async def check(village: Village) -> None:
+async def check(village: IdSimulation) -> None:
     """Check that readers got exactly the committed records, once, and that ids were reused."""
     committed = set()
     async for record in scan_all_records(village.log, unfinished_only=False):
@@ -74,8 +74,8 @@ async def check(village: Village) -> None:
 
 
 def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transactional_ids, "MAX_EPOCH", EPOCH_MOST)
-    village = Village(seed, EPOCH_MOST)
+    monkeypatch.setattr(transactional_ids, "MAX_EPOCH", MAX_TEST_EPOCH)
+    village = IdSimulation(seed, MAX_TEST_EPOCH)
     monkeypatch.setattr(transactional_ids.random, "shuffle", village.random.shuffle)
     numbers = iter(range(10**6))
     monkeypatch.setattr(
@@ -91,40 +91,40 @@ def run(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_every_transaction_ends_as_its_record_says(
+def test_every_transaction_completes_as_recorded(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run(seed, monkeypatch)
 
 
-class Place:
+class ReliableCluster:
     """Processes with perfect failure detection."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.village = Village(0, EPOCH_MOST)
+        self.village = IdSimulation(0, MAX_TEST_EPOCH)
         monkeypatch.setattr(self.village.random, "random", lambda: 0.9)
         monkeypatch.setattr(self.village.broker, "pause", lambda seconds=0: asyncio.sleep(0.001))
 
-    def new_xid(self, process: Process) -> Xid:
+    def new_xid(self, process: SimulatedProcess) -> Xid:
         transaction = TransactionId(str(uuid7()))
         return Xid(self.village.log_id, process.member, transaction, BranchId(uuid7().hex[:16]))
 
-    async def take(self, process: Process) -> tuple[Xid, PooledTransactionalId, Branch]:
+    async def take(self, process: SimulatedProcess) -> tuple[Xid, PooledTransactionalId, Branch]:
         """Return the branch as other members read it from the log."""
         xid = self.new_xid(process)
-        taken = await process.ids.acquire(xid, FOR_EVER_MS, 5.0, None)
+        taken = await process.ids.acquire(xid, MAX_TIMEOUT_MS, 5.0, None)
         assert taken is not None
         return xid, taken, await process.finisher.with_token(Branch(xid, "events"))
 
-    async def begin(self, process: Process) -> tuple[Xid, Branch]:
+    async def begin(self, process: SimulatedProcess) -> tuple[Xid, Branch]:
         xid, taken, branch = await self.take(process)
         assert self.village.broker.write(taken.transactional_id, taken.producer, xid.transaction)
         return xid, branch
 
 
 @virtual
-async def test_who_has_just_come_is_not_taken_for_dead(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place(monkeypatch)
+async def test_new_member_is_not_considered_dead(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = ReliableCluster(monkeypatch)
     await place.village.open()
     first = place.village.start()
     await place.begin(first)  # it reads the live members
@@ -134,8 +134,8 @@ async def test_who_has_just_come_is_not_taken_for_dead(monkeypatch: pytest.Monke
 
 
 @virtual
-async def test_brokers_may_forget_an_id_that_rests(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = Place(monkeypatch)
+async def test_brokers_may_expire_idle_id(monkeypatch: pytest.MonkeyPatch) -> None:
+    place = ReliableCluster(monkeypatch)
     await place.village.open()
     process = place.village.start()
     xid, branch = await place.begin(process)
@@ -148,10 +148,10 @@ async def test_brokers_may_forget_an_id_that_rests(monkeypatch: pytest.MonkeyPat
 
 
 @virtual
-async def test_a_late_end_of_a_branch_that_sent_nothing_ends_no_other(
+async def test_late_completion_of_empty_branch_affects_no_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    place = Place(monkeypatch)
+    place = ReliableCluster(monkeypatch)
     await place.village.open()
     process, other = place.village.start(), place.village.start()
     xid, _, branch = await place.take(process)
@@ -166,7 +166,7 @@ async def _always(self: object, *arguments: Any, **options: Any) -> bool:
     return True
 
 
-async def _as_it_is(
+async def _keep_producer(
     self: TransactionalIdPool, transactional_id: str, producer: ProducerIdAndEpoch
 ) -> ProducerIdAndEpoch:
     return producer
@@ -181,14 +181,14 @@ PLANTED: dict[str, tuple[type, str, Callable[..., Any]]] = {
     "an id is taken over with the producer of the dead": (
         TransactionalIdPool,
         "_bump_epoch",
-        _as_it_is,
+        _keep_producer,
     ),
     "nobody looks whether an id was given on": (KafkaBranchCompleter, "_is_reassigned", _never),
 }
 
 
 @pytest.mark.parametrize("name", PLANTED)
-def test_a_broken_rule_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*PLANTED[name])
     for seed in range(SEEDS):
         try:

@@ -73,7 +73,7 @@ class World:
             self.register.forget(10, claims_before_ms=1 << 47)
 
 
-class Log(MemoryLog):
+class UnreliableLog(MemoryLog):
     """Slow log that sometimes loses the response to an applied write."""
 
     def __init__(self, world: World) -> None:
@@ -107,7 +107,7 @@ class Process:
 
     def __init__(self, world: World, number: int) -> None:
         self.world = world
-        self.log = Log(world)
+        self.log = UnreliableLog(world)
         self.loop = asyncio.get_running_loop()
         self.member = MemberId(f"{number:016x}")
         self.identity = world.register.identity
@@ -187,7 +187,7 @@ def run(seed: int, register: type[LogState] = LogState, *, compares: bool = True
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_nothing_is_lost_and_tokens_grow(seed: int) -> None:
+def test_no_update_is_lost_and_tokens_increase(seed: int) -> None:
     run(seed)
 
 
@@ -209,10 +209,10 @@ def _by_the_clock_alone(patch: pytest.MonkeyPatch) -> None:
 
 
 def _without_the_horizon(patch: pytest.MonkeyPatch) -> None:
-    async def read(self: Log, transaction: TransactionId) -> ReadResult:
+    async def read(self: UnreliableLog, transaction: TransactionId) -> ReadResult:
         return ReadResult(None, id_floor(0))
 
-    patch.setattr(Log, "read", read)
+    patch.setattr(UnreliableLog, "read", read)
 
 
 def _nothing(patch: pytest.MonkeyPatch) -> None:
@@ -229,7 +229,7 @@ BUGS: dict[str, tuple[type[LogState], bool, Callable[[pytest.MonkeyPatch], None]
 
 
 @pytest.mark.parametrize("bug", list(BUGS))
-def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     register, compares, prepare = BUGS[bug]
     prepare(monkeypatch)
     with pytest.raises(AssertionError):

@@ -13,22 +13,22 @@ from tests.simulation.invariants import INVARIANTS
 from tests.simulation.runner import replay, run_seeds
 from tests.simulation.shrink import shrink
 
-EXPECTED_MOST = 2_000
+MAX_SEEDS = 2_000
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=[bug.name for bug in BUGS])
 def test_bug_is_found(bug: Bug, record_property: Callable[[str, object], None]) -> None:
-    result = find_bug(bug, EXPECTED_MOST)
-    assert result is not None, f"{bug.name} is not found in {EXPECTED_MOST} seeds: {bug.rule}"
+    result = find_bug(bug, MAX_SEEDS)
+    assert result is not None, f"{bug.name} is not found in {MAX_SEEDS} seeds: {bug.rule}"
     seeds, invariant = result
     assert invariant in INVARIANTS
     record_property("seeds", seeds)
     record_property("invariant", invariant)
 
 
-def test_a_failing_world_shrinks_and_replays() -> None:
+def test_failing_world_shrinks_and_replays() -> None:
     bug = BY_NAME["commit-all-prepared"]
-    summary = run_seeds(range(EXPECTED_MOST), bug.parts, stop_at_failure=True)
+    summary = run_seeds(range(MAX_SEEDS), bug.parts, stop_at_failure=True)
     seed, invariant, _ = summary.failures[0]
     small = shrink(Options(seed), invariant, bug.parts)
     failure = replay(small, bug.parts)

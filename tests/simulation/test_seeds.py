@@ -31,13 +31,13 @@ def _command(*arguments: object) -> list[str]:
 
 
 @pytest.mark.timeout(400)
-def test_no_invariant_breaks_and_all_is_reached() -> None:
+def test_no_invariant_breaks_and_all_scenarios_are_reached() -> None:
     command = _command("--seeds", FLOOR_SEEDS, "--start", START, "--jobs", 2)
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2_000:]
 
 
-def test_what_is_reached_too_rarely_is_said() -> None:
+def test_rarely_reached_scenario_is_reported() -> None:
     summary = Summary()
     summary.seeds = 2 * FLOOR_SEEDS
     summary.counts = dict.fromkeys(SCENARIOS, 100)
@@ -51,13 +51,13 @@ def test_what_is_reached_too_rarely_is_said() -> None:
     ]
 
 
-def test_a_world_is_replayed_without_any_kind_of_fault() -> None:
+def test_world_replays_with_any_fault_kind_disabled() -> None:
     every = ",".join(ALL)
     command = _command("--seed", 7, "--drop", every, "--safety", 1)
     assert subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode == 0
 
 
-def test_a_bad_world_is_named_with_the_command_that_replays_it() -> None:
+def test_failing_world_is_reported_with_replay_command() -> None:
     command = _command("--seeds", 20, "--jobs", 1, "--bug", "last-writer-wins", "--no-shrink")
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 1
@@ -69,7 +69,7 @@ def test_a_bad_world_is_named_with_the_command_that_replays_it() -> None:
     assert "I3 (irrevocability" in done.stdout
 
 
-def test_an_interrupted_run_says_how_far_it_came() -> None:
+def test_interrupted_run_reports_progress() -> None:
     process = subprocess.Popen(
         _command("--seeds", 1_000_000, "--start", 7_000, "--jobs", 2),
         cwd=ROOT,
@@ -88,7 +88,7 @@ def test_an_interrupted_run_says_how_far_it_came() -> None:
     assert f"--start {7_000 + done} --seeds {1_000_000 - done}" in output
 
 
-def test_a_block_whose_counting_is_interrupted_is_run_again() -> None:
+def test_block_interrupted_while_counting_is_rerun() -> None:
     class Interrupted(dict[str, int]):
         def items(self) -> NoReturn:
             raise KeyboardInterrupt
@@ -101,7 +101,7 @@ def test_a_block_whose_counting_is_interrupted_is_run_again() -> None:
 
 
 @pytest.mark.parametrize("seed", [656_954, 803_451])
-def test_a_world_that_was_bad_once_stays_good(seed: int) -> None:
+def test_regression_seeds_pass(seed: int) -> None:
     """In one world a delegation was purged before its branch completed. The other was considered
     quiet just before a duplicate message arrived.
     """
@@ -114,12 +114,12 @@ def _history(seed: int) -> str:
     return "\n".join(trace)
 
 
-def test_the_same_seed_gives_the_same_history() -> None:
+def test_same_seed_gives_same_history() -> None:
     assert _history(7) == _history(7)
     assert _history(7) != _history(8)
 
 
-def test_the_trace_changes_nothing() -> None:
+def test_tracing_does_not_change_history() -> None:
     seen, unseen = World(Options(11), trace=[]), World(Options(11))
     seen.run()
     unseen.run()
@@ -128,7 +128,7 @@ def test_the_trace_changes_nothing() -> None:
     assert Outcome.COMMITTED.value in unseen.outcomes
 
 
-def test_the_history_does_not_depend_on_the_hash_seed() -> None:
+def test_history_does_not_depend_on_hash_seed() -> None:
     program = (
         "import hashlib\n"
         "from tests.simulation.test_seeds import _history\n"

@@ -35,7 +35,7 @@ from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from syncpoint.coordinator.stores.postgresql.continuity import ContinuityChecker
 from syncpoint.participants.postgres.twophase.statements import VolatileXid
 from tests.simulation import clients, crossed, keys, services
-from tests.simulation.checkers import COMMITTED, PREPARED, WORKING, Checker, Truth, Violation
+from tests.simulation.checkers import COMMITTED, PREPARED, WORKING, Checker, GroundTruth, Violation
 from tests.simulation.disasters import DISASTERS
 from tests.simulation.drivers import Driver
 from tests.simulation.faults import RETENTION, Options
@@ -45,10 +45,10 @@ from tests.simulation.processes import Process
 from tests.simulation.resources import NO_LIMIT, LastResource, Resource, Slot
 from tests.simulation.sweeper import Sweeper
 
-SKEW_MOST = 4.0
+MAX_SKEW = 4.0
 
 
-def read_status(world: World, truth: Truth, reading: ReadResult) -> Status:
+def read_status(world: World, truth: GroundTruth, reading: ReadResult) -> Status:
     """Derive the status from a linearizable read, as `Coordinator.status` does."""
     if reading.record is None:
         return Status.FORGOTTEN if truth.id < reading.horizon else Status.UNDECIDED
@@ -143,8 +143,8 @@ class World:
         places = range(options.processes)
         amount = options.rate("clocks", 0.2, 1.0)
         # In some worlds a clock is off by more than the retention: as an hour is in real life.
-        self.jump_most = SKEW_MOST if options.rates.get("clocks", 0.0) < 0.8 else 3.0 * RETENTION
-        self.skew = [SKEW_MOST * amount * (2.0 * draw() - 1.0) for _ in places]
+        self.jump_most = MAX_SKEW if options.rates.get("clocks", 0.0) < 0.8 else 3.0 * RETENTION
+        self.skew = [MAX_SKEW * amount * (2.0 * draw() - 1.0) for _ in places]
         self.fastest = max(self.skew)
         self.tempo = [1.0 + 0.3 * amount * (2.0 * draw() - 1.0) for _ in places]
 
@@ -182,22 +182,22 @@ class World:
         return TransactionId(f"{digits[:8]}-{digits[8:]}-7{number % 4096:03x}-8000-{number:012x}")
 
     def begun(self, transaction: TransactionId, process: Process) -> None:
-        self.checker.truths[transaction] = Truth(transaction, process.log)
+        self.checker.truths[transaction] = GroundTruth(transaction, process.log)
 
-    def started(self, truth: Truth, plan: clients.Plan) -> None:
+    def started(self, truth: GroundTruth, plan: clients.Plan) -> None:
         self.count(f"shape: {plan.shape}")
         if self.trace is not None:
             self.note(f"{plan} begins as {truth.id}")
         for delay in plan.polls:
             self.at(delay, self.poll, truth)
 
-    def poll(self, truth: Truth) -> None:
+    def poll(self, truth: GroundTruth) -> None:
         """Read the status linearizably."""
         log: LogServer = truth.log  # type: ignore[assignment]
         reading = log.register.read(truth.id)
         self.checker.status_read(truth, self.parts.status(self, truth, reading))
 
-    def tell(self, truth: Truth, outcome: Outcome, heuristic: bool) -> None:
+    def tell(self, truth: GroundTruth, outcome: Outcome, heuristic: bool) -> None:
         label = "heuristic" if heuristic else outcome.value
         self.outcomes[label] = self.outcomes.get(label, 0) + 1
         if self.trace is not None:
@@ -452,9 +452,9 @@ class World:
                 self.parts.sweeper(process).start()
 
     def _require_an_end(self) -> None:
-        from tests.simulation.ending import require_an_end
+        from tests.simulation.ending import check_termination
 
-        require_an_end(self)
+        check_termination(self)
 
 
 __all__ = ["REAL", "Incident", "Parts", "Violation", "World"]

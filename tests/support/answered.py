@@ -9,14 +9,16 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Decision, TransactionId, Verdict
-from tests.conformance.log_suite import Place
+from tests.conformance.log_suite import LogHarness
 
 PROPOSERS = 8
 
 
-async def keeps_what_it_answered(url: str, disturb: Callable[[], Awaitable[object]]) -> None:
+async def assert_acknowledged_decisions_survive(
+    url: str, disturb: Callable[[], Awaitable[object]]
+) -> None:
     """Inject a fault under concurrent proposals, then read back every acknowledged decision."""
-    place = Place(lambda: open_log(url)[0])
+    place = LogHarness(lambda: open_log(url)[0])
     log = await place.open()
     acknowledged: list[TransactionId] = []
     is_disturbed = asyncio.Event()

@@ -15,7 +15,7 @@ BALANCES = "SELECT balance FROM account ORDER BY id"
 TAKE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
 GIVE = "UPDATE account SET balance = balance + 1 WHERE id = 'bob'"
 SLOW = "SELECT pg_sleep(60)"
-SECONDS_MAX = 15.0
+WAIT_TIMEOUT = 15.0
 
 
 class Bank:
@@ -56,7 +56,7 @@ def blocking_bank(*args: Any, **options: Any) -> Iterator[Bank]:
         bank.coordinator.blocking.close()
 
 
-def running(url: str, part: str) -> bool:
+def is_statement_running(url: str, part: str) -> bool:
     """Return whether a session is executing a statement that contains `part`."""
     return bool(
         query(
@@ -69,7 +69,7 @@ def running(url: str, part: str) -> bool:
 
 def wait_until(condition: Callable[[], object]) -> None:
     """Poll until `condition` holds, and fail on timeout."""
-    deadline = time.monotonic() + SECONDS_MAX
+    deadline = time.monotonic() + WAIT_TIMEOUT
     while not condition():
         assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.01)

@@ -16,11 +16,11 @@ from tests.support.postgres import query
 
 UPDATE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
-WAIT_SECONDS_MAX = 20.0
+WAIT_TIMEOUT = 20.0
 
 
 @asynccontextmanager
-async def working(
+async def open_branch(
     participant: PostgreSQL,
 ) -> AsyncIterator[tuple[TrialTransaction, psycopg.AsyncConnection[Any]]]:
     """Yield a transaction and its connection."""
@@ -30,9 +30,9 @@ async def working(
         yield transaction, await participant.connection()
 
 
-async def work(participant: PostgreSQL, *statements: str) -> Branch:
+async def run_in_branch(participant: PostgreSQL, *statements: str) -> Branch:
     """Run statements in a new branch, and return it unprepared."""
-    async with working(participant) as (transaction, connection):
+    async with open_branch(participant) as (transaction, connection):
         for statement in statements or (UPDATE,):
             await connection.execute(statement.encode())
     return transaction.branch
@@ -40,14 +40,14 @@ async def work(participant: PostgreSQL, *statements: str) -> Branch:
 
 async def vote_after(participant: PostgreSQL, *statements: str) -> tuple[Branch, Vote]:
     """Run statements in a new branch, and prepare it."""
-    branch = await work(participant, *statements)
+    branch = await run_in_branch(participant, *statements)
     vote = await participant.prepare(branch.xid)
     return Branch(branch.xid, participant.name, vote.token), vote
 
 
-async def until_ended(end: Callable[[], Awaitable[BranchOutcome]]) -> BranchOutcome:
+async def retry_until_completed(end: Callable[[], Awaitable[BranchOutcome]]) -> BranchOutcome:
     """Retry `end` while the database is unavailable, as the engine does."""
-    async with asyncio.timeout(WAIT_SECONDS_MAX):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while True:
             try:
                 return await end()
@@ -57,7 +57,7 @@ async def until_ended(end: Callable[[], Awaitable[BranchOutcome]]) -> BranchOutc
 
 async def until(condition: Callable[[], object]) -> None:
     """Poll until `condition` holds."""
-    async with asyncio.timeout(WAIT_SECONDS_MAX):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while not condition():
             await asyncio.sleep(0.01)
 
@@ -79,18 +79,18 @@ async def _until_commits_wait(url: str) -> None:
     """Commit repeatedly until a commit waits, because a reload takes effect asynchronously."""
     commit_something = "SELECT pg_logical_emit_message(true, 'syncpoint', 'something')"
     async with await psycopg.AsyncConnection.connect(url, autocommit=True) as session:
-        async with asyncio.timeout(WAIT_SECONDS_MAX):
+        async with asyncio.timeout(WAIT_TIMEOUT):
             while True:
                 commit = asyncio.create_task(session.execute(commit_something))
                 while not commit.done():
-                    if waiting(url):
+                    if sessions_waiting_for_standby(url):
                         await session.cancel_safe()
                         await commit
                         return
                     await asyncio.sleep(0.005)
 
 
-def waiting(url: str) -> list[int]:
+def sessions_waiting_for_standby(url: str) -> list[int]:
     """Return the pids of this database's sessions that wait for a standby."""
     rows = query(
         url,
@@ -100,8 +100,8 @@ def waiting(url: str) -> list[int]:
     return [int(str(row[0])) for row in rows]
 
 
-async def end_the_wait(url: str, how: str = "pg_cancel_backend") -> None:
+async def interrupt_standby_wait(url: str, how: str = "pg_cancel_backend") -> None:
     """Wait until sessions wait for a standby, then signal them with the SQL function `how`."""
-    await until(lambda: waiting(url))
-    for process in waiting(url):
+    await until(lambda: sessions_waiting_for_standby(url))
+    for process in sessions_waiting_for_standby(url):
         query(url, f"SELECT {how}({process})")

@@ -16,7 +16,7 @@ from playwright.sync_api import Browser, Page, sync_playwright
 
 VARIABLE = "SYNCPOINT_CHROMIUM"
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable", "chrome")
-MILLISECONDS_MAX = 60_000
+PAGE_TIMEOUT_MS = 60_000
 """The timeout of every wait on a page."""
 
 
@@ -43,7 +43,7 @@ def browser() -> Iterator[Browser]:
 
 
 @contextmanager
-def page_of(
+def open_page(
     browser: Browser, url: str, *, width: int = 1280, height: int = 900, expected: str = ""
 ) -> Iterator[Page]:
     """Yield a page with separate cookies, and fail if it reports an error.
@@ -54,7 +54,7 @@ def page_of(
     context = browser.new_context(
         base_url=url, viewport={"width": width, "height": height}, reduced_motion="reduce"
     )
-    context.set_default_timeout(MILLISECONDS_MAX)
+    context.set_default_timeout(PAGE_TIMEOUT_MS)
     page = context.new_page()
     page.on("pageerror", lambda error: errors.append(str(error)))
     page.on(
@@ -76,7 +76,7 @@ def log_in(page: Page, token: str) -> None:
     page.wait_for_url(lambda url: "/login" not in url)
 
 
-def log_in_anew(page: Page, token: str) -> None:
+def switch_user(page: Page, token: str) -> None:
     """Clear the cookies and log in with another token."""
     page.goto("about:blank")  # a logged-out page would redirect to /login by itself
     page.context.clear_cookies()

@@ -8,10 +8,10 @@ import json
 import tarfile
 from pathlib import Path
 
-PLACE = "/a/place/that/is/replaced/when/the/package/is/installed"
+PREFIX_PLACEHOLDER = "/a/place/that/is/replaced/when/the/package/is/installed"
 
 
-def add(channel: Path, name: str, version: str, program: str, script: str) -> None:
+def add_package(channel: Path, name: str, version: str, program: str, script: str) -> None:
     """Add a package with `script` as `bin/program`.
 
     On installation, `PREFIX_PLACEHOLDER` in the script becomes the package's directory.
@@ -30,10 +30,10 @@ def add(channel: Path, name: str, version: str, program: str, script: str) -> No
         "path_type": "hardlink",
         "sha256": hashlib.sha256(script.encode()).hexdigest(),
         "size_in_bytes": len(script),
-        "prefix_placeholder": PLACE,
+        "prefix_placeholder": PREFIX_PLACEHOLDER,
         "file_mode": "text",
     }
-    packed = _packed(
+    packed = _create_archive(
         {
             "info/index.json": json.dumps(index),
             "info/paths.json": json.dumps({"paths_version": 1, "paths": [entry]}),
@@ -54,7 +54,7 @@ def add(channel: Path, name: str, version: str, program: str, script: str) -> No
     repodata.write_text(json.dumps({"info": {"subdir": "noarch"}, "packages": packages}))
 
 
-def _packed(files: dict[str, str]) -> bytes:
+def _create_archive(files: dict[str, str]) -> bytes:
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w:bz2") as tar:
         for name, text in files.items():

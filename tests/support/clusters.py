@@ -26,14 +26,14 @@ CLUSTERS: Mapping[str, type[Cluster]] = {
 }
 MEMBERS = 3
 
-IN_A_DATABASE = "postgresql"
-STORES = (IN_A_DATABASE, *CLUSTERS)
+POSTGRESQL_STORE = "postgresql"
+STORES = (POSTGRESQL_STORE, *CLUSTERS)
 
 
 @contextmanager
 def new_logs(store: str, beside: EmbeddedServer) -> Iterator[Callable[[], str]]:
     """Yield a factory of new log URLs, in a dedicated cluster or in the given PostgreSQL server."""
-    if store == IN_A_DATABASE:
+    if store == POSTGRESQL_STORE:
         yield lambda: new_log(beside)
         return
     with CLUSTERS[store](MEMBERS) as cluster:
@@ -42,7 +42,7 @@ def new_logs(store: str, beside: EmbeddedServer) -> Iterator[Callable[[], str]]:
 
 def shared_log(store: str, request: pytest.FixtureRequest) -> str:
     """Return the URL of a new log in the servers that all tests share."""
-    if store == IN_A_DATABASE:
+    if store == POSTGRESQL_STORE:
         return new_log(request.getfixturevalue("postgres_server"))
     if store == "paxos":
         return new_paxos_log(request.getfixturevalue("paxos"))

@@ -19,7 +19,7 @@ from tests.support.leading import wait_for_leader
 VARIABLE = "SYNCPOINT_CONSUL"
 RELEASE = "1.7"
 """The newest open-source release on conda-forge."""
-_ANSWER_SECONDS_MAX = 2.0
+_REQUEST_TIMEOUT = 2.0
 
 
 class ConsulServer(ClusterNode):
@@ -28,23 +28,23 @@ class ConsulServer(ClusterNode):
     inner_ports: Sequence[int] = ()
 
     @property
-    def knows_as_leader(self) -> str:
+    def leader_address(self) -> str:
         """The RPC address of the leader, or an empty string if there is none."""
         url = f"http://{self.address}/v1/status/leader"
         with (
             suppress(OSError),
-            urllib.request.urlopen(url, timeout=_ANSWER_SECONDS_MAX) as response,
+            urllib.request.urlopen(url, timeout=_REQUEST_TIMEOUT) as response,
         ):
             return response.read().decode().strip().strip('"')
         return ""
 
     @property
     def serves(self) -> bool:
-        return bool(self.knows_as_leader)
+        return bool(self.leader_address)
 
     @property
     def is_leader(self) -> bool:
-        return self.knows_as_leader == f"127.0.0.1:{self.inner_ports[0]}"
+        return self.leader_address == f"127.0.0.1:{self.inner_ports[0]}"
 
 
 class EmbeddedConsul(EmbeddedCluster[ConsulServer]):

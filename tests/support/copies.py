@@ -11,7 +11,7 @@ from tests.support.branches import until
 from tests.support.postgres import query
 
 STANDBY = "standby"
-UNSAFE_BUT_QUICK = {"fsync": "off"}  # tests crash processes, and not the machine
+NO_FSYNC = {"fsync": "off"}  # tests crash processes, and not the machine
 
 
 class BaseBackup(EmbeddedServer):
@@ -66,7 +66,7 @@ class Standby(BaseBackup):
 
 
 @contextmanager
-def once_at(point: str, act: Callable[[], None]) -> Iterator[list[str]]:
+def once_at_failpoint(point: str, act: Callable[[], None]) -> Iterator[list[str]]:
     """Call `act` the first time a failpoint is reached. The yielded list is empty until then."""
     reached: list[str] = []
 

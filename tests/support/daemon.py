@@ -19,7 +19,7 @@ import httpx
 from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.access.state_dir import StateDirectory
 
-SECONDS_MAX = 100.0
+DAEMON_TIMEOUT = 100.0
 
 
 class Daemon:
@@ -45,7 +45,7 @@ class Daemon:
         return httpx.get(
             self.url + path,
             headers=headers,
-            timeout=SECONDS_MAX,
+            timeout=DAEMON_TIMEOUT,
             trust_env=False,
             verify=self.verify,
         )
@@ -73,7 +73,7 @@ class Daemon:
 
     def wait_for(self, condition: Callable[[], Any]) -> Any:
         """Return the first truthy result of `condition`. On timeout, fail with the daemon's log."""
-        deadline = time.monotonic() + SECONDS_MAX
+        deadline = time.monotonic() + DAEMON_TIMEOUT
         while not (result := condition()):
             if time.monotonic() > deadline or self.process.poll() is not None:
                 raise AssertionError(f"{self.process.returncode}: {self._output.read_text()}")
@@ -93,7 +93,7 @@ class Daemon:
     def stop(self, number: signal.Signals = signal.SIGTERM) -> int:
         """Send a signal and return the exit code."""
         self.process.send_signal(number)
-        return self.process.wait(SECONDS_MAX)
+        return self.process.wait(DAEMON_TIMEOUT)
 
 
 @contextmanager

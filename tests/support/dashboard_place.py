@@ -12,30 +12,30 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import Branch, BranchId, MemberId, TransactionId, Xid, id_floor
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.visiting import House
-from tests.unit.scripted import QUICK, Scripted
+from tests.support.visiting import ServerHarness
+from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant
 
 API = "/api/v1"
 DEAD = MemberId("d" * 16)
 _logs = itertools.count(1)
 
 
-class Place:
+class DashboardHarness:
     """A coordinator without a sweep, with two participants and an API client for each role."""
 
     def __init__(self, folder: Path) -> None:
-        self.stock, self.bins = Scripted("stock"), Scripted("bins")
+        self.stock, self.bins = ScriptedParticipant("stock"), ScriptedParticipant("bins")
         log = f"memory:dashboard-{next(_logs)}"
         participants = [self.stock, self.bins]
         self.coordinator = Coordinator(
-            log, cluster="shop", participants=participants, settings=QUICK
+            log, cluster="shop", participants=participants, settings=FAST_SETTINGS
         )
-        self.house = House(folder, self.coordinator, per_second=1e6)
+        self.house = ServerHarness(folder, self.coordinator, per_second=1e6)
         self.visitors = {role: self.house.visitor(self.house.token(role)) for role in Role}
         self._ids = itertools.count(1)
 
     def leave(
-        self, *participants: Scripted, ago_ms: int = 0, member: MemberId = DEAD
+        self, *participants: ScriptedParticipant, ago_ms: int = 0, member: MemberId = DEAD
     ) -> TransactionId:
         """Leave prepared branches of one transaction, by default from a dead member."""
         number = next(self._ids)

@@ -23,7 +23,14 @@ from syncpoint.postgres import PostgreSQL
 from tests.support.bank import GIVE, TAKE, Bank, wait_until
 from tests.support.proxy import Fault, Proxy
 
-FACES = ("connection", "session", "enlisted", "blocking", "blocking session", "blocking enlisted")
+API_VARIANTS = (
+    "connection",
+    "session",
+    "enlisted",
+    "blocking",
+    "blocking session",
+    "blocking enlisted",
+)
 COMMITTED, ABORTED, UNKNOWN = "committed", "aborted", "unknown"
 TIMEOUT = 15.0
 
@@ -40,7 +47,7 @@ def transfer() -> list[Step]:
     return [Step("execute", 0, TAKE), Step("execute", 1, GIVE)]
 
 
-class Disturbed:
+class FaultyBank:
     """A bank whose two databases are behind proxies, which run in a separate thread.
 
     `told` is the outcome that the caller saw in the last `run`, and `error` is its exception.
@@ -101,7 +108,7 @@ class Disturbed:
                     for participant, own in zip(self._participants, external, strict=True)
                 ]
                 for step in steps:
-                    _not_awaited(self._take(step, used[step.where]))
+                    _assert_not_awaitable(self._take(step, used[step.where]))
             wait_until(self.bank.nothing_is_prepared)
         finally:
             blocking.close()
@@ -175,9 +182,9 @@ class Disturbed:
             case "execute":
                 return used.execute(step.what.encode() if is_psycopg else text(step.what))
             case "fail":
-                return _expecting((psycopg.Error, DBAPIError), used, step, is_psycopg)
+                return _call_expecting_error((psycopg.Error, DBAPIError), used, step, is_psycopg)
             case "verb":
-                return _expecting((TransactionError,), used, step, is_psycopg)
+                return _call_expecting_error((TransactionError,), used, step, is_psycopg)
             case "cut":
                 self._thread.run(_cut(self.proxies[step.where]))
                 return None
@@ -198,7 +205,7 @@ class Disturbed:
         return opened.__aenter__() if hasattr(opened, "__aenter__") else opened.__enter__()
 
 
-def _expecting(
+def _call_expecting_error(
     errors: tuple[type[Exception], ...], used: Any, step: Step, is_psycopg: bool
 ) -> Awaitable[object] | object:
     """Make a call that must fail, and suppress its error as a careless application would."""
@@ -221,7 +228,7 @@ def _expecting(
     return None
 
 
-def _not_awaited(result: object) -> None:
+def _assert_not_awaitable(result: object) -> None:
     assert not inspect.isawaitable(result)
 
 

@@ -8,10 +8,10 @@ from typing import Any
 
 import httpx
 
-from tests.support.services import SECONDS_MAX, serving
+from tests.support.services import WAIT_TIMEOUT, serving
 
 
-class Dropping:
+class LossyProxy:
     """Forwards requests to `service`, stripping the headers in `dropped` in both directions."""
 
     def __init__(self, service: str) -> None:
@@ -22,7 +22,7 @@ class Dropping:
         self.refuses_orders = False
         """If true, phase-two requests get a 503 and never reach the service."""
         self.passed: list[str] = []
-        self._client = httpx.AsyncClient(base_url=service, timeout=SECONDS_MAX, trust_env=False)
+        self._client = httpx.AsyncClient(base_url=service, timeout=WAIT_TIMEOUT, trust_env=False)
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         body, more = b"", True
@@ -55,9 +55,9 @@ class Dropping:
 
 
 @asynccontextmanager
-async def dropping(service: str, *headers: str) -> AsyncIterator[tuple[Dropping, str]]:
+async def lossy_proxy(service: str, *headers: str) -> AsyncIterator[tuple[LossyProxy, str]]:
     """Yield the proxy and its URL."""
-    proxy = Dropping(service)
+    proxy = LossyProxy(service)
     proxy.dropped = {header.lower() for header in headers}
     async with proxy._client, serving(proxy) as url:
         yield proxy, url

@@ -40,28 +40,28 @@ def etcd_servers() -> Iterator[dict[str, EmbeddedEtcd]]:
 def idle_etcd_is_paused() -> Iterator[None]:
     """Pause etcd between test modules, because it uses a fifth of a core when idle."""
     yield
-    while _awake:
-        _awake.pop().pause()
+    while _unpaused:
+        _unpaused.pop().pause()
 
 
-_awake: set[EmbeddedEtcd] = set()
+_unpaused: set[EmbeddedEtcd] = set()
 
 
 @pytest.fixture
 def etcd(etcd_servers: dict[str, EmbeddedEtcd]) -> EmbeddedEtcd:
     """One node, running again if an earlier test stopped or paused it."""
-    return running(etcd_servers["one"])
+    return ensure_running(etcd_servers["one"])
 
 
 @pytest.fixture
 def etcd_three(etcd_servers: dict[str, EmbeddedEtcd]) -> EmbeddedEtcd:
     """A cluster of three, all running again."""
-    return running(etcd_servers["three"])
+    return ensure_running(etcd_servers["three"])
 
 
-def running(servers: EmbeddedEtcd) -> EmbeddedEtcd:
+def ensure_running(servers: EmbeddedEtcd) -> EmbeddedEtcd:
     """Resume and start every node, whatever state an earlier test left it in."""
-    _awake.add(servers)
+    _unpaused.add(servers)
     servers.resume()
     return servers.start()
 
@@ -82,7 +82,7 @@ async def connected(url: str, **options: Any) -> AsyncIterator[EtcdStore]:
         await client.close()
 
 
-def refusal_to_open(url: str) -> str:
+def get_open_error(url: str) -> str:
     """Open a client, which must fail, and return the error's type and message."""
 
     async def opening() -> None:

@@ -55,7 +55,7 @@ MemberListResponse: header ResponseHeader 1, members Member* 2
 _PACKAGE = "etcdserverpb"
 
 
-def _pool() -> descriptor_pool.DescriptorPool:
+def _build_pool() -> descriptor_pool.DescriptorPool:
     """Build a private descriptor pool, to avoid clashes with other users of these names."""
     file = descriptor_pb2.FileDescriptorProto(name="rpc", package=_PACKAGE, syntax="proto3")
     messages: dict[str, Any] = {}
@@ -64,13 +64,13 @@ def _pool() -> descriptor_pool.DescriptorPool:
         if name not in messages:
             messages[name] = file.message_type.add(name=name)
         for field in fields.split(", "):
-            _add(messages[name], *field.split())
+            _add_field(messages[name], *field.split())
     pool = descriptor_pool.DescriptorPool()
     pool.Add(file)
     return pool
 
 
-def _add(message: Any, name: str, kind: str, number: str) -> None:
+def _add_field(message: Any, name: str, kind: str, number: str) -> None:
     field = message.field.add(name=name, number=int(number))
     field.label = field.LABEL_REPEATED if kind.endswith("*") else field.LABEL_OPTIONAL
     if kind.endswith("|"):
@@ -84,7 +84,7 @@ def _add(message: Any, name: str, kind: str, number: str) -> None:
         field.type = getattr(field, f"TYPE_{plain.upper()}")
 
 
-_POOL = _pool()
+_POOL = _build_pool()
 
 
 def message(name: str) -> Any:
@@ -93,7 +93,7 @@ def message(name: str) -> Any:
     return message_factory.GetMessageClass(descriptor)
 
 
-def request_of(operation: KVOperation) -> Any:
+def build_request(operation: KVOperation) -> Any:
     """Return the request message for an operation."""
     match operation:
         case Get(key, end, limit, keys_only, count_only):
@@ -106,19 +106,19 @@ def request_of(operation: KVOperation) -> Any:
             return message("DeleteRangeRequest")(key=key, range_end=end)
         case KVTransaction(compares, then, otherwise):
             return message("TxnRequest")(
-                compare=[_compare(item) for item in compares],
-                success=[_inside(item) for item in then],
-                failure=[_inside(item) for item in otherwise],
+                compare=[_build_compare(item) for item in compares],
+                success=[_build_request_op(item) for item in then],
+                failure=[_build_request_op(item) for item in otherwise],
             )
 
 
-def _inside(operation: KVOperation) -> Any:
+def _build_request_op(operation: KVOperation) -> Any:
     names = {Get: "range", Put: "put", Delete: "delete_range", KVTransaction: "txn"}
     name = f"request_{names[type(operation)]}"
-    return message("RequestOp")(**{name: request_of(operation)})
+    return message("RequestOp")(**{name: build_request(operation)})
 
 
-def _compare(compare: Compare) -> Any:
+def _build_compare(compare: Compare) -> Any:
     names = {
         CompareTarget.VERSION: "version",
         CompareTarget.CREATED: "create_revision",
@@ -134,7 +134,7 @@ def _compare(compare: Compare) -> Any:
     )
 
 
-def answer_of(reply: OperationResult, header: Any = None) -> Any:
+def build_response(reply: OperationResult, header: Any = None) -> Any:
     """Return the message with which etcd reports this result."""
     match reply:
         case GetResult(pairs, count, more):
@@ -163,7 +163,9 @@ def answer_of(reply: OperationResult, header: Any = None) -> Any:
             }
             inside = message("ResponseHeader")(revision=5)
             responses = [
-                message("ResponseOp")(**{f"response_{names[type(item)]}": answer_of(item, inside)})
+                message("ResponseOp")(
+                    **{f"response_{names[type(item)]}": build_response(item, inside)}
+                )
                 for item in results
             ]
             return message("TxnResponse")(header=header, succeeded=succeeded, responses=responses)

@@ -16,7 +16,7 @@ import asyncio
 from tests.support.proxy import Proxy, _Link, _read
 
 
-class Holding(Proxy):
+class DelayingProxy(Proxy):
     """A loopback proxy for one local server port that can delay a request."""
 
     def __init__(self, server_port: int) -> None:
@@ -38,7 +38,7 @@ class Holding(Proxy):
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()
         assert task is not None
-        link = _HoldingLink(self, reader, writer, task)
+        link = _DelayingLink(self, reader, writer, task)
         self._links.add(link)
         try:
             await link.run(self._server_port)
@@ -54,9 +54,9 @@ class Holding(Proxy):
             self.delivered.set()
 
 
-class _HoldingLink(_Link):
+class _DelayingLink(_Link):
     async def _pass_requests(self) -> None:
-        assert isinstance(self._proxy, Holding) and self._server is not None
+        assert isinstance(self._proxy, DelayingProxy) and self._server is not None
         while data := await _read(self._client[0]):
             await self._proxy._let_pass(data)
             self._server[1].write(data)

@@ -18,7 +18,7 @@ from syncpoint.participants.kafka.embedded import Brokers
 
 # By default, the broker checks for timed-out transactions only every 10 s.
 QUICK = {"transaction.abort.timed.out.transaction.cleanup.interval.ms": "500"}
-SETTLE_SECONDS_MAX = 60.0
+SETTLE_TIMEOUT = 60.0
 
 NewBrokers = Callable[..., Brokers]
 
@@ -61,8 +61,8 @@ async def read_committed(servers: str, topic: str) -> list[ConsumerRecord]:
     The EndTxn response arrives before the markers are written, so this waits for them. It times out
     if a transaction stays open.
     """
-    async with asyncio.timeout(SETTLE_SECONDS_MAX):
-        while await stalled(servers, topic):
+    async with asyncio.timeout(SETTLE_TIMEOUT):
+        while await stable_offset_lag(servers, topic):
             await asyncio.sleep(0.01)
     return await read_visible(servers, topic)
 
@@ -77,18 +77,18 @@ async def read_written(servers: str, topic: str) -> list[ConsumerRecord]:
     return await _read(servers, topic, "read_uncommitted")
 
 
-async def stalled(servers: str, topic: str) -> int:
+async def stable_offset_lag(servers: str, topic: str) -> int:
     """Return the number of offsets between the last stable offset and the high watermark."""
     async with _reader(servers, topic, "read_committed") as committed:
-        stable = await _ends(committed)
+        stable = await _end_offsets(committed)
     async with _reader(servers, topic, "read_uncommitted") as uncommitted:
-        high = await _ends(uncommitted)
+        high = await _end_offsets(uncommitted)
     return sum(high.values()) - sum(stable.values())
 
 
 async def _read(servers: str, topic: str, isolation_level: str) -> list[ConsumerRecord]:
     async with _reader(servers, topic, isolation_level) as reader:
-        ends = await _ends(reader)
+        ends = await _end_offsets(reader)
         records: list[ConsumerRecord] = []
         for partition, end in ends.items():
             while await reader.position(partition) < end:
@@ -99,7 +99,7 @@ async def _read(servers: str, topic: str, isolation_level: str) -> list[Consumer
     return sorted(within, key=lambda record: (record.partition, record.offset))
 
 
-async def _ends(reader: AIOKafkaConsumer) -> dict[TopicPartition, int]:
+async def _end_offsets(reader: AIOKafkaConsumer) -> dict[TopicPartition, int]:
     """Return each partition's end offset at this consumer's isolation level."""
     return dict(await reader.end_offsets(list(reader.assignment())))
 

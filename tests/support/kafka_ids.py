@@ -53,11 +53,11 @@ from syncpoint.participants.kafka.twophase.completion import (
 )
 from syncpoint.participants.kafka.twophase.transactional_ids import TransactionalIdPool
 
-FOR_EVER_MS = 2**31 - 1
+MAX_TIMEOUT_MS = 2**31 - 1
 _END = struct.Struct(">qh?")
 
 
-class State(msgspec.Struct):
+class TransactionalIdState(msgspec.Struct):
     """The coordinator's state of an id. `open` is the transaction whose records are pending."""
 
     producer: ProducerIdAndEpoch
@@ -66,13 +66,13 @@ class State(msgspec.Struct):
     open: str = ""
 
 
-class Broker:
+class FakeBroker:
     """A stand-in for `KafkaCluster`. `epoch_most` is the last epoch of a producer id."""
 
     request_timeout = 5.0
 
     def __init__(self, random: Random, epoch_most: int) -> None:
-        self.ids: dict[str, State] = {}
+        self.ids: dict[str, TransactionalIdState] = {}
         self.ended: Counter[tuple[str, bool]] = Counter()
         """The number of times that each transaction's records were committed or aborted."""
         self._random = random
@@ -131,7 +131,7 @@ class Broker:
     ) -> ProducerIdAndEpoch:
         assert name not in self.ids, "a late copy would abort what is open"
         await self.pause()
-        self.ids[name] = State(self._new_producer())
+        self.ids[name] = TransactionalIdState(self._new_producer())
         await self.pause()
         return self.ids[name].producer
 
@@ -140,7 +140,9 @@ class Broker:
     ) -> TransactionDescription | None:
         await self.pause()
         entry = self.ids.get(name)
-        result = entry and TransactionDescription(entry.state, entry.producer, FOR_EVER_MS, 0, ())
+        result = entry and TransactionDescription(
+            entry.state, entry.producer, MAX_TIMEOUT_MS, 0, ()
+        )
         await self.pause()
         return result
 
@@ -180,14 +182,14 @@ class Broker:
         """Do nothing: no coordinator is cached."""
 
 
-class Village:
+class IdSimulation:
     """All processes, live and dead, and their log. Live ones are sometimes reported as dead."""
 
     def __init__(self, seed: int, epoch_most: int) -> None:
         self.random = Random(seed)
-        self.broker = Broker(self.random, epoch_most)
+        self.broker = FakeBroker(self.random, epoch_most)
         self.log = MemoryLog()
-        self.processes: dict[MemberId, Process] = {}
+        self.processes: dict[MemberId, SimulatedProcess] = {}
         self.log_id = LogId("1" * 16)
 
     async def open(self) -> None:
@@ -201,14 +203,14 @@ class Village:
             if process.lives and self.random.random() > 0.3
         }
 
-    def start(self) -> Process:
-        return Process(self, MemberId(f"{len(self.processes):016x}"))
+    def start(self) -> SimulatedProcess:
+        return SimulatedProcess(self, MemberId(f"{len(self.processes):016x}"))
 
 
-class _Notes(LogBackedMetadata):
+class _SlowMetadata(LogBackedMetadata):
     """Participant metadata with random delays."""
 
-    def __init__(self, simulation: Village) -> None:
+    def __init__(self, simulation: IdSimulation) -> None:
         super().__init__(simulation.log, cast(Membership, simulation))
         self._village = simulation
 
@@ -224,16 +226,18 @@ class _Notes(LogBackedMetadata):
         return stored
 
 
-class Process:
+class SimulatedProcess:
     """A process that runs transactions and sweeps."""
 
-    def __init__(self, simulation: Village, member: MemberId) -> None:
+    def __init__(self, simulation: IdSimulation, member: MemberId) -> None:
         self.village = simulation
         self.member = member
         self.lives = True
         simulation.processes[member] = self
         cluster = cast(KafkaCluster, simulation.broker)
-        binding = ParticipantBinding(simulation.log_id, member, "village", notes=_Notes(simulation))
+        binding = ParticipantBinding(
+            simulation.log_id, member, "village", notes=_SlowMetadata(simulation)
+        )
         self.ids = TransactionalIdPool("events", cluster, binding)
         self.finisher = KafkaBranchCompleter("events", cluster, self.ids)
 
@@ -243,7 +247,7 @@ class Process:
         transaction = TransactionId(str(uuid7()))
         branch_id = BranchId(f"{simulation.random.getrandbits(64):016x}")
         xid = Xid(simulation.log_id, self.member, transaction, branch_id)
-        taken = await self.ids.acquire(xid, FOR_EVER_MS, 5.0, None)
+        taken = await self.ids.acquire(xid, MAX_TIMEOUT_MS, 5.0, None)
         if taken is None:
             return
         name, producer = taken.transactional_id, taken.producer

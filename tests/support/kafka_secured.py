@@ -41,7 +41,7 @@ _SETTINGS = {
 }
 
 
-class Secured:
+class SecuredBroker:
     """A broker's listeners `plain`, `sasl`, `tls` and `astray`, and its `certificate`.
 
     `astray` advertises the unused address `nowhere`.
@@ -55,7 +55,7 @@ class Secured:
 
 
 @contextmanager
-def secured_broker(folder: Path) -> Iterator[Secured]:
+def secured_broker(folder: Path) -> Iterator[SecuredBroker]:
     """Yield a secured broker, with a new certificate in the given directory."""
     keys, certificate = folder / "keys", folder / "certificate.pem"
     options = ["-alias", "broker", "-keystore", str(keys), "-storepass", PASSWORD]
@@ -64,11 +64,13 @@ def secured_broker(folder: Path) -> Iterator[Secured]:
         "secp256r1", "-dname", "CN=a broker of the tests", "-ext", "san=ip:127.0.0.1",
     )  # fmt: skip
     _keytool("-exportcert", "-rfc", *options, "-file", str(certificate))
-    with _Brokers(settings={**_SETTINGS, "ssl.keystore.location": str(keys)}) as brokers:
-        yield Secured(brokers, brokers.more_ports, certificate)
+    with _MultiListenerBrokers(
+        settings={**_SETTINGS, "ssl.keystore.location": str(keys)}
+    ) as brokers:
+        yield SecuredBroker(brokers, brokers.more_ports, certificate)
 
 
-class _Brokers(Brokers):
+class _MultiListenerBrokers(Brokers):
     """One broker with three more listeners, and a reserved port on which nothing listens."""
 
     def _configure(self) -> None:

@@ -24,11 +24,11 @@ from tests.support.kafka import new_topic, read_committed, read_visible
 from tests.support.postgres import gids, query
 
 QUICK = Settings(sweep_interval=0.1, beat_interval=0.1, retry_most=0.5)
-SECONDS_MAX = 60.0
+WAIT_TIMEOUT = 60.0
 ENTER = "INSERT INTO entry (note) VALUES (%s)"
 
 
-class Store:
+class SendingService:
     """`events` and, for each url, a database `db0`, `db1`, ..., under one coordinator."""
 
     def __init__(
@@ -77,7 +77,7 @@ def values(records: Sequence[Any]) -> set[str]:
 
 
 @asynccontextmanager
-async def cluster_of(servers: str) -> AsyncIterator[KafkaCluster]:
+async def open_cluster(servers: str) -> AsyncIterator[KafkaCluster]:
     """Yield a separate cluster client for the test's own requests."""
     cluster = KafkaCluster("test", KafkaConnectionConfig.from_options("test", servers))
     await cluster.open()
@@ -87,25 +87,25 @@ async def cluster_of(servers: str) -> AsyncIterator[KafkaCluster]:
         await cluster.close()
 
 
-async def ids_in(servers: str, *states: str) -> set[str]:
+async def ids_in_states(servers: str, *states: str) -> set[str]:
     """Return the transactional ids in these states, from all brokers."""
-    async with cluster_of(servers) as cluster:
+    async with open_cluster(servers) as cluster:
         responses = await cluster.request_all_brokers(lambda: requests.list_transactions(states))
     return {name for response in responses for name, *_ in response.transaction_states}
 
 
-async def settled(servers: str) -> None:
+async def wait_for_markers(servers: str) -> None:
     """Wait until the markers of all ended transactions have reached their partitions.
 
     Call this before killing or stopping a single broker: if it restarts with markers pending it may
     lose them, and committed records stay invisible (KAFKA-20734).
     """
-    async with asyncio.timeout(SECONDS_MAX):
-        while await ids_in(servers, "PrepareCommit", "PrepareAbort"):
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        while await ids_in_states(servers, "PrepareCommit", "PrepareAbort"):
             await asyncio.sleep(0.01)
 
 
-def tell_early(monkeypatch: pytest.MonkeyPatch) -> None:
+def time_out_waits_early(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make waits time out two seconds before the transaction's deadline, instead of 50 ms.
 
     On a busy machine 50 ms is too short, and the error would name the deadline instead of the wait.
@@ -119,7 +119,7 @@ def tell_early(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GlobalTransaction, "__init__", begin_early)
 
 
-class Requests:
+class RequestRecorder:
     """Records the names of the requests that a participant sends after `watch` is called."""
 
     def __init__(self) -> None:
@@ -138,13 +138,13 @@ class Requests:
 
         def watched_connection(transactional_id: str) -> Any:
             connection = connection_to(transactional_id)
-            return None if connection is None else _Watched(connection, self.names)
+            return None if connection is None else _RecordingConnection(connection, self.names)
 
         manager.cluster.request = watched  # type: ignore[method-assign]
         manager.cluster.connection_to = watched_connection  # type: ignore[method-assign]
 
 
-class _Watched:
+class _RecordingConnection:
     """Records the requests sent on a connection's fast path."""
 
     def __init__(self, connection: BrokerConnection, names: list[str]) -> None:
@@ -175,10 +175,10 @@ class KafkaHarness:
         await participant.send_batch(participant.create_batch(), self.topic, partition=0)
 
     async def count(self) -> int:
-        await settled(self.servers)
+        await wait_for_markers(self.servers)
         return len(await read_visible(self.servers, self.topic))
 
 
-def topic_of(brokers: Any, **settings: object) -> str:
+def new_partitioned_topic(brokers: Any, **settings: object) -> str:
     """Create a topic with three partitions."""
     return new_topic(brokers, 3, **settings)

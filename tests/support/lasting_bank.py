@@ -14,7 +14,7 @@ QUICK = Settings(timeout=20, timeout_max=20, retention=60, sweep_interval=0.05, 
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 
 
-class LastingBank:
+class DurableBank:
     """A bank over two database URLs. Instances with the same directory share a SQLite log."""
 
     def __init__(self, folder: Path, accounts: str, ledger: str) -> None:

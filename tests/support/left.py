@@ -28,7 +28,7 @@ DEAD = MemberId("d" * 16)
 OLD_MS = 3_600_000
 
 
-def leave(
+def leave_prepared(
     config: Path,
     *databases: DemoDatabase,
     account: int,
@@ -41,10 +41,10 @@ def leave(
     With `commit`, also record the decision. With `forgotten`, date the transaction before the log's
     horizon.
     """
-    return asyncio.run(_leave(config, databases, account, amount, commit, forgotten))
+    return asyncio.run(_leave_prepared(config, databases, account, amount, commit, forgotten))
 
 
-async def _leave(
+async def _leave_prepared(
     config: Path,
     databases: tuple[DemoDatabase, ...],
     account: int,
@@ -83,7 +83,7 @@ def prepare(url: str, xid: Xid, account: int, amount: int) -> None:
         connection.execute(sql.SQL("PREPARE TRANSACTION {}").format(str(xid)))
 
 
-def end(url: str, verb: str, xid: Xid) -> None:
+def resolve_manually(url: str, verb: str, xid: Xid) -> None:
     """Run COMMIT PREPARED or ROLLBACK PREPARED, as an operator would in psql."""
     with psycopg.connect(url, autocommit=True) as connection:
         statement = sql.SQL(verb + " PREPARED {}")  # type: ignore[arg-type]

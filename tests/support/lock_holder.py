@@ -19,7 +19,7 @@ NAME = "stock/17"
 TTL_SECONDS = 0.3
 
 
-class Resource:
+class FencedCounter:
     """A counter in a file, stored with the highest fencing token seen.
 
     It needs no locking, because only one process runs at a time in these tests.
@@ -48,30 +48,30 @@ class Resource:
         self._path.write_bytes(msgspec.json.encode((number, greatest)))
 
 
-def tell(word: str) -> None:
+def report_and_wait(word: str) -> None:
     print(word, flush=True)
     sys.stdin.readline()
 
 
-async def main(url: str, resource: Resource) -> None:
+async def main(url: str, resource: FencedCounter) -> None:
     async with Coordinator(url, cluster="trial") as coordinator:
         try:
             async with coordinator.lock(NAME, ttl=TTL_SECONDS) as lock:
                 seen = resource.arrive(lock.token)
                 assert seen is not None
-                tell("read")  # stalls until another process has taken the lock
-                tell("written" if resource.add_one(lock, seen) else "refused")
+                report_and_wait("read")  # stalls until another process has taken the lock
+                report_and_wait("written" if resource.add_one(lock, seen) else "refused")
                 try:
                     async with coordinator.transaction():
                         pass
                 except TransactionAborted:
-                    tell("aborted")
+                    report_and_wait("aborted")
                 resource.write(seen + 1)  # as a resource without fencing would allow
         except LockLost:
-            tell("lost")
+            report_and_wait("lost")
         async with coordinator.lock(NAME, ttl=3600):
-            tell("held")  # and is killed
+            report_and_wait("held")  # and is killed
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1], Resource(Path(sys.argv[2]))))
+    asyncio.run(main(sys.argv[1], FencedCounter(Path(sys.argv[2]))))

@@ -27,7 +27,7 @@ BASE = "http://127.0.0.1:7979/lra-coordinator"
 ALL = "complete compensate status forget after"
 
 
-class Called(msgspec.Struct, frozen=True):
+class RecordedCall(msgspec.Struct, frozen=True):
     """A request that a mock participant received."""
 
     who: str
@@ -37,7 +37,7 @@ class Called(msgspec.Struct, frozen=True):
     body: str
 
 
-class Participants:
+class MockParticipants:
     """An ASGI application with any number of participants, each at /NAME/CALLBACK.
 
     `answers` maps "NAME CALLBACK" to a list of (status, body). Each is used once, and the last one
@@ -46,7 +46,7 @@ class Participants:
 
     def __init__(self) -> None:
         self.url = ""
-        self.calls: list[Called] = []
+        self.calls: list[RecordedCall] = []
         self.hanging: set[str] = set()
         self.answers: defaultdict[str, list[tuple[int, str]]] = defaultdict(lambda: [(200, "")])
 
@@ -70,7 +70,7 @@ class Participants:
                 break
         _, who, what = scope["path"].split("/")
         headers = {name.decode(): value.decode() for name, value in scope["headers"]}
-        self.calls.append(Called(who, what, scope["method"], headers, body.decode()))
+        self.calls.append(RecordedCall(who, what, scope["method"], headers, body.decode()))
         if who in self.hanging:
             await asyncio.Event().wait()
         responses = self.answers[f"{who} {what}"]
@@ -82,7 +82,7 @@ class Participants:
         await send({"type": "http.response.body", "body": text.encode()})
 
 
-class Coordinating(httpx.AsyncClient):
+class LRATestClient(httpx.AsyncClient):
     """An HTTP client of one in-process coordinator. `keeper` is that coordinator's manager."""
 
     def __init__(self, folder: Path, log: str, **options: Any) -> None:
@@ -127,11 +127,11 @@ class Coordinating(httpx.AsyncClient):
 
 
 @asynccontextmanager
-async def coordinating(
+async def lra_coordinator(
     folder: Path, log: str = "memory:", **options: Any
-) -> AsyncIterator[Coordinating]:
+) -> AsyncIterator[LRATestClient]:
     """Run an LRA coordinator, and yield its client."""
-    async with Coordinating(folder, log, **options) as client, client.coordinator:
+    async with LRATestClient(folder, log, **options) as client, client.coordinator:
         client.interface.start(client.coordinator)
         try:
             yield client

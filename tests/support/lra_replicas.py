@@ -22,8 +22,8 @@ log = "sqlite:///log.db"
 [serve]
 open_lra = true
 """
-SECONDS_MAX = 60.0
-PAUSE_SECONDS = 0.1
+WAIT_TIMEOUT = 60.0
+POLL_INTERVAL = 0.1
 
 
 class Replica:
@@ -44,9 +44,9 @@ class Replica:
             self.process = await asyncio.create_subprocess_exec(
                 *command, cwd=self._folder, stdout=file, stderr=file
             )
-        async with asyncio.timeout(SECONDS_MAX), httpx.AsyncClient() as client:
+        async with asyncio.timeout(WAIT_TIMEOUT), httpx.AsyncClient() as client:
             while not self.url:
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(POLL_INTERVAL)
                 output = self._output.read_text("utf-8")[size:]
                 url = output.partition("listening on ")[2].split("\n")[0] if "\n" in output else ""
                 if url:
@@ -69,7 +69,7 @@ class Replicas:
         self.url = ""
         self.kills = 0
         self._replicas = [Replica(folder, number) for number in range(count)]
-        self._client = httpx.AsyncClient(timeout=SECONDS_MAX, trust_env=False)
+        self._client = httpx.AsyncClient(timeout=WAIT_TIMEOUT, trust_env=False)
 
     @property
     def _alive(self) -> list[Replica]:
@@ -94,7 +94,7 @@ class Replicas:
         """Forward a request until a daemon responds."""
         target = scope["raw_path"].decode() + "?" * bool(scope["query_string"])
         target += scope["query_string"].decode()
-        async with asyncio.timeout(SECONDS_MAX):
+        async with asyncio.timeout(WAIT_TIMEOUT):
             while True:
                 for replica in self._alive[:1]:
                     try:
@@ -108,12 +108,12 @@ class Replicas:
                             return response
                     except httpx.TransportError:
                         pass  # it was killed: fail over
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(POLL_INTERVAL)
 
     async def kill_one(self) -> None:
         """Wait for a spare daemon, then kill and restart the active one."""
         while len(self._alive) < 2:
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(POLL_INTERVAL)
         killed = self._alive[0]
         self._replicas.remove(killed)
         self._replicas.append(killed)

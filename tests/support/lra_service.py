@@ -13,7 +13,7 @@ from werkzeug.serving import make_server
 
 from syncpoint import lra
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.lra import Participants, coordinating
+from tests.support.lra import MockParticipants, lra_coordinator
 from tests.support.services import serving
 
 
@@ -28,7 +28,7 @@ class Service:
     def __init__(self):
         self.calls = []
         self.stack = AsyncExitStack()
-        self.others = Participants()
+        self.others = MockParticipants()
         self.fastapi = self.app = FastAPI()
         self.flask = Flask("stock")
 
@@ -69,7 +69,7 @@ async def running_service(folder):
     """Yield a `Service` whose coordinator requires a token."""
     service = Service()
     async with service.stack as stack:
-        daemon = await stack.enter_async_context(coordinating(folder, is_open=False))
+        daemon = await stack.enter_async_context(lra_coordinator(folder, is_open=False))
         daemon.headers.update(daemon.token(Role.APP))
         servers = [serving(app) for app in (daemon.app, service, service.others)]
         root, service.url, service.others.url = [await server.__aenter__() for server in servers]

@@ -36,14 +36,14 @@ CALM_SECONDS = 120.0
 _T = TypeVar("_T")
 
 
-class Work(msgspec.Struct):
+class ParticipantHistory(msgspec.Struct):
     """A participant's callbacks for one action. `heard` is the final status that it received."""
 
     done: list[str] = []
     heard: str = ""
 
 
-class World:
+class LRASimulation:
     """One simulation. Faults occur while `troubled` is true; `wrong` collects the violations."""
 
     def __init__(self, seed: int) -> None:
@@ -52,7 +52,9 @@ class World:
         self.log = MemoryLog()
         self.troubled = True
         self.keepers: dict[MemberId, LRAManager] = {}
-        self.work: defaultdict[tuple[str, str], Work] = defaultdict(Work)
+        self.work: defaultdict[tuple[str, str], ParticipantHistory] = defaultdict(
+            ParticipantHistory
+        )
         self.told: dict[str, str] = {}
         self.wrong: list[str] = []
         self._calls: dict[MemberId, set[asyncio.Task[Any]]] = defaultdict(set)
@@ -223,15 +225,15 @@ def _links(name: str) -> Links:
     return Links(*(f"{base}/{callback}" for callback in Links.__struct_fields__))
 
 
-def play(seed: int) -> Counter[str]:
+def simulate(seed: int) -> Counter[str]:
     """Run one simulation and return its violations."""
     from tests.support.virtual import VirtualLoop
 
-    world: World | None = None
+    world: LRASimulation | None = None
 
     async def run() -> None:
         nonlocal world
-        world = World(seed)
+        world = LRASimulation(seed)
         await world.run()
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:

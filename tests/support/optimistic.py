@@ -13,7 +13,7 @@ from syncpoint.coordinator.stores.optimistic import OptimisticStore, VersionedKe
 from syncpoint.coordinator.stores.snapshot import AccessSet
 
 
-class Shelf:
+class MemoryStoreState:
     """The data that all clients of one store share."""
 
     def __init__(self) -> None:
@@ -21,7 +21,7 @@ class Shelf:
         self.revision = 0
 
 
-class OneOrigin:
+class FixedStoreIdentity:
     cluster = 1
     surplus = 0
 
@@ -32,7 +32,7 @@ class OneOrigin:
 class MemoryStore(OptimisticStore):
     limits = StoreLimits(operations=64, counts_every_key=True)
 
-    def __init__(self, state: Shelf) -> None:
+    def __init__(self, state: MemoryStoreState) -> None:
         super().__init__(EtcdURL(("nowhere:1",), "log"))
         self._shelf = state
 
@@ -72,7 +72,7 @@ class MemoryStore(OptimisticStore):
 
 
 class OptimisticLog(KeyValueLog):
-    def __init__(self, state: Shelf) -> None:
+    def __init__(self, state: MemoryStoreState) -> None:
         super().__init__("memory", "log")
         self._shelf = state
 
@@ -80,7 +80,7 @@ class OptimisticLog(KeyValueLog):
         return MemoryStore(self._shelf)
 
     async def _read_origin(self, keys: object) -> StoreIdentity:
-        return OneOrigin()
+        return FixedStoreIdentity()
 
     async def check(self, settings: object) -> LogCheck:
         raise NotImplementedError

@@ -16,12 +16,12 @@ from syncpoint.postgres import PostgreSQL
 from tests.support.kafka import read_committed
 from tests.support.postgres import query
 
-NOBODY = "127.0.0.1:1"
+UNREACHABLE_BROKER = "127.0.0.1:1"
 """An address on which no broker listens."""
 
 TABLE = "syncpoint_outbox"
 QUICK = Settings(sweep_interval=0.1, beat_interval=0.1, retry_most=0.5)
-SECONDS_MAX = 60.0
+WAIT_TIMEOUT = 60.0
 
 
 class Shop:
@@ -33,7 +33,7 @@ class Shop:
     def __init__(
         self,
         database: str,
-        servers: str = NOBODY,
+        servers: str = UNREACHABLE_BROKER,
         *,
         log: str = "memory:",
         other: str = "",
@@ -56,12 +56,12 @@ class Shop:
 
     async def send(self, topic: str, keys_and_values: Iterable[tuple[str, int]]) -> None:
         """Send the records in one transaction."""
-        async with self.coordinator.transaction(timeout=SECONDS_MAX):
+        async with self.coordinator.transaction(timeout=WAIT_TIMEOUT):
             for key, value in keys_and_values:
                 await self.events.send(topic, b"%d" % value, key=key.encode())
 
 
-def make_table(database: str) -> str:
+def create_outbox_table(database: str) -> str:
     """Create an empty outbox table, and return `database`."""
     with psycopg.connect(database, autocommit=True) as connection:
         connection.execute(f"DROP TABLE IF EXISTS {TABLE}")
@@ -75,7 +75,7 @@ def rows(database: str) -> list[int]:
 
 
 @asynccontextmanager
-async def working(relay: Relay) -> AsyncIterator[asyncio.Task[None]]:
+async def running_relay(relay: Relay) -> AsyncIterator[asyncio.Task[None]]:
     """Run the relay in a background task."""
     task: asyncio.Task[None] = asyncio.create_task(relay.run())
     try:
@@ -89,7 +89,7 @@ async def working(relay: Relay) -> AsyncIterator[asyncio.Task[None]]:
 async def until_published(database: str) -> None:
     """Wait until the outbox is empty and no branch is prepared."""
     prepared = "SELECT 1 FROM pg_prepared_xacts WHERE database = current_database()"
-    async with asyncio.timeout(SECONDS_MAX):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while rows(database) or query(database, prepared):
             await asyncio.sleep(0.02)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
 
-def stands_still(process: int) -> bool:
+def is_process_stopped(process: int) -> bool:
     """Return whether all threads have stopped, which happens shortly after SIGSTOP."""
     stats = Path(f"/proc/{process}/task").glob("*/stat")
     return all(stat.read_text().rpartition(")")[2].split()[0] in "TZ" for stat in stats)
@@ -22,7 +22,7 @@ def pause(server: EmbeddedServer) -> list[int]:
     postmaster = server.process_id
     assert postmaster is not None
     os.kill(postmaster, signal.SIGSTOP)  # first, so that it starts no more of them
-    processes = [postmaster, *children_of(postmaster)]
+    processes = [postmaster, *child_pids(postmaster)]
     _signal(processes, signal.SIGSTOP)
     return processes
 
@@ -48,7 +48,7 @@ def _signal(processes: Sequence[int], number: signal.Signals) -> None:
             os.kill(pid, number)
 
 
-def children_of(process: int) -> list[int]:
+def child_pids(process: int) -> list[int]:
     """Return the pids of a process's children. Raise `OSError` if it has exited."""
     pids = Path(f"/proc/{process}/task/{process}/children").read_text().split()
     return [int(pid) for pid in pids]

@@ -15,15 +15,15 @@ import pytest
 from syncpoint.coordinator.embedded.process import Startable, free_ports
 from syncpoint.coordinator.log import open_log
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.copies import UNSAFE_BUT_QUICK
+from tests.support.copies import NO_FSYNC
 from tests.support.pausing import pause, resume
 from tests.support.postgres import query
 
 Servers = Sequence[EmbeddedServer]
-_SETTINGS = {**UNSAFE_BUT_QUICK, "max_connections": "300"}
+_SETTINGS = {**NO_FSYNC, "max_connections": "300"}
 
 
-class Acceptor(EmbeddedServer):
+class AcceptorServer(EmbeddedServer):
     """A server of `EmbeddedDatabases`. All share one password, because the log has one URL."""
 
     _paused: Sequence[int] = ()
@@ -51,7 +51,7 @@ class EmbeddedDatabases(Startable):
     def __init__(self, count: int = 3, settings: Mapping[str, str] | None = None) -> None:
         major = os.environ.get("SYNCPOINT_TEST_POSTGRESQL")
         self.each = tuple(
-            Acceptor({**_SETTINGS, **(settings or {})}, major=int(major) if major else None)
+            AcceptorServer({**_SETTINGS, **(settings or {})}, major=int(major) if major else None)
             for _ in range(count)
         )
         for server in self.each:
@@ -60,7 +60,7 @@ class EmbeddedDatabases(Startable):
 
     def start(self) -> Self:
         with ThreadPoolExecutor(len(self.each)) as starters:
-            list(starters.map(Acceptor.start, self.each))
+            list(starters.map(AcceptorServer.start, self.each))
         return self
 
     def close(self) -> None:
@@ -77,9 +77,9 @@ class EmbeddedDatabases(Startable):
 
     def url(self, schema: str = "syncpoint") -> str:
         self._schema = schema
-        return url_of([server.address for server in self.each], self.each[0], schema)
+        return build_paxos_url([server.address for server in self.each], self.each[0], schema)
 
-    def leader(self) -> Acceptor:
+    def leader(self) -> AcceptorServer:
         """Return the primary acceptor of the log whose URL was requested last."""
         ballot = f"SELECT ballot FROM {self._schema}.acceptor WHERE is_primary"
         ballots = {server: query(server.url(), ballot) for server in self.each if server.is_running}
@@ -102,17 +102,17 @@ def paxos(paxos_servers: Servers) -> Servers:
 
 def new_log(servers: Servers) -> str:
     """Return the URL of a new decision log."""
-    return url_of(
+    return build_paxos_url(
         [acceptor.address for acceptor in servers], servers[0], f"log_{secrets.token_hex(6)}"
     )
 
 
-def url_of(addresses: Sequence[str], server: EmbeddedServer, schema: str) -> str:
+def build_paxos_url(addresses: Sequence[str], server: EmbeddedServer, schema: str) -> str:
     login = f"postgres:{server.password}"
     return f"paxos://{login}@{','.join(addresses)}/postgres?schema={schema}"
 
 
-def without_one(url: str) -> str:
+def with_dead_acceptor(url: str) -> str:
     """Create the log, and return its URL with one database replaced by a dead address."""
 
     async def make() -> None:

@@ -36,7 +36,7 @@ def find_program() -> Path:
     search_path = os.pathsep.join([os.environ.get("PATH", ""), "/usr/sbin", "/usr/local/sbin"])
     if path := shutil.which("pgbouncer", path=search_path):
         return Path(path)
-    target = _unpacked()
+    target = _package_directory()
     with exclusive_file_lock(target.with_suffix(".lock")):
         if not target.exists():
             try:
@@ -49,7 +49,7 @@ def find_program() -> Path:
     return target / "usr" / "sbin" / "pgbouncer"
 
 
-def _unpacked() -> Path:
+def _package_directory() -> Path:
     return cache_directory() / "pgbouncer-debian"
 
 
@@ -101,7 +101,9 @@ class Pgbouncer(EmbeddedCluster[ClusterNode]):
 
     def _command(self, server: ClusterNode) -> Sequence[str]:
         assert self._program is not None
-        libraries = {str(library.parent) for library in _unpacked().glob("usr/lib/*/*.so*")}
+        libraries = {
+            str(library.parent) for library in _package_directory().glob("usr/lib/*/*.so*")
+        }
         path = f"LD_LIBRARY_PATH={os.pathsep.join(sorted(libraries))}"
         return ["env", *([path] if libraries else []), str(self._program), "ini"]
 

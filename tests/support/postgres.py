@@ -21,7 +21,7 @@ from syncpoint.coordinator.participant import Participant
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
-from tests.support.versions import server_of
+from tests.support.versions import server_for_version
 
 DATABASE = "trial"
 SCHEMA = """
@@ -38,7 +38,7 @@ SELECT string_agg(format('%I', tablename), ', ') FROM pg_tables WHERE schemaname
 def new_server() -> EmbeddedServer:
     """A server of the newest version, or of the one that SYNCPOINT_TEST_POSTGRESQL names."""
     major = os.environ.get("SYNCPOINT_TEST_POSTGRESQL")
-    return server_of(int(major)) if major else EmbeddedServer()
+    return server_for_version(int(major)) if major else EmbeddedServer()
 
 
 @pytest.fixture(scope="session")
@@ -85,10 +85,10 @@ def new_log(server: EmbeddedServer) -> str:
 def clean_database(server: EmbeddedServer) -> str:
     """End the sessions and branches that an earlier test left, and recreate the tables."""
     url = server.url(DATABASE)
-    if url not in _kept:
+    if url not in _cached_connections:
         if not query(server.url(), f"SELECT 1 FROM pg_database WHERE datname = '{DATABASE}'"):
             server.create_database(DATABASE)
-        keep_connections(url)
+        cache_connections(url)
     query(
         url,
         "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity "
@@ -116,25 +116,25 @@ def query(url: str, statement: str) -> list[tuple[object, ...]]:
         return cursor.fetchall() if cursor.description else []
 
 
-def keep_connections(url: str) -> None:
+def cache_connections(url: str) -> None:
     """Make `query` reuse its connections to this database."""
-    _kept.setdefault(url, [])
+    _cached_connections.setdefault(url, [])
 
 
-_kept: dict[str, list[psycopg.Connection]] = {}
+_cached_connections: dict[str, list[psycopg.Connection]] = {}
 _process = os.getpid()
 
 
 @atexit.register
-def _close_kept() -> None:
-    for cached in _kept.values():
+def _close_cached_connections() -> None:
+    for cached in _cached_connections.values():
         while cached and os.getpid() == _process:
             cached.pop().close()
 
 
 @contextmanager
 def _connected(url: str) -> Iterator[psycopg.Connection]:
-    cached = _kept.get(url) if os.getpid() == _process else None
+    cached = _cached_connections.get(url) if os.getpid() == _process else None
     connection = None
     while cached and connection is None:
         connection = cached.pop()

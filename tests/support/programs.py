@@ -22,7 +22,7 @@ from tests.support.consul import EmbeddedConsul
 from tests.support.reverse_proxies import Caddy, Nginx
 from tests.support.zookeeper import EmbeddedZooKeeper
 
-WANTED: Mapping[str, Callable[[], object]] = {
+INSTALLERS: Mapping[str, Callable[[], object]] = {
     "etcd": EmbeddedEtcd().prepare,
     "the oldest etcd": EmbeddedEtcd(version=OLD).prepare,
     "etcdctl": find_etcdctl,
@@ -44,8 +44,8 @@ WANTED: Mapping[str, Callable[[], object]] = {
 
 def main() -> None:
     """Install all programs concurrently."""
-    with ThreadPoolExecutor(len(WANTED)) as threads:
-        futures = {name: threads.submit(install) for name, install in WANTED.items()}
+    with ThreadPoolExecutor(len(INSTALLERS)) as threads:
+        futures = {name: threads.submit(install) for name, install in INSTALLERS.items()}
     for name, future in futures.items():
         if error := future.exception():
             print(f"{name} is not available: {one_line(error)}")

@@ -13,11 +13,11 @@ from syncpoint.coordinator.participant import SendRequest
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import query
 
-IN_TIME = "SET lock_timeout = '5s';"
+SET_LOCK_TIMEOUT = "SET lock_timeout = '5s';"
 """Keeps cleanup from waiting for the locks of branches that a failed test left prepared."""
 
 
-async def answer_to(send: SendRequest) -> Any:
+async def send_and_wait(send: SendRequest) -> Any:
     """Send the request and wait for its response."""
     response: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     send(response.set_result)
@@ -25,41 +25,41 @@ async def answer_to(send: SendRequest) -> Any:
     return await response
 
 
-async def vote_at_once(participant: PostgreSQL, branch: Branch) -> Vote | None:
+async def vote_on_fast_path(participant: PostgreSQL, branch: Branch) -> Vote | None:
     """Prepare on the fast path, or return None if the branch cannot. Raise like `prepare`."""
     send = participant.prepare_at_once(branch.xid)
     if send is None:
         return None
-    response: Vote | Exception = await answer_to(send)
+    response: Vote | Exception = await send_and_wait(send)
     if isinstance(response, Exception):
         raise response
     return response
 
 
-class AtOnce(PostgreSQL):
+class FastPathPostgreSQL(PostgreSQL):
     """A participant that uses the fast path whenever possible. `went` counts the uses."""
 
     went = 0
 
     async def prepare(self, xid: Xid) -> Vote:
-        vote = await vote_at_once(self, Branch(xid, self.name))
+        vote = await vote_on_fast_path(self, Branch(xid, self.name))
         if vote is None:
             return await super().prepare(xid)
-        AtOnce.went += 1
+        FastPathPostgreSQL.went += 1
         return vote
 
     async def commit(self, branch: Branch) -> BranchOutcome:
         send = self.commit_at_once(branch)
-        outcome = None if send is None else await answer_to(send)
+        outcome = None if send is None else await send_and_wait(send)
         if outcome is None:
             return await super().commit(branch)
-        AtOnce.went += 1
+        FastPathPostgreSQL.went += 1
         assert isinstance(outcome, BranchOutcome)
         return outcome
 
 
 @contextmanager
-def watched(participant: PostgreSQL) -> Iterator[list[bool]]:
+def record_fast_path_use(participant: PostgreSQL) -> Iterator[list[bool]]:
     """Yield a list that records whether each prepare in the block used the fast path."""
     uses: list[bool] = []
     real = participant.prepare_at_once
@@ -76,7 +76,7 @@ def watched(participant: PostgreSQL) -> Iterator[list[bool]]:
         del participant.prepare_at_once  # type: ignore[method-assign]
 
 
-def assert_at_rest(participant: PostgreSQL) -> None:
+def assert_participant_idle(participant: PostgreSQL) -> None:
     """Assert that the participant holds no branch, slot or checked-out connection."""
     manager = participant._manager
     assert manager is not None
@@ -98,5 +98,5 @@ def other_role(database: str) -> Iterator[str]:
     try:
         yield urlunsplit(parts._replace(netloc=f"app:app@{address}"))
     finally:
-        query(database, f"{IN_TIME} DROP OWNED BY app, tenant")
+        query(database, f"{SET_LOCK_TIMEOUT} DROP OWNED BY app, tenant")
         query(database, "DROP ROLE app")

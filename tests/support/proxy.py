@@ -110,7 +110,7 @@ class Proxy:
         return None
 
 
-def is_probed(connection: Any) -> bool:
+def has_keepalive(connection: Any) -> bool:
     """Return whether TCP keepalive is enabled on a client connection."""
     end = connection._transport.get_extra_info("socket")
     return bool(end.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))

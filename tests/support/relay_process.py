@@ -28,7 +28,7 @@ ROWS_MAX = 4
 TAKE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
 
 
-class Plan(msgspec.Struct, frozen=True, kw_only=True):
+class RelayCrashPlan(msgspec.Struct, frozen=True, kw_only=True):
     """A relay's configuration, and the failpoint at whose `occurrence` it is killed.
 
     If `other` is set, the process instead sends `value` to `topic` in a transaction with that
@@ -46,10 +46,10 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     value: int = 0
 
 
-class Relays:
+class RelayForkServer:
     """Starts relays that are to be killed."""
 
-    def __enter__(self) -> Relays:
+    def __enter__(self) -> RelayForkServer:
         self._process = subprocess.Popen(
             [sys.executable, "-m", "tests.support.relay_process"],
             cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
@@ -64,7 +64,7 @@ class Relays:
     ) -> None:
         self._process.communicate()
 
-    def kill(self, plan: Plan) -> None:
+    def kill(self, plan: RelayCrashPlan) -> None:
         """Run a relay until it is killed, and fail if it never reaches the failpoint."""
         assert self._process.stdin is not None and self._process.stdout is not None
         self._process.stdin.write(msgspec.json.encode(plan).decode() + "\n")
@@ -110,7 +110,7 @@ class DeletesAfter(WatchedRelay):
 KINDS = {"relay": WatchedRelay, "deletes first": DeletesFirst, "deletes after": DeletesAfter}
 
 
-async def _work(plan: Plan) -> None:
+async def _work(plan: RelayCrashPlan) -> None:
     shop = Shop(plan.database, plan.servers, log=plan.log, other=plan.other)
     async with shop.coordinator:
         if shop.accounts is not None:
@@ -122,7 +122,7 @@ async def _work(plan: Plan) -> None:
         await KINDS[plan.kind](shop.coordinator, shop.events, rows_max=ROWS_MAX).once()
 
 
-def _live(plan: Plan) -> None:
+def _run_child(plan: RelayCrashPlan) -> None:
     """Run the plan in the child, and exit without the parent's cleanup."""
     remaining = plan.occurrence
 
@@ -148,7 +148,7 @@ def _serve() -> None:
     for line in sys.stdin:
         process_id = os.fork()
         if process_id == 0:
-            _live(msgspec.json.decode(line, type=Plan))
+            _run_child(msgspec.json.decode(line, type=RelayCrashPlan))
         _, status = os.waitpid(process_id, 0)
         print(os.waitstatus_to_exitcode(status), flush=True)
 

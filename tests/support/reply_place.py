@@ -33,7 +33,7 @@ _OTHERS = (
 SLOTS = 12
 
 
-class Place:
+class ReplyHarness:
     """The database `url` on a running server with `SLOTS` for prepared transactions."""
 
     def __init__(self, server: EmbeddedServer) -> None:
@@ -101,10 +101,10 @@ class Place:
             yield session
 
 
-Row = Callable[[Place], Awaitable[None]]
+Row = Callable[[ReplyHarness], Awaitable[None]]
 
 
-class Table:
+class ReplyTable:
     """Test cases by name. Each name starts with the reply as the reference table spells it."""
 
     def __init__(self) -> None:

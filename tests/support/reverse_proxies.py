@@ -43,13 +43,13 @@ class ReverseProxy(EmbeddedCluster[ClusterNode]):
             self._path = directory / "bin" / self.program
 
     @abstractmethod
-    def _whole(self, text: str) -> str:
+    def _render_config(self, text: str) -> str:
         """Return the complete configuration file for this server block."""
 
     def _configure(self) -> None:
         (server,) = self.each
         (server.port,) = free_ports(1)
-        config = self._whole(self._text.replace("PORT", str(server.port)))
+        config = self._render_config(self._text.replace("PORT", str(server.port)))
         (server._directory / "configuration").write_text(config)
 
     def _wait_until_ready(self, servers: Sequence[ClusterNode], deadline: float) -> None:
@@ -68,7 +68,7 @@ class ReverseProxy(EmbeddedCluster[ClusterNode]):
 class Nginx(ReverseProxy):
     program, release = "nginx", "1"
 
-    def _whole(self, text: str) -> str:
+    def _render_config(self, text: str) -> str:
         kinds = ("client_body", "proxy", "fastcgi", "scgi", "uwsgi")
         temporary = "".join(f"{kind}_temp_path {kind};\n" for kind in kinds)
         user, group = pwd.getpwuid(os.getuid()), grp.getgrgid(os.getgid())
@@ -86,7 +86,7 @@ class Nginx(ReverseProxy):
 class Caddy(ReverseProxy):
     program, release = "caddy", "2"
 
-    def _whole(self, text: str) -> str:
+    def _render_config(self, text: str) -> str:
         return f"{{\nadmin off\npersist_config off\nauto_https disable_redirects\n}}\n{text}\n"
 
     def _command(self, server: ClusterNode) -> Sequence[str]:

@@ -9,7 +9,7 @@ from syncpoint.testing import QUICK
 from tests.unit.ordering import until
 
 
-class Family:
+class ParentChildSagas:
     """`calls` lists the steps and compensations that ran. The child waits for the event `go`."""
 
     def __init__(self, log="memory:", *, saga_timeout=None, block_timeout=None, step_timeout=None):

@@ -25,10 +25,10 @@ from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.definition.step import StepFunction
 from syncpoint.saga.replay.runner import FunctionRunner
 
-BEGAN_MS = 1_700_000_000_000
+START_MS = 1_700_000_000_000
 
 
-class Turn(NamedTuple):
+class RecordedActivation(NamedTuple):
     """A response, and the commands that the function issued before it."""
 
     asked: tuple[SagaCommand, ...]
@@ -37,7 +37,7 @@ class Turn(NamedTuple):
     clock_ms: int
 
 
-class Changed(Exception):
+class ReplayMismatch(Exception):
     """The function issued different commands during replay."""
 
 
@@ -49,18 +49,18 @@ class History:
         saga: SagaFunction[..., Any, Any],
         arguments: bytes,
         steps: dict[str, StepFunction[..., Any, Any]],
-        recorded: Sequence[Turn] = (),
+        recorded: Sequence[RecordedActivation] = (),
         run_type: type[FunctionRunner] = FunctionRunner,
     ) -> None:
         """Replay `recorded`, and raise `ReplayMismatch` if the function deviates from it."""
-        self.turns: list[Turn] = []
+        self.turns: list[RecordedActivation] = []
         self.asked: list[SagaCommand] = []
         """Every command issued so far."""
         self._steps = steps
         self._open: dict[StepId, SagaCommand] = {}
         self._given_up: set[StepId] = set()
         self._run = run_type(saga, arguments, "run")
-        self._latest = self._take(self._run.start(BEGAN_MS))
+        self._latest = self._take(self._run.start(START_MS))
         for turn in recorded:
             self._compare(turn)
             self._answer(turn.key, turn.answer, turn.clock_ms)
@@ -71,7 +71,7 @@ class History:
 
     def go_on(self, rng: Random, turns: int = 10_000) -> History:
         """Respond to pending commands in random order until the function finishes."""
-        clock_ms = self.turns[-1].clock_ms if self.turns else BEGAN_MS
+        clock_ms = self.turns[-1].clock_ms if self.turns else START_MS
         while self.outcome is None and turns:
             turns -= 1
             key = rng.choice(list(self._open))
@@ -97,7 +97,7 @@ class History:
         return StepFailure("OSError", "gone")
 
     def _answer(self, key: StepId, response: CommandResponse, clock_ms: int) -> None:
-        self.turns.append(Turn(self._latest, key, response, clock_ms))
+        self.turns.append(RecordedActivation(self._latest, key, response, clock_ms))
         del self._open[key]
         self._latest = self._take(self._run.resume(key, response, clock_ms))
 
@@ -114,9 +114,9 @@ class History:
                         self._given_up.add(key)
         return tuple(commands)
 
-    def _compare(self, turn: Turn) -> None:
+    def _compare(self, turn: RecordedActivation) -> None:
         if turn.asked != self._latest or turn.key not in self._open:
-            raise Changed(f"recorded was {turn.asked}, and now came {self._latest}")
+            raise ReplayMismatch(f"recorded was {turn.asked}, and now came {self._latest}")
 
 
 def replay_file(path: str) -> int:

@@ -12,9 +12,9 @@ import msgspec
 from hypothesis import strategies as st
 
 from syncpoint.saga.definition.compensation import Unknown
-from tests.support.saga_runs import definitions
+from tests.support.saga_runs import new_registry
 
-sagas = definitions()
+sagas = new_registry()
 
 
 class Refusal(Exception):

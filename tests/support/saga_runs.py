@@ -20,10 +20,10 @@ from syncpoint.saga.definition.registry import SagaRegistry
 from syncpoint.saga.definition.saga import SagaFunction
 from syncpoint.saga.replay.runner import FunctionRunner
 
-BEGAN_MS = 1_700_000_000_000
+START_MS = 1_700_000_000_000
 
 
-class NoHome:
+class NullSagaRunner:
     """A runner for registries whose sagas are only driven manually."""
 
     async def start(self, saga: Any, saga_id: str | None, arguments: bytes, digest: str) -> Any:
@@ -36,12 +36,12 @@ class NoHome:
         raise AssertionError("nothing starts sagas here")
 
 
-def definitions() -> SagaRegistry:
+def new_registry() -> SagaRegistry:
     """Return an empty registry for one test."""
-    return SagaRegistry(NoHome())
+    return SagaRegistry(NullSagaRunner())
 
 
-class Played:
+class ManualRun:
     """One run. `asked` lists the latest commands as text, and `open` holds the pending ones."""
 
     def __init__(
@@ -50,7 +50,7 @@ class Played:
         data, _ = saga.parameters.encode(args, {})
         self.sagas = sagas
         self.run = FunctionRunner(saga, data, run)
-        self.now_ms = BEGAN_MS
+        self.now_ms = START_MS
         self.open: dict[StepId, SagaCommand] = {}
         self.asked: list[str] = []
         self._take(self.run.start(self.now_ms))

@@ -58,22 +58,25 @@ EPOCH_MS = 1_760_000_000_000
 """The start time of simulations and transcripts."""
 
 
-def tell(value: Any) -> str:
+def format_saga_value(value: Any) -> str:
     """Format an event, an action, or a part of one."""
     match value:
         case StepStarted(step, attempt=attempt):
-            return f"Started {step}" + _in(attempt)
+            return f"Started {step}" + _format_attempt(attempt)
         case AttemptRetried(step, operation, attempt):
-            return f"Retried {_of(step, operation)}" + _in(attempt)
+            return f"Retried {_format_operation(step, operation)}" + _format_attempt(attempt)
         case AttemptFailed(step, operation, failure, counts):
             is_outage = isinstance(failure, StepFailure) and not counts
-            return f"Failed {_of(step, operation)} {tell(failure)}{', an outage' * is_outage}"
+            return (
+                f"Failed {_format_operation(step, operation)} "
+                f"{format_saga_value(failure)}{', an outage' * is_outage}"
+            )
         case StepEnded(step, response):
-            return f"Ended {step} {tell(response)}"
+            return f"Ended {step} {format_saga_value(response)}"
         case SagaCompensating(cause):
             return f"Compensating for {cause.error or cause.step} {cause.message}".rstrip()
         case CompensationStarted(step, result, attempt):
-            return f"CompensationStarted {step} {_known(result)}" + _in(attempt)
+            return f"CompensationStarted {step} {_format_result(result)}" + _format_attempt(attempt)
         case CompensationEnded(step, needed):
             return f"CompensationEnded {step}" + ("" if needed else ", it never happened")
         case EventAwaited(event, name):
@@ -113,10 +116,10 @@ def tell(value: Any) -> str:
             return f"{event} for {name}"
         case VersionCommand(_, name, newest):
             return f"version {name}, newest {newest}"
-    return _tell_more(value)
+    return _format_protocol_value(value)
 
 
-def _tell_more(value: Any) -> str:
+def _format_protocol_value(value: Any) -> str:
     match value:
         case TimerFired(sleep, clock_ms):
             return f"Slept {sleep} {clock_ms}"
@@ -130,46 +133,57 @@ def _tell_more(value: Any) -> str:
         case JournalLoaded(entries):
             return f"Opened with {len(entries)} entries"
         case ActivationCompleted(commands, outcome):
-            parts = [tell(item) for item in commands] + ([tell(outcome)] if outcome else [])
+            parts = [format_saga_value(item) for item in commands] + (
+                [format_saga_value(outcome)] if outcome else []
+            )
             return f"Turned: {', '.join(parts) or 'waits'}"
         case CallCompleted(step, operation, response, _, counts):
             outage = "" if counts else ", an outage"
-            return f"Answered {_of(step, operation)} {tell(response)}{outage}"
+            return (
+                f"Answered {_format_operation(step, operation)} "
+                f"{format_saga_value(response)}{outage}"
+            )
         case CallDeferred(step, operation):
-            return f"Not now {_of(step, operation)}"
+            return f"Not now {_format_operation(step, operation)}"
         case StepFenced(step, operation, result):
-            return f"Closed {_of(step, operation)} {_known(result, 'never happened')}"
+            return (
+                f"Closed {_format_operation(step, operation)} "
+                f"{_format_result(result, 'never happened')}"
+            )
         case EntryRecorded(number, entry):
             return f"Stands {number} by {entry.token[-4:]}"
         case AppendEntry(number, events):
-            return f"Append {number}: {' · '.join(map(tell, events))}"
+            return f"Append {number}: {' · '.join(map(format_saga_value, events))}"
         case CallStep(started, operation, attempt, result, failures):
-            known = f" {_known(result)}" if operation is OperationKind.COMPENSATION else ""
+            known = f" {_format_result(result)}" if operation is OperationKind.COMPENSATION else ""
             again = f", failed {failures} times" if failures else ""
-            return f"Call {_of(started.step, operation)}{known}{_in(attempt)}{again}"
+            return (
+                "Call "
+                f"{_format_operation(started.step, operation)}{known}{_format_attempt(attempt)}{again}"
+            )
         case FenceStep(started, operation, attempt):
-            return f"Close {_of(started.step, operation)}{_in(attempt)}"
+            return f"Close {_format_operation(started.step, operation)}{_format_attempt(attempt)}"
         case ResumeFunction(key, response):
-            return f"Reply {key} {tell(response)}"
+            return f"Reply {key} {format_saga_value(response)}"
         case ChildLinked(step, child) | ChildEnded(step, child):
             return f"{type(value).__name__} {child} of {step}"
         case StopChild(link):
             return f"StopChild {link.saga}"
         case ReportOutcome(done):
-            return f"Tell {tell(done)}"
+            return f"Tell {format_saga_value(done)}"
         case StartFunction():
             return "Begin"
     fields = (str(getattr(value, name)) for name in value.__struct_fields__)
     return " ".join([type(value).__name__, *(text for text in fields if text)])
 
 
-def _of(step: str, operation: OperationKind) -> str:
+def _format_operation(step: str, operation: OperationKind) -> str:
     return step if operation is OperationKind.STEP else f"compensation of {step}"
 
 
-def _in(attempt: str | None) -> str:
+def _format_attempt(attempt: str | None) -> str:
     return f" in {attempt[-4:]}" if attempt else ""
 
 
-def _known(result: bytes | None, unknown: str = "unknown") -> str:
+def _format_result(result: bytes | None, unknown: str = "unknown") -> str:
     return unknown if result is None else result.decode()

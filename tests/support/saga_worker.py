@@ -44,10 +44,10 @@ from syncpoint.saga.core.protocol import SagaStateMachine
 from syncpoint.saga.definition.registry import SagaRegistry
 from syncpoint.saga.definition.saga import SagaFunction as SagaFunction
 from syncpoint.saga.replay.runner import FunctionRunner
-from tests.support.saga_history import BEGAN_MS
+from tests.support.saga_history import START_MS
 
 
-class Worker:
+class SimulatedWorker:
     """Successive processes that run one saga to completion."""
 
     def __init__(
@@ -64,7 +64,7 @@ class Worker:
         self._saga = saga
         self._arguments = arguments
         self._chance = chance
-        self._clock_ms = BEGAN_MS
+        self._clock_ms = START_MS
 
     def run(self, crash_rate: float) -> SagaFinished | None:
         """Return the saga's final event, or None if it was parked."""
@@ -80,7 +80,7 @@ class Worker:
 
     def _process(self, crash_rate: float) -> SagaFinished | ReleaseSaga | None:
         self._token = WriterToken(f"{self._chance.getrandbits(64):016x}")
-        self._core = SagaStateMachine(self._token, MemberId("a" * 16), BEGAN_MS)
+        self._core = SagaStateMachine(self._token, MemberId("a" * 16), START_MS)
         self._function = FunctionRunner(self._saga, self._arguments, "run")
         self._open: dict[object, SagaInput] = {}
         try:

@@ -22,7 +22,7 @@ from tests.support.postgres import gids, query
 
 SECRET = "a secret that only these services know"
 SETTINGS = Settings(timeout=20, timeout_max=30, retention=90, sweep_interval=0.1)
-SECONDS_MAX = 60.0
+WAIT_TIMEOUT = 60.0
 
 
 @asynccontextmanager
@@ -43,12 +43,12 @@ async def serving(app: Any) -> AsyncIterator[str]:
 
 async def until(condition: Callable[[], object]) -> None:
     """Poll until `condition` holds."""
-    async with asyncio.timeout(SECONDS_MAX):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while not condition():
             await asyncio.sleep(0.02)
 
 
-class Wire(httpx.AsyncHTTPTransport):
+class LossyTransport(httpx.AsyncHTTPTransport):
     """A real transport that drops the responses to the next `lost` requests.
 
     While `repeats` is set, each request is sent twice, as some proxies do. `second` is the status
@@ -137,9 +137,9 @@ class Shop:
             participants=[self.accounts, self.services],
             settings=SETTINGS,
         )
-        self.wire = Wire()
+        self.wire = LossyTransport()
         self.client = httpx.AsyncClient(
-            transport=self.services.transport(self.wire), base_url=url, timeout=SECONDS_MAX
+            transport=self.services.transport(self.wire), base_url=url, timeout=WAIT_TIMEOUT
         )
 
     async def take(self, amount: int = 30) -> None:

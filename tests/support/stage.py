@@ -20,7 +20,7 @@ from tests.support.postgres import query
 ACCOUNT, AMOUNT = 3, 100
 
 
-class DatabaseStage(DemoEnvironment):
+class DatabaseEnvironment(DemoEnvironment):
     """A demo environment without a topic."""
 
     def prepared(self) -> list[str]:
@@ -30,10 +30,10 @@ class DatabaseStage(DemoEnvironment):
 @pytest.fixture(scope="module")
 def stage(
     postgres_servers: tuple[EmbeddedServer, EmbeddedServer], request: pytest.FixtureRequest
-) -> Iterator[DatabaseStage]:
+) -> Iterator[DatabaseEnvironment]:
     first, second = (server.start() for server in postgres_servers)
     prefix = request.module.__name__.rpartition(".")[2].removeprefix("test_")
-    stage = DatabaseStage(
+    stage = DatabaseEnvironment(
         DemoDatabase("accounts", first, first.create_database(f"{prefix}_accounts")),
         DemoDatabase("ledger", second, second.create_database(f"{prefix}_ledger")),
         topic=None,
@@ -47,7 +47,7 @@ def stage(
 
 
 @pytest.fixture
-def config(stage: DatabaseStage, tmp_path: Path) -> Path:
+def config(stage: DatabaseEnvironment, tmp_path: Path) -> Path:
     """The configuration file of a service with a new log."""
     assert stage.prepared() == []
     return stage.write_config(tmp_path)
@@ -56,10 +56,10 @@ def config(stage: DatabaseStage, tmp_path: Path) -> Path:
 @pytest.fixture
 def made_log(config: Path) -> None:
     """Create the log, which most commands require."""
-    make_log(config)
+    create_log(config)
 
 
-def make_log(config: Path) -> None:
+def create_log(config: Path) -> None:
     """Create the log by opening it once, without participants."""
 
     async def open_once() -> None:

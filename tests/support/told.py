@@ -15,7 +15,7 @@ ID = re.compile(r"\btransaction ([0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[0-9a-f]{4
 
 
 @dataclass
-class Told:
+class TransactionSummary:
     """One transaction, as its log records describe it.
 
     `decided` lists each recorded verdict and whether this process wrote it. `heard` is the outcome
@@ -31,7 +31,7 @@ class Told:
     heard: tuple[str, str | None] | None = None
 
 
-class Records(logging.Handler):
+class CapturedRecords(logging.Handler):
     """Captures all records of Syncpoint's loggers."""
 
     def __init__(self) -> None:
@@ -59,9 +59,9 @@ class Records(logging.Handler):
         ids = [getattr(entry, "transaction", None) for entry in self.all]
         return list(dict.fromkeys(entry for entry in ids if entry is not None))
 
-    def told(self, transaction: str) -> Told:
+    def told(self, transaction: str) -> TransactionSummary:
         """Summarize a transaction from the fields of its records."""
-        summary = Told()
+        summary = TransactionSummary()
         for record in self.of(transaction):
             match record.what:
                 case "enlisted":
@@ -89,12 +89,12 @@ class Records(logging.Handler):
 
 
 @contextmanager
-def recording() -> Iterator[Records]:
+def recording() -> Iterator[CapturedRecords]:
     """Capture records at DEBUG level.
 
     On exit, assert that each has an event name, and a `transaction` field that matches its text.
     """
-    records, logger = Records(), logging.getLogger("syncpoint")
+    records, logger = CapturedRecords(), logging.getLogger("syncpoint")
     level = logger.level
     logger.addHandler(records)
     logger.setLevel(logging.DEBUG)
@@ -112,7 +112,7 @@ def recording() -> Iterator[Records]:
 
 
 @pytest.fixture
-def records() -> Iterator[Records]:
+def records() -> Iterator[CapturedRecords]:
     """The records that Syncpoint logs during the test."""
     with recording() as records:
         yield records

@@ -13,7 +13,7 @@ from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.testing import Memory
 
 
-class ToldService:
+class RemoteService:
     """The test's handle on the service process."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
@@ -33,13 +33,13 @@ class ToldService:
 
 
 @contextmanager
-def told_service(log: str) -> Iterator[ToldService]:
+def remote_service(log: str) -> Iterator[RemoteService]:
     command = [sys.executable, "-m", __name__, log]
     with subprocess.Popen(
         command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
         try:
-            yield ToldService(process)
+            yield RemoteService(process)
         finally:
             process.kill()
 

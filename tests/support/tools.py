@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-SECONDS_MAX = 240
+TOOL_TIMEOUT = 240
 
 
 def run_tool(tool: str, *arguments: str, codes: Collection[int] = (0,)) -> str:
@@ -26,7 +26,7 @@ def run_tool(tool: str, *arguments: str, codes: Collection[int] = (0,)) -> str:
         env={**os.environ, "PYTHONPATH": str(ROOT), "NO_COLOR": "1"},
         capture_output=True,
         text=True,
-        timeout=SECONDS_MAX,
+        timeout=TOOL_TIMEOUT,
         check=False,
     )
     if result.returncode not in codes:

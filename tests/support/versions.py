@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
 
-def server_of(
+def server_for_version(
     major: int, *, slots: int = 64, settings: Mapping[str, str] | None = None
 ) -> EmbeddedServer:
     """Return an unstarted server of this major version that allows `slots` prepared transactions.

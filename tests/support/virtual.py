@@ -14,13 +14,13 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         self.now = 1000.0
-        super().__init__(_Jumping(self))
+        super().__init__(_TimeSkippingSelector(self))
 
     def time(self) -> float:
         return self.now
 
 
-class _Jumping(selectors.SelectSelector):
+class _TimeSkippingSelector(selectors.SelectSelector):
     def __init__(self, loop: VirtualLoop) -> None:
         super().__init__()
         self._loop = loop

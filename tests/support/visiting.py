@@ -19,7 +19,7 @@ from syncpoint.coordinator.server.health import HealthMonitor
 TERMINAL = Principal("tests", Role.ADMIN, "terminal")
 
 
-class House:
+class ServerHarness:
     """The daemon's application and its access state, over a coordinator that is not open."""
 
     def __init__(

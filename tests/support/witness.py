@@ -16,10 +16,10 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.participants.memory import Memory
-from tests.support.told import Told
+from tests.support.told import TransactionSummary
 
 
-class Witnessed(Memory):
+class RecordingMemory(Memory):
     """A participant that records its transactions, votes and branch outcomes."""
 
     def __init__(self, name: str) -> None:
@@ -56,11 +56,11 @@ class Witnessed(Memory):
         return branch_outcome
 
 
-class WitnessedShop:
+class RecordingShop:
     """Two stores, a coordinator, and one transaction over both."""
 
     def __init__(self) -> None:
-        self.stock, self.ledger = Witnessed("stock"), Witnessed("ledger")
+        self.stock, self.ledger = RecordingMemory("stock"), RecordingMemory("ledger")
         self.coordinator = testing.coordinator(self.stock, self.ledger)
         self.id = ""
 
@@ -82,10 +82,10 @@ class WitnessedShop:
         decided: list[tuple[str, bool | None]],
         outcome: str | None,
         heard: tuple[str, str | None] | None,
-    ) -> Told:
+    ) -> TransactionSummary:
         """Build the expected summary from the participants' own records."""
         stores = (self.stock, self.ledger)
-        return Told(
+        return TransactionSummary(
             {store.name for store in stores if self.id in store.took_part},
             {store.name: store.votes[self.id] for store in stores if self.id in store.votes},
             proposed,

@@ -39,7 +39,7 @@ def find_jars() -> Path:
 class ZooKeeperServer(ClusterNode):
     inner_ports: Sequence[int] = ()
 
-    def says(self) -> bytes:
+    def fetch_status(self) -> bytes:
         """Return the output of `srvr`, or nothing if the server is not serving."""
         with (
             suppress(OSError),
@@ -52,11 +52,11 @@ class ZooKeeperServer(ClusterNode):
 
     @property
     def serves(self) -> bool:
-        return b"Mode:" in self.says()
+        return b"Mode:" in self.fetch_status()
 
     @property
     def is_leader(self) -> bool:
-        return b"Mode: leader" in self.says()
+        return b"Mode: leader" in self.fetch_status()
 
 
 class EmbeddedZooKeeper(EmbeddedCluster[ZooKeeperServer]):

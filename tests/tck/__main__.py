@@ -32,14 +32,14 @@ from tests.tck.clients import CHECKS, run_client
 from tests.tck.wildfly import prepare
 
 HERE = Path(__file__).parent
-SHOWN = re.compile(rb"Tests run:|<<< (FAILURE|ERROR)|BUILD|COMPILATION ERROR")
+SUMMARY_LINES = re.compile(rb"Tests run:|<<< (FAILURE|ERROR)|BUILD|COMPILATION ERROR")
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "syncpoint"
 
 LOG = CACHE / "wildfly/tck.log"
 """The full output of the last run."""
 
 
-class Late:
+class OrdersService:
     """The service `orders`, whose routes are added once its URL is known."""
 
     def __init__(self) -> None:
@@ -78,7 +78,7 @@ async def run(tests: str, kill_every: float) -> int:
     """Run the suite and return Maven's exit code."""
     home = await asyncio.to_thread(prepare, CACHE / "wildfly")
     with tempfile.TemporaryDirectory(prefix="syncpoint-tck-") as temporary:
-        folder, service = Path(temporary), Late()
+        folder, service = Path(temporary), OrdersService()
         async with replicas(folder, 2, kill_every=kill_every) as daemons, serving(service) as url:
             service.begin(daemons.url, url)
             command = [
@@ -93,7 +93,7 @@ async def run(tests: str, kill_every: float) -> int:
             with LOG.open("wb") as log:
                 async for line in maven.stdout:
                     log.write(line)
-                    if SHOWN.search(line):
+                    if SUMMARY_LINES.search(line):
                         print(line.decode("utf-8", "replace").rstrip(), flush=True)
             code = await maven.wait()
             if kill_every:

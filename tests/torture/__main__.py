@@ -19,13 +19,13 @@ import tempfile
 from pathlib import Path
 
 from tests.support.clusters import STORES
-from tests.torture.run import Judgement, judge, torture
+from tests.torture.run import TortureReport, check_run, torture
 from tests.torture.values import Options
 
 VIOLATIONS_SHOWN = 20
 
 
-def say(line: str) -> None:
+def print_line(line: str) -> None:
     print(line, flush=True)
 
 
@@ -33,7 +33,7 @@ def main() -> int:
     if sys.argv[1:2] == ["check"]:
         parser = argparse.ArgumentParser(prog="python -m tests.torture check")
         parser.add_argument("folder", type=Path)
-        return show(judge(parser.parse_args(sys.argv[2:]).folder))
+        return print_report(check_run(parser.parse_args(sys.argv[2:]).folder))
     parser = argparse.ArgumentParser(prog="python -m tests.torture")
     parser.add_argument("--minutes", type=float, default=3.0)
     parser.add_argument("--seed", type=int, default=None)
@@ -64,16 +64,20 @@ def main() -> int:
     command += f" --clients {options.clients}" + (" --kafka" if arguments.kafka else "")
     command += f" --every {arguments.every:g} --longest {arguments.longest:g}"
     command += f" --store {arguments.store}" if arguments.store else ""
-    say(f"seed {seed}: {options.clients} clients in {options.processes} processes, in {folder}")
+    print_line(
+        f"seed {seed}: {options.clients} clients in {options.processes} processes, in {folder}"
+    )
     try:
         asyncio.run(_run(options, folder))
-        code = show(judge(folder))
+        code = print_report(check_run(folder))
     except BaseException:
-        say(f"the run itself failed; everything is in {folder}\nrun it again: {command}")
+        print_line(f"the run itself failed; everything is in {folder}\nrun it again: {command}")
         raise
     if code:
-        say(f"everything is in {folder}\ncheck it again: python -m tests.torture check {folder}")
-        say(f"run it again: {command}")
+        print_line(
+            f"everything is in {folder}\ncheck it again: python -m tests.torture check {folder}"
+        )
+        print_line(f"run it again: {command}")
     elif arguments.folder is None:
         shutil.rmtree(folder)
     return code
@@ -82,17 +86,17 @@ def main() -> int:
 async def _run(options: Options, folder: Path) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, stop.set)
-    await torture(options, folder, say, stop=stop)
+    await torture(options, folder, print_line, stop=stop)
 
 
-def show(report: Judgement) -> int:
+def print_report(report: TortureReport) -> int:
     """Print the result and return the exit code."""
-    say(report.seen)
+    print_line(report.seen)
     for violation in report.violations[:VIOLATIONS_SHOWN]:
-        say(f"VIOLATION {violation}")
+        print_line(f"VIOLATION {violation}")
     if len(report.violations) > VIOLATIONS_SHOWN:
-        say(f"... and {len(report.violations) - VIOLATIONS_SHOWN} more")
-    say("violations were found" if report.violations else "no violations")
+        print_line(f"... and {len(report.violations) - VIOLATIONS_SHOWN} more")
+    print_line("violations were found" if report.violations else "no violations")
     return 1 if report.violations else 0
 
 

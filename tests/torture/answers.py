@@ -32,7 +32,9 @@ _DEFINITE = (
 _NEVER = (ConfigurationError, HeuristicOutcome, ProtocolError)
 
 
-def told(operation: Operation, returned: str | None, error: BaseException | None) -> dict[str, Any]:
+def outcome_fields(
+    operation: Operation, returned: str | None, error: BaseException | None
+) -> dict[str, Any]:
     """Return the fields of the history's outcome line for a call's result or exception."""
     fields: dict[str, Any] = {"op": operation.op}
     if error is None:

@@ -34,12 +34,12 @@ DEAD = MemberId("d" * 16)
 NAMES = ("accounts", "ledger")
 CONNECTIONS = 4
 """Per database, as in phase two."""
-RATIO_LEAST = 0.7
-KILOBYTES_A_BRANCH_MOST = 10.0
-PROPOSED_AT_ONCE = 500
+MIN_RATIO = 0.7
+MAX_KILOBYTES_PER_BRANCH = 10.0
+PROPOSAL_BATCH_SIZE = 500
 
 
-class Drained(msgspec.Struct, frozen=True):
+class DrainResult(msgspec.Struct, frozen=True):
     """Branches per second, and the growth of the process in MB."""
 
     per_second: float
@@ -83,13 +83,13 @@ class Backlog:
                 Proposal(transaction, Decision(Verdict.COMMIT, named))
                 for transaction, *named in zip(ids, *branches.values(), strict=True)
             ]
-            for start in range(0, len(proposals), PROPOSED_AT_ONCE):
-                some = proposals[start : start + PROPOSED_AT_ONCE]
+            for start in range(0, len(proposals), PROPOSAL_BATCH_SIZE):
+                some = proposals[start : start + PROPOSAL_BATCH_SIZE]
                 await asyncio.gather(*map(engine.log.propose, some))
         finally:
             await coordinator.close()
 
-    async def recover(self) -> Drained:
+    async def recover(self) -> DrainResult:
         """Recover with Syncpoint, and assert that no branch remains."""
         coordinator = self._coordinator()
         await coordinator.open(sweep=False)
@@ -102,17 +102,17 @@ class Backlog:
         assert report.clean, f"{len(report.in_doubt)} transactions are still in doubt"
         return self._drained(seconds, (resident_peak_mb() or 0.0) - before)
 
-    async def commit_by_hand(self) -> Drained:
+    async def commit_by_hand(self) -> DrainResult:
         """Commit all branches with the bare loop, without reading the log."""
         before, started = (resident_peak_mb() or 0.0), time.monotonic()
         await asyncio.gather(*(_commit_all(url) for url in self.urls.values()))
         return self._drained(time.monotonic() - started, (resident_peak_mb() or 0.0) - before)
 
-    def _drained(self, seconds: float, grew_mb: float) -> Drained:
+    def _drained(self, seconds: float, grew_mb: float) -> DrainResult:
         for url in self.urls.values():
             assert gids(url) == []
             assert query(url, "SELECT sum(balance) FROM backlog") == [(self._transactions,)]
-        return Drained(len(NAMES) * self._transactions / seconds, grew_mb)
+        return DrainResult(len(NAMES) * self._transactions / seconds, grew_mb)
 
     def _coordinator(self) -> Coordinator:
         participants = [PostgreSQL(name, url) for name, url in self.urls.items()]
@@ -162,9 +162,9 @@ async def run(urls: Sequence[str], folder: Path, transactions: int, rounds: int)
             f"{by_hand.per_second:,.0f}: {ratios[-1]:.2f}; {ours.grew_mb:.1f} MB more",
             flush=True,
         )
-    max_mb = KILOBYTES_A_BRANCH_MOST * len(NAMES) * transactions / 1024
-    print(f"median {statistics.median(ratios):.2f}, wanted {RATIO_LEAST}; at most {max_mb:.0f} MB")
-    return statistics.median(ratios) >= RATIO_LEAST and max(grew) <= max_mb
+    max_mb = MAX_KILOBYTES_PER_BRANCH * len(NAMES) * transactions / 1024
+    print(f"median {statistics.median(ratios):.2f}, wanted {MIN_RATIO}; at most {max_mb:.0f} MB")
+    return statistics.median(ratios) >= MIN_RATIO and max(grew) <= max_mb
 
 
 def main() -> int:

@@ -26,7 +26,7 @@ from syncpoint._demo.servers import run_two_servers
 from syncpoint.coordinator.server.access.principal import Role
 from tests.support.daemon import daemon
 
-RATIO_LEAST = 0.9
+MIN_RATIO = 0.9
 CONFIDENCE = 0.95
 PAGE_EVERY_SECONDS = 1.0
 CONFIG = """\
@@ -60,7 +60,7 @@ def browse(url: str, token: str) -> None:
 
 
 @contextmanager
-def watched(folder: Path) -> Iterator[None]:
+def daemon_with_viewer(folder: Path) -> Iterator[None]:
     """Run a daemon on the log in this directory, and a viewer of its dashboard."""
     with daemon(folder) as running:
         running.wait_until_ready()
@@ -98,15 +98,15 @@ def run(databases: BenchDatabases, folder: Path, clients: int, rounds: int, seco
         for is_watched in (True, False) if number % 2 else (False, True):
             with ExitStack() as stack:
                 if is_watched:
-                    stack.enter_context(watched(folder))
+                    stack.enter_context(daemon_with_viewer(folder))
                 case = SyncpointCase(log=log)
                 rates[is_watched] = measure(case, databases, clients, seconds).per_second
         ratios.append(rates[True] / rates[False])
         message = f"{rates[True]:.0f} a second with a daemon, {rates[False]:.0f} without"
         print(f"round {number + 1}: {message}: {ratios[-1]:.3f}", flush=True)
     bound = lower_bound(ratios)
-    print(f"median {statistics.median(ratios):.3f}, lower bound {bound:.3f}, wanted {RATIO_LEAST}")
-    return bound >= RATIO_LEAST
+    print(f"median {statistics.median(ratios):.3f}, lower bound {bound:.3f}, wanted {MIN_RATIO}")
+    return bound >= MIN_RATIO
 
 
 def main() -> int:

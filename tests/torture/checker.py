@@ -14,18 +14,18 @@ from functools import cached_property
 import msgspec
 
 from syncpoint.coordinator.model import Xid
-from tests.torture.topic import wrong_records
+from tests.torture.topic import check_records
 from tests.torture.values import (
     BALANCE,
     DATABASES,
     SETTINGS,
-    Asked,
     Change,
     Ended,
     Evidence,
     Invoked,
     Marker,
-    Told,
+    OutcomeLine,
+    StatusLine,
 )
 
 INVARIANTS = {
@@ -46,9 +46,9 @@ INVARIANTS = {
     "told": "no caller meets an exception that is a bug, and no process dies by itself",
     "history": "the histories are whole",
 }
-GAP_SECONDS_MAX = SETTINGS.retention - SETTINGS.timeout_max - 4
+MAX_SCAN_GAP_SECONDS = SETTINGS.retention - SETTINGS.timeout_max - 4
 """With longer pauses between its scans, the observer may have missed a record."""
-CLOSE_SECONDS_MAX = 25.0
+MAX_CLOSE_SECONDS = 25.0
 
 
 class Violation(msgspec.Struct, frozen=True):
@@ -81,8 +81,8 @@ class _Run:
         for marker in self.found.markers:
             self.markers[marker.op].append(marker)
         self.invoked: dict[str, Invoked] = {}
-        self.answers: dict[str, Told] = {}
-        self.asked: list[Asked] = []
+        self.answers: dict[str, OutcomeLine] = {}
+        self.asked: list[StatusLine] = []
         self._wrong: list[Violation] = []
         for history in evidence.histories:
             self._wrong += [Violation("history", damage) for damage in history.damage]
@@ -90,13 +90,13 @@ class _Run:
                 self._take(line, history.name)
 
     def _take(self, line: object, name: str) -> None:
-        if isinstance(line, Asked):
+        if isinstance(line, StatusLine):
             self.asked.append(line)
         elif isinstance(line, Invoked):
             if line.op in self.invoked:
                 self._wrong.append(Violation("history", f"{name}: {line.op} began twice"))
             self.invoked[line.op] = line
-        elif isinstance(line, Told):
+        elif isinstance(line, OutcomeLine):
             if line.op in self.invoked and line.op not in self.answers:
                 self.answers[line.op] = line
             else:
@@ -127,7 +127,7 @@ class _Run:
         for op, invoked in self.invoked.items():
             rows = self.markers.get(op)
             if rows:
-                yield from _rows_of(op, invoked.changes, rows)
+                yield from _check_rows(op, invoked.changes, rows)
 
     def told(self) -> Iterator[Violation]:
         for op, result in self.answers.items():
@@ -228,7 +228,7 @@ class _Run:
                 read = (began, ended, _STATUS.get(record.verdict, "undecided"))
                 reads[record.transaction].append(read)
         for transaction, observations in reads.items():
-            yield from _backwards(transaction, observations)
+            yield from _check_status_order(transaction, observations)
 
     def records(self) -> Iterator[Violation]:
         verdicts: dict[str, set[str]] = defaultdict(set)
@@ -260,7 +260,7 @@ class _Run:
             if branch not in writers:
                 where, _ = branch
                 yield Violation("I1", f"{transaction} commits, but not its rows in {where}")
-        if self.found.longest_gap > GAP_SECONDS_MAX:
+        if self.found.longest_gap > MAX_SCAN_GAP_SECONDS:
             return
         for op, rows in self.markers.items():
             request = self.invoked.get(op)
@@ -300,7 +300,7 @@ class _Run:
             yield Violation("money", f"there is {total:+} in all accounts together")
 
     def topic(self) -> Iterator[Violation]:
-        for name, detail in wrong_records(self.found, self.invoked, self.markers):
+        for name, detail in check_records(self.found, self.invoked, self.markers):
             yield Violation(name, detail)
 
     def processes(self) -> Iterator[Violation]:
@@ -320,7 +320,7 @@ class _Run:
             yield Violation("I6", f"`syncpoint recover` left with {found.recover_exit}")
         if not found.calm_commits:
             yield Violation("I6", "nothing was committed after the faults had ended")
-        if found.close_seconds > CLOSE_SECONDS_MAX:
+        if found.close_seconds > MAX_CLOSE_SECONDS:
             yield Violation("I6", f"a process took {found.close_seconds:.0f} s to end")
         for incident in found.incidents:
             yield Violation("person", incident)
@@ -333,7 +333,7 @@ _STATUS = {"commit": "committed", "abort": "aborted"}
 _RANKS = {"undecided": 0, "committed": 1, "aborted": 1, "forgotten": 2}
 
 
-def _rows_of(op: str, changes: tuple[Change, ...], rows: list[Marker]) -> Iterator[Violation]:
+def _check_rows(op: str, changes: tuple[Change, ...], rows: list[Marker]) -> Iterator[Violation]:
     counts = Counter(row.change for row in rows)
     missing = [number for number in range(len(changes)) if not counts[number]]
     if missing:
@@ -350,7 +350,9 @@ def _rows_of(op: str, changes: tuple[Change, ...], rows: list[Marker]) -> Iterat
             yield Violation("money", f"change {row.change} of {op} is another than intended")
 
 
-def _backwards(transaction: str, reads: Iterable[tuple[float, float, str]]) -> Iterator[Violation]:
+def _check_status_order(
+    transaction: str, reads: Iterable[tuple[float, float, str]]
+) -> Iterator[Violation]:
     by_end = sorted(reads, key=lambda read: read[1])
     earlier: set[str] = set()
     position = 0

@@ -21,12 +21,12 @@ import msgspec
 
 from syncpoint import ConfigurationError, Coordinator, LogUnavailable, TransactionError
 from syncpoint.postgres import PostgreSQL
-from tests.torture.answers import told
+from tests.torture.answers import outcome_fields
 from tests.torture.history import HistoryFile
 from tests.torture.operations import (
-    AsyncFace,
-    BlockingFace,
+    AsyncRunner,
     Operation,
+    SyncRunner,
     Topic,
     draw_operation,
 )
@@ -34,17 +34,17 @@ from tests.torture.values import (
     CLUSTER,
     DATABASES,
     SETTINGS,
-    Asked,
     Ended,
     Invoked,
+    OutcomeLine,
     Plan,
-    Told,
+    StatusLine,
 )
 
 LOCK_TIMEOUT_SECONDS = 1.0
-THINKING_SECONDS_MAX = 0.05
-OPENING_PAUSE_SECONDS = 0.1
-IDS_KEPT = 16
+MAX_THINK_SECONDS = 0.05
+OPEN_RETRY_DELAY = 0.1
+MAX_RECENT_IDS = 16
 _DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG
 
 
@@ -86,15 +86,15 @@ class Client:
     def note(
         self, operation: Operation, returned: str | None, error: BaseException | None = None
     ) -> None:
-        fields = told(operation, returned, error)
+        fields = outcome_fields(operation, returned, error)
         if fields["outcome"] == "surprise":
             logging.error("%s: %s", operation.op, fields["error"], exc_info=error)
         ids = self._service.ids
         name = fields.get("transaction") or ids.get(operation.op)
-        self._service.history.write(Told, **fields | {"transaction": name})
+        self._service.history.write(OutcomeLine, **fields | {"transaction": name})
         if name:
             ids[operation.op] = name
-        while len(ids) > IDS_KEPT:
+        while len(ids) > MAX_RECENT_IDS:
             ids.pop(next(iter(ids)), None)
 
     def question(self) -> tuple[str, str] | None:
@@ -109,15 +109,15 @@ class Client:
 
     def note_answer(self, since: float, transaction: str, verb: str, status: str) -> None:
         self._service.history.write(
-            Asked, since=since, transaction=transaction, verb=verb, status=status
+            StatusLine, since=since, transaction=transaction, verb=verb, status=status
         )
 
     def pause(self) -> float:
-        return self.draw.uniform(0, THINKING_SECONDS_MAX)
+        return self.draw.uniform(0, MAX_THINK_SECONDS)
 
 
 async def client_on_the_loop(
-    client: Client, runner: AsyncFace, coordinator: Coordinator, stop: threading.Event
+    client: Client, runner: AsyncRunner, coordinator: Coordinator, stop: threading.Event
 ) -> None:
     for operation in client.operations(stop):
         try:
@@ -136,7 +136,7 @@ async def client_on_the_loop(
 
 
 def client_in_a_thread(
-    client: Client, runner: BlockingFace, coordinator: Coordinator, stop: threading.Event
+    client: Client, runner: SyncRunner, coordinator: Coordinator, stop: threading.Event
 ) -> None:
     for operation in client.operations(stop):
         try:
@@ -186,8 +186,8 @@ class Service:
 
     def _run_blocking(self) -> None:
         while not self._opened_blocking():
-            time.sleep(OPENING_PAUSE_SECONDS)
-        self._say_which_member()
+            time.sleep(OPEN_RETRY_DELAY)
+        self._log_member_id()
         threads = [
             threading.Thread(target=self._in_a_thread, args=(number,))
             for number in range(self.plan.clients)
@@ -202,7 +202,7 @@ class Service:
         try:
             self.coordinator.blocking.open()
         except TransactionError as error:
-            self._refuse_to_go_on(error)
+            self._raise_unless_transient(error)
         return self.coordinator.loop is not None or self.stop.is_set()
 
     async def _run_on_a_loop(self) -> None:
@@ -210,10 +210,10 @@ class Service:
             try:
                 await self.coordinator.open()
             except TransactionError as error:
-                self._refuse_to_go_on(error)
-                await asyncio.sleep(OPENING_PAUSE_SECONDS)
-        self._say_which_member()
-        runner = AsyncFace(self.coordinator, self.participants, self.ids, self.topic)
+                self._raise_unless_transient(error)
+                await asyncio.sleep(OPEN_RETRY_DELAY)
+        self._log_member_id()
+        runner = AsyncRunner(self.coordinator, self.participants, self.ids, self.topic)
         last = self.plan.clients - 1
         thread = asyncio.create_task(asyncio.to_thread(self._in_a_thread, last))
         on_the_loop = [
@@ -225,19 +225,19 @@ class Service:
         await asyncio.gather(thread, *on_the_loop)
         await self.coordinator.close()
 
-    def _say_which_member(self) -> None:
+    def _log_member_id(self) -> None:
         """Log the member id, which the names of its branches contain."""
         if not self.coordinator.is_closed:
             logging.info("is member %s", self.coordinator.engine().member)
 
-    def _refuse_to_go_on(self, error: TransactionError) -> None:
+    def _raise_unless_transient(self, error: TransactionError) -> None:
         """Tolerate an unavailable server or log, and raise any other error."""
         logging.warning("cannot open yet: %s", error)
         if not isinstance(error, ConfigurationError | LogUnavailable):
             raise error
 
     def _in_a_thread(self, number: int) -> None:
-        runner = BlockingFace(self.coordinator, self.participants, self.ids, self.topic)
+        runner = SyncRunner(self.coordinator, self.participants, self.ids, self.topic)
         client = Client(self, number, blocking=True)
         client_in_a_thread(client, runner, self.coordinator, self.stop)
 

@@ -9,34 +9,34 @@ import asyncio
 import signal
 
 from tests.support.postgres import gids
-from tests.torture.faults import Kind, Scene, kill, lose, meet, pause
+from tests.torture.faults import FaultContext, Kind, apply_rule, kill, lose, pause
 from tests.torture.network import OnRequest
 from tests.torture.slots import ClientSlot, DaemonSlot
 from tests.torture.values import DATABASES
 
-AWAY_SHARE = 2 / 3
+OUTAGE_SHARE = 2 / 3
 """The share of the longest fault that an outage lasts."""
 VOTES_TRIES = 200
 VOTES_PAUSE_SECONDS = 0.02
 
 
-def _daemon(context: Scene) -> DaemonSlot:
+def _daemon(context: FaultContext) -> DaemonSlot:
     return context.draw.choice(context.stage.daemons)
 
 
-async def _away(context: Scene) -> None:
-    await context.wait(AWAY_SHARE * context.stage.options.longest)
+async def _wait_out_outage(context: FaultContext) -> None:
+    await context.wait(OUTAGE_SHARE * context.stage.options.longest)
 
 
-async def kill_daemon(context: Scene) -> str:
+async def kill_daemon(context: FaultContext) -> str:
     return await kill(_daemon(context))
 
 
-async def pause_daemon(context: Scene) -> str:
+async def pause_daemon(context: FaultContext) -> str:
     return await pause(context, _daemon(context))
 
 
-async def pause_with_votes(context: Scene) -> str:
+async def pause_with_votes(context: FaultContext) -> str:
     """Pause a client with prepared branches until others have completed them, then resume it."""
     slot = context.slot()
     async with slot.lock:
@@ -45,7 +45,7 @@ async def pause_with_votes(context: Scene) -> str:
                 break
             try:
                 if votes := await asyncio.to_thread(_prepared_by, context, slot):
-                    await _away(context)
+                    await _wait_out_outage(context)
                     return f"{slot.name}, {votes} branches"
             finally:
                 slot.signal(signal.SIGCONT)
@@ -53,13 +53,13 @@ async def pause_with_votes(context: Scene) -> str:
     return "it had none"
 
 
-def _prepared_by(context: Scene, slot: ClientSlot) -> int:
+def _prepared_by(context: FaultContext, slot: ClientSlot) -> int:
     member = slot.member()
     names = [gid for number in range(len(DATABASES)) for gid in gids(context.stage.direct(number))]
     return sum(f":{member}:" in gid for gid in names) if member else 0
 
 
-async def kill_log_leader(context: Scene) -> str:
+async def kill_log_leader(context: FaultContext) -> str:
     assert context.stage.replicated is not None
     servers = context.stage.replicated.servers
     async with context.stage.replicated.lock:
@@ -72,7 +72,7 @@ async def kill_log_leader(context: Scene) -> str:
     return leader.address
 
 
-async def pause_log_minority(context: Scene) -> str:
+async def pause_log_minority(context: FaultContext) -> str:
     assert context.stage.replicated is not None
     async with context.stage.replicated.lock:
         node = context.draw.choice(context.stage.replicated.servers.each)
@@ -84,7 +84,7 @@ async def pause_log_minority(context: Scene) -> str:
     return node.address
 
 
-async def kill_log_majority(context: Scene) -> str:
+async def kill_log_majority(context: FaultContext) -> str:
     assert context.stage.replicated is not None
     servers = context.stage.replicated.servers
     async with context.stage.replicated.lock:
@@ -92,13 +92,13 @@ async def kill_log_majority(context: Scene) -> str:
         try:
             for node in nodes:
                 await asyncio.to_thread(node.kill)
-            await _away(context)
+            await _wait_out_outage(context)
         finally:
             await asyncio.to_thread(servers.start)
     return f"{nodes[0].address} and {nodes[1].address}"
 
 
-async def log_answers_vanish(context: Scene) -> str:
+async def log_answers_vanish(context: FaultContext) -> str:
     """Drop one log server's responses while its clients stay connected."""
     assert context.stage.replicated is not None
     network = context.draw.choice(context.stage.replicated.networks)
@@ -106,11 +106,13 @@ async def log_answers_vanish(context: Scene) -> str:
     return f"port {network.server_port}"
 
 
-async def lose_log_answer(context: Scene) -> str:
+async def lose_log_answer(context: FaultContext) -> str:
     """Drop the responses to proposals that were recorded."""
     assert context.stage.replicated is not None
     network = context.draw.choice(context.stage.replicated.networks)
-    met = await meet(context, network, context.stage.replicated.proposal, OnRequest.LOSE_ANSWER)
+    met = await apply_rule(
+        context, network, context.stage.replicated.proposal, OnRequest.LOSE_ANSWER
+    )
     return f"port {network.server_port}, {met} of them"
 
 

@@ -7,11 +7,10 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from tests.torture.story import OURS, SCANS, transaction
+from tests.torture.story import OWN_GID, SCANS, transaction
 from tests.torture.values import (
     BALANCE,
     DATABASES,
-    Asked,
     Ended,
     Evidence,
     Exit,
@@ -19,9 +18,10 @@ from tests.torture.values import (
     Invoked,
     Line,
     Marker,
+    OutcomeLine,
     Recorded,
     Sent,
-    Told,
+    StatusLine,
 )
 
 T = TypeVar("T")
@@ -46,7 +46,7 @@ def change(value: T, **fields: Any) -> T:
     return msgspec.structs.replace(value, **fields)  # type: ignore[type-var]
 
 
-def found(evidence: Evidence, **fields: Any) -> Evidence:
+def with_final_state(evidence: Evidence, **fields: Any) -> Evidence:
     return change(evidence, found=change(evidence.found, **fields))
 
 
@@ -56,7 +56,7 @@ def markers(evidence: Evidence, edit: Callable[[Marker], Iterator[Marker]]) -> E
     balances = {name: dict.fromkeys(range(8), BALANCE) for name in DATABASES}
     for row in rows:
         balances[row.database][row.account] += row.amount
-    return found(evidence, markers=rows, balances=balances)
+    return with_final_state(evidence, markers=rows, balances=balances)
 
 
 def lines(evidence: Evidence, edit: Callable[[Line], Line | None]) -> Evidence:
@@ -65,15 +65,17 @@ def lines(evidence: Evidence, edit: Callable[[Line], Line | None]) -> Evidence:
     return change(evidence, histories=(change(history, lines=kept),))
 
 
-def told(evidence: Evidence, op: str, **fields: Any) -> Evidence:
+def with_outcome(evidence: Evidence, op: str, **fields: Any) -> Evidence:
     def edit(line: Line) -> Line:
-        return change(line, **fields) if isinstance(line, Told) and line.op == op else line
+        return change(line, **fields) if isinstance(line, OutcomeLine) and line.op == op else line
 
     return lines(evidence, edit)
 
 
 def records(evidence: Evidence, edit: Callable[[Recorded], Iterator[Recorded]]) -> Evidence:
-    return found(evidence, records=tuple(n for r in evidence.found.records for n in edit(r)))
+    return with_final_state(
+        evidence, records=tuple(n for r in evidence.found.records for n in edit(r))
+    )
 
 
 def without(op: str, *numbers: int) -> Callable[[Marker], Iterator[Marker]]:
@@ -143,13 +145,13 @@ def an_acknowledged_commit_is_missing(evidence: Evidence) -> Evidence:
 
 @damage("I4")
 def an_aborted_one_is_applied(evidence: Evidence) -> Evidence:
-    return told(evidence, "lone", outcome="aborted")
+    return with_outcome(evidence, "lone", outcome="aborted")
 
 
 @damage("I4")
 def a_status_said_committed_of_what_is_not_there(evidence: Evidence) -> Evidence:
     def edit(line: Line) -> Line:
-        if isinstance(line, Asked) and line.verb == "abort":
+        if isinstance(line, StatusLine) and line.verb == "abort":
             return change(line, status="committed")
         return line
 
@@ -159,7 +161,7 @@ def a_status_said_committed_of_what_is_not_there(evidence: Evidence) -> Evidence
 
 @damage("I4")
 def a_commit_stands_in_the_log_and_nothing_is_there(evidence: Evidence) -> Evidence:
-    evidence = told(evidence, "wide", outcome="unknown")
+    evidence = with_outcome(evidence, "wide", outcome="unknown")
     return markers(evidence, without("wide"))
 
 
@@ -185,7 +187,7 @@ def a_record_changes(evidence: Evidence) -> Evidence:
 @damage("I3")
 def a_record_cannot_be_read(evidence: Evidence) -> Evidence:
     other = Recorded(transaction(60), "unreadable", (), *SCANS)
-    return found(evidence, records=(*evidence.found.records, other))
+    return with_final_state(evidence, records=(*evidence.found.records, other))
 
 
 @damage("I5")
@@ -204,27 +206,27 @@ def a_published_one_without_a_record(evidence: Evidence) -> Evidence:
 
 @damage("I6")
 def recovery_could_not_end_everything(evidence: Evidence) -> Evidence:
-    return found(evidence, recover_exit=3)
+    return with_final_state(evidence, recover_exit=3)
 
 
 @damage("I6")
 def nothing_commits_after_the_faults(evidence: Evidence) -> Evidence:
-    return found(evidence, calm_commits=0)
+    return with_final_state(evidence, calm_commits=0)
 
 
 @damage("I6")
 def a_process_does_not_end(evidence: Evidence) -> Evidence:
-    return found(evidence, close_seconds=30.0)
+    return with_final_state(evidence, close_seconds=30.0)
 
 
 @damage("I7")
 def a_branch_is_left_prepared(evidence: Evidence) -> Evidence:
-    return found(evidence, prepared=(*evidence.found.prepared, OURS))
+    return with_final_state(evidence, prepared=(*evidence.found.prepared, OWN_GID))
 
 
 @damage("I8")
 def a_foreign_branch_is_gone(evidence: Evidence) -> Evidence:
-    return found(evidence, prepared=("somebody else",))
+    return with_final_state(evidence, prepared=("somebody else",))
 
 
 @damage("I9")
@@ -235,7 +237,7 @@ def a_record_goes_above_the_horizon(evidence: Evidence) -> Evidence:
 @damage("I11")
 def a_status_goes_backwards(evidence: Evidence) -> Evidence:
     def edit(line: Line) -> Line:
-        if isinstance(line, Asked) and line.status == "forgotten":
+        if isinstance(line, StatusLine) and line.status == "forgotten":
             return change(line, status="undecided")
         return line
 
@@ -245,7 +247,7 @@ def a_status_goes_backwards(evidence: Evidence) -> Evidence:
 @damage("I11")
 def the_log_forgets_what_it_holds(evidence: Evidence) -> Evidence:
     def edit(line: Line) -> Line:
-        if isinstance(line, Asked) and line.status == "aborted":
+        if isinstance(line, StatusLine) and line.status == "aborted":
             return change(line, status="forgotten", since=11.0, mono=11.5)
         return line
 
@@ -256,7 +258,7 @@ def the_log_forgets_what_it_holds(evidence: Evidence) -> Evidence:
 def money_is_created(evidence: Evidence) -> Evidence:
     balances = dict(evidence.found.balances)
     balances["ledger"] = balances["ledger"] | {7: BALANCE + 1}
-    return found(evidence, balances=balances)
+    return with_final_state(evidence, balances=balances)
 
 
 @damage("money")
@@ -274,85 +276,85 @@ def a_key_is_applied_twice(evidence: Evidence) -> Evidence:
         if row.op == "wide":
             yield change(row, op="again", transaction=transaction(5))
 
-    return markers(told(evidence, "again", outcome="unknown", transaction=None), edit)
+    return markers(with_outcome(evidence, "again", outcome="unknown", transaction=None), edit)
 
 
 @damage("keys")
 def a_repeat_is_told_another_transaction(evidence: Evidence) -> Evidence:
-    return told(evidence, "again", transaction=transaction(4))
+    return with_outcome(evidence, "again", transaction=transaction(4))
 
 
 @damage("keys")
 def a_repeat_gets_the_result_of_another(evidence: Evidence) -> Evidence:
-    return told(evidence, "again", first="silent")
+    return with_outcome(evidence, "again", first="silent")
 
 
 @damage("keys")
 def a_repeat_is_applied_all_the_same(evidence: Evidence) -> Evidence:
-    return told(evidence, "wide", outcome="repeat")
+    return with_outcome(evidence, "wide", outcome="repeat")
 
 
 @damage("I1")
 def a_record_is_missing(evidence: Evidence) -> Evidence:
-    return found(evidence, sent=evidence.found.sent[1:])
+    return with_final_state(evidence, sent=evidence.found.sent[1:])
 
 
 @damage("I1")
 def a_record_of_an_aborted_one_is_there(evidence: Evidence) -> Evidence:
     record = Sent("failed", "accounts 1", 0, 1, transaction(3))
-    return found(evidence, sent=(*evidence.found.sent, record))
+    return with_final_state(evidence, sent=(*evidence.found.sent, record))
 
 
 @damage("I1")
 def a_record_has_the_key_of_another(evidence: Evidence) -> Evidence:
     first, *rest = evidence.found.sent
-    return found(evidence, sent=(change(first, key="accounts 2"), *rest))
+    return with_final_state(evidence, sent=(change(first, key="accounts 2"), *rest))
 
 
 @damage("once")
 def a_record_is_there_twice(evidence: Evidence) -> Evidence:
     first, *_ = evidence.found.sent
-    return found(evidence, sent=(*evidence.found.sent, change(first, offset=9)))
+    return with_final_state(evidence, sent=(*evidence.found.sent, change(first, offset=9)))
 
 
 @damage("once")
 def a_record_is_that_of_another_attempt(evidence: Evidence) -> Evidence:
     first, *rest = evidence.found.sent
-    return found(evidence, sent=(change(first, transaction=transaction(9)), *rest))
+    return with_final_state(evidence, sent=(change(first, transaction=transaction(9)), *rest))
 
 
 @damage("once")
 def a_record_was_not_asked_for(evidence: Evidence) -> Evidence:
     record = Sent("lone", "ledger 4", 1, 0)
-    return found(evidence, sent=(*evidence.found.sent, record))
+    return with_final_state(evidence, sent=(*evidence.found.sent, record))
 
 
 @damage("order")
 def two_records_of_a_key_are_turned_around(evidence: Evidence) -> Evidence:
     first, second = evidence.found.sent
     turned = (change(first, offset=second.offset), change(second, offset=first.offset))
-    return found(evidence, sent=turned)
+    return with_final_state(evidence, sent=turned)
 
 
 @damage("I7")
 def readers_of_the_topic_wait(evidence: Evidence) -> Evidence:
-    return found(evidence, waiting="readers wait behind 1 offsets")
+    return with_final_state(evidence, waiting="readers wait behind 1 offsets")
 
 
 @damage("history")
 def a_record_that_no_history_mentions(evidence: Evidence) -> Evidence:
     record = Sent("nobody's", "ledger 4", 1, 0)
-    return found(evidence, sent=(*evidence.found.sent, record))
+    return with_final_state(evidence, sent=(*evidence.found.sent, record))
 
 
 @damage("person")
 def a_branch_ended_against_its_decision(evidence: Evidence) -> Evidence:
-    return found(evidence, incidents=(OURS,))
+    return with_final_state(evidence, incidents=(OWN_GID,))
 
 
 @damage("told")
 def a_caller_met_a_bug(evidence: Evidence) -> Evidence:
-    return told(evidence, "failed", outcome="surprise", error="KeyError: 1")
+    return with_outcome(evidence, "failed", outcome="surprise", error="KeyError: 1")
 
 
 @damage("told")
@@ -377,7 +379,7 @@ def the_end_of_a_history_is_missing(evidence: Evidence) -> Evidence:
 @damage("history")
 def somebody_was_told_twice(evidence: Evidence) -> Evidence:
     (history,) = evidence.histories
-    again = next(line for line in history.lines if isinstance(line, Told))
+    again = next(line for line in history.lines if isinstance(line, OutcomeLine))
     *some, end = history.lines
     return change(evidence, histories=(change(history, lines=(*some, again, end)),))
 

@@ -25,9 +25,9 @@ from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.server.listener import listen
-from tests.support.dashboard_place import API, Place
+from tests.support.dashboard_place import API, DashboardHarness
 
-LOOKS = 40
+SAMPLES = 40
 TICK_SECONDS = 0.1
 WARM_EVENTS = 4
 """The daemon's first polls of this many transactions are slower."""
@@ -38,7 +38,7 @@ PROBE_EVERY_TICKS = 7
 async def serve(transactions: int, changes: int) -> None:
     """Serve until killed. The first line of output has the address and a token."""
     with tempfile.TemporaryDirectory() as folder, listen("127.0.0.1", 0) as listener:
-        harness = Place(Path(folder))
+        harness = DashboardHarness(Path(folder))
         await harness.coordinator.open(sweep=False)
         harness.house.desk.health.obstacle = ""
         for _ in range(transactions):
@@ -72,14 +72,14 @@ def served(transactions: int, changes: int) -> Iterator[tuple[str, str]]:
             process.kill()
 
 
-async def listen_to(client: httpx.AsyncClient) -> None:
+async def consume_events(client: httpx.AsyncClient) -> None:
     """Consume the event stream, like a background browser tab."""
     async with client.stream("GET", "/events", timeout=None) as response:
         async for _ in response.aiter_bytes():
             pass
 
 
-async def look_on(client: httpx.AsyncClient, delays: list[float]) -> None:
+async def measure_event_delay(client: httpx.AsyncClient, delays: list[float]) -> None:
     """Reload the page on each event, as `live.js` does.
 
     Record the age of each probe transaction when it first appears.
@@ -107,8 +107,8 @@ async def measure(url: str, token: str, streams: int) -> dict[str, float]:
         while not (await client.get(f"{API}/transactions")).json()["matching"]:
             await asyncio.sleep(TICK_SECONDS)
         delays: list[float] = []
-        tasks = [asyncio.create_task(listen_to(client)) for _ in range(streams - 1)]
-        tasks.append(asyncio.create_task(look_on(client, delays)))
+        tasks = [asyncio.create_task(consume_events(client)) for _ in range(streams - 1)]
+        tasks.append(asyncio.create_task(measure_event_delay(client, delays)))
         results: dict[str, float] = {}
         paths = {
             "first page": "/transactions",
@@ -117,7 +117,7 @@ async def measure(url: str, token: str, streams: int) -> dict[str, float]:
         }
         for name, path in paths.items():
             took = []
-            for _ in range(LOOKS):
+            for _ in range(SAMPLES):
                 started = time.monotonic()
                 (await client.get(path)).raise_for_status()
                 took.append(time.monotonic() - started)

@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 
 
-class Kind(msgspec.Struct, frozen=True):
+class FileSystemKind(msgspec.Struct, frozen=True):
     """The package that provides a file system's mkfs, and its non-interactive options."""
 
     package: str
@@ -31,19 +31,19 @@ class Kind(msgspec.Struct, frozen=True):
 
 
 KINDS = {
-    "ext4": Kind("e2fsprogs", ("-q", "-F", "-m", "0")),
-    "xfs": Kind("xfsprogs", ("-q", "-f")),
+    "ext4": FileSystemKind("e2fsprogs", ("-q", "-F", "-m", "0")),
+    "xfs": FileSystemKind("xfsprogs", ("-q", "-f")),
 }
 """File systems that can be shut down without flushing."""
 
 IMAGE_MEGABYTES = 400
-UNMOUNT_SECONDS_MAX = 10.0
+UNMOUNT_TIMEOUT = 10.0
 _SHUT_DOWN = 0x8004587D  # XFS_IOC_GOINGDOWN and EXT4_IOC_SHUTDOWN, _IOR('X', 125, __u32)
 _WITHOUT_FLUSHING = struct.pack("I", 2)
 _NEW_MOUNTS = 0x00020000  # CLONE_NEWNS
 
 
-class CannotHere(Exception):
+class UnsupportedMachine(Exception):
     """This machine cannot run the test. The message says what is missing and how to fix it."""
 
 
@@ -54,20 +54,22 @@ class CommandFailed(Exception):
 def enter_namespace() -> None:
     """Move this process into a new mount namespace, or raise `UnsupportedMachine`."""
     if os.geteuid() != 0:
-        raise CannotHere("power cuts need root, to mount a file system: run this as root")
+        raise UnsupportedMachine("power cuts need root, to mount a file system: run this as root")
     for program in ("mount", "umount"):
         if shutil.which(program) is None:
-            raise CannotHere(f"the program {program} is not there: install util-linux")
+            raise UnsupportedMachine(f"the program {program} is not there: install util-linux")
     if not Path("/dev/loop-control").exists():
-        raise CannotHere("there is no /dev/loop-control: load the kernel module `loop`")
+        raise UnsupportedMachine("there is no /dev/loop-control: load the kernel module `loop`")
     library = ctypes.CDLL(None, use_errno=True)
     if library.unshare(_NEW_MOUNTS) != 0:
         reason = os.strerror(ctypes.get_errno())
-        raise CannotHere(f"no mount namespace can be made ({reason}): CAP_SYS_ADMIN is needed")
+        raise UnsupportedMachine(
+            f"no mount namespace can be made ({reason}): CAP_SYS_ADMIN is needed"
+        )
     _run("mount", "--make-rprivate", "/")  # hide the mounts from other processes
 
 
-def kinds_here(kinds: list[str]) -> list[str]:
+def supported_kinds(kinds: list[str]) -> list[str]:
     """Return the kinds that can be mounted here, or raise `UnsupportedMachine` if none can."""
     supported, reasons = [], []
     for kind in kinds:
@@ -80,7 +82,7 @@ def kinds_here(kinds: list[str]) -> list[str]:
         except CommandFailed as error:
             reasons.append(str(error))
     if not supported:
-        raise CannotHere("; ".join(reasons))
+        raise UnsupportedMachine("; ".join(reasons))
     return supported
 
 
@@ -117,7 +119,7 @@ class Disk:
 
     def unmount(self) -> None:
         """Unmount, retrying while files are open. Until then the cache survives."""
-        deadline = time.monotonic() + UNMOUNT_SECONDS_MAX
+        deadline = time.monotonic() + UNMOUNT_TIMEOUT
         while True:
             try:
                 return _run("umount", str(self.place))

@@ -17,25 +17,25 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import LogId, Xid, id_floor
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
-from tests.support.kafka import read_visible, stalled
-from tests.support.kafka_sending import ids_in, settled
+from tests.support.kafka import read_visible, stable_offset_lag
+from tests.support.kafka_sending import ids_in_states, wait_for_markers
 from tests.torture.history import read_folder
-from tests.torture.stage import Stage
+from tests.torture.stage import TortureEnvironment
 from tests.torture.values import (
     DATABASES,
     TOPIC,
     Evidence,
     Exit,
     Fault,
-    Found,
+    FinalState,
     Marker,
-    Named,
     Options,
     Recorded,
+    RecordedBranch,
     Sent,
 )
 
-SCAN_PAUSE_SECONDS = 2.0
+SCAN_INTERVAL = 2.0
 XID_MASK = 0xFFFFFFFF
 """A row's `xmin` is the lower half of its writer's 64-bit transaction id."""
 
@@ -43,9 +43,9 @@ XID_MASK = 0xFFFFFFFF
 class Observer:
     """Scans the whole log every few seconds, and remembers records that the log later purges."""
 
-    def __init__(self, stage: Stage) -> None:
+    def __init__(self, stage: TortureEnvironment) -> None:
         self._log, _ = open_log(stage.log_past_the_network)
-        self._seen: dict[tuple[str, str, tuple[Named, ...]], Recorded] = {}
+        self._seen: dict[tuple[str, str, tuple[RecordedBranch, ...]], Recorded] = {}
         self._task: asyncio.Task[None] | None = None
         self.identity = ""
         self.last_scan = 0.0
@@ -53,14 +53,14 @@ class Observer:
 
     async def start(self) -> None:
         self.identity = (await self._log.open()).id
-        self._task = asyncio.get_running_loop().create_task(self._keep_looking())
+        self._task = asyncio.get_running_loop().create_task(self._scan_loop())
 
     async def stop(self) -> None:
         """Stop scanning, after one final scan."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
-        await self._look()
+        await self._scan()
 
     async def close(self) -> None:
         await self._log.close()
@@ -79,13 +79,13 @@ class Observer:
             for incident in incidents
         )
 
-    async def _keep_looking(self) -> None:
+    async def _scan_loop(self) -> None:
         while True:
             with suppress(LogUnavailable):  # the lock was held, so no process wrote meanwhile
-                await self._look()
-            await asyncio.sleep(SCAN_PAUSE_SECONDS)
+                await self._scan()
+            await asyncio.sleep(SCAN_INTERVAL)
 
-    async def _look(self) -> None:
+    async def _scan(self) -> None:
         started = time.monotonic()
         records = [record async for record in scan_all_records(self._log, unfinished_only=False)]
         scan = (started, time.monotonic())
@@ -100,7 +100,7 @@ class Observer:
             key = (str(record.transaction), "unreadable", ())
         else:
             branches = tuple(
-                Named(branch.participant, _number(branch.token))
+                RecordedBranch(branch.participant, _number(branch.token))
                 for branch in record.decision.branches
                 if branch.participant in DATABASES
             )
@@ -115,7 +115,7 @@ def _number(token: bytes) -> int:
     return -1 if read is None else read.xid8 & XID_MASK
 
 
-async def collect(stage: Stage, observer: Observer, **counted: Any) -> None:
+async def collect(stage: TortureEnvironment, observer: Observer, **counted: Any) -> None:
     """Save the final state after all work has stopped. `counted` holds additional fields."""
     markers: list[Marker] = []
     balances: dict[str, dict[int, int]] = {}
@@ -131,7 +131,7 @@ async def collect(stage: Stage, observer: Observer, **counted: Any) -> None:
             balances[name] = {int(row[0]): int(row[1]) for row in await rows.fetchall()}
             rows = await session.execute("SELECT gid FROM pg_prepared_xacts")
             prepared += [str(row[0]) for row in await rows.fetchall()]
-    final_state = Found(
+    final_state = FinalState(
         log=observer.identity,
         planted=tuple(stage.planted),
         balances=balances,
@@ -149,16 +149,16 @@ async def collect(stage: Stage, observer: Observer, **counted: Any) -> None:
     (stage.folder / "exits.json").write_bytes(msgspec.json.encode(stage.exits))
 
 
-async def _topic(stage: Stage, log: str) -> dict[str, Any]:
+async def _topic(stage: TortureEnvironment, log: str) -> dict[str, Any]:
     """Return the committed records, and anything that blocks `read_committed` consumers."""
     if stage.brokers is None:
         return {}
     servers = stage.brokers.bootstrap_servers
-    await settled(servers)
+    await wait_for_markers(servers)
     prefix = Xid.prefix(LogId(log))
-    names = [name for name in await ids_in(servers, "Ongoing") if name.startswith(prefix)]
+    names = [name for name in await ids_in_states(servers, "Ongoing") if name.startswith(prefix)]
     opened = [f"{name} is open still" for name in names]
-    if offsets := await stalled(servers, TOPIC):
+    if offsets := await stable_offset_lag(servers, TOPIC):
         opened.append(f"readers wait behind {offsets} offsets")
     sent = []
     for record in await read_visible(servers, TOPIC):
@@ -183,5 +183,5 @@ def load(folder: Path) -> Evidence:
         histories=read_folder(folder / "history"),
         exits=msgspec.json.decode((folder / "exits.json").read_bytes(), type=tuple[Exit, ...]),
         faults=tuple(msgspec.json.decode(line, type=Fault) for line in lines),
-        found=msgspec.json.decode((folder / "found.json").read_bytes(), type=Found),
+        found=msgspec.json.decode((folder / "found.json").read_bytes(), type=FinalState),
     )

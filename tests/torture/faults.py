@@ -21,18 +21,18 @@ from syncpoint.participants.kafka.embedded import Broker
 from tests.support.pausing import stopped
 from tests.torture.network import Network, OnRequest, Rule
 from tests.torture.slots import ClientSlot, Slot
-from tests.torture.stage import Stage
-from tests.torture.values import DATABASES, IN_A_DATABASE
+from tests.torture.stage import TortureEnvironment
+from tests.torture.values import DATABASES, POSTGRESQL_STORE
 
 REQUESTS = (b"PREPARE TRANSACTION", b"COMMIT PREPARED", b"ROLLBACK PREPARED", b"COMMIT")
-EXHAUSTING_MAX = 1000
+MAX_SLOTS_TO_FILL = 1000
 
 
-class Scene:
+class FaultContext:
     """A fault's environment, random generator and maximum duration in seconds."""
 
     def __init__(
-        self, stage: Stage, draw: random.Random, seconds: float, healing: asyncio.Event
+        self, stage: TortureEnvironment, draw: random.Random, seconds: float, healing: asyncio.Event
     ) -> None:
         self.stage = stage
         self.draw = draw
@@ -65,9 +65,9 @@ class Scene:
         )
 
 
-Kind = Callable[[Scene], Awaitable[str]]
+Kind = Callable[[FaultContext], Awaitable[str]]
 KINDS: dict[str, Kind] = {}
-OF_BROKERS = ("kill broker", "restart broker", "pause broker")
+BROKER_FAULTS = ("kill broker", "restart broker", "pause broker")
 
 
 def kind(name: str) -> Callable[[Kind], Kind]:
@@ -82,7 +82,7 @@ def kind(name: str) -> Callable[[Kind], Kind]:
 
 
 @kind("kill client")
-async def kill_client(scene: Scene) -> str:
+async def kill_client(scene: FaultContext) -> str:
     return await kill(scene.slot())
 
 
@@ -92,7 +92,7 @@ async def kill(slot: Slot) -> str:
 
 
 @kind("kill clients together")
-async def kill_clients(scene: Scene) -> str:
+async def kill_clients(scene: FaultContext) -> str:
     """Kill half of the clients at once, as if their machine failed but the log survived."""
     count = max(1, len(scene.stage.slots) // 2)
     slots = sorted(scene.draw.sample(scene.stage.slots, count), key=lambda slot: slot.number)
@@ -103,7 +103,7 @@ async def kill_clients(scene: Scene) -> str:
 
 
 @kind("stop client")
-async def stop_client(scene: Scene) -> str:
+async def stop_client(scene: FaultContext) -> str:
     """Stop a client gracefully with SIGTERM, as a deployment does."""
     slot = scene.slot()
     async with slot.lock:
@@ -111,11 +111,11 @@ async def stop_client(scene: Scene) -> str:
 
 
 @kind("pause client")
-async def pause_client(scene: Scene) -> str:
+async def pause_client(scene: FaultContext) -> str:
     return await pause(scene, scene.slot())
 
 
-async def pause(context: Scene, slot: Slot) -> str:
+async def pause(context: FaultContext, slot: Slot) -> str:
     async with slot.lock:
         name = slot.name
         if not slot.signal(signal.SIGSTOP):
@@ -130,7 +130,7 @@ async def pause(context: Scene, slot: Slot) -> str:
 # Servers.
 
 
-async def _down(context: Scene, how: str) -> str:
+async def _down(context: FaultContext, how: str) -> str:
     number = context.server()
     server = context.stage.servers[number]
     async with context.stage.server_locks[number]:
@@ -143,17 +143,17 @@ async def _down(context: Scene, how: str) -> str:
 
 
 @kind("kill server")
-async def kill_server(scene: Scene) -> str:
+async def kill_server(scene: FaultContext) -> str:
     return await _down(scene, "kill")
 
 
 @kind("restart server")
-async def restart_server(scene: Scene) -> str:
+async def restart_server(scene: FaultContext) -> str:
     return await _down(scene, scene.draw.choice(("fast", "immediate")))
 
 
 @kind("pause server")
-async def pause_server(scene: Scene) -> str:
+async def pause_server(scene: FaultContext) -> str:
     """Suspend the postmaster and all backends."""
     number = scene.server()
     async with scene.stage.server_locks[number]:
@@ -163,7 +163,7 @@ async def pause_server(scene: Scene) -> str:
 
 
 @kind("terminate backends")
-async def terminate_backends(scene: Scene) -> str:
+async def terminate_backends(scene: FaultContext) -> str:
     number = scene.server()
     share = scene.draw.choice((0.1, 0.5, 1.0))
     async with await scene.session(number) as session:
@@ -177,14 +177,14 @@ async def terminate_backends(scene: Scene) -> str:
 
 
 @kind("no prepared slots")
-async def no_prepared_slots(scene: Scene) -> str:
+async def no_prepared_slots(scene: FaultContext) -> str:
     """Fill `max_prepared_transactions` with unrelated transactions."""
     number = scene.server()
     prepared: list[str] = []
     async with scene.stage.server_locks[number], await scene.session(number) as session:
         try:
             with suppress(psycopg.errors.OutOfMemory):  # there are no more
-                for count in range(EXHAUSTING_MAX):
+                for count in range(MAX_SLOTS_TO_FILL):
                     await session.execute("BEGIN")
                     await session.execute("INSERT INTO planted VALUES ('exhausting')")
                     gid = f"exhausting {number} {count}"
@@ -198,7 +198,7 @@ async def no_prepared_slots(scene: Scene) -> str:
 
 
 @kind("locked table")
-async def locked_table(scene: Scene) -> str:
+async def locked_table(scene: FaultContext) -> str:
     number = scene.server()
     async with await scene.session(number) as session:
         await session.execute("SET lock_timeout = '2s'")
@@ -214,7 +214,7 @@ async def locked_table(scene: Scene) -> str:
 # The brokers, if the run has a topic.
 
 
-async def _broker(context: Scene, down: Callable[[Broker], object], seconds: float) -> str:
+async def _broker(context: FaultContext, down: Callable[[Broker], object], seconds: float) -> str:
     """Disrupt one broker at a time, and wait until all replicas are in sync again.
 
     A partition that is briefly without a leader may lose a transaction marker permanently
@@ -234,17 +234,17 @@ async def _broker(context: Scene, down: Callable[[Broker], object], seconds: flo
 
 
 @kind("kill broker")
-async def kill_broker(scene: Scene) -> str:
+async def kill_broker(scene: FaultContext) -> str:
     return await _broker(scene, Broker.kill, scene.seconds / 4)
 
 
 @kind("restart broker")
-async def restart_broker(scene: Scene) -> str:
+async def restart_broker(scene: FaultContext) -> str:
     return await _broker(scene, Broker.stop, scene.seconds / 4)
 
 
 @kind("pause broker")
-async def pause_broker(scene: Scene) -> str:
+async def pause_broker(scene: FaultContext) -> str:
     return await _broker(scene, Broker.pause, scene.seconds / 2)
 
 
@@ -252,7 +252,7 @@ async def pause_broker(scene: Scene) -> str:
 
 
 @kind("reset connections")
-async def reset_connections(scene: Scene) -> str:
+async def reset_connections(scene: FaultContext) -> str:
     number = scene.server()
     links = list(scene.stage.networks[number].links)
     chosen = [link for link in links if scene.draw.random() < 0.5]
@@ -262,22 +262,22 @@ async def reset_connections(scene: Scene) -> str:
 
 
 @kind("requests vanish")
-async def requests_vanish(scene: Scene) -> str:
+async def requests_vanish(scene: FaultContext) -> str:
     return await _one_way(scene, "loses_requests")
 
 
 @kind("answers vanish")
-async def answers_vanish(scene: Scene) -> str:
+async def answers_vanish(scene: FaultContext) -> str:
     return await _one_way(scene, "loses_answers")
 
 
-async def _one_way(context: Scene, which: str) -> str:
+async def _one_way(context: FaultContext, which: str) -> str:
     number = context.server()
     await lose(context, context.stage.networks[number], which)
     return DATABASES[number]
 
 
-async def lose(context: Scene, network: Network, which: str) -> None:
+async def lose(context: FaultContext, network: Network, which: str) -> None:
     """Drop requests or responses for a while."""
     try:
         setattr(network, which, True)
@@ -287,14 +287,16 @@ async def lose(context: Scene, network: Network, which: str) -> None:
         network.cut_broken()
 
 
-async def _on_request(context: Scene, action: OnRequest) -> str:
+async def _on_request(context: FaultContext, action: OnRequest) -> str:
     number = context.server()
     part = context.draw.choice(REQUESTS)
-    hits = await meet(context, context.stage.networks[number], part, action)
+    hits = await apply_rule(context, context.stage.networks[number], part, action)
     return f"{DATABASES[number]}, {hits} of {part.decode()}"
 
 
-async def meet(context: Scene, network: Network, part: bytes, action: OnRequest) -> int:
+async def apply_rule(
+    context: FaultContext, network: Network, part: bytes, action: OnRequest
+) -> int:
     """Apply a fault to a few requests that contain `part`, and return their number."""
     hits = 0
     for _ in range(context.draw.randint(1, 4)):
@@ -309,17 +311,17 @@ async def meet(context: Scene, network: Network, part: bytes, action: OnRequest)
 
 
 @kind("lose request")
-async def lose_request(scene: Scene) -> str:
+async def lose_request(scene: FaultContext) -> str:
     return await _on_request(scene, OnRequest.LOSE_REQUEST)
 
 
 @kind("lose answer")
-async def lose_answer(scene: Scene) -> str:
+async def lose_answer(scene: FaultContext) -> str:
     return await _on_request(scene, OnRequest.LOSE_ANSWER)
 
 
 @kind("deliver late")
-async def deliver_late(scene: Scene) -> str:
+async def deliver_late(scene: FaultContext) -> str:
     return await _on_request(scene, OnRequest.DELIVER_LATE)
 
 
@@ -327,7 +329,7 @@ async def deliver_late(scene: Scene) -> str:
 
 
 @asynccontextmanager
-async def log_held(stage: Stage) -> AsyncIterator[None]:
+async def log_held(stage: TortureEnvironment) -> AsyncIterator[None]:
     """Block all writes to the log, by holding its lock or pausing its servers."""
     if stage.replicated is not None:
         async with stage.replicated.lock:
@@ -337,7 +339,7 @@ async def log_held(stage: Stage) -> AsyncIterator[None]:
             finally:
                 stage.replicated.servers.resume()
         return
-    if stage.options.store == IN_A_DATABASE:
+    if stage.options.store == POSTGRESQL_STORE:
         async with await psycopg.AsyncConnection.connect(stage.servers[0].url()) as holding:
             await holding.execute("LOCK TABLE torture.log")
             yield
@@ -352,7 +354,7 @@ async def log_held(stage: Stage) -> AsyncIterator[None]:
 
 
 @kind("hold the log")
-async def hold_the_log(scene: Scene) -> str:
+async def hold_the_log(scene: FaultContext) -> str:
     """Hold the log's lock, like a process that was stopped during a write."""
     async with log_held(scene.stage):
         await scene.wait(scene.seconds / 2.5)
@@ -360,7 +362,7 @@ async def hold_the_log(scene: Scene) -> str:
 
 
 @kind("recover beside")
-async def recover_beside(scene: Scene) -> str:
+async def recover_beside(scene: FaultContext) -> str:
     """Run `syncpoint recover` during the load, as an operator might."""
     code, _ = await scene.stage.command("recover", "--json")
     return f"exit {code}"

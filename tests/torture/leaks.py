@@ -27,26 +27,26 @@ from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
-from tests.support.kafka_sending import ids_in
+from tests.support.kafka_sending import ids_in_states
 
 CHUNKS = 10
-SETTLE_SECONDS_MAX = 30.0
+SETTLE_TIMEOUT = 30.0
 POOL = 4
 OPEN_STATES = ("Ongoing", "PrepareCommit", "PrepareAbort")
 
-SOCKETS_MAX = MAX_CONNECTIONS + POOL + 8
+MAX_SOCKETS = MAX_CONNECTIONS + POOL + 8
 """Connections to the broker and the database, plus phase two, the sweep and the event loop."""
-TASKS_MAX = MAX_CONNECTIONS + 8
+MAX_TASKS = MAX_CONNECTIONS + 8
 """One reader per broker connection, plus the service's background tasks."""
-MEMORY_MORE_MB = 8.0
+MAX_MEMORY_GROWTH_MB = 8.0
 """Only meaningful in a dedicated process."""
-OBJECTS_MORE = 1000
+MAX_OBJECT_GROWTH = 1000
 """Allows for cancelled timers, which the event loop frees in batches."""
-OBJECTS_EACH = 0.02
-IDS_MORE = 8
+MAX_OBJECTS_PER_TRANSACTION = 0.02
+MAX_ID_GROWTH = 8
 
 
-class Look(msgspec.Struct, frozen=True):
+class UsageSample(msgspec.Struct, frozen=True):
     """Resource usage after a number of transactions, while none is running."""
 
     transactions: int
@@ -64,7 +64,7 @@ class Look(msgspec.Struct, frozen=True):
     """
 
 
-def grown(samples: Sequence[Look], *, is_alone: bool = True) -> list[str]:
+def find_growth(samples: Sequence[UsageSample], *, is_alone: bool = True) -> list[str]:
     """Describe everything that grew between the first and the last sample.
 
     Memory is that of the whole process, so it is checked only if `is_alone`.
@@ -72,15 +72,15 @@ def grown(samples: Sequence[Look], *, is_alone: bool = True) -> list[str]:
     first, last = samples[0], samples[-1]
     count = last.transactions - first.transactions
     growth = []
-    if is_alone and last.memory_mb - first.memory_mb > MEMORY_MORE_MB:
+    if is_alone and last.memory_mb - first.memory_mb > MAX_MEMORY_GROWTH_MB:
         growth.append(f"memory from {first.memory_mb:.1f} to {last.memory_mb:.1f} MB")
-    if last.objects - first.objects > OBJECTS_EACH * count + OBJECTS_MORE:
+    if last.objects - first.objects > MAX_OBJECTS_PER_TRANSACTION * count + MAX_OBJECT_GROWTH:
         growth.append(f"objects from {first.objects} to {last.objects}")
-    if last.sockets > max(first.sockets, SOCKETS_MAX):
+    if last.sockets > max(first.sockets, MAX_SOCKETS):
         growth.append(f"sockets from {first.sockets} to {last.sockets}")
-    if last.tasks > max(first.tasks, TASKS_MAX):
+    if last.tasks > max(first.tasks, MAX_TASKS):
         growth.append(f"tasks from {first.tasks} to {last.tasks}")
-    if (last.remembered or 0) > (first.remembered or 0) + IDS_MORE:
+    if (last.remembered or 0) > (first.remembered or 0) + MAX_ID_GROWTH:
         growth.append(f"transactional ids from {first.remembered} to {last.remembered}")
     if last.open:
         growth.append(f"{last.open} transactions are open at the broker")
@@ -98,7 +98,7 @@ async def run(
     transactions: int,
     clients: int = 32,
     chunks: int = CHUNKS,
-) -> list[Look]:
+) -> list[UsageSample]:
     """Run the transactions, and return a sample for each chunk."""
     with tempfile.TemporaryDirectory(prefix="syncpoint-leaks-") as folder:
         ledger = PostgreSQL("ledger", url, pool_size=POOL)
@@ -107,14 +107,14 @@ async def run(
             f"sqlite:///{Path(folder) / 'log.db'}", cluster="leaks", participants=[ledger, events]
         )
         samples = []
-        before, sockets = await ids_in(servers), _sockets()
+        before, sockets = await ids_in_states(servers), _sockets()
         async with coordinator:
             for chunk in range(1, chunks + 1):
                 number = transactions // chunks
                 await _chunk(coordinator, ledger, events, topic, number, clients)
-                sample = await _look(chunk * number, servers, url, before)
+                sample = await _sample(chunk * number, servers, url, before)
                 if chunk in (1, chunks):
-                    sample = replace(sample, remembered=len(await ids_in(servers) - before))
+                    sample = replace(sample, remembered=len(await ids_in_states(servers) - before))
                 samples.append(replace(sample, sockets=sample.sockets - sockets))
         return samples
 
@@ -141,17 +141,17 @@ async def _chunk(
             group.create_task(client())
 
 
-async def _look(transactions: int, servers: str, url: str, before: set[str]) -> Look:
+async def _sample(transactions: int, servers: str, url: str, before: set[str]) -> UsageSample:
     """Take a sample once the broker and all tasks have settled, ignoring the ids in `before`."""
     tasks, still_open = -1, {""}
     with suppress(TimeoutError):
-        async with asyncio.timeout(SETTLE_SECONDS_MAX):
+        async with asyncio.timeout(SETTLE_TIMEOUT):
             while tasks != len(asyncio.all_tasks()) or still_open:
                 tasks = len(asyncio.all_tasks())
                 await asyncio.sleep(0.1)
-                still_open = await ids_in(servers, *OPEN_STATES) - before
+                still_open = await ids_in_states(servers, *OPEN_STATES) - before
     gc.collect()
-    return Look(
+    return UsageSample(
         transactions=transactions,
         memory_mb=_resident_mb(),
         objects=len(gc.get_objects()),
@@ -183,7 +183,7 @@ def _sockets() -> int:
     return count
 
 
-def table(samples: Sequence[Look]) -> str:
+def table(samples: Sequence[UsageSample]) -> str:
     """Format the samples as a table."""
     headings = ("transactions", "MB", "objects", "sockets", "tasks", "open", "prepared", "ids")
     lines = ["".join(f"{heading:>13}" for heading in headings)]
@@ -215,7 +215,7 @@ def main() -> int:
                     clients=arguments.clients,
                 )
             )
-            growth = grown(samples)
+            growth = find_growth(samples)
             code = 1 if growth else code
             print(
                 f"Mode {mode}\n{table(samples)}\n{'; '.join(growth) or 'nothing grows'}", flush=True

@@ -27,9 +27,9 @@ import httpx
 
 from tests.support.lra_replicas import Replicas, replicas
 
-AT_ONCE = 16
-SECONDS_MAX = 60.0
-PAUSE_SECONDS = 0.05
+CONCURRENCY = 16
+WAIT_TIMEOUT = 60.0
+POLL_INTERVAL = 0.05
 
 
 class Participant:
@@ -71,11 +71,11 @@ class Load:
         self._daemons = daemons
         self._participants = participants
         self._left = list(range(actions))
-        self._client = httpx.AsyncClient(timeout=SECONDS_MAX, trust_env=False)
+        self._client = httpx.AsyncClient(timeout=WAIT_TIMEOUT, trust_env=False)
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
-            for _ in range(AT_ONCE):
+            for _ in range(CONCURRENCY):
                 group.create_task(self._work())
 
     async def _work(self) -> None:
@@ -95,20 +95,20 @@ class Load:
         self, method: str, url: str, headers: dict[str, str] | None = None
     ) -> httpx.Response:
         """Send a request, retrying while its target is down."""
-        async with asyncio.timeout(SECONDS_MAX):
+        async with asyncio.timeout(WAIT_TIMEOUT):
             while True:
                 try:
                     response = await self._client.request(method, url, headers=headers)
                     response.raise_for_status()
                     return response
                 except httpx.TransportError:
-                    await asyncio.sleep(PAUSE_SECONDS)
+                    await asyncio.sleep(POLL_INTERVAL)
 
     async def settle(self) -> None:
         """Wait until no callback is pending."""
-        async with asyncio.timeout(SECONDS_MAX):
+        async with asyncio.timeout(WAIT_TIMEOUT):
             while (await self._send("GET", f"{self._daemons.url}/recovery")).json():
-                await asyncio.sleep(PAUSE_SECONDS)
+                await asyncio.sleep(POLL_INTERVAL)
 
     async def statuses(self) -> Counter[str]:
         """Count the workload's actions by their status at the coordinator."""
@@ -130,7 +130,7 @@ async def run(folder: Path, actions: int, kills: int, seed: int) -> list[str]:
             working = asyncio.create_task(load.run())
             for number in range(1, kills + 1):
                 while len(load.wanted) < number * actions // (kills + 1) and not working.done():
-                    await asyncio.sleep(PAUSE_SECONDS)
+                    await asyncio.sleep(POLL_INTERVAL)
                 if rng.random() < 0.5:
                     await daemons.kill_one()
                 else:
@@ -144,12 +144,14 @@ async def run(folder: Path, actions: int, kills: int, seed: int) -> list[str]:
                 f"{actions:,} actions in {seconds:.0f} s; {daemons.kills} daemons and "
                 f"{kills - daemons.kills} participants were killed; {dict(statuses)}"
             )
-            return list(_wrong(load, participants, statuses))
+            return list(_find_violations(load, participants, statuses))
     finally:
         await asyncio.gather(*(participant.kill() for participant in participants))
 
 
-def _wrong(load: Load, participants: list[Participant], statuses: Counter[str]) -> list[str]:
+def _find_violations(
+    load: Load, participants: list[Participant], statuses: Counter[str]
+) -> list[str]:
     violations, repeated = [], 0
     for participant in participants:
         work = participant.work()

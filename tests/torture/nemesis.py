@@ -17,16 +17,16 @@ import msgspec
 import psycopg
 
 from tests.torture import cluster_faults, faults
-from tests.torture.faults import Scene
-from tests.torture.stage import Stage
+from tests.torture.faults import FaultContext
+from tests.torture.stage import TortureEnvironment
 from tests.torture.values import Fault, Options
 
-TOGETHER = 0.25
+DOUBLE_FAULT_PROBABILITY = 0.25
 """How often a second fault comes at the same moment."""
 KINDS = {**faults.KINDS, **cluster_faults.KINDS}
 
 
-def kinds_of(options: Options) -> tuple[str, ...]:
+def applicable_faults(options: Options) -> tuple[str, ...]:
     """Return the faults that apply to a run. Without a topic, for example, there is no broker."""
     missing = () if options.kafka else faults.OF_BROKERS
     without = (*missing, *(() if options.is_replicated else cluster_faults.KINDS))
@@ -36,7 +36,7 @@ def kinds_of(options: Options) -> tuple[str, ...]:
 class Nemesis:
     """Injects faults of the given `kinds`."""
 
-    def __init__(self, stage: Stage, kinds: Sequence[str]) -> None:
+    def __init__(self, stage: TortureEnvironment, kinds: Sequence[str]) -> None:
         self.faults: list[Fault] = []
         self._stage = stage
         self._kinds = kinds
@@ -61,7 +61,7 @@ class Nemesis:
                 try:
                     await asyncio.wait_for(stop.wait(), pause)
                 except TimeoutError:
-                    for _ in range(2 if self._draw.random() < TOGETHER else 1):
+                    for _ in range(2 if self._draw.random() < DOUBLE_FAULT_PROBABILITY else 1):
                         self._begin()
         finally:
             self._healing.set()
@@ -79,12 +79,12 @@ class Nemesis:
         self._count += 1
         draw = random.Random(f"{self._stage.options.seed} fault {self._count}")
         seconds = draw.uniform(0.06, 1.0) * self._stage.options.longest
-        context = Scene(self._stage, draw, seconds, self._healing)
+        context = FaultContext(self._stage, draw, seconds, self._healing)
         task = asyncio.get_running_loop().create_task(self._do(name, context))
         self._under_way.add(task)
         task.add_done_callback(self._under_way.discard)
 
-    async def _do(self, name: str, context: Scene) -> None:
+    async def _do(self, name: str, context: FaultContext) -> None:
         at, mono, detail, failure = time.time(), time.monotonic(), "", ""
         try:
             detail = await KINDS[name](context)

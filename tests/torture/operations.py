@@ -27,10 +27,10 @@ KEYS_AT_A_TIME = 4
 REQUEST_TIMEOUT = 3.0
 
 MOVE = "UPDATE account SET balance = balance + {amount} WHERE id = {account}"
-LOOK = "SELECT sum(balance) FROM account"
-SAME_NAME = "operation"
+READ_TOTAL = "SELECT sum(balance) FROM account"
+FUNCTION_NAME = "operation"
 """Shared by both APIs, because reusing a key from another function is a conflict."""
-REFUSE = "INSERT INTO refused (note) VALUES ('twice'), ('twice')"
+VIOLATE_CONSTRAINT = "INSERT INTO refused (note) VALUES ('twice'), ('twice')"
 TABLES = """
 CREATE TABLE account (id int PRIMARY KEY, balance bigint NOT NULL CHECK (balance >= 0));
 CREATE TABLE marker (place bigserial PRIMARY KEY, op text NOT NULL, change int NOT NULL,
@@ -193,7 +193,7 @@ def _record(operation: Operation, transaction: str | None) -> tuple[bytes, bytes
     return key, msgspec.json.encode((operation.op, transaction))
 
 
-class AsyncFace:
+class AsyncRunner:
     """Runs operations on an event loop, and adds the transaction ids that they read to `ids`."""
 
     def __init__(
@@ -227,8 +227,8 @@ class AsyncFace:
             await self._work(operation, None)
             return operation.op
 
-        body.__qualname__ = SAME_NAME
-        decorate = self._coordinator.transactional(**_how(operation))
+        body.__qualname__ = FUNCTION_NAME
+        decorate = self._coordinator.transactional(**_decorator_options(operation))
         return str(await decorate(body)())
 
     async def _work(self, operation: Operation, transaction: GlobalTransaction | None) -> None:
@@ -244,10 +244,10 @@ class AsyncFace:
         if self._topic is not None and operation.sends:
             await self._topic.send(operation, name)
         for database in operation.reads:
-            await self._execute(operation, database, LOOK)
+            await self._execute(operation, database, READ_TOTAL)
         if operation.fate == "vote no":
             database = operation.changes[0].database if operation.changes else DATABASES[0]
-            await self._execute(operation, database, REFUSE)
+            await self._execute(operation, database, VIOLATE_CONSTRAINT)
         if operation.fate == "slow":
             await asyncio.sleep(operation.after)
         if operation.fate == "raise":
@@ -284,7 +284,7 @@ class AsyncFace:
             await (await participant.connection()).execute(statement.encode())
 
 
-class BlockingFace:
+class SyncRunner:
     """Runs the same operations in a thread without an event loop."""
 
     def __init__(
@@ -311,8 +311,8 @@ class BlockingFace:
             self._work(operation, None)
             return operation.op
 
-        body.__qualname__ = SAME_NAME
-        decorate = self._coordinator.blocking.transactional(**_how(operation))
+        body.__qualname__ = FUNCTION_NAME
+        decorate = self._coordinator.blocking.transactional(**_decorator_options(operation))
         return str(decorate(body)())
 
     def _work(self, operation: Operation, transaction: GlobalTransaction | None) -> None:
@@ -328,10 +328,10 @@ class BlockingFace:
         if self._topic is not None and operation.sends:
             self._topic.send_blocking(operation, name)
         for database in operation.reads:
-            self._execute(operation, database, LOOK)
+            self._execute(operation, database, READ_TOTAL)
         if operation.fate == "vote no":
             database = operation.changes[0].database if operation.changes else DATABASES[0]
-            self._execute(operation, database, REFUSE)
+            self._execute(operation, database, VIOLATE_CONSTRAINT)
         if operation.fate == "slow":
             time.sleep(operation.after)
         if operation.fate == "raise":
@@ -368,7 +368,7 @@ class BlockingFace:
             participant.blocking.connection().execute(statement.encode())
 
 
-def _how(operation: Operation) -> dict[str, Any]:
+def _decorator_options(operation: Operation) -> dict[str, Any]:
     how: dict[str, Any] = {"timeout": operation.seconds, "attempts": operation.attempts}
     if operation.key is not None:
         key = operation.key

@@ -27,19 +27,19 @@ import msgspec
 from syncpoint.coordinator.log.base import UndecodableRecord, scan_all_records
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import Claim
-from tests.crash.sqlite_process import shown
-from tests.torture.disk import KINDS, CannotHere, Disk, enter_namespace, kinds_here
+from tests.crash.sqlite_process import format_decision
+from tests.torture.disk import KINDS, Disk, UnsupportedMachine, enter_namespace, supported_kinds
 
 ROOT = Path(__file__).parents[2]
 EXIT_LOST = 1
-EXIT_CANNOT = 3
-CUTS_A_DISK = 5
+EXIT_UNSUPPORTED = 3
+CUTS_PER_DISK = 5
 WORK_SECONDS = (0.1, 1.2)
-START_SECONDS_MAX = 30.0
+START_TIMEOUT = 30.0
 LINES_SHOWN = 5
 
 
-class Answers(msgspec.Struct):
+class Acknowledgements(msgspec.Struct):
     """All acknowledgements so far, and the contradictions among them."""
 
     decisions: dict[str, str] = msgspec.field(default_factory=dict)
@@ -65,7 +65,7 @@ class Answers(msgspec.Struct):
         return count
 
 
-class Held(msgspec.Struct, frozen=True):
+class LogContents(msgspec.Struct, frozen=True):
     """The contents of a log after it is reopened."""
 
     decisions: dict[str, str]
@@ -82,14 +82,14 @@ class Cut(msgspec.Struct, frozen=True):
     wrong: tuple[str, ...]
 
 
-async def held_by(path: Path, names: list[str]) -> Held:
+async def read_log(path: Path, names: list[str]) -> LogContents:
     """Open the log as a service does, and read all of it."""
     log = SQLiteLog(path)
     await log.open()
     decisions, named = {}, {}
     async for record in scan_all_records(log, unfinished_only=False):
         unreadable = isinstance(record, UndecodableRecord)
-        decisions[str(record.transaction)] = "?" if unreadable else shown(record.decision)
+        decisions[str(record.transaction)] = "?" if unreadable else format_decision(record.decision)
     for name in names:
         state = await log.read_key(Claim("key", name))
         if state.attempt is not None:
@@ -98,10 +98,10 @@ async def held_by(path: Path, names: list[str]) -> Held:
     connection = apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READWRITE)
     integrity = str(connection.pragma("integrity_check"))
     connection.close()
-    return Held(decisions, named, integrity)
+    return LogContents(decisions, named, integrity)
 
 
-def compare(answers: Answers, held: Held) -> list[str]:
+def compare(answers: Acknowledgements, held: LogContents) -> list[str]:
     """Return the acknowledgements that the log's contents contradict."""
     wrong = list(answers.wrong)
     for kind, acknowledged_values, actual in (
@@ -117,7 +117,7 @@ def compare(answers: Answers, held: Held) -> list[str]:
     return wrong
 
 
-class Place:
+class PowerCutRun:
     """A log on a disk whose power is cut repeatedly."""
 
     def __init__(self, disk: Disk, folder: Path, synchronous: str, draw: random.Random) -> None:
@@ -125,7 +125,7 @@ class Place:
         self._folder = folder
         self._synchronous = synchronous
         self._draw = draw
-        self._answers = Answers()
+        self._answers = Acknowledgements()
         self._count = 0
         self._log = disk.place / "syncpoint.db"
 
@@ -133,7 +133,7 @@ class Place:
         """Let two processes write for a while, cut the power, and check the log."""
         self._count += 1
         files = [self._folder / f"answers-{self._count}-{name}" for name in ("one", "two")]
-        asyncio.run(held_by(self._log, []))  # create the file first, as in a running service
+        asyncio.run(read_log(self._log, []))  # create the file first, as in a running service
         first = str(self._count * 1_000_000)
         processes = [self._start(path, first) for path in files]
         try:
@@ -149,7 +149,7 @@ class Place:
         self._disk.mount()
         acknowledged = sum(self._answers.add(path.read_bytes(), before) for path in files)
         try:
-            held = asyncio.run(held_by(self._log, list(self._answers.names)))
+            held = asyncio.run(read_log(self._log, list(self._answers.names)))
         except Exception as error:
             wrong = [f"the log cannot be opened: {error}"]
         else:
@@ -164,7 +164,7 @@ class Place:
 
     def _wait_for(self, files: list[Path]) -> None:
         """Wait until both processes are writing."""
-        deadline = time.monotonic() + START_SECONDS_MAX
+        deadline = time.monotonic() + START_TIMEOUT
         while not all(path.exists() and path.stat().st_size for path in files):
             if time.monotonic() > deadline:
                 raise RuntimeError("the processes that were to write the log did not start")
@@ -194,20 +194,20 @@ class Series(msgspec.Struct, frozen=True):
 def run_series(kind: str, synchronous: str, cuts: int, seed: int) -> Series:
     """Run the cuts, with a new disk every few cuts. A control needs a new disk for each."""
     draw = random.Random(f"{seed} {kind} {synchronous}")
-    cuts_per_disk = CUTS_A_DISK if synchronous == "FULL" else 1
+    cuts_per_disk = CUTS_PER_DISK if synchronous == "FULL" else 1
     done: list[Cut] = []
     while len(done) < cuts:
         with tempfile.TemporaryDirectory(prefix="syncpoint-power-") as name:
             folder = Path(name)
             with Disk(kind, folder) as disk:
-                power_run = Place(disk, folder, synchronous, draw)
+                power_run = PowerCutRun(disk, folder, synchronous, draw)
                 for _ in range(min(cuts_per_disk, cuts - len(done))):
                     done.append(power_run.cut())
-                    _tell(kind, synchronous, len(done), done[-1])
+                    _print_cut(kind, synchronous, len(done), done[-1])
     return Series(kind, synchronous, tuple(done))
 
 
-def _tell(kind: str, synchronous: str, number: int, cut: Cut) -> None:
+def _print_cut(kind: str, synchronous: str, number: int, cut: Cut) -> None:
     wrong = f"{len(cut.wrong)} WRONG" if cut.wrong else "all there"
     print(
         f"{kind}, synchronous = {synchronous}, cut {number}: {cut.acknowledged} answers, "
@@ -228,10 +228,10 @@ def main() -> int:
     arguments = parser.parse_args()
     try:
         enter_namespace()
-        kinds = kinds_here([arguments.kind] if arguments.kind else list(KINDS))
-    except CannotHere as reason:
+        kinds = supported_kinds([arguments.kind] if arguments.kind else list(KINDS))
+    except UnsupportedMachine as reason:
         print(f"power cuts cannot be tried here: {reason}", file=sys.stderr)
-        return EXIT_CANNOT
+        return EXIT_UNSUPPORTED
     all_series: list[Series] = []
     for kind in kinds:
         all_series.append(run_series(kind, "FULL", arguments.cuts, arguments.seed))

@@ -26,7 +26,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import KeyAttempt, LogIdentity, Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog, file
 from syncpoint.coordinator.model import ABORT, Claim
-from tests.crash.sqlite_process import MEMBER, commit, decision_of, shown, transaction_id
+from tests.crash.sqlite_process import MEMBER, commit, format_decision, get_decision, transaction_id
 
 PROPOSERS = 16
 NEAR = 64
@@ -73,7 +73,7 @@ async def propose(
         decision = ABORT if aborts else commit(identity.id, transaction, name)
         claims = (claim,) if rng.random() < 0.2 else ()
         proposal = Proposal(transaction, decision, claims, attachment=b"x" * rng.randrange(2000))
-        result = shown(decision_of(await log.propose(proposal)))
+        result = format_decision(get_decision(await log.propose(proposal)))
         note(answers, f"decision {transaction} {result}")
 
 

@@ -12,7 +12,7 @@ RECORDS = {"paxos": b"record/".hex().encode()}
 """The bytes that identify a proposal, for stores that encode its key."""
 
 
-class Replicated:
+class ReplicatedLog:
     """A replicated log. A fault holds `lock` while servers are down, to limit their number."""
 
     def __init__(self, store: str) -> None:

@@ -14,28 +14,28 @@ from pathlib import Path
 import msgspec
 import psycopg
 
-from tests.torture.checker import GAP_SECONDS_MAX, Violation, check
+from tests.torture.checker import MAX_SCAN_GAP_SECONDS, Violation, check
 from tests.torture.evidence import Observer, collect, load, recovered_by_sweeps
 from tests.torture.faults import log_held
 from tests.torture.history import Tail
-from tests.torture.nemesis import Nemesis, kinds_of
-from tests.torture.stage import Stage
-from tests.torture.values import DATABASES, Asked, Evidence, Invoked, Options, Told
+from tests.torture.nemesis import Nemesis, applicable_faults
+from tests.torture.stage import TortureEnvironment
+from tests.torture.values import DATABASES, Evidence, Invoked, Options, OutcomeLine, StatusLine
 
 PROGRESS_SECONDS = 5.0
-CALM_SECONDS_MAX = 20.0
+CALM_TIMEOUT = 20.0
 CALM_COMMITS_EACH = 5
 """The commits per process to wait for after the faults, before stopping the clients."""
-RECOVERY_SECONDS_MAX = 30
-WAITING_SECONDS_MAX = 4.0
+RECOVERY_TIMEOUT = 30
+PREPARE_WAIT_TIMEOUT = 4.0
 
-Say = Callable[[str], None]
+Reporter = Callable[[str], None]
 
 
 async def torture(
     options: Options,
     folder: Path,
-    report_line: Say,
+    report_line: Reporter,
     *,
     kinds: Sequence[str] | None = None,
     stop: asyncio.Event | None = None,
@@ -45,31 +45,33 @@ async def torture(
     `kinds` restricts the faults; by default all applicable ones occur.
     """
     stop = stop or asyncio.Event()
-    async with Stage(options, folder) as stage:
+    async with TortureEnvironment(options, folder) as stage:
         observer = Observer(stage)
         await observer.start()
         try:
-            nemesis = Nemesis(stage, kinds or kinds_of(options))
+            nemesis = Nemesis(stage, kinds or applicable_faults(options))
             tail = Tail(folder / "history")
-            progress = asyncio.create_task(_keep_telling(stage, nemesis, tail, report_line))
+            progress = asyncio.create_task(_report_progress(stage, nemesis, tail, report_line))
             try:
-                await _commits(stage, tail, each=1)
+                await _wait_for_commits(stage, tail, each=1)
                 await nemesis.run(options.seconds, stop)
             finally:
                 progress.cancel()
-            await _end(stage, observer, tail, report_line)
+            await _finish_run(stage, observer, tail, report_line)
         finally:
             await observer.close()
 
 
-async def _end(stage: Stage, observer: Observer, tail: Tail, report_line: Say) -> None:
+async def _finish_run(
+    stage: TortureEnvironment, observer: Observer, tail: Tail, report_line: Reporter
+) -> None:
     report_line("the faults are over: the clients go on for a while")
-    calm = await _commits(stage, tail, each=CALM_COMMITS_EACH)
+    calm = await _wait_for_commits(stage, tail, each=CALM_COMMITS_EACH)
     report_line(
         f"{calm} commits in calm; half of the processes are stopped, then the others killed"
     )
     close_seconds = await _end_clients(stage)
-    code, output = await stage.command("recover", "--wait", str(RECOVERY_SECONDS_MAX), "--json")
+    code, output = await stage.command("recover", "--wait", str(RECOVERY_TIMEOUT), "--json")
     await asyncio.gather(*(daemon.end(signal.SIGTERM) for daemon in stage.daemons))
     report = json.loads(output)
     last = report["committed"] + report["rolled_back"]
@@ -86,10 +88,10 @@ async def _end(stage: Stage, observer: Observer, tail: Tail, report_line: Say) -
     )
 
 
-async def _commits(stage: Stage, tail: Tail, *, each: int) -> int:
+async def _wait_for_commits(stage: TortureEnvironment, tail: Tail, *, each: int) -> int:
     """Wait for `each` more commits per process, with a timeout, and return the total number."""
     before = tail.look().get("committed", 0)
-    deadline = time.monotonic() + CALM_SECONDS_MAX
+    deadline = time.monotonic() + CALM_TIMEOUT
     while True:
         done = tail.look().get("committed", 0) - before
         if done >= each * len(stage.slots) or time.monotonic() > deadline:
@@ -97,7 +99,7 @@ async def _commits(stage: Stage, tail: Tail, *, each: int) -> int:
         await asyncio.sleep(0.1)
 
 
-async def _end_clients(stage: Stage) -> float:
+async def _end_clients(stage: TortureEnvironment) -> float:
     """Stop half of the processes gracefully, and kill the others while they have prepared branches.
 
     This guarantees work for `syncpoint recover`. Return the longest graceful shutdown in seconds.
@@ -107,14 +109,14 @@ async def _end_clients(stage: Stage) -> float:
     await asyncio.gather(*(slot.end(signal.SIGTERM) for slot in half))
     close_seconds = time.monotonic() - started
     async with log_held(stage):
-        deadline = time.monotonic() + WAITING_SECONDS_MAX
+        deadline = time.monotonic() + PREPARE_WAIT_TIMEOUT
         while await _prepared(stage) < len(stage.slots) and time.monotonic() < deadline:
             await asyncio.sleep(0.1)
         await asyncio.gather(*(slot.end(signal.SIGKILL) for slot in stage.slots))
     return close_seconds
 
 
-async def _prepared(stage: Stage) -> int:
+async def _prepared(stage: TortureEnvironment) -> int:
     """Count the prepared branches, except the foreign ones."""
     count = -len(stage.planted)
     for number in range(len(DATABASES)):
@@ -125,7 +127,9 @@ async def _prepared(stage: Stage) -> int:
     return count
 
 
-async def _keep_telling(stage: Stage, nemesis: Nemesis, tail: Tail, report_line: Say) -> None:
+async def _report_progress(
+    stage: TortureEnvironment, nemesis: Nemesis, tail: Tail, report_line: Reporter
+) -> None:
     while True:
         await asyncio.sleep(PROGRESS_SECONDS)
         counts = await asyncio.to_thread(tail.look)
@@ -143,7 +147,7 @@ def _outcomes(counts: dict[str, int]) -> str:
     )
 
 
-class Judgement(msgspec.Struct, frozen=True):
+class TortureReport(msgspec.Struct, frozen=True):
     """The violations and the statistics of a run."""
 
     violations: tuple[Violation, ...]
@@ -162,7 +166,7 @@ class Judgement(msgspec.Struct, frozen=True):
     def seen(self) -> str:
         """A short summary of the run."""
         faults = ", ".join(f"{count} {kind}" for kind, count in sorted(self.faults.items()))
-        long = " (too long: I5 was not checked)" if self.longest_gap > GAP_SECONDS_MAX else ""
+        long = " (too long: I5 was not checked)" if self.longest_gap > MAX_SCAN_GAP_SECONDS else ""
         return (
             f"{self.operations} operations: {_outcomes(self.outcomes)}\n"
             f"{sum(self.faults.values())} faults: {faults or 'none'}\n"
@@ -174,11 +178,11 @@ class Judgement(msgspec.Struct, frozen=True):
         )
 
 
-def judge(folder: Path) -> Judgement:
+def check_run(folder: Path) -> TortureReport:
     """Check the folder of a run, now or later."""
     evidence = load(folder)
-    outcomes = outcomes_of(evidence)
-    return Judgement(
+    outcomes = count_outcomes(evidence)
+    return TortureReport(
         violations=tuple(check(evidence)),
         operations=sum(outcomes.values()),
         outcomes=dict(outcomes),
@@ -186,7 +190,7 @@ def judge(folder: Path) -> Judgement:
         recovered_by_sweeps=evidence.found.recovered_by_sweeps,
         recovered_by_command=evidence.found.recovered_by_command,
         statuses=sum(
-            isinstance(line, Asked) for history in evidence.histories for line in history.lines
+            isinstance(line, StatusLine) for history in evidence.histories for line in history.lines
         ),
         records=len(evidence.found.records),
         sent=len(evidence.found.sent),
@@ -195,12 +199,12 @@ def judge(folder: Path) -> Judgement:
     )
 
 
-def outcomes_of(evidence: Evidence) -> Counter[str]:
+def count_outcomes(evidence: Evidence) -> Counter[str]:
     """Count the outcomes that callers saw. An operation without one counts as `cut off`."""
     outcomes: Counter[str] = Counter()
     for history in evidence.histories:
         invoked = {line.op for line in history.lines if isinstance(line, Invoked)}
-        results = {line.op: line.outcome for line in history.lines if isinstance(line, Told)}
+        results = {line.op: line.outcome for line in history.lines if isinstance(line, OutcomeLine)}
         outcomes.update(results.values())
         outcomes["cut off"] += len(invoked - results.keys())
     return outcomes

@@ -66,7 +66,7 @@ def doubled(orders: Iterable[Order]) -> int:
     )
 
 
-def end_of(entries: Iterable[JournalEntry]) -> tuple[SagaState, int] | None:
+def final_state(entries: Iterable[JournalEntry]) -> tuple[SagaState, int] | None:
     """Return a journal's final state and the time at which it was written, if any."""
     for entry in entries:
         for event in entry.events:
@@ -82,7 +82,7 @@ def since_kill_ms(
 
     The starting process counts as its owner until the journal names one.
     """
-    end = end_of(entries)
+    end = final_state(entries)
     if end is None:
         return None
     starter = next((k.member for k in kills if k.slot == slot and k.at_ms >= began_ms), "")

@@ -27,16 +27,16 @@ from syncpoint.coordinator.cli.commands.saga_journals import open_journals
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.saga.core.model import SagaState
-from tests.crash.nursery import Nursery, Process
-from tests.crash.place import Place, two_servers
+from tests.crash.nursery import ForkedProcess, ForkServer
+from tests.crash.place import CrashHarness, two_servers
 from tests.crash.process import Plan
 from tests.crash.saga_shop import EFFECTS, Effects, Shop, is_declined, read_effects
 from tests.support.postgres import query
-from tests.torture.saga_evidence import Kill, Order, check, doubled, end_of, since_kill_ms
-from tests.torture.takeover import share
+from tests.torture.saga_evidence import Kill, Order, check, doubled, final_state, since_kill_ms
+from tests.torture.takeover import percentile
 
 PAGE = 500
-BAR_SECONDS = 3.0
+TARGET_SECONDS = 3.0
 
 
 class Load(msgspec.Struct, frozen=True):
@@ -50,18 +50,18 @@ class Load(msgspec.Struct, frozen=True):
     seed: int = 1
 
 
-class Crowd:
+class WorkerPool:
     """The worker processes and the outcomes that they reported."""
 
-    def __init__(self, harness: Place, log: str, load: Load) -> None:
+    def __init__(self, harness: CrashHarness, log: str, load: Load) -> None:
         self.told: dict[str, list[SagaState]] = {}
         self.kills: list[Kill] = []
-        self._place = harness
+        self._harness = harness
         self._log = log
         self._load = load
         self._random = random.Random(load.seed)
-        self._at_work: dict[int, Process] = {}
-        self._killed: list[Process] = []
+        self._at_work: dict[int, ForkedProcess] = {}
+        self._killed: list[ForkedProcess] = []
         self._progress = asyncio.Condition()
         self._idle = 0
 
@@ -69,28 +69,28 @@ class Crowd:
         """Run until every order has an outcome and all kills have happened."""
         async with asyncio.TaskGroup() as group:
             for slot in range(self._load.processes):
-                group.create_task(self._fill(slot))
+                group.create_task(self._run_slot(slot))
             group.create_task(self._kill_now_and_then())
 
     @property
     def _all_are_idle(self) -> bool:
         return self._idle == self._load.processes
 
-    async def _fill(self, slot: int) -> None:
+    async def _run_slot(self, slot: int) -> None:
         """Keep a slot's process running, until one has no orders left."""
         share = range(slot, self._load.sagas, self._load.processes)
         orders = [f"order-{slot}-{number}" for number in share]
         while True:
-            process = await self._place.nursery.start(
+            process = await self._harness.nursery.start(
                 Plan(
                     role="orders",
                     log=self._log,
                     many=tuple(name for name in orders if name not in self.told),
                     occurrence=self._load.at_once,
-                    **self._place.direct,
+                    **self._harness.direct,
                 )
             )
-            if await self._hear(slot, process):
+            if await self._read_output(slot, process):
                 break
         async with self._progress:
             self._idle += 1
@@ -98,9 +98,9 @@ class Crowd:
             await self._progress.wait_for(lambda: self._all_are_idle)
         process.go_on()
         code = await process.ended()  # it may have been killed when it was just idle
-        assert code == 0 or process in self._killed, self._place.nursery.errors()
+        assert code == 0 or process in self._killed, self._harness.nursery.errors()
 
-    async def _hear(self, slot: int, process: Process) -> bool:
+    async def _read_output(self, slot: int, process: ForkedProcess) -> bool:
         """Read a process's output. Return True if it became idle, and False if it was killed."""
         while (line := await process.line()) is not None:
             word, *rest = line.split()
@@ -115,7 +115,7 @@ class Crowd:
                 self._at_work.pop(slot, None)
                 return True
         await process.ended()
-        assert process in self._killed, self._place.nursery.errors()
+        assert process in self._killed, self._harness.nursery.errors()
         return False
 
     async def _kill_now_and_then(self) -> None:
@@ -133,7 +133,7 @@ class Crowd:
                 self.kills.append(Kill(slot, process.said("open")[0], time.time() * 1000))
 
 
-async def run(harness: Place, load: Load) -> tuple[list[Order], list[Kill]]:
+async def run(harness: CrashHarness, load: Load) -> tuple[list[Order], list[Kill]]:
     """Run the workload, and return the final orders and the kills."""
     log = f"sqlite:///{harness.folder}/sagas-{load.seed}.db"
     for url in harness.direct.values():
@@ -142,12 +142,14 @@ async def run(harness: Place, load: Load) -> tuple[list[Order], list[Kill]]:
     shop = Shop(log, **harness.direct)
     async with shop.coordinator:
         await shop.accounts.barriers.create()
-    workers = Crowd(harness, log, load)
+    workers = WorkerPool(harness, log, load)
     await workers.run()
     return await _orders(harness, shop.coordinator, workers), workers.kills
 
 
-async def _orders(harness: Place, coordinator: Coordinator, workers: Crowd) -> list[Order]:
+async def _orders(
+    harness: CrashHarness, coordinator: Coordinator, workers: WorkerPool
+) -> list[Order]:
     effects = read_effects(harness.direct)
     orders = []
     async with open_journals(coordinator) as sagas:
@@ -157,7 +159,7 @@ async def _orders(harness: Place, coordinator: Coordinator, workers: Crowd) -> l
             for run in page.runs:
                 name = run.start.saga
                 entries = await sagas.entries(run)
-                end, slot = end_of(entries), int(name.split("-")[1])
+                end, slot = final_state(entries), int(name.split("-")[1])
                 began_ms = id_time_ms(TransactionId(run.start.run))
                 orders.append(
                     Order(
@@ -192,12 +194,13 @@ def summary(orders: Sequence[Order], kills: Sequence[Kill], seconds: float) -> s
         f"{len(kills)} kills interrupted {len(interrupted):,} sagas",
     ]
     if interrupted:
-        p50, p99 = share(interrupted, 50), share(interrupted, 99)
+        p50, p99 = percentile(interrupted, 50), percentile(interrupted, 99)
         a_thousand = 1000 * twice / len(interrupted)
         lines += [
             f"from the kill to their end: p50 {p50:.2f} s, p99 {p99:.2f} s (wanted "
-            f"{BAR_SECONDS:g}), longest {interrupted[-1]:.2f} s",
-            f"the others took p50 {share(others, 50):.2f} s, p99 {share(others, 99):.2f} s in all",
+            f"{TARGET_SECONDS:g}), longest {interrupted[-1]:.2f} s",
+            f"the others took p50 {percentile(others, 50):.2f} s, p99 "
+            f"{percentile(others, 99):.2f} s in all",
             f"plain effects that happened once more: {twice}, {a_thousand:.0f} for 1,000 "
             "interrupted sagas; all others exactly once",
         ]
@@ -215,7 +218,7 @@ def main() -> int:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
         servers = stack.enter_context(two_servers())
-        harness = Place(servers, stack.enter_context(Nursery(folder)), folder)
+        harness = CrashHarness(servers, stack.enter_context(ForkServer(folder)), folder)
         started = time.monotonic()
         orders, kills = asyncio.run(run(harness, load))
         violations = check(orders)

@@ -18,7 +18,7 @@ import msgspec
 from tests.torture.values import TOPIC, Exit, Plan
 
 if TYPE_CHECKING:
-    from tests.torture.stage import Stage
+    from tests.torture.stage import TortureEnvironment
 
 ROOT = Path(__file__).parents[2]
 _MEMBER = re.compile(rb"is member ([0-9a-f]{16})")
@@ -31,7 +31,7 @@ class Slot(ABC):
     kind: str
     has_history = True
 
-    def __init__(self, stage: Stage, number: int) -> None:
+    def __init__(self, stage: TortureEnvironment, number: int) -> None:
         self.number = number
         self.lock = asyncio.Lock()
         """Held by a fault while it kills or pauses the process."""

@@ -29,14 +29,14 @@ from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.torture.network import Network
 from tests.torture.operations import TABLES
-from tests.torture.replicated import Replicated
+from tests.torture.replicated import ReplicatedLog
 from tests.torture.slots import ROOT, ClientSlot, DaemonSlot
 from tests.torture.values import (
     BALANCE,
     CLUSTER,
     DATABASES,
     EVENTS,
-    IN_A_DATABASE,
+    POSTGRESQL_STORE,
     SETTINGS,
     TOPIC,
     Exit,
@@ -47,10 +47,10 @@ AHEAD_MS = 3_600_000
 PARTITIONS = 4
 BROKERS = 3
 DAEMONS = 3
-IN_SYNC_SECONDS_MAX = 60.0
+IN_SYNC_TIMEOUT = 60.0
 
 
-def strangers(number: int) -> tuple[str, str]:
+def foreign_gids(number: int) -> tuple[str, str]:
     """Return the gids of two foreign branches: one of another log, one of another program.
 
     They are prepared before the run and must survive it. The other log's clock is ahead, so that a
@@ -60,7 +60,7 @@ def strangers(number: int) -> tuple[str, str]:
     return f"sp:{'f' * 16}:{'a' * 16}:{transaction}:{number:016x}", f"somebody else {number}"
 
 
-class Stage:
+class TortureEnvironment:
     """An async context manager that starts and stops all servers and processes."""
 
     def __init__(self, options: Options, folder: Path) -> None:
@@ -75,7 +75,7 @@ class Stage:
         self.broker_lock = asyncio.Lock()
         self.server_locks = tuple(asyncio.Lock() for _ in DATABASES)
         self.networks: tuple[Network, ...] = ()
-        self.replicated = Replicated(options.store) if options.is_replicated else None
+        self.replicated = ReplicatedLog(options.store) if options.is_replicated else None
         self.slots: list[ClientSlot] = []
         self.daemons: list[DaemonSlot] = []
         self.planted: list[str] = []
@@ -89,14 +89,14 @@ class Stage:
     @property
     def log(self) -> str:
         """The log's URL for clients, through the faulty network unless it is a file."""
-        if self.options.store == IN_A_DATABASE:
+        if self.options.store == POSTGRESQL_STORE:
             return self.networks[0].url(self.log_past_the_network)
         return f"sqlite:///{self.log_path}" if self.replicated is None else self.replicated.url
 
     @property
     def log_past_the_network(self) -> str:
         """The log's URL for the observer, bypassing the faulty network."""
-        if self.options.store == IN_A_DATABASE:
+        if self.options.store == POSTGRESQL_STORE:
             return f"{self.servers[0].url()}?schema=torture"
         return self.log if self.replicated is None else self.replicated.direct
 
@@ -104,7 +104,7 @@ class Stage:
         """Return a database's URL that bypasses the faulty network."""
         return self.servers[number].url(DATABASES[number])
 
-    async def __aenter__(self) -> Stage:
+    async def __aenter__(self) -> TortureEnvironment:
         try:
             await self._start()
         except BaseException:
@@ -163,7 +163,7 @@ class Stage:
                 "INSERT INTO account SELECT id, %s FROM generate_series(0, %s) AS id",
                 (BALANCE, self.options.accounts - 1),
             )
-        for gid in strangers(number):
+        for gid in foreign_gids(number):
             self.planted.append(gid)
             with psycopg.connect(url) as connection:
                 connection.execute("INSERT INTO planted VALUES ('a row that stays in doubt')")
@@ -187,7 +187,7 @@ class Stage:
         """Wait until every partition has all of its replicas again."""
         assert self.brokers is not None
         administrator = AIOKafkaAdminClient(bootstrap_servers=self.brokers.bootstrap_servers)
-        async with asyncio.timeout(IN_SYNC_SECONDS_MAX):
+        async with asyncio.timeout(IN_SYNC_TIMEOUT):
             await administrator.start()
             try:
                 while await _is_out_of_sync(administrator):

@@ -8,27 +8,27 @@ from syncpoint.coordinator.model import id_floor
 from tests.torture.values import (
     BALANCE,
     DATABASES,
-    Asked,
     Change,
     Ended,
     Evidence,
     Exit,
     Fault,
-    Found,
+    FinalState,
     History,
     Invoked,
     Line,
     Marker,
-    Named,
     Options,
+    OutcomeLine,
     Recorded,
+    RecordedBranch,
     Sent,
-    Told,
+    StatusLine,
 )
 
 LOG = "1111111111111111"
-STRANGER = f"sp:2222222222222222:aaaaaaaaaaaaaaaa:{id_floor(1)}:bbbbbbbbbbbbbbbb"
-OURS = f"sp:{LOG}:aaaaaaaaaaaaaaaa:{id_floor(5000)}:bbbbbbbbbbbbbbbb"
+FOREIGN_GID = f"sp:2222222222222222:aaaaaaaaaaaaaaaa:{id_floor(1)}:bbbbbbbbbbbbbbbb"
+OWN_GID = f"sp:{LOG}:aaaaaaaaaaaaaaaa:{id_floor(5000)}:bbbbbbbbbbbbbbbb"
 HORIZON = id_floor(1000)
 SCANS = ((10.0, 10.1), (20.0, 20.1))
 
@@ -37,7 +37,7 @@ def transaction(number: int) -> str:
     return id_floor(5000 + number)
 
 
-class Story:
+class SampleRun:
     """A run in which everything went right, told as evidence.
 
     Five operations: `wide` committed in two databases, `lone` in one phase, `failed` aborted,
@@ -76,12 +76,12 @@ class Story:
         balances = {name: dict.fromkeys(range(8), BALANCE) for name in DATABASES}
         for marker in self.markers:
             balances[marker.database][marker.account] += marker.amount
-        found = Found(
+        found = FinalState(
             log=LOG,
-            planted=(STRANGER, "somebody else"),
+            planted=(FOREIGN_GID, "somebody else"),
             balances=balances,
             markers=tuple(self.markers),
-            prepared=(STRANGER, "somebody else"),
+            prepared=(FOREIGN_GID, "somebody else"),
             records=tuple(self.records),
             last_scan=SCANS[1][0],
             horizon=HORIZON,
@@ -108,11 +108,13 @@ class Story:
 
     def _told(self, op: str, outcome: str, number: int | None = None, error: str = "") -> None:
         name = None if number is None else transaction(number)
-        self._write(Told, op=op, outcome=outcome, transaction=name, error=error)
+        self._write(OutcomeLine, op=op, outcome=outcome, transaction=name, error=error)
 
     def _ask(self, verb: str, number: int, status: str) -> None:
         began = self.clock + 0.5
-        self._write(Asked, since=began, transaction=transaction(number), verb=verb, status=status)
+        self._write(
+            StatusLine, since=began, transaction=transaction(number), verb=verb, status=status
+        )
 
     def _commit(
         self, op: str, changes: tuple[Change, ...], number: int, *, key: str | None = None,
@@ -122,10 +124,10 @@ class Story:
         for n, change in enumerate(changes):
             writer = 100 * number + n
             self.markers.append(Marker(change.database, op, n, *_where(change), writer, name, key))
-        self._record(number, "commit", *(Named(c.database, 100 * number + n)
+        self._record(number, "commit", *(RecordedBranch(c.database, 100 * number + n)
                                          for n, c in enumerate(changes)))  # fmt: skip
 
-    def _record(self, number: int, verdict: str, *branches: Named) -> None:
+    def _record(self, number: int, verdict: str, *branches: RecordedBranch) -> None:
         self.records.append(Recorded(transaction(number), verdict, branches, *SCANS))
 
 

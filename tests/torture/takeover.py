@@ -26,18 +26,18 @@ import msgspec
 import psycopg
 
 from syncpoint._demo.servers import run_two_servers
-from tests.crash.nursery import Nursery
-from tests.crash.place import Place
+from tests.crash.nursery import ForkServer
+from tests.crash.place import CrashHarness
 from tests.crash.process import AMOUNT, Plan
-from tests.crash.test_crash_many import moved
+from tests.crash.test_crash_many import balance_changes
 from tests.support.clusters import STORES, new_logs
 from tests.support.daemon import daemon
 from tests.support.etcd import new_prefix
 
-BAR_SECONDS = 2.0
+TARGET_SECONDS = 2.0
 DEADLINE_SECONDS = 50.0
-GIVE_UP_SECONDS = 60.0
-SLOTS_EACH = 8
+WAIT_TIMEOUT = 60.0
+SLOTS_PER_TRANSACTION = 8
 """Prepared-transaction slots of a server, which all processes share."""
 POLL_SECONDS = 0.01
 _PREPARED = "SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()"
@@ -51,7 +51,7 @@ class Takeover(msgspec.Struct, frozen=True):
 
 
 @contextmanager
-def daemons_on(log: str, place: Place, daemons: int) -> Iterator[None]:
+def daemons_on(log: str, place: CrashHarness, daemons: int) -> Iterator[None]:
     """Run daemons on the log, and wait until they are ready."""
     config = str(place.config(log, DEADLINE_SECONDS))
     with ExitStack() as stack:
@@ -62,7 +62,7 @@ def daemons_on(log: str, place: Place, daemons: int) -> Iterator[None]:
         yield
 
 
-async def kill_one(harness: Place, log: str, transactions: int) -> Takeover:
+async def kill_one(harness: CrashHarness, log: str, transactions: int) -> Takeover:
     """Kill a coordinator, and assert that the daemons complete all its transfers atomically."""
     name = new_prefix()
     account_ids = [f"{name}-{number}" for number in range(transactions)]
@@ -81,13 +81,13 @@ async def kill_one(harness: Place, log: str, transactions: int) -> Takeover:
     killed = float(crowd.said("reached")[0])
     first, last = await asyncio.to_thread(_watch, harness, 2 * transactions)
     assert await crowd.ended() == -signal.SIGKILL, harness.nursery.errors()
-    assert moved(harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
+    assert balance_changes(harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
     return Takeover(first - killed, last - killed)
 
 
-def _watch(harness: Place, branches: int) -> tuple[float, float]:
+def _watch(harness: CrashHarness, branches: int) -> tuple[float, float]:
     """Return the monotonic times at which the first and the last branch were completed."""
-    deadline = time.monotonic() + GIVE_UP_SECONDS
+    deadline = time.monotonic() + WAIT_TIMEOUT
     with ExitStack() as stack:
         sessions = [
             stack.enter_context(psycopg.connect(url, autocommit=True))
@@ -109,12 +109,12 @@ def _count(session: psycopg.Connection[tuple[int]]) -> int:
     return (session.execute(_PREPARED).fetchone() or (0,))[0]
 
 
-def share(seconds: Sequence[float], percent: int) -> float:
+def percentile(seconds: Sequence[float], percent: int) -> float:
     """Return a percentile by the nearest-rank method."""
     return sorted(seconds)[math.ceil(len(seconds) * percent / 100) - 1]
 
 
-async def _measure(harness: Place, log: str, kills: int, transactions: int) -> int:
+async def _measure(harness: CrashHarness, log: str, kills: int, transactions: int) -> int:
     takeovers = []
     for number in range(1, kills + 1):
         takeovers.append(await kill_one(harness, log, transactions))
@@ -122,9 +122,9 @@ async def _measure(harness: Place, log: str, kills: int, transactions: int) -> i
         print(f"kill {number}: first {latest.first:.2f} s, last {latest.last:.2f} s", flush=True)
     last = [item.last for item in takeovers]
     for name, seconds in (("first", [item.first for item in takeovers]), ("last", last)):
-        p50, p99 = share(seconds, 50), share(seconds, 99)
+        p50, p99 = percentile(seconds, 50), percentile(seconds, 99)
         print(f"{name} branch ended: p50 {p50:.2f} s, p99 {p99:.2f} s, max {max(seconds):.2f} s")
-    return int(share(last, 99) > BAR_SECONDS)
+    return int(percentile(last, 99) > TARGET_SECONDS)
 
 
 def main() -> int:
@@ -138,8 +138,10 @@ def main() -> int:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
         settings = {"max_connections": str(transactions + 100)}
-        servers = stack.enter_context(run_two_servers(SLOTS_EACH * transactions, settings))
-        harness = Place(servers, stack.enter_context(Nursery(folder)), folder)
+        servers = stack.enter_context(
+            run_two_servers(SLOTS_PER_TRANSACTION * transactions, settings)
+        )
+        harness = CrashHarness(servers, stack.enter_context(ForkServer(folder)), folder)
         log = stack.enter_context(new_logs(arguments.store, servers[0]))()
         stack.enter_context(daemons_on(log, harness, arguments.daemons))
         return asyncio.run(_measure(harness, log, arguments.kills, transactions))

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.torture.backlog import Backlog
 
 
-async def test_what_was_decided_is_committed_everywhere(
+async def test_backlog_recovery_commits_all_decided_branches(
     database: str, second_database: str, tmp_path: Path
 ) -> None:
     backlog = Backlog((database, second_database), tmp_path, transactions=25)

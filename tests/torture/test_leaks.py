@@ -11,22 +11,24 @@ from msgspec.structs import replace
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import KafkaResourceManager
 from syncpoint.participants.kafka.twophase.branch import KafkaBranch
-from tests.torture.leaks import Look, grown, run, table
+from tests.torture.leaks import UsageSample, find_growth, run, table
 
 TRANSACTIONS = 150
 SHORT = {"transactions": TRANSACTIONS, "clients": 8, "chunks": 3}
 
 
 @pytest.mark.parametrize("mode", ["prepared", "last_resource"])
-async def test_nothing_grows(mode: str, broker: Brokers, topic: str, database: str) -> None:
+async def test_kafka_transactions_leak_nothing(
+    mode: str, broker: Brokers, topic: str, database: str
+) -> None:
     servers = broker.bootstrap_servers
     samples = await run(database, servers, topic, mode, **SHORT)
-    assert grown(samples, is_alone=False) == [], table(samples)
+    assert find_growth(samples, is_alone=False) == [], table(samples)
     assert samples[-1].remembered is not None
     assert samples[-1].remembered <= 2 * SHORT["clients"], "ids are used again"
 
 
-async def test_a_branch_that_is_kept_is_seen(
+async def test_leak_check_detects_retained_branch(
     broker: Brokers, topic: str, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     retained: list[KafkaBranch] = []
@@ -40,11 +42,11 @@ async def test_a_branch_that_is_kept_is_seen(
     servers = broker.bootstrap_servers
     samples = await run(database, servers, topic, "prepared", **SHORT)
     assert len(retained) == TRANSACTIONS
-    (message,) = grown(samples, is_alone=False)
+    (message,) = find_growth(samples, is_alone=False)
     assert message.startswith("objects from"), table(samples)
 
 
-FIRST = Look(2000, 60.0, 50_000, 18, 12, open=0, prepared=0, remembered=35)
+FIRST = UsageSample(2000, 60.0, 50_000, 18, 12, open=0, prepared=0, remembered=35)
 
 
 @pytest.mark.parametrize(
@@ -59,7 +61,9 @@ FIRST = Look(2000, 60.0, 50_000, 18, 12, open=0, prepared=0, remembered=35)
         ("prepared", 0, 1),
     ],
 )
-def test_each_kind_of_growth_is_told(field: str, allowed: float, too_much: float) -> None:
+def test_leak_check_reports_each_kind_of_growth(
+    field: str, allowed: float, too_much: float
+) -> None:
     last = replace(FIRST, transactions=20_000)
-    assert grown([FIRST, replace(last, **{field: allowed})]) == []
-    assert len(grown([FIRST, replace(last, **{field: too_much})])) == 1
+    assert find_growth([FIRST, replace(last, **{field: allowed})]) == []
+    assert len(find_growth([FIRST, replace(last, **{field: too_much})])) == 1

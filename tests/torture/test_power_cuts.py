@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 
 from tests.torture.power import (
-    EXIT_CANNOT,
     EXIT_LOST,
-    Answers,
+    EXIT_UNSUPPORTED,
+    Acknowledgements,
     Cut,
-    Held,
+    LogContents,
     Series,
     compare,
     conclude,
@@ -32,10 +32,10 @@ def power(*arguments: str, **environment: str) -> subprocess.CompletedProcess[st
     )  # fmt: skip
 
 
-def test_what_was_acknowledged_survives_a_power_cut() -> None:
+def test_acknowledged_decisions_survive_power_cut() -> None:
     finished = power("--cuts", "1", "--controls", "1", "--kind", "ext4")
     output = finished.stdout + finished.stderr
-    if finished.returncode == EXIT_CANNOT:
+    if finished.returncode == EXIT_UNSUPPORTED:
         assert CANNOT.fullmatch(finished.stderr), output
         return
     assert finished.returncode == 0, f"{output}\nrun it again: make powercuts CUTS=30"
@@ -43,9 +43,9 @@ def test_what_was_acknowledged_survives_a_power_cut() -> None:
     assert re.search(r"\| OFF \| 1 \| [1-9]\d+ \| 1 \| [1-9]\d* \|", finished.stdout), output
 
 
-def test_a_machine_that_cannot_says_why() -> None:
+def test_power_cut_explains_unsupported_machine() -> None:
     finished = power("--cuts", "1", PATH="/nowhere")
-    assert finished.returncode == EXIT_CANNOT
+    assert finished.returncode == EXIT_UNSUPPORTED
     assert CANNOT.fullmatch(finished.stderr)
 
 
@@ -54,15 +54,15 @@ class TestComparison:
         b"1.0 decision t1 one\n2.0 decision t2 abort\n3.0 name order 1 t1\n"
         b"9.0 decision t9 one\n9.5 unavailable the log had an error\n2.5 decision t"
     )
-    HELD = Held({"t1": "one", "t2": "abort", "t3": "two"}, {"order 1": "t1"}, "ok")
+    HELD = LogContents({"t1": "one", "t2": "abort", "t3": "two"}, {"order 1": "t1"}, "ok")
 
     @pytest.fixture
-    def answers(self) -> Answers:
-        answers = Answers()
+    def answers(self) -> Acknowledgements:
+        answers = Acknowledgements()
         assert answers.add(self.ANSWERS, before=5.0) == 2
         return answers
 
-    def test_what_stands_passes(self, answers: Answers) -> None:
+    def test_matching_log_passes(self, answers: Acknowledgements) -> None:
         assert answers.add(b"1.5 decision t1 one\n", before=5.0) == 1
         assert compare(answers, self.HELD) == []
 
@@ -75,23 +75,23 @@ class TestComparison:
             ({"t1": "one", "t2": "abort"}, {"order 1": "t1"}, "row 3 missing", "integrity_check"),
         ],
     )
-    def test_each_loss_is_told(
+    def test_each_loss_is_reported(
         self,
-        answers: Answers,
+        answers: Acknowledgements,
         decisions: dict[str, str],
         names: dict[str, str],
         integrity: str,
         wrong: str,
     ) -> None:
-        (violation,) = compare(answers, Held(decisions, names, integrity))
+        (violation,) = compare(answers, LogContents(decisions, names, integrity))
         assert wrong in violation
 
-    def test_two_answers_about_one_id_are_told(self, answers: Answers) -> None:
+    def test_conflicting_acknowledgements_are_reported(self, answers: Acknowledgements) -> None:
         answers.add(b"1.5 decision t1 abort\n", before=5.0)
         assert "t1 was answered one and abort" in compare(answers, self.HELD)
 
 
-def test_a_control_that_loses_nothing_is_a_failure(capsys: pytest.CaptureFixture[str]) -> None:
+def test_power_cut_fails_if_control_loses_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     good, bad = Cut(10, 10, ()), Cut(10, 10, ("something",))
     full, off = Series("ext4", "FULL", (good,)), Series("ext4", "OFF", (bad,))
     assert conclude([full, off]) == 0

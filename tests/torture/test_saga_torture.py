@@ -60,7 +60,7 @@ DAMAGE: dict[str, Callable[[Order], Order]] = {
 
 
 @pytest.mark.parametrize("is_declined", [False, True])
-def test_what_is_right_passes(is_declined: bool) -> None:
+def test_saga_checker_accepts_correct_order(is_declined: bool) -> None:
     whole = order(is_declined=is_declined)
     assert check([whole]) == []
     whole.effects.times["ledger", "reserve"] += 2
@@ -70,7 +70,7 @@ def test_what_is_right_passes(is_declined: bool) -> None:
 
 @pytest.mark.parametrize("is_declined", [False, True])
 @pytest.mark.parametrize("name", DAMAGE)
-def test_damage_is_found(name: str, is_declined: bool) -> None:
+def test_saga_checker_detects_damage(name: str, is_declined: bool) -> None:
     assert check([DAMAGE[name](order(is_declined=is_declined))])
 
 
@@ -78,7 +78,7 @@ def journal(*events: tuple[int, JournalEvent]) -> list[JournalEntry]:
     return [JournalEntry(WriterToken("a" * 16), clock_ms, (event,)) for clock_ms, event in events]
 
 
-def test_who_was_interrupted_and_for_how_long() -> None:
+def test_since_kill_ms_measures_last_interruption() -> None:
     first, second = OwnerChanged(MemberId("first")), OwnerChanged(MemberId("second"))
     whole = journal((11, first), (50, second), (90, SagaFinished(SagaState.COMPLETED)))
     kills = [Kill(0, "first", 30), Kill(1, "another", 40), Kill(0, "third", 60)]

@@ -15,8 +15,8 @@ from pathlib import Path
 import msgspec
 
 from tests.torture import cluster_faults
-from tests.torture.nemesis import kinds_of
-from tests.torture.run import Judgement, judge, torture
+from tests.torture.nemesis import applicable_faults
+from tests.torture.run import TortureReport, check_run, torture
 from tests.torture.values import Options
 
 OPTIONS = Options(
@@ -30,12 +30,12 @@ WITH_A_TOPIC = msgspec.structs.replace(
 REPLICATED = msgspec.structs.replace(OPTIONS, seconds=12.0, clients=6, longest=3.0, store="etcd")
 
 
-def tortured(options: Options, kinds: Sequence[str]) -> tuple[Path, Judgement, str]:
+def run_torture(options: Options, kinds: Sequence[str]) -> tuple[Path, TortureReport, str]:
     """Run the torture with these faults. Return its directory, its report and a failure message."""
     folder = Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
     output: list[str] = []
     asyncio.run(torture(options, folder, output.append, kinds=kinds))
-    report = judge(folder)
+    report = check_run(folder)
     summary = "\n".join((*output, report.seen, *map(str, report.violations)))
     message = f"{summary}\ncheck it again: python -m tests.torture check {folder}"
     assert not report.violations, message
@@ -43,8 +43,8 @@ def tortured(options: Options, kinds: Sequence[str]) -> tuple[Path, Judgement, s
     return folder, report, message
 
 
-def test_a_short_torture_is_survived() -> None:
-    folder, report, message = tortured(OPTIONS, kinds_of(OPTIONS))
+def test_torture_finds_no_violation() -> None:
+    folder, report, message = run_torture(OPTIONS, applicable_faults(OPTIONS))
     # The run must not be vacuous.
     assert report.outcomes["committed"] >= 30, message
     assert report.outcomes["aborted"] >= 10, message
@@ -57,18 +57,18 @@ def test_a_short_torture_is_survived() -> None:
     shutil.rmtree(folder)
 
 
-def test_a_short_torture_with_a_topic_is_survived() -> None:
+def test_torture_with_kafka_finds_no_violation() -> None:
     kinds = ("kill broker", "kill client", "pause client", "kill server")
-    folder, report, message = tortured(WITH_A_TOPIC, kinds)
+    folder, report, message = run_torture(WITH_A_TOPIC, kinds)
     assert report.sent >= 10, message
     assert report.outcomes["committed"] >= 10, message
     assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
     shutil.rmtree(folder)
 
 
-def test_a_short_torture_of_a_replicated_coordinator_is_survived() -> None:
+def test_torture_with_replicated_log_finds_no_violation() -> None:
     kinds = (*cluster_faults.KINDS, "kill client", "kill server")
-    folder, report, message = tortured(REPLICATED, kinds)
+    folder, report, message = run_torture(REPLICATED, kinds)
     assert report.outcomes["committed"] >= 10, message
     assert report.recovered_by_sweeps >= 1, message
     assert report.records >= 10, message

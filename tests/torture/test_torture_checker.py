@@ -8,42 +8,42 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.torture.checker import GAP_SECONDS_MAX, INVARIANTS, check
-from tests.torture.damage import DAMAGE, change, found, markers, records, without
+from tests.torture.checker import INVARIANTS, MAX_SCAN_GAP_SECONDS, check
+from tests.torture.damage import DAMAGE, change, markers, records, with_final_state, without
 from tests.torture.evidence import load
 from tests.torture.history import HistoryFile, read, read_folder
-from tests.torture.story import Story, transaction
-from tests.torture.values import Change, Ended, Invoked, Told
+from tests.torture.story import SampleRun, transaction
+from tests.torture.values import Change, Ended, Invoked, OutcomeLine
 
 
 class TestChecker:
-    def test_what_is_right_passes(self) -> None:
-        assert check(Story().evidence()) == []
+    def test_correct_evidence_passes(self) -> None:
+        assert check(SampleRun().evidence()) == []
 
     @pytest.mark.parametrize("name", DAMAGE)
     def test_damage_is_found(self, name: str) -> None:
         invariant, do = DAMAGE[name]
-        violations = check(do(Story().evidence()))
+        violations = check(do(SampleRun().evidence()))
         assert invariant in {violation.name for violation in violations}, violations
 
     def test_each_invariant_has_damage_that_only_it_finds(self) -> None:
         alone = set()
         for _, do in DAMAGE.values():
-            names = {violation.name for violation in check(do(Story().evidence()))}
+            names = {violation.name for violation in check(do(SampleRun().evidence()))}
             if len(names) == 1:
                 alone |= names
         assert alone == INVARIANTS.keys()
 
-    def test_who_was_cut_off_may_have_done_nothing(self) -> None:
-        evidence = markers(Story().evidence(), without("silent"))
-        evidence = found(evidence, sent=evidence.found.sent[:1])
+    def test_interrupted_operation_may_have_no_effect(self) -> None:
+        evidence = markers(SampleRun().evidence(), without("silent"))
+        evidence = with_final_state(evidence, sent=evidence.found.sent[:1])
         evidence = records(evidence, lambda r: iter([] if r.transaction == transaction(4) else [r]))
         assert check(evidence) == []
 
-    def test_a_log_that_was_not_looked_at_for_long_proves_nothing(self) -> None:
+    def test_long_scan_gap_skips_record_check(self) -> None:
         _, do = DAMAGE["two databases without a record"]
-        evidence = do(Story().evidence())
-        assert check(found(evidence, longest_gap=GAP_SECONDS_MAX + 1)) == []
+        evidence = do(SampleRun().evidence())
+        assert check(with_final_state(evidence, longest_gap=MAX_SCAN_GAP_SECONDS + 1)) == []
 
 
 class TestHistoryFile:
@@ -55,11 +55,17 @@ class TestHistoryFile:
         history = HistoryFile(str(path))
         for op in ("one", "two"):
             history.write(Invoked, op=op, how="", changes=(Change("ledger", 1, 2),))
-            history.write(Told, op=op, outcome="committed")
+            history.write(OutcomeLine, op=op, outcome="committed")
         history.write(Ended)
         (read_back,) = read_folder(tmp_path)
         assert read_back.name == "client-0-0"
-        assert [type(line) for line in read_back.lines] == [Invoked, Told, Invoked, Told, Ended]
+        assert [type(line) for line in read_back.lines] == [
+            Invoked,
+            OutcomeLine,
+            Invoked,
+            OutcomeLine,
+            Ended,
+        ]
         assert read_back.damage == ()
         return path.read_bytes()
 
@@ -81,17 +87,19 @@ class TestHistoryFile:
         ],
         ids=["torn inside", "missing", "beheaded", "doubled", "after the end", "empty"],
     )
-    def test_damage_is_told(self, data: bytes, edit: Callable[[list[bytes]], list[bytes]]) -> None:
+    def test_damage_is_reported(
+        self, data: bytes, edit: Callable[[list[bytes]], list[bytes]]
+    ) -> None:
         damaged = b"\n".join(edit(data.splitlines())) + b"\n"
         history = read("client", damaged)
         assert history.damage
-        evidence = Story().evidence()
+        evidence = SampleRun().evidence()
         evidence = change(evidence, histories=(*evidence.histories, history))
         assert "history" in {violation.name for violation in check(evidence)}
 
 
-def test_a_folder_is_read_as_it_was_written(tmp_path: Path) -> None:
-    evidence = Story().evidence()
+def test_evidence_round_trips_through_directory(tmp_path: Path) -> None:
+    evidence = SampleRun().evidence()
     for name in ("options", "exits", "found"):
         (tmp_path / f"{name}.json").write_bytes(msgspec.json.encode(getattr(evidence, name)))
     (tmp_path / "faults.jsonl").write_bytes(

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
-from tests.torture.values import Found, Invoked, Marker, Sent
+from tests.torture.values import FinalState, Invoked, Marker, Sent
 
 Wrong = tuple[str, str]
 """The name of an invariant, and what breaks it."""
 
 
-def wrong_records(
-    found: Found, invoked: Mapping[str, Invoked], markers: Mapping[str, Sequence[Marker]]
+def check_records(
+    found: FinalState, invoked: Mapping[str, Invoked], markers: Mapping[str, Sequence[Marker]]
 ) -> Iterator[Wrong]:
     """Check that each sending operation has both its record and its rows, or neither."""
     counts = Counter(record.op for record in found.sent)
@@ -20,7 +20,7 @@ def wrong_records(
         if record.op not in invoked:
             yield "history", f"a record of {record.op} is there, which no history mentions"
             continue
-        yield from _wrong_record(record, invoked[record.op], markers.get(record.op, ()))
+        yield from _check_record(record, invoked[record.op], markers.get(record.op, ()))
     for op, count in counts.items():
         if count > 1:
             yield "once", f"the record of {op} is there {count} times"
@@ -29,21 +29,24 @@ def wrong_records(
             yield "I1", f"{op} is there, but not its record"
     if found.waiting:
         yield "I7", found.waiting
-    yield from _wrong_order(found)
+    yield from _check_order(found)
 
 
-def _wrong_record(record: Sent, invocation: Invoked, rows: Sequence[Marker]) -> Iterator[Wrong]:
+def _check_record(record: Sent, invocation: Invoked, rows: Sequence[Marker]) -> Iterator[Wrong]:
     if not rows:
         yield "I1", f"the record of {record.op} is there, and nothing else of it"
     if not invocation.sends:
         yield "once", f"{record.op} sent a record, which nobody asked for"
-    if record.key != key_of(invocation):
-        yield "I1", f"the record of {record.op} has the key {record.key}, not {key_of(invocation)}"
+    if record.key != record_key(invocation):
+        yield (
+            "I1",
+            f"the record of {record.op} has the key {record.key}, not {record_key(invocation)}",
+        )
     if rows and record.transaction not in {row.transaction for row in rows}:
         yield "once", f"the record of {record.op} is that of {record.transaction}"
 
 
-def key_of(invocation: Invoked) -> str:
+def record_key(invocation: Invoked) -> str:
     """Return the debited account, whose row is locked before the record is sent."""
     return (
         f"{invocation.changes[0].database} {invocation.changes[0].account}"
@@ -52,7 +55,7 @@ def key_of(invocation: Invoked) -> str:
     )
 
 
-def _wrong_order(found: Found) -> Iterator[Wrong]:
+def _check_order(found: FinalState) -> Iterator[Wrong]:
     """Check that each key's records are in the order of its marker rows.
 
     The record is sent while the account's row is locked, so the two orders must match.

@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 
 from syncpoint import Settings
-from tests.support.clusters import IN_A_DATABASE
+from tests.support.clusters import POSTGRESQL_STORE
 
 DATABASES = ("accounts", "ledger")
 EVENTS = "events"
@@ -53,7 +53,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_replicated(self) -> bool:
-        return self.store not in ("", IN_A_DATABASE)
+        return self.store not in ("", POSTGRESQL_STORE)
 
     @property
     def processes(self) -> int:
@@ -108,7 +108,7 @@ class Invoked(msgspec.Struct, frozen=True, tag="invoke", kw_only=True):
 Outcome = Literal["committed", "aborted", "unknown", "repeat", "surprise"]
 
 
-class Told(msgspec.Struct, frozen=True, tag="told", kw_only=True):
+class OutcomeLine(msgspec.Struct, frozen=True, tag="told", kw_only=True):
     """The outcome that the caller saw, written before it does anything else.
 
     A `repeat` learned that `transaction` had used its key, or received the recorded result `first`.
@@ -125,7 +125,7 @@ class Told(msgspec.Struct, frozen=True, tag="told", kw_only=True):
     error: str = ""
 
 
-class Asked(msgspec.Struct, frozen=True, tag="asked", kw_only=True):
+class StatusLine(msgspec.Struct, frozen=True, tag="asked", kw_only=True):
     """The status returned by a `status` or `abort` call that ran from `since` to `mono`."""
 
     n: int
@@ -145,7 +145,7 @@ class Ended(msgspec.Struct, frozen=True, tag="end", kw_only=True):
     mono: float
 
 
-Line = Invoked | Told | Asked | Ended
+Line = Invoked | OutcomeLine | StatusLine | Ended
 
 
 class History(msgspec.Struct, frozen=True):
@@ -202,7 +202,7 @@ class Sent(msgspec.Struct, frozen=True):
     transaction: str | None = None
 
 
-class Named(msgspec.Struct, frozen=True, array_like=True):
+class RecordedBranch(msgspec.Struct, frozen=True, array_like=True):
     """A branch in a commit record: its database and the server's transaction id."""
 
     database: str
@@ -217,12 +217,12 @@ class Recorded(msgspec.Struct, frozen=True):
 
     transaction: str
     verdict: str
-    branches: tuple[Named, ...]
+    branches: tuple[RecordedBranch, ...]
     first: tuple[float, float]
     last: tuple[float, float]
 
 
-class Found(msgspec.Struct, frozen=True, kw_only=True):
+class FinalState(msgspec.Struct, frozen=True, kw_only=True):
     """The state after the faults have ended and recovery has run."""
 
     log: str
@@ -256,4 +256,4 @@ class Evidence(msgspec.Struct, frozen=True, kw_only=True):
     histories: tuple[History, ...]
     exits: tuple[Exit, ...]
     faults: tuple[Fault, ...]
-    found: Found
+    found: FinalState

@@ -52,7 +52,7 @@ async def blocks() -> None:
     await coordinator.blocking.status("id")  # wrong: it is synchronous
 
 
-async def leases() -> None:
+async def connections() -> None:
     connection = accounts.connection()
     connection.execute("SELECT 1")  # wrong: it was not awaited
     await accounts.blocking.connection()  # wrong: it is synchronous

@@ -42,7 +42,7 @@ def pyright() -> dict[tuple[str, int], str]:
     }
 
 
-def marked() -> set[tuple[str, int]]:
+def marked_lines() -> set[tuple[str, int]]:
     """Return the lines that are marked as mistakes."""
     return {
         (name, number)
@@ -52,15 +52,15 @@ def marked() -> set[tuple[str, int]]:
     }
 
 
-def test_the_source_has_its_types() -> None:
+def test_source_passes_mypy() -> None:
     run_tool("mypy")
 
 
 @pytest.mark.parametrize("check", [mypy, pyright], ids=lambda check: check.__name__)
-def test_uses_are_right_and_mistakes_are_found(
+def test_type_checker_reports_exactly_the_marked_mistakes(
     check: Callable[[], dict[tuple[str, int], str]],
 ) -> None:
-    errors, expected = check(), marked()
+    errors, expected = check(), marked_lines()
     assert {location: errors[location] for location in errors.keys() - expected} == {}
     assert expected - errors.keys() == set(), "these mistakes were not found"
     assert len(expected) > 40

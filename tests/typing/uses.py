@@ -194,7 +194,7 @@ def blocking_blocks() -> None:
 # Connections and sessions.
 
 
-async def leases(engine: sqlalchemy.Engine, session: AsyncSession) -> None:
+async def connections(engine: sqlalchemy.Engine, session: AsyncSession) -> None:
     connection = await accounts.connection()
     assert_type(connection, psycopg.AsyncConnection[Any])
     cursor = await connection.execute("SELECT 1")
@@ -209,7 +209,7 @@ async def leases(engine: sqlalchemy.Engine, session: AsyncSession) -> None:
     assert_type(accounts.name, str)
 
 
-def blocking_leases(session: Session) -> None:
+def blocking_connections(session: Session) -> None:
     connection = accounts.blocking.connection()
     assert_type(connection, psycopg.Connection[Any])
     assert_type(connection.execute("SELECT 1"), psycopg.Cursor[Any])

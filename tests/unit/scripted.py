@@ -29,7 +29,7 @@ from syncpoint.coordinator.transaction.decorator import F, TransactionalOptions,
 from syncpoint.coordinator.transaction.scope import TransactionOptions, TransactionScope
 
 PREPARED = Vote(VoteKind.PREPARED)
-QUICK = Settings(
+FAST_SETTINGS = Settings(
     timeout=5,
     timeout_max=20,
     retention=60,
@@ -41,7 +41,7 @@ QUICK = Settings(
 )
 
 
-class Scripted:
+class ScriptedParticipant:
     """Participant with scripted votes and outcomes. `calls` lists its requests in order."""
 
     def __init__(self, name: str, vote: Vote = PREPARED) -> None:
@@ -95,7 +95,7 @@ class Scripted:
         return list(self.prepared.values())
 
 
-class OnePhaseScripted(Scripted):
+class OnePhaseParticipant(ScriptedParticipant):
     async def commit_one_phase(self, branch: Branch) -> tuple[Verdict, str, bool]:
         await self._did("commit_one_phase")
         return Verdict.COMMIT, "", False
@@ -121,7 +121,7 @@ class SlowLog(MemoryLog):
         return answer
 
 
-class Bench:
+class EngineHarness:
     """A bare engine without a `Coordinator`, with helpers that create transaction scopes."""
 
     def __init__(
@@ -150,9 +150,11 @@ class Bench:
 
 
 @asynccontextmanager
-async def engine_with(
-    *participants: Scripted, log: MemoryLog | None = None, settings: Settings = QUICK
-) -> AsyncIterator[Bench]:
+async def open_engine(
+    *participants: ScriptedParticipant,
+    log: MemoryLog | None = None,
+    settings: Settings = FAST_SETTINGS,
+) -> AsyncIterator[EngineHarness]:
     log = log or MemoryLog()
     identity = await log.open()
     named = {participant.name: participant for participant in participants}
@@ -164,13 +166,13 @@ async def engine_with(
         await log.register(name, f"scripted:{name}", 0)
     await engine.start()
     try:
-        yield Bench(engine, log, table)
+        yield EngineHarness(engine, log, table)
     finally:
         await engine.stop()
         await log.close()
 
 
-async def until(condition: Callable[[], object], seconds: float = 5.0) -> None:
+async def wait_until(condition: Callable[[], object], seconds: float = 5.0) -> None:
     """Let the loop run until the condition holds."""
     async with asyncio.timeout(seconds):
         while not condition():

@@ -23,7 +23,7 @@ class Clock:
         return self.now
 
 
-def test_a_visitor_may_ask_so_much_a_second_and_is_told_when_again() -> None:
+def test_rate_limiter_allows_burst_then_returns_delay() -> None:
     clock = Clock()
     rates = RateLimiter(8, clock)  # an eighth of a second has no rounding
     burst = int(BURST_SECONDS * 8)
@@ -38,7 +38,7 @@ def test_a_visitor_may_ask_so_much_a_second_and_is_told_when_again() -> None:
         assert rates.acquire("ann") == 0
 
 
-def test_who_guesses_waits_longer_each_time_until_he_has_been_quiet() -> None:
+def test_login_throttle_backs_off_and_resets_when_idle() -> None:
     clock = Clock()
     failures = LoginThrottle(clock)
     waits = [failures.record_failure("1.2.3.4") for _ in range(20)]
@@ -48,7 +48,7 @@ def test_who_guesses_waits_longer_each_time_until_he_has_been_quiet() -> None:
     assert failures.record_failure("1.2.3.4") == 0.25
 
 
-def test_what_is_remembered_of_visitors_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tracked_clients_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "MAX_TRACKED_CLIENTS", 100)
     rates, failures = RateLimiter(10, Clock()), LoginThrottle(Clock())
     for number in range(1_000):
@@ -68,7 +68,7 @@ def test_what_is_remembered_of_visitors_is_bounded(monkeypatch: pytest.MonkeyPat
         ("a.example", "a.example"),
     ],
 )
-def test_the_name_in_a_host_header(host: str, name: str) -> None:
+def test_parse_host_name(host: str, name: str) -> None:
     assert parse_host_name(host) == name
 
 
@@ -94,7 +94,7 @@ def test_the_name_in_a_host_header(host: str, name: str) -> None:
         ("sync.example:443", False, ("sync.example",), True),
     ],
 )
-def test_the_names_under_which_it_answers(
+def test_is_allowed_host(
     host: str, loopback: bool, allowed: tuple[str, ...], expected: bool
 ) -> None:
     assert is_allowed_host(host, loopback, allowed) is expected

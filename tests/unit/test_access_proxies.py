@@ -20,35 +20,33 @@ from syncpoint.coordinator.server.access.hosts import normalize_authority
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.access.proxies import TrustedProxies
 from syncpoint.coordinator.server.access.state_dir import StateDirectory
-from tests.support.visiting import House
+from tests.support.visiting import ServerHarness
 
-PAGE = {"Accept": "text/html"}
+HTML_HEADERS = {"Accept": "text/html"}
 BASIC = {"Authorization": "Basic YW5uOnNlY3JldA=="}
-NAME = ("sync.example",)
-BEHIND = {"Host": "sync.example", "Origin": "https://sync.example"}
+HOSTS = ("sync.example",)
+PROXY_HEADERS = {"Host": "sync.example", "Origin": "https://sync.example"}
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_login_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("syncpoint.coordinator.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
 
 
-async def login(house: House, role: Role = Role.READER, **headers: str) -> httpx.Response:
+async def login(house: ServerHarness, role: Role = Role.READER, **headers: str) -> httpx.Response:
     return await house.visitor(**headers).post("/login", data={"token": house.token(role)})
 
 
 @pytest.mark.parametrize(
     "passed_on", ["Basic YW5uOnNlY3JldA==", "Bearer eyJhbGciOi.J9.x", "Negotiate YII=", "Basic"]
 )
-async def test_a_login_that_the_proxy_passes_on_is_not_meant_for_the_daemon(
-    passed_on: str, tmp_path: Path
-) -> None:
-    house = House(tmp_path)
-    client = await house.browser(Role.OPERATOR, Authorization=passed_on, **PAGE)
+async def test_forwarded_authorization_header_is_ignored(passed_on: str, tmp_path: Path) -> None:
+    house = ServerHarness(tmp_path)
+    client = await house.browser(Role.OPERATOR, Authorization=passed_on, **HTML_HEADERS)
     page = await client.get("/")
     assert page.status_code == 200 and "Log out" in page.text
     assert (await house.visitor(Authorization=passed_on).get("/healthz")).status_code == 200
-    anonymous = await house.visitor(Authorization=passed_on, **PAGE).get("/")
+    anonymous = await house.visitor(Authorization=passed_on, **HTML_HEADERS).get("/")
     assert anonymous.status_code == 303, "who has to log in is not sent there"
     refused = await house.visitor(Authorization=passed_on).get("/api/v1/overview")
     assert refused.status_code == 401 and "leave out /api/" in refused.json()["next_step"]
@@ -60,21 +58,23 @@ async def test_a_login_that_the_proxy_passes_on_is_not_meant_for_the_daemon(
 @pytest.mark.parametrize(
     ("hosts", "headers"),
     [
-        (NAME, {"Host": "sync.example:443"}),
-        (NAME, {"Host": "sync.example:80"}),
-        (NAME, {"Host": "Sync.Example."}),
-        (NAME, {"Host": "127.0.0.1:7979"}),
+        (HOSTS, {"Host": "sync.example:443"}),
+        (HOSTS, {"Host": "sync.example:80"}),
+        (HOSTS, {"Host": "Sync.Example."}),
+        (HOSTS, {"Host": "127.0.0.1:7979"}),
         (("sync.example:8443",), {"Origin": "https://sync.example:8443"}),
         (("https://sync.example:8443/",), {"Origin": "https://sync.example:8443"}),
-        (NAME, {"Origin": "https://sync.example:8443", "Sec-Fetch-Site": "same-origin"}),
+        (HOSTS, {"Origin": "https://sync.example:8443", "Sec-Fetch-Site": "same-origin"}),
         ((), {"Host": "127.0.0.1:7979", "Sec-Fetch-Site": "same-origin"}),
-        (NAME, {"Origin": "null", "Sec-Fetch-Site": "same-origin"}),
+        (HOSTS, {"Origin": "null", "Sec-Fetch-Site": "same-origin"}),
     ],
 )
-async def test_a_host_that_a_proxy_has_changed_keeps_nobody_out(
+async def test_login_accepts_host_rewritten_by_proxy(
     hosts: tuple[str, ...], headers: dict[str, str], tmp_path: Path
 ) -> None:
-    login_response = await login(House(tmp_path, hosts=hosts), **{**BEHIND, **headers})
+    login_response = await login(
+        ServerHarness(tmp_path, hosts=hosts), **{**PROXY_HEADERS, **headers}
+    )
     assert login_response.status_code == 200, login_response.text
     assert "Secure" in login_response.headers["set-cookie"]
 
@@ -82,59 +82,59 @@ async def test_a_host_that_a_proxy_has_changed_keeps_nobody_out(
 @pytest.mark.parametrize(
     ("hosts", "headers", "fix"),
     [
-        (NAME, {"Origin": "https://sync.example:8443"}, "add 'sync.example:8443' to `hosts`"),
+        (HOSTS, {"Origin": "https://sync.example:8443"}, "add 'sync.example:8443' to `hosts`"),
         ((), {"Host": "127.0.0.1:7979"}, "add 'sync.example' to `hosts`"),
-        (NAME, {"Origin": "http://sync.example"}, "enable TLS on the proxy"),
+        (HOSTS, {"Origin": "http://sync.example"}, "enable TLS on the proxy"),
         ((), {"Host": "127.0.0.1", "Origin": "http://sync.example"}, "enable TLS on the proxy"),
-        (NAME, {"Sec-Fetch-Site": "same-site"}, "from a page of the daemon"),
-        (NAME, {"Sec-Fetch-Site": "cross-site"}, "from a page of the daemon"),
-        (NAME, {"Origin": "null"}, "from a page of the daemon"),
+        (HOSTS, {"Sec-Fetch-Site": "same-site"}, "from a page of the daemon"),
+        (HOSTS, {"Sec-Fetch-Site": "cross-site"}, "from a page of the daemon"),
+        (HOSTS, {"Origin": "null"}, "from a page of the daemon"),
     ],
 )
-async def test_a_login_that_is_refused_says_what_to_change(
+async def test_rejected_login_names_the_fix(
     hosts: tuple[str, ...], headers: dict[str, str], fix: str, tmp_path: Path
 ) -> None:
-    refused = await login(House(tmp_path, hosts=hosts), **{**BEHIND, **headers})
+    refused = await login(ServerHarness(tmp_path, hosts=hosts), **{**PROXY_HEADERS, **headers})
     assert refused.status_code == 403 and "set-cookie" not in refused.headers
     text = refused.text.replace("&#39;", "'")
     assert "What to do" in text and fix in text
 
 
-async def test_metrics_are_closed_to_strangers_whatever_name_the_proxy_asks_for(
+async def test_metrics_require_authentication_by_default(
     tmp_path: Path,
 ) -> None:
-    house = House(tmp_path)
+    house = ServerHarness(tmp_path)
     assert (await house.visitor().get("/metrics")).status_code == 401
     shown = await house.visitor(house.token(Role.READER)).get("/metrics")
     assert "syncpoint_members" in shown.text
     (tmp_path / "open").mkdir()
-    is_open = House(tmp_path / "open", open_metrics=True)
+    is_open = ServerHarness(tmp_path / "open", open_metrics=True)
     assert (await is_open.visitor().get("/metrics")).status_code == 200
 
 
-async def test_one_visitor_does_not_use_up_the_requests_of_another(tmp_path: Path) -> None:
-    house = House(tmp_path, proxies=("127.0.0.1",), per_second=0.01)
+async def test_rate_limit_is_per_forwarded_client(tmp_path: Path) -> None:
+    house = ServerHarness(tmp_path, proxies=("127.0.0.1",), per_second=0.01)
     one, other = (house.visitor(**{"X-Forwarded-For": f"192.0.2.{n}"}) for n in (1, 2))
     assert [(await one.get("/login")).status_code for _ in range(2)] == [200, 429]
     assert (await other.get("/login")).status_code == 200
 
 
-async def test_probes_are_answered_whatever_others_ask(tmp_path: Path) -> None:
+async def test_health_probes_bypass_rate_limit(tmp_path: Path) -> None:
     """Load balancers probe by IP address, and restart a daemon whose probe fails."""
-    house = House(tmp_path, per_second=0.01)
+    house = ServerHarness(tmp_path, per_second=0.01)
     statuses = [(await house.visitor().get("/login")).status_code for _ in range(2)]
     assert statuses == [200, 429]
-    refused = await house.visitor(**PAGE).get("/login")
+    refused = await house.visitor(**HTML_HEADERS).get("/login")
     assert "`proxies` of the table [serve]" in refused.text
     for host in ("127.0.0.1", "10.0.0.7:7979"):
         assert (await house.visitor(Host=host).get("/healthz")).status_code == 200
         assert (await house.visitor(Host=host).get("/readyz")).status_code == 503
 
 
-async def test_a_proxy_that_is_not_named_is_told_of_once(
+async def test_untrusted_proxy_is_logged_once(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    house = House(tmp_path, per_second=0.01)
+    house = ServerHarness(tmp_path, per_second=0.01)
     for number, status in enumerate((200, 429, 429)):
         client = house.visitor(**{"X-Forwarded-For": f"192.0.2.{number}"})
         assert (await client.get("/login")).status_code == status, "a stranger is believed"
@@ -167,7 +167,9 @@ async def test_a_proxy_that_is_not_named_is_told_of_once(
         ([("forwarded", "for=6.6.6.6"), ("x-forwarded-for", "192.0.2.1")], "10.0.0.1"),
     ],
 )
-def test_for_whom_proxies_ask(headers: list[tuple[str, str]], visitor: str) -> None:
+def test_client_address_from_forwarding_headers(
+    headers: list[tuple[str, str]], visitor: str
+) -> None:
     raw = [(name.encode(), value.encode()) for name, value in headers]
     named = TrustedProxies(("10.0.0.0/8", "localhost"))
     assert named.client_address("10.0.0.1", Headers(raw=raw)) == visitor
@@ -175,20 +177,22 @@ def test_for_whom_proxies_ask(headers: list[tuple[str, str]], visitor: str) -> N
     assert named.client_address("192.0.2.9", Headers(raw=raw)) == "192.0.2.9"
 
 
-async def test_everything_below_a_path_leads_below_it(tmp_path: Path) -> None:
+async def test_path_prefix_applies_to_all_links(tmp_path: Path) -> None:
     """Covers both a proxy that strips the prefix and one that forwards it."""
     async with Coordinator("memory:", cluster="shop") as coordinator:
-        await look_below(House(tmp_path, coordinator, path="/syncpoint", hosts=NAME))
+        await check_links_under_prefix(
+            ServerHarness(tmp_path, coordinator, path="/syncpoint", hosts=HOSTS)
+        )
 
 
-async def look_below(house: House) -> None:
-    login_response = await login(house, Role.OPERATOR, **BEHIND)
+async def check_links_under_prefix(house: ServerHarness) -> None:
+    login_response = await login(house, Role.OPERATOR, **PROXY_HEADERS)
     assert 'content="0; url=/syncpoint/"' in login_response.text
     cookie = login_response.headers["set-cookie"]
     assert cookie.startswith("__Secure-syncpoint-") and "Path=/syncpoint;" in cookie
-    client = house.visitor(**BEHIND, **PAGE, Cookie=cookie.partition(";")[0])
+    client = house.visitor(**PROXY_HEADERS, **HTML_HEADERS, Cookie=cookie.partition(";")[0])
     for before in ("", "/syncpoint"):
-        anonymous = await house.visitor(**PAGE).get(f"{before}/sagas?state=RUNNING")
+        anonymous = await house.visitor(**HTML_HEADERS).get(f"{before}/sagas?state=RUNNING")
         target = "/syncpoint/login?next=%2Fsagas%3Fstate%3DRUNNING"
         assert anonymous.headers["location"] == target
         pages = [
@@ -215,36 +219,38 @@ async def look_below(house: House) -> None:
     assert (await client.get("/syncpointed")).status_code == 404
 
 
-async def test_a_path_that_the_settings_do_not_name_is_told_at_the_login(tmp_path: Path) -> None:
-    house = House(tmp_path, hosts=NAME)
-    sent = await house.visitor(**PAGE).get("/transactions/a")
+async def test_unconfigured_path_prefix_is_reported_at_login(tmp_path: Path) -> None:
+    house = ServerHarness(tmp_path, hosts=HOSTS)
+    sent = await house.visitor(**HTML_HEADERS).get("/transactions/a")
     assert sent.headers["location"].startswith("../login?")
     below = {"Referer": "https://sync.example/syncpoint/login?next=%2F"}
-    refused = await login(house, **BEHIND, **below)
+    refused = await login(house, **PROXY_HEADERS, **below)
     assert refused.status_code == 421
     assert 'set `path = "/syncpoint"` in the table [serve]' in refused.text.replace("&#34;", '"')
     for fine in ("https://sync.example/login?next=%2F", "https://sync.example/", "http://[evil"):
-        assert (await login(house, **BEHIND, Referer=fine)).status_code == 200
+        assert (await login(house, **PROXY_HEADERS, Referer=fine)).status_code == 200
     for path in ("/syncpoint", "/syncpoint/"):  # nginx adds the slash, and must not get it back
-        passed_on = await house.visitor(**BEHIND, **PAGE).get(path)
+        passed_on = await house.visitor(**PROXY_HEADERS, **HTML_HEADERS).get(path)
         assert passed_on.status_code == 404 and "`path` of the table [serve]" in passed_on.text
-    page = await house.visitor(**BEHIND, **PAGE).get("/members/a/b")
+    page = await house.visitor(**PROXY_HEADERS, **HTML_HEADERS).get("/members/a/b")
     assert 'href="../../login.css"' in page.text
 
 
-async def test_a_slash_at_the_end_leads_nowhere_else(tmp_path: Path) -> None:
-    client = House(tmp_path).visitor()
+async def test_trailing_slash_redirect_stays_on_host(tmp_path: Path) -> None:
+    client = ServerHarness(tmp_path).visitor()
     for path in ("/members/", "//evil.example/", "/%5Cevil.example/", "//evil.example//", "///"):
         response = await client.get(f"http://127.0.0.1:7979{path}")
         assert response.status_code == (307 if path in ("/members/", "///") else 404)
         assert response.url.join(response.headers.get("location", "")).host == "127.0.0.1"
 
 
-async def test_daemons_under_one_name_do_not_log_each_other_out(tmp_path: Path) -> None:
+async def test_session_cookies_of_daemons_on_one_host_coexist(tmp_path: Path) -> None:
     """Browsers send a cookie to all ports of a host."""
     (tmp_path / "other").mkdir()
-    one, other = House(tmp_path), House(tmp_path / "other")
-    replica = House(tmp_path)  # shares the state directory, like the daemons in the compose file
+    one, other = ServerHarness(tmp_path), ServerHarness(tmp_path / "other")
+    replica = ServerHarness(
+        tmp_path
+    )  # shares the state directory, like the daemons in the compose file
     cookies = httpx.Cookies()
     for house in (one, other, one):
         client = house.visitor()
@@ -253,13 +259,13 @@ async def test_daemons_under_one_name_do_not_log_each_other_out(tmp_path: Path) 
         assert login_response.status_code == 200
         cookies = client.cookies
     for house in (one, other, replica):
-        client = house.visitor(**PAGE)
+        client = house.visitor(**HTML_HEADERS)
         client.cookies = cookies
         assert (await client.get("/")).status_code == 200, "it has been logged out"
 
 
-async def test_strangers_hear_whether_it_is_ready_and_nothing_else(tmp_path: Path) -> None:
-    house = House(tmp_path)
+async def test_readyz_hides_details_from_anonymous_clients(tmp_path: Path) -> None:
+    house = ServerHarness(tmp_path)
     house.desk.health.obstacle = "canary-2291"
     anonymous = await house.visitor().get("/readyz")
     assert (anonymous.status_code, anonymous.json()) == (503, {"ready": False})
@@ -285,31 +291,31 @@ async def test_strangers_hear_whether_it_is_ready_and_nothing_else(tmp_path: Pat
                                     "10.0.0.0/8", "2001:DB8::/32")),
     ],
 )  # fmt: skip
-async def test_names_are_read_however_they_were_written(
-    entry: str, authority: str, tmp_path: Path
-) -> None:
+async def test_host_entries_are_normalized(entry: str, authority: str, tmp_path: Path) -> None:
     assert normalize_authority(entry) == authority
     messages = [
         item.message for item in check_serve_config(ServerConfig(hosts=(entry,), proxies=("::1",)))
     ]
     assert [repr(entry) in item for item in messages] == ([] if authority else [True])
     if authority:
-        response = await House(tmp_path, hosts=(entry,)).visitor(Host=authority).get("/login")
+        response = (
+            await ServerHarness(tmp_path, hosts=(entry,)).visitor(Host=authority).get("/login")
+        )
         assert response.status_code == 200
 
 
 @pytest.mark.parametrize(
     ("place", "setting"),
     [
-        ({"hosts": NAME}, "proxies"),
+        ({"hosts": HOSTS}, "proxies"),
         ({"open_metrics": True, "proxies": ("127.0.0.1",)}, "open_metrics"),
         ({"open_metrics": True, "host": "0.0.0.0"}, "open_metrics"),
         ({"open_metrics": True}, ""),
-        ({"hosts": NAME, "proxies": ("127.0.0.1",)}, ""),
+        ({"hosts": HOSTS, "proxies": ("127.0.0.1",)}, ""),
         ({}, ""),
     ],
 )
-def test_what_is_meant_in_another_way_is_found(place: dict[str, Any], setting: str) -> None:
+def test_config_check_reports_suspicious_settings(place: dict[str, Any], setting: str) -> None:
     assert [finding.subject for finding in check_serve_config(ServerConfig(**place))] == (
         [setting] if setting else []
     )
@@ -325,7 +331,7 @@ def test_what_is_meant_in_another_way_is_found(place: dict[str, Any], setting: s
         (0o444, 1, True),
     ],
 )
-def test_a_key_that_others_may_read_is_found(
+def test_config_check_reports_readable_key(
     mode: int, user: int, is_found: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = StateDirectory(tmp_path / "it's")
@@ -356,14 +362,14 @@ def test_a_key_that_others_may_read_is_found(
         ({"path": '/"><script>'}, "give the path alone"),
     ],
 )
-def test_what_cannot_work_is_refused(place: dict[str, Any], said: str) -> None:
+def test_invalid_proxy_or_path_is_rejected(place: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigurationError, match=said):
         ServerConfig(**place).validate()
 
 
-def test_a_path_may_be_written_in_any_way_and_is_no_page_of_the_daemon(tmp_path: Path) -> None:
+def test_path_prefix_is_normalized_and_cannot_shadow_a_page(tmp_path: Path) -> None:
     for path in ("syncpoint", "/syncpoint/", " //syncpoint"):
         assert ServerConfig(path=path).validate().path == "/syncpoint"
     assert ServerConfig(path="/").validate().path == ""
     with pytest.raises(ConfigurationError, match="choose another"):
-        House(tmp_path, path="/sagas")
+        ServerHarness(tmp_path, path="/sagas")

@@ -16,12 +16,12 @@ from syncpoint.coordinator.server.access.csrf import get_csrf_token, read_form
 from syncpoint.coordinator.server.access.limits import INITIAL_LOGIN_DELAY
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.access.routes import require_principal, route
-from tests.support.visiting import TERMINAL, House
+from tests.support.visiting import TERMINAL, ServerHarness
 
-PAGE = {"Accept": "text/html"}
+HTML_HEADERS = {"Accept": "text/html"}
 
 
-async def who(request: Request) -> Response:
+async def whoami(request: Request) -> Response:
     principal = require_principal(request)
     return PlainTextResponse(f"{principal.name} {principal.way} {get_csrf_token(request)}")
 
@@ -36,13 +36,13 @@ async def fail(request: Request) -> Response:
 
 
 @pytest.fixture
-def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> House:
+def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ServerHarness:
     monkeypatch.setattr("syncpoint.coordinator.server.access.limits.INITIAL_LOGIN_DELAY", 0.0)
-    house = House(tmp_path)
+    house = ServerHarness(tmp_path)
     house.app.router.routes += [
-        route("/who", who, role=Role.READER),
-        route("/who/{id}", who, role=Role.READER),
-        route("/api/who", who, role=Role.READER),
+        route("/who", whoami, role=Role.READER),
+        route("/who/{id}", whoami, role=Role.READER),
+        route("/api/who", whoami, role=Role.READER),
         route("/change", change, role=Role.OPERATOR, methods=["POST"]),
         route("/fail", fail, role=None),
         route("/api/fail", fail, role=None),
@@ -50,7 +50,7 @@ def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> House:
     return house
 
 
-async def test_a_token_or_a_session_says_who_it_is(house: House) -> None:
+async def test_token_or_session_identifies_principal(house: ServerHarness) -> None:
     response = await house.visitor(house.token(Role.READER)).get("/api/who")
     assert response.text == "ann token "
     client = await house.browser()
@@ -58,8 +58,8 @@ async def test_a_token_or_a_session_says_who_it_is(house: House) -> None:
     assert (await client.get("/api/who")).status_code == 401, "a cookie counts on the API"
 
 
-async def test_who_is_not_in_is_sent_to_log_in_and_comes_back(house: House) -> None:
-    client = house.visitor(**PAGE)
+async def test_login_redirect_returns_to_requested_page(house: ServerHarness) -> None:
+    client = house.visitor(**HTML_HEADERS)
     sent = await client.get("/who?a=1&b=/x")
     assert (sent.status_code, sent.headers["location"]) == (
         303,
@@ -82,11 +82,11 @@ async def test_who_is_not_in_is_sent_to_log_in_and_comes_back(house: House) -> N
     assert (alone.status_code, alone.headers["www-authenticate"]) == (401, "Bearer")
 
 
-async def test_who_has_to_log_in_for_a_form_comes_back_to_its_page(house: House) -> None:
+async def test_login_redirect_after_form_post_returns_to_its_page(house: ServerHarness) -> None:
     house.app.router.routes.append(
         route("/who/{id}/change", change, role=Role.OPERATOR, methods=["POST"])
     )
-    client = house.visitor(**PAGE)
+    client = house.visitor(**HTML_HEADERS)
     sent = await client.post("/who/a%3Fb/change?what=it", data={"reason": "it hangs"})
     assert (sent.status_code, sent.headers["location"]) == (
         303,
@@ -100,7 +100,7 @@ async def test_who_has_to_log_in_for_a_form_comes_back_to_its_page(house: House)
     ["//evil.example", "/\\evil.example", "https://evil.example", "javascript:alert(1)",
      "/\r\nSet-Cookie: a=b", "", "who", "/\t/evil.example", "/login?once=evil"],
 )  # fmt: skip
-async def test_logging_in_leads_nowhere_else(target: str, house: House) -> None:
+async def test_login_has_no_open_redirect(target: str, house: ServerHarness) -> None:
     fields = {"token": house.token(Role.READER), "next": target}
     login_response = await house.visitor().post("/login", data=fields)
     assert 'content="0; url=./"' in login_response.text and "evil" not in login_response.text
@@ -110,8 +110,8 @@ async def test_logging_in_leads_nowhere_else(target: str, house: House) -> None:
     }
 
 
-async def test_a_link_lets_in_once_and_not_for_long(
-    house: House, monkeypatch: pytest.MonkeyPatch
+async def test_login_link_is_single_use_and_expires(
+    house: ServerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     link, client = house.entrance.create_login_link(TERMINAL), house.visitor()
     assert (await client.head(link)).status_code == 200 and not client.cookies
@@ -125,7 +125,7 @@ async def test_a_link_lets_in_once_and_not_for_long(
     assert (await house.visitor().get(late)).status_code == 401
 
 
-async def test_a_page_elsewhere_cannot_use_the_session_of_a_browser(house: House) -> None:
+async def test_csrf_rejects_cross_site_requests(house: ServerHarness) -> None:
     client = await house.browser(Role.OPERATOR)
     token = (await client.get("/who")).text.split()[-1]
     other = (await (await house.browser(Role.OPERATOR)).get("/who")).text.split()[-1]
@@ -147,7 +147,7 @@ async def test_a_page_elsewhere_cannot_use_the_session_of_a_browser(house: House
     assert (await client.post("/change", headers=headers)).status_code == 200
 
 
-async def test_who_is_in_may_come_in_again_as_somebody_else(house: House) -> None:
+async def test_login_replaces_existing_session(house: ServerHarness) -> None:
     """The login page may have been opened before the first login, so it has no CSRF token."""
     client = await house.browser(Role.READER)
     again = await client.post("/login", data={"token": house.token(Role.OPERATOR, "bob")})
@@ -155,16 +155,16 @@ async def test_who_is_in_may_come_in_again_as_somebody_else(house: House) -> Non
     assert (await client.get("/who")).text.startswith("bob session ")
 
 
-async def test_a_name_of_somebody_else_leads_to_nothing(house: House) -> None:
+async def test_foreign_host_header_is_rejected(house: ServerHarness) -> None:
     token = house.token(Role.ADMIN)
     for host in ("evil.example", "127.0.0.1.evil.example:7979", "", "[evil", "[::1", "a/b?c#d"):
         response = await house.visitor(token, Host=host).get("/api/who")
         assert response.status_code == 421 and response.json()["next_step"]
-        assert (await house.visitor(Host=host, **PAGE).get("/who")).status_code == 421
+        assert (await house.visitor(Host=host, **HTML_HEADERS).get("/who")).status_code == 421
     assert (await house.visitor(token, Host="localhost:1").get("/api/who")).status_code == 200
 
 
-async def test_leaving_ends_the_session_also_for_who_has_copied_the_cookie(house: House) -> None:
+async def test_logout_invalidates_copied_cookie(house: ServerHarness) -> None:
     client = await house.browser()
     thief = house.visitor()
     thief.cookies.update(client.cookies)
@@ -175,15 +175,15 @@ async def test_leaving_ends_the_session_also_for_who_has_copied_the_cookie(house
     assert not client.cookies and (await thief.get("/who")).status_code == 401
 
 
-async def test_a_session_is_over_when_its_token_is(house: House) -> None:
+async def test_session_ends_when_token_is_revoked(house: ServerHarness) -> None:
     client = await house.browser()
-    client.headers.update(PAGE)
+    client.headers.update(HTML_HEADERS)
     assert (await client.get("/who")).status_code == 200
     house.folder.revoke_token(TERMINAL, "ann")
     assert (await client.get("/who")).headers["location"] == "./login?next=%2Fwho"
 
 
-async def test_a_stream_ends_when_its_token_is_revoked(house: House) -> None:
+async def test_stream_ends_when_token_is_revoked(house: ServerHarness) -> None:
     sent = []
 
     async def numbers() -> AsyncIterator[bytes]:
@@ -201,8 +201,8 @@ async def test_a_stream_ends_when_its_token_is_revoked(house: House) -> None:
     assert response.text == "0 1 2 " and len(sent) < 10
 
 
-async def test_what_is_too_large_is_not_read_to_its_end(
-    house: House, monkeypatch: pytest.MonkeyPatch
+async def test_oversized_body_is_rejected_early(
+    house: ServerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "MAX_BODY_BYTES", 1_000)
     client = house.visitor(house.token(Role.OPERATOR))
@@ -224,8 +224,8 @@ async def test_what_is_too_large_is_not_read_to_its_end(
         assert response.status_code == 413
 
 
-async def test_too_many_requests_are_told_when_to_come_again(tmp_path: Path) -> None:
-    house = House(tmp_path, per_second=0.01)
+async def test_rate_limited_response_has_retry_after(tmp_path: Path) -> None:
+    house = ServerHarness(tmp_path, per_second=0.01)
     client = house.visitor(house.token(Role.READER))
     assert (await client.get("/healthz")).status_code == 200
     refused = await client.get("/healthz")
@@ -234,17 +234,17 @@ async def test_too_many_requests_are_told_when_to_come_again(tmp_path: Path) -> 
     assert (await house.visitor().get("/login")).status_code == 429
 
 
-async def test_a_wrong_token_is_answered_after_a_while(tmp_path: Path) -> None:
-    wrong = House(tmp_path).visitor("syncpoint_" + "0" * 12 + "_" + "0" * 64)
+async def test_wrong_token_response_is_delayed(tmp_path: Path) -> None:
+    wrong = ServerHarness(tmp_path).visitor("syncpoint_" + "0" * 12 + "_" + "0" * 64)
     started = time.monotonic()
     assert (await wrong.get("/")).status_code == 401
     assert time.monotonic() - started >= INITIAL_LOGIN_DELAY
 
 
-async def test_what_goes_wrong_here_tells_nothing_of_itself(
-    house: House, caplog: pytest.LogCaptureFixture
+async def test_internal_error_leaks_no_details(
+    house: ServerHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    page = await house.visitor(**PAGE).get("/fail")
+    page = await house.visitor(**HTML_HEADERS).get("/fail")
     problem = await house.visitor().get("/api/fail")
     assert (page.status_code, problem.status_code) == (500, 500)
     assert problem.headers["content-type"] == "application/problem+json"
@@ -255,7 +255,7 @@ async def test_what_goes_wrong_here_tells_nothing_of_itself(
     assert (other.status_code, other.json()["next_step"]) == (405, "use GET, HEAD")
 
 
-async def test_tokens_that_cannot_be_read_let_nobody_in_and_say_so(house: House) -> None:
+async def test_unreadable_token_file_rejects_all_logins(house: ServerHarness) -> None:
     client = house.visitor(house.token(Role.ADMIN))
     house.folder.tokens.path.write_text("{")
     refused = await client.get("/api/who")

@@ -40,11 +40,11 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> StateDirectory:
+def state_dir(tmp_path: Path) -> StateDirectory:
     return StateDirectory(tmp_path / "access")
 
 
-def test_roles_include_those_before_them() -> None:
+def test_role_includes_lower_roles() -> None:
     assert [role.value for role in Role] == ["reader", "app", "operator", "resolver", "admin"]
     for number, role in enumerate(Role):
         assert [role.includes(other) for other in Role] == [True] * (number + 1) + [False] * (
@@ -52,31 +52,31 @@ def test_roles_include_those_before_them() -> None:
         )
 
 
-def test_a_token_is_known_until_it_expires(folder: StateDirectory, clock: Clock) -> None:
-    token, text = folder.create_token(ROOT, "ann", Role.OPERATOR, 0.5)
-    assert folder.tokens.find(text) == token
+def test_token_is_valid_until_it_expires(state_dir: StateDirectory, clock: Clock) -> None:
+    token, text = state_dir.create_token(ROOT, "ann", Role.OPERATOR, 0.5)
+    assert state_dir.tokens.find(text) == token
     clock.now_ms += tokens.DAY_MS // 2 - 1
-    assert folder.tokens.find(text) == token
+    assert state_dir.tokens.find(text) == token
     clock.now_ms += 1
-    assert folder.tokens.find(text) is None and folder.tokens.get(token.id) is None
-    assert folder.tokens.all() == [token] and token.expired
+    assert state_dir.tokens.find(text) is None and state_dir.tokens.get(token.id) is None
+    assert state_dir.tokens.all() == [token] and token.expired
 
 
-def test_what_is_nearly_a_token_is_none(folder: StateDirectory) -> None:
-    token, text = folder.create_token(ROOT, "ann", Role.OPERATOR, 1)
-    other, _ = folder.create_token(ROOT, "bob", Role.ADMIN, 1)
+def test_malformed_token_is_rejected(state_dir: StateDirectory) -> None:
+    token, text = state_dir.create_token(ROOT, "ann", Role.OPERATOR, 1)
+    other, _ = state_dir.create_token(ROOT, "bob", Role.ADMIN, 1)
     wrong = text[:-1] + ("0" if text[-1] != "0" else "1")
     for candidate in (
         "", wrong, text[:-1], text + "0", text + "\n", text.upper(), f" {text}", token.digest,
         text.replace(token.id, other.id), f"syncpoint_{token.id}_{token.digest}",
     ):  # fmt: skip
-        assert folder.tokens.find(candidate) is None, candidate
+        assert state_dir.tokens.find(candidate) is None, candidate
 
 
-def test_no_file_holds_what_lets_somebody_in(folder: StateDirectory) -> None:
-    _, text = folder.create_token(ROOT, "ann", Role.OPERATOR, 1)
+def test_state_files_contain_no_token_secret(state_dir: StateDirectory) -> None:
+    _, text = state_dir.create_token(ROOT, "ann", Role.OPERATOR, 1)
     secret = text.rpartition("_")[2]
-    files = list(folder.path.iterdir())
+    files = list(state_dir.path.iterdir())
     assert {"tokens.json", "audit.jsonl"} <= {file.name for file in files}
     for file in files:
         assert secret.encode() not in file.read_bytes()
@@ -84,37 +84,39 @@ def test_no_file_holds_what_lets_somebody_in(folder: StateDirectory) -> None:
         assert file.name == "lock" or file.stat().st_mode & 0o077 == 0
 
 
-def test_revoking_counts_at_once_for_everybody_who_has_the_file_open(
-    folder: StateDirectory,
+def test_revocation_is_visible_to_other_processes_immediately(
+    state_dir: StateDirectory,
 ) -> None:
-    daemon = StateDirectory(folder.path)
-    kept, kept_text = folder.create_token(ROOT, "ann", Role.READER, 1)
-    token, text = folder.create_token(ROOT, "bob", Role.READER, 1)
-    _, same_name = folder.create_token(ROOT, "bob", Role.ADMIN, 1)
+    daemon = StateDirectory(state_dir.path)
+    kept, kept_text = state_dir.create_token(ROOT, "ann", Role.READER, 1)
+    token, text = state_dir.create_token(ROOT, "bob", Role.READER, 1)
+    _, same_name = state_dir.create_token(ROOT, "bob", Role.ADMIN, 1)
     assert daemon.tokens.find(text) == token
-    assert folder.revoke_token(ROOT, token.id) == [token]
+    assert state_dir.revoke_token(ROOT, token.id) == [token]
     assert daemon.tokens.find(text) is None and daemon.tokens.find(same_name) is not None
-    assert len(folder.revoke_token(ROOT, "bob")) == 1 and folder.revoke_token(ROOT, "bob") == []
+    assert (
+        len(state_dir.revoke_token(ROOT, "bob")) == 1 and state_dir.revoke_token(ROOT, "bob") == []
+    )
     assert daemon.tokens.find(same_name) is None and daemon.tokens.find(kept_text) == kept
-    entries = [(entry.by, entry.action, entry.target) for entry in folder.audit.read().entries]
+    entries = [(entry.by, entry.action, entry.target) for entry in state_dir.audit.read().entries]
     assert entries[0] == entries[1] == ("root", "revoke token", "bob") and len(entries) == 12
 
 
-def test_a_session_ends_with_its_token_its_time_or_by_its_owner(
-    folder: StateDirectory, monkeypatch: pytest.MonkeyPatch
+def test_session_ends_on_revocation_expiry_or_logout(
+    state_dir: StateDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    token, _ = folder.create_token(ROOT, "ann", Role.READER, 1)
-    ended = folder.path / "ended"
-    manager = SessionManager(folder.session_key(), folder.tokens, ended)
+    token, _ = state_dir.create_token(ROOT, "ann", Role.READER, 1)
+    ended = state_dir.path / "ended"
+    manager = SessionManager(state_dir.session_key(), state_dir.tokens, ended)
     cookies = [manager.create(token) for _ in range(3)]
     assert len(set(cookies)) == 3
     first, second, _ = (manager.read(cookie) for cookie in cookies)
     assert first is not None and second is not None and first.csrf != second.csrf
-    again = SessionManager(StateDirectory(folder.path).session_key(), folder.tokens, ended)
+    again = SessionManager(StateDirectory(state_dir.path).session_key(), state_dir.tokens, ended)
     assert again.read(cookies[0]) == first, "it does not last over a restart"
-    (folder.path / "session.key").write_bytes(b"")
-    assert len(folder.session_key()) == KEY_BYTES, "anybody can sign with no key"
-    assert SessionManager(b"another key", folder.tokens, ended).read(cookies[0]) is None
+    (state_dir.path / "session.key").write_bytes(b"")
+    assert len(state_dir.session_key()) == KEY_BYTES, "anybody can sign with no key"
+    assert SessionManager(b"another key", state_dir.tokens, ended).read(cookies[0]) is None
     assert manager.read(cookies[0][:-1]) is None and manager.read("") is None
 
     manager.revoke(first)
@@ -124,16 +126,16 @@ def test_a_session_ends_with_its_token_its_time_or_by_its_owner(
     assert manager.read(cookies[1]) is None
     monkeypatch.undo()
     assert manager.read(cookies[1]) == second
-    folder.revoke_token(ROOT, "ann")
+    state_dir.revoke_token(ROOT, "ann")
     assert manager.read(cookies[1]) is None
 
 
-def test_who_has_logged_out_is_kept_for_as_long_as_his_cookie_could_count(
-    folder: StateDirectory,
+def test_logout_is_retained_until_cookie_expires(
+    state_dir: StateDirectory,
 ) -> None:
-    token, _ = folder.create_token(ROOT, "ann", Role.READER, 1)
-    ended = folder.path / "ended"
-    manager = SessionManager(folder.session_key(), folder.tokens, ended)
+    token, _ = state_dir.create_token(ROOT, "ann", Role.READER, 1)
+    ended = state_dir.path / "ended"
+    manager = SessionManager(state_dir.session_key(), state_dir.tokens, ended)
     first, second, third = (manager.read(manager.create(token)) for _ in range(3))
     assert first is not None and second is not None and third is not None
     manager.revoke(first)
@@ -149,55 +151,55 @@ def test_who_has_logged_out_is_kept_for_as_long_as_his_cookie_could_count(
         manager.revoke(first)
 
 
-def test_a_folder_or_a_file_that_is_not_right_lets_nobody_in(folder: StateDirectory) -> None:
-    _, text = folder.create_token(ROOT, "ann", Role.READER, 1)
-    folder.tokens.path.write_text("[{}]")
+def test_damaged_or_insecure_state_directory_is_rejected(state_dir: StateDirectory) -> None:
+    _, text = state_dir.create_token(ROOT, "ann", Role.READER, 1)
+    state_dir.tokens.path.write_text("[{}]")
     with pytest.raises(ConfigurationError, match="every login is refused"):
-        folder.tokens.find(text)
-    folder.path.chmod(0o770)
+        state_dir.tokens.find(text)
+    state_dir.path.chmod(0o770)
     with pytest.raises(ConfigurationError, match=r"other users may write in .*chmod go-w"):
-        folder.create()
+        state_dir.create()
     with pytest.raises(ConfigurationError, match="set another as `folder` of the table"):
-        StateDirectory(folder.path / "absent" / "access").create()
+        StateDirectory(state_dir.path / "absent" / "access").create()
 
 
-def test_who_is_not_the_daemons_user_is_told_so_and_deletes_nothing(
-    folder: StateDirectory, monkeypatch: pytest.MonkeyPatch
+def test_permission_error_names_the_daemon_user(
+    state_dir: StateDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(path: Path) -> bytes:
         raise PermissionError(errno.EACCES, "Permission denied")
 
-    folder.create_token(ROOT, "ann", Role.READER, 1)
+    state_dir.create_token(ROOT, "ann", Role.READER, 1)
     monkeypatch.setattr(Path, "read_bytes", refuse)
     with pytest.raises(ConfigurationError, match="do this as the daemon's user"):
-        StateDirectory(folder.path).tokens.all()
+        StateDirectory(state_dir.path).tokens.all()
 
 
-def test_what_cannot_be_written_is_named_and_leaves_nothing(
-    folder: StateDirectory, monkeypatch: pytest.MonkeyPatch
+def test_failed_token_write_is_reported_and_leaves_no_file(
+    state_dir: StateDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder.create()
-    folder.tokens.create("ann", Role.READER, 1)
-    before = sorted(folder.path.iterdir())
+    state_dir.create()
+    state_dir.tokens.create("ann", Role.READER, 1)
+    before = sorted(state_dir.path.iterdir())
 
     def full(descriptor: int) -> None:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(os, "fsync", full)
     with pytest.raises(ConfigurationError, match=r"tokens\.json cannot be written \(No space left"):
-        folder.tokens.create("bob", Role.READER, 1)
-    assert [token.name for token in folder.tokens.all()] == ["ann"]
-    assert sorted(folder.path.iterdir()) == before
+        state_dir.tokens.create("bob", Role.READER, 1)
+    assert [token.name for token in state_dir.tokens.all()] == ["ann"]
+    assert sorted(state_dir.path.iterdir()) == before
 
 
 @pytest.mark.parametrize("name", ["", "a b", "x" * 65, "a\nb", "<b>", "a/b"])
-def test_a_name_is_a_word(name: str, folder: StateDirectory) -> None:
-    folder.create()
+def test_invalid_token_name_is_rejected(name: str, state_dir: StateDirectory) -> None:
+    state_dir.create()
     with pytest.raises(ConfigurationError, match="give 1 to 64 letters"):
-        folder.tokens.create(name, Role.READER, 1)
+        state_dir.tokens.create(name, Role.READER, 1)
 
 
-def test_the_command_gives_a_program_the_token(
+def test_token_create_command_prints_json(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = tmp_path / "syncpoint.toml"

@@ -17,7 +17,7 @@ LABELS = {"le", "job", "instance"}
 """Labels that Prometheus adds."""
 
 
-def unknown(rules: str) -> set[str]:
+def find_unknown_names(rules: str) -> set[str]:
     """Return the metrics and labels in the expressions that no process exports."""
     families = {f"{PREFIX}_{item.name}": set(item.labels) for item in FAMILIES}
     wrong = set()
@@ -31,8 +31,8 @@ def unknown(rules: str) -> set[str]:
     return wrong
 
 
-def test_every_metric_and_label_of_the_rules_exists() -> None:
-    assert unknown(RULES) == set()
+def test_alert_rules_use_existing_metrics_and_labels() -> None:
+    assert find_unknown_names(RULES) == set()
 
 
 @pytest.mark.parametrize(
@@ -43,12 +43,12 @@ def test_every_metric_and_label_of_the_rules_exists() -> None:
         ("job, participant", "member"),
     ],
 )
-def test_a_mistake_in_the_rules_is_found(right: str, wrong: str) -> None:
+def test_alert_rule_check_detects_mistake(right: str, wrong: str) -> None:
     assert right in RULES
-    assert unknown(RULES.replace(right, wrong))
+    assert find_unknown_names(RULES.replace(right, wrong))
 
 
-def test_the_page_says_what_to_do_about_each_alert_and_no_other() -> None:
+def test_operations_page_documents_exactly_the_alerts() -> None:
     alerts = re.findall(r"- alert: (\w+)", RULES)
     documented = re.findall(r"^\*\*(Syncpoint\w+)\*\*: .+?\n\n1\. ", PAGE, re.MULTILINE | re.DOTALL)
     assert len(alerts) >= 8 and sorted(alerts) == sorted(documented)

@@ -31,7 +31,7 @@ def fill(audit: AuditLog, count: int) -> None:
         audit.write(ANN, "resolve", f"transaction {number}", "it blocks others")
 
 
-async def test_an_action_is_announced_before_it_and_its_outcome_told(audit: AuditLog) -> None:
+async def test_action_is_recorded_before_and_after_it_runs(audit: AuditLog) -> None:
     async with audit.action(ANN, "resolve", "t1", "it\nblocks") as outcome:
         (announced,) = audit.read().entries
         assert (announced.action, announced.target, announced.reason) == (
@@ -47,7 +47,7 @@ async def test_an_action_is_announced_before_it_and_its_outcome_told(audit: Audi
     assert audit.verify().problems == ()
 
 
-async def test_the_outcome_is_told_of_what_failed_or_was_given_up(audit: AuditLog) -> None:
+async def test_outcome_is_recorded_on_failure_and_cancellation(audit: AuditLog) -> None:
     with pytest.raises(ZeroDivisionError):
         async with audit.action(ANN, "retry", "t1"):
             raise ZeroDivisionError("a secret")
@@ -67,7 +67,7 @@ async def test_the_outcome_is_told_of_what_failed_or_was_given_up(audit: AuditLo
     assert outcomes == ["failed: CancelledError", "failed: ZeroDivisionError"]
 
 
-async def test_what_cannot_be_announced_is_not_done(
+async def test_action_does_not_run_if_audit_write_fails(
     audit: AuditLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(audit, 2)
@@ -83,7 +83,7 @@ async def test_what_cannot_be_announced_is_not_done(
     assert audit.path.read_bytes() == before
 
 
-async def test_pages_are_newest_first_and_meet_every_line_once(
+async def test_pages_list_each_entry_once_newest_first(
     audit: AuditLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.server.audit.READ_BLOCK_SIZE", 1_000)  # some lines
@@ -141,7 +141,7 @@ def last_changed(lines: list[bytes]) -> None:
     "damage",
     [changed, recomputed, dropped, dropped_first, repeated, swapped, spaced, last_changed],
 )
-def test_planted_damage_is_found(damage: Callable[[list[bytes]], None], audit: AuditLog) -> None:
+def test_verify_detects_tampering(damage: Callable[[list[bytes]], None], audit: AuditLog) -> None:
     fill(audit, 8)
     assert audit.verify().problems == ()
     lines = audit.path.read_bytes().splitlines(keepends=True)
@@ -150,7 +150,7 @@ def test_planted_damage_is_found(damage: Callable[[list[bytes]], None], audit: A
     assert audit.verify().problems
 
 
-def test_lines_cut_off_the_end_are_found_by_a_hash_that_was_kept(audit: AuditLog) -> None:
+def test_verify_detects_truncation_with_saved_hash(audit: AuditLog) -> None:
     fill(audit, 8)
     saved_hash = audit.verify().last
     assert audit.verify(saved_hash).problems == ()
@@ -158,10 +158,10 @@ def test_lines_cut_off_the_end_are_found_by_a_hash_that_was_kept(audit: AuditLog
     audit.path.write_bytes(b"".join(lines[:5]))
     assert audit.verify().problems == ()
     (problem,) = audit.verify(saved_hash).problems
-    assert "lines were taken away" in problem
+    assert "lines were removed" in problem
 
 
-def test_what_a_crash_has_cut_off_is_no_damage(audit: AuditLog) -> None:
+def test_torn_last_line_is_not_damage(audit: AuditLog) -> None:
     fill(audit, 3)
     whole = audit.path.read_bytes()
     audit.path.write_bytes(whole + whole[:40])
@@ -170,14 +170,14 @@ def test_what_a_crash_has_cut_off_is_no_damage(audit: AuditLog) -> None:
     assert (audit.verify().lines, audit.verify().problems) == (4, ())
 
 
-def test_nothing_is_added_to_a_line_that_was_changed(audit: AuditLog) -> None:
+def test_append_after_tampered_line_is_rejected(audit: AuditLog) -> None:
     fill(audit, 2)
     audit.path.write_bytes(audit.path.read_bytes().replace(b"ann", b"bob"))
     with pytest.raises(AuditUnavailable, match="keep the file as evidence"):
         fill(audit, 1)
 
 
-def test_who_writes_at_once_shares_one_chain(audit: AuditLog) -> None:
+def test_concurrent_writers_share_one_chain(audit: AuditLog) -> None:
     """Each thread opens the file itself, so the file lock acts as it does between processes."""
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(lambda _: fill(AuditLog(audit.path), 20), range(4)))
@@ -185,7 +185,7 @@ def test_who_writes_at_once_shares_one_chain(audit: AuditLog) -> None:
     assert (report.lines, report.problems) == (80, ())
 
 
-def test_a_line_is_one_line_and_has_its_limits(audit: AuditLog) -> None:
+def test_entry_is_one_line_with_truncated_fields(audit: AuditLog) -> None:
     audit.write(
         Principal("x" * 5000, Role.READER, "token"), "a\r\nb", '"}\n{', "\u2028é\x00" * 2000
     )
@@ -195,7 +195,7 @@ def test_a_line_is_one_line_and_has_its_limits(audit: AuditLog) -> None:
     assert re.fullmatch("[0-9a-f]{64}", entry.hash) and audit.path.stat().st_mode & 0o777 == 0o600
 
 
-def test_the_command_names_what_an_action_on_many_was_for_and_stays_in_its_line(
+def test_list_command_shows_bulk_targets_and_escapes_text(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = tmp_path / "syncpoint.toml"
@@ -214,7 +214,7 @@ def test_the_command_names_what_an_action_on_many_was_for_and_stays_in_its_line(
     assert second.endswith(r"  ann  cancel-saga a\n  b\x1b: \u202ewhy")
 
 
-def test_a_log_that_belongs_to_somebody_else(
+def test_unreadable_log_names_the_daemon_user(
     audit: AuditLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*mode: object) -> None:
@@ -226,6 +226,6 @@ def test_a_log_that_belongs_to_somebody_else(
             method()
 
 
-def test_a_log_that_is_not_there(audit: AuditLog) -> None:
+def test_missing_log_is_reported(audit: AuditLog) -> None:
     with pytest.raises(ConfigurationError, match="cannot be read: No such file"):
         audit.verify()

@@ -40,7 +40,9 @@ def shop(stock: Memory) -> Iterator[Coordinator]:
     coordinator.blocking.close()
 
 
-def test_the_first_use_opens_and_a_plain_function_commits(shop: Coordinator, stock: Memory) -> None:
+def test_first_use_opens_coordinator_and_sync_function_commits(
+    shop: Coordinator, stock: Memory
+) -> None:
     @shop.transactional(timeout=5)
     def transfer(amount: int) -> int:
         stock.blocking.put("a", -amount)
@@ -58,7 +60,7 @@ def ended_id(shop: Coordinator) -> str:
         return transaction.id
 
 
-def test_an_exception_aborts_and_is_raised_unchanged(shop: Coordinator, stock: Memory) -> None:
+def test_exception_aborts_and_propagates_unchanged(shop: Coordinator, stock: Memory) -> None:
     error = LookupError("mine")
     with pytest.raises(LookupError) as raised, shop.blocking.transaction():
         stock.blocking.put("a", 1)
@@ -67,7 +69,7 @@ def test_an_exception_aborts_and_is_raised_unchanged(shop: Coordinator, stock: M
     assert stock.committed == {}
 
 
-def test_nesting_joins_and_dooms(shop: Coordinator, stock: Memory) -> None:
+def test_nested_call_joins_and_marks_rollback_only(shop: Coordinator, stock: Memory) -> None:
     @shop.transactional
     def inner() -> None:
         stock.blocking.put("inner", 1)
@@ -89,7 +91,7 @@ def test_nesting_joins_and_dooms(shop: Coordinator, stock: Memory) -> None:
     assert stock.committed == {"new": 1, "outer": 1}
 
 
-def test_threads_run_transactions_of_their_own(shop: Coordinator, stock: Memory) -> None:
+def test_threads_run_separate_transactions(shop: Coordinator, stock: Memory) -> None:
     @shop.transactional
     def write(number: int) -> None:
         stock.blocking.put(f"key {number}", number)
@@ -99,7 +101,7 @@ def test_threads_run_transactions_of_their_own(shop: Coordinator, stock: Memory)
     assert len(stock.committed) == 40
 
 
-def test_a_thread_with_the_callers_context_joins(shop: Coordinator, stock: Memory) -> None:
+def test_thread_with_callers_context_joins(shop: Coordinator, stock: Memory) -> None:
     with shop.blocking.transaction():
         context = contextvars.copy_context()
         thread = threading.Thread(target=context.run, args=(stock.blocking.put, "a", 1))
@@ -109,7 +111,7 @@ def test_a_thread_with_the_callers_context_joins(shop: Coordinator, stock: Memor
     assert stock.committed == {"a": 1}
 
 
-def test_the_deadline_aborts_a_body_that_does_not_return(shop: Coordinator, stock: Memory) -> None:
+def test_deadline_aborts_blocked_body(shop: Coordinator, stock: Memory) -> None:
     late = shop.blocking.transaction(timeout=0.1)
     with pytest.raises(TransactionAborted, match=r"deadline of 0\.1 s") as raised, late as running:
         stock.blocking.put("a", 1)
@@ -120,7 +122,7 @@ def test_the_deadline_aborts_a_body_that_does_not_return(shop: Coordinator, stoc
 
 
 @pytest.mark.parametrize("way_out", [KeyboardInterrupt, SystemExit])
-def test_ctrl_c_after_the_deadline_is_no_reason_to_run_again(
+def test_keyboard_interrupt_after_deadline_is_not_retried(
     shop: Coordinator, way_out: type[BaseException]
 ) -> None:
     runs = []
@@ -137,7 +139,7 @@ def test_ctrl_c_after_the_deadline_is_no_reason_to_run_again(
     assert len(runs) == 1
 
 
-def test_a_block_that_is_left_in_another_context_commits(shop: Coordinator, stock: Memory) -> None:
+def test_block_exited_in_another_context_commits(shop: Coordinator, stock: Memory) -> None:
     block = shop.blocking.transaction()
 
     def begin() -> None:
@@ -150,7 +152,7 @@ def test_a_block_that_is_left_in_another_context_commits(shop: Coordinator, stoc
     assert stock.committed == {"a": 1}
 
 
-def test_a_key_commits_once(shop: Coordinator, stock: Memory) -> None:
+def test_idempotency_key_commits_once(shop: Coordinator, stock: Memory) -> None:
     @shop.transactional(idempotency_key=lambda order: order, record_result=True)
     def place(order: str) -> int:
         stock.blocking.put(order, 1)
@@ -161,7 +163,7 @@ def test_a_key_commits_once(shop: Coordinator, stock: Memory) -> None:
         pass
 
 
-def test_hooks_run_in_the_thread_of_the_body(shop: Coordinator) -> None:
+def test_hooks_run_in_body_thread(shop: Coordinator) -> None:
     ran: list[object] = []
     with shop.blocking.transaction() as transaction:
         transaction.before_commit(lambda: ran.append(threading.get_ident()))
@@ -172,9 +174,7 @@ def test_hooks_run_in_the_thread_of_the_body(shop: Coordinator) -> None:
 # Mixing the synchronous and asynchronous APIs.
 
 
-async def test_the_loop_of_an_open_coordinator_serves_its_threads(
-    shop: Coordinator, stock: Memory
-) -> None:
+async def test_open_coordinator_loop_serves_threads(shop: Coordinator, stock: Memory) -> None:
     @shop.transactional
     def write() -> None:
         stock.blocking.put("a", 1)
@@ -185,7 +185,7 @@ async def test_the_loop_of_an_open_coordinator_serves_its_threads(
     assert stock.committed == {"a": 1}
 
 
-async def test_the_synchronous_face_on_a_running_loop_raises_at_once(
+async def test_sync_api_on_running_loop_raises_immediately(
     shop: Coordinator, stock: Memory
 ) -> None:
     async with shop:
@@ -200,9 +200,7 @@ async def test_the_synchronous_face_on_a_running_loop_raises_at_once(
                 call()
 
 
-async def test_the_synchronous_face_inside_an_asynchronous_transaction_raises(
-    shop: Coordinator, stock: Memory
-) -> None:
+async def test_sync_api_inside_async_transaction_raises(shop: Coordinator, stock: Memory) -> None:
     def begin() -> None:
         with shop.blocking.transaction():
             pytest.fail("it began")
@@ -214,9 +212,7 @@ async def test_the_synchronous_face_inside_an_asynchronous_transaction_raises(
         assert await asyncio.to_thread(shop.transactional(propagation="not_supported")(lambda: 7))
 
 
-def test_the_asynchronous_face_inside_a_synchronous_transaction_raises(
-    shop: Coordinator, stock: Memory
-) -> None:
+def test_async_api_inside_sync_transaction_raises(shop: Coordinator, stock: Memory) -> None:
     async def begin() -> None:
         async with shop.transaction():
             pytest.fail("it began")
@@ -227,7 +223,7 @@ def test_the_asynchronous_face_inside_a_synchronous_transaction_raises(
                 asyncio.run(call())
 
 
-def test_a_coroutine_function_is_refused_by_the_synchronous_decorator(shop: Coordinator) -> None:
+def test_sync_decorator_rejects_coroutine_function(shop: Coordinator) -> None:
     async def write() -> None: ...
 
     with pytest.raises(ConfigurationError, match="coroutine function"):
@@ -241,7 +237,7 @@ def test_a_coroutine_function_is_refused_by_the_synchronous_decorator(shop: Coor
 # Opening and closing.
 
 
-def test_who_comes_with_an_event_loop_is_told_how_to_end_what_a_thread_has_opened(
+def test_async_open_after_sync_open_explains_how_to_close(
     shop: Coordinator,
 ) -> None:
     async def use() -> None:
@@ -260,7 +256,7 @@ def test_who_comes_with_an_event_loop_is_told_how_to_end_what_a_thread_has_opene
     asyncio.run(open_and_use())
 
 
-def test_closed_it_says_so_and_can_be_opened_again(shop: Coordinator, stock: Memory) -> None:
+def test_closed_coordinator_raises_and_can_be_reopened(shop: Coordinator, stock: Memory) -> None:
     with shop.blocking:
         pass
     shop.blocking.close()
@@ -271,7 +267,7 @@ def test_closed_it_says_so_and_can_be_opened_again(shop: Coordinator, stock: Mem
     assert stock.committed == {"a": 1}
 
 
-def test_a_failed_opening_is_told_to_each_caller_and_leaves_no_thread(stock: Memory) -> None:
+def test_failed_open_reaches_every_caller_and_leaks_no_thread(stock: Memory) -> None:
     before = threading.active_count()
     shop = Coordinator("sqlite:////nowhere/at/all.db", cluster="shop", participants=[stock])
     for _ in range(2):
@@ -280,7 +276,7 @@ def test_a_failed_opening_is_told_to_each_caller_and_leaves_no_thread(stock: Mem
     wait_until(lambda: threading.active_count() <= before)  # executor threads are not joined
 
 
-def test_threads_that_come_at_once_open_it_once(shop: Coordinator, stock: Memory) -> None:
+def test_concurrent_threads_open_coordinator_once(shop: Coordinator, stock: Memory) -> None:
     barrier = threading.Barrier(6)
 
     def write(number: int) -> None:
@@ -294,7 +290,7 @@ def test_threads_that_come_at_once_open_it_once(shop: Coordinator, stock: Memory
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="forking is what is tested")
-def test_a_forked_child_is_told_to_open_its_own_and_can() -> None:
+def test_forked_child_must_open_its_own_coordinator() -> None:
     program = """
 import os, warnings
 warnings.simplefilter("ignore")
@@ -323,7 +319,7 @@ write()
     assert (done.returncode, done.stderr) == (0, "")
 
 
-def test_at_the_end_of_the_process_it_closes_by_itself() -> None:
+def test_coordinator_closes_at_process_exit() -> None:
     program = """
 import logging
 logging.basicConfig(level=logging.INFO, format="%(message)s")

@@ -10,10 +10,10 @@ from syncpoint.coordinator.server.access import limits
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.api.endpoints import ACTION_ENDPOINTS
 from syncpoint.coordinator.server.api.json_body import parse_json_body
-from tests.support.dashboard_place import API, Place
+from tests.support.dashboard_place import API, DashboardHarness
 
 REASON = '"reason": "why"'
-NO_JSON = {
+INVALID_BODIES = {
     "nested in lists": b"[" * 100_000,
     "nested in objects": b'{"a":' * 100_000 + b"1" + b"}" * 100_000,
     "UTF-16": "{}".encode("utf-16"),
@@ -28,29 +28,29 @@ NO_JSON = {
 }
 
 
-async def test_every_route_refuses_what_is_no_json(
+async def test_every_route_rejects_invalid_json(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
         limits, "INITIAL_LOGIN_DELAY", 0.0
     )  # failed logins would otherwise be delayed
-    place = Place(tmp_path)
+    place = DashboardHarness(tmp_path)
     admin = place.visitors[Role.ADMIN]
     for endpoint in ACTION_ENDPOINTS:
         path = API + endpoint.path.replace("{target:path}", "x").replace("{target}", "x")
-        for name, body in NO_JSON.items():
+        for name, body in INVALID_BODIES.items():
             response = await admin.post(path, content=body)
             assert response.status_code == 400, f"{name} at {path}: {response.text}"
             assert response.json()["detail"].startswith("the body is not valid JSON: "), name
         for value in (b"[]", b"null", b"7", b'"text"'):
             assert (await admin.post(path, content=value)).status_code == 400
-        for body in NO_JSON.values():
+        for body in INVALID_BODIES.values():
             page = await admin.post(path.removeprefix(API), content=body)
             assert page.status_code != 500, page.text
-    for body in NO_JSON.values():
+    for body in INVALID_BODIES.values():
         assert (await place.house.visitor().post("/login", content=body)).status_code == 401
 
 
 @pytest.mark.parametrize("text", ["", "  \n", "\ufeff{}"])
-def test_an_empty_body_and_one_with_a_mark_are_fine(text: str) -> None:
+def test_empty_body_and_byte_order_mark_are_accepted(text: str) -> None:
     assert parse_json_body(text.encode()) == {}

@@ -16,7 +16,7 @@ from syncpoint.postgres import PostgreSQL
 accounts = PostgreSQL("accounts", "postgresql://app@db1/accounts")
 events = Kafka("events", "broker:9092")
 outbox = Kafka("outbox", "broker:9092", mode="outbox", outbox=accounts)
-VERBS: list[Callable[[], Any]] = [
+ASYNC_METHODS: list[Callable[[], Any]] = [
     lambda: accounts.connection(),
     lambda: accounts.session(),
     lambda: accounts.enlist("a connection"),
@@ -28,8 +28,8 @@ VERBS: list[Callable[[], Any]] = [
 ]
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_in_a_synchronous_transaction_they_abort_it(verb: Callable[[], Any]) -> None:
+@pytest.mark.parametrize("verb", ASYNC_METHODS)
+def test_async_method_aborts_sync_transaction(verb: Callable[[], Any]) -> None:
     coordinator = Coordinator("memory:", cluster="shop")
 
     @coordinator.transactional
@@ -45,13 +45,13 @@ def test_in_a_synchronous_transaction_they_abort_it(verb: Callable[[], Any]) -> 
         coordinator.blocking.close()
 
 
-@pytest.mark.parametrize("verb", VERBS)
-def test_outside_a_transaction(verb: Callable[[], Any]) -> None:
+@pytest.mark.parametrize("verb", ASYNC_METHODS)
+def test_async_method_outside_transaction_raises(verb: Callable[[], Any]) -> None:
     with pytest.raises(TransactionError, match="was called outside a transaction"):
         verb()
 
 
-def test_a_forgotten_await_is_named() -> None:
+def test_missing_await_is_reported() -> None:
     async def ask() -> None: ...
 
     connection: Any = EnlistmentHandle("accounts.connection()", ask, AwaitTracker())

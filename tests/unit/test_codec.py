@@ -42,7 +42,7 @@ def branch(name: str = "orders", token: bytes = b"", number: int = 1) -> Branch:
 
 
 @given(st.data(), transactions, st.sampled_from(Verdict), st.binary(max_size=100))
-def test_a_record_comes_back_as_it_was(
+def test_record_round_trips(
     data: st.DataObject, transaction: TransactionId, verdict: Verdict, attachment: bytes
 ) -> None:
     one = branches(transaction)
@@ -55,20 +55,20 @@ def test_a_record_comes_back_as_it_was(
 
 
 @given(transactions, transactions)
-def test_packed_ids_are_in_the_order_of_ids(one: TransactionId, other: TransactionId) -> None:
+def test_packed_ids_preserve_order(one: TransactionId, other: TransactionId) -> None:
     packed = codec.pack_transaction(one)
     assert codec.unpack_transaction(packed) == one
     assert (packed < codec.pack_transaction(other)) == (one < other)
 
 
 @given(st.lists(hexadecimal.map(BranchId), max_size=5))
-def test_branch_ids_come_back_in_order(ids: list[BranchId]) -> None:
+def test_branch_ids_round_trip_in_order(ids: list[BranchId]) -> None:
     packed = codec.pack_branches(ids)
     parts = [packed[start : start + 8] for start in range(0, len(packed), codec.BRANCH_BYTES)]
     assert [codec.unpack_branch(part) for part in parts] == ids
 
 
-def read_or_refused(data: bytes) -> None:
+def decode_or_reject(data: bytes) -> None:
     why = ""
     try:
         codec.decode(data, log=LOG, transaction=TRANSACTION)
@@ -78,13 +78,13 @@ def read_or_refused(data: bytes) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_any_bytes_are_read_or_refused_with_one_error(data: bytes) -> None:
-    read_or_refused(data)
-    read_or_refused(b"\x01" + data)
+def test_arbitrary_bytes_decode_or_raise_one_error_type(data: bytes) -> None:
+    decode_or_reject(data)
+    decode_or_reject(b"\x01" + data)
 
 
 @given(st.integers(0, 200), st.integers(0, 255))
-def test_a_record_with_a_changed_byte_is_refused(place: int, value: int) -> None:
+def test_record_with_changed_byte_is_rejected(place: int, value: int) -> None:
     decision = Decision(Verdict.COMMIT, (branch(token=b"token"), branch("stock", number=2)))
     whole = codec.encode(decision, b"result", log=LOG, transaction=TRANSACTION)
     data = bytearray(whole)
@@ -101,32 +101,32 @@ def verdict_and_log(data: bytes, *, log: LogId, transaction: TransactionId) -> o
     return codec.decode_verdict(data, transaction=transaction)
 
 
-def test_a_record_under_another_id_is_refused() -> None:
+def test_record_under_another_id_is_rejected() -> None:
     data = codec.encode(ABORT, b"", log=LOG, transaction=TRANSACTION)
     other = TransactionId(TRANSACTION[:-1] + "2")
     with pytest.raises(ValueError, match=f"{other} is damaged: checksum mismatch"):
         codec.decode(data, log=LOG, transaction=other)
 
 
-def test_a_record_is_small() -> None:
+def test_record_is_small() -> None:
     decision = Decision(Verdict.COMMIT, (branch(token=b"123456"), branch("stock", b"123456", 2)))
     assert len(codec.encode(decision, b"", log=LOG, transaction=TRANSACTION)) <= 86
     assert len(codec.encode(ABORT, b"", log=LOG, transaction=TRANSACTION)) <= 24
 
 
-def laid_out(*fields: object) -> bytes:
+def encode_fields(*fields: object) -> bytes:
     """Encode a record with arbitrary fields and a valid checksum."""
     data = (b"\x01" + msgspec.msgpack.encode([*fields, bytes(4)]))[:-4]
     return data + codec.checksum(data, TRANSACTION)
 
 
-def test_fields_of_a_later_version_are_passed_over() -> None:
+def test_fields_of_later_version_are_ignored() -> None:
     decision = Decision(Verdict.DELEGATED, (branch(),), branch("kafka", number=2))
     data = codec.encode(decision, b"result", log=LOG, transaction=TRANSACTION)
     fields = msgspec.msgpack.decode(data[1:])
     fields[2][0].append("a field of each branch")
     fields[3].append({"of": "the last resource"})
-    later = laid_out(*fields[:5], ["of the record"])
+    later = encode_fields(*fields[:5], ["of the record"])
     assert codec.decode(later, log=LOG, transaction=TRANSACTION) == (decision, b"result")
 
 
@@ -137,18 +137,18 @@ def test_fields_of_a_later_version_are_passed_over() -> None:
         (b"\x02\x93", "format 2"),
         (b"\x01", "damaged"),
         (b"\x01\x91\xa6commit\x00", "damaged"),
-        (laid_out("maybe", b"", [], None, b""), "maybe"),
-        (laid_out("commit", b"short", [["orders", b""]], None, b""), "5 bytes"),
-        (laid_out("commit", b"", [["orders", b""]], None, b""), "0 bytes"),
+        (encode_fields("maybe", b"", [], None, b""), "maybe"),
+        (encode_fields("commit", b"short", [["orders", b""]], None, b""), "5 bytes"),
+        (encode_fields("commit", b"", [["orders", b""]], None, b""), "0 bytes"),
     ],
 )
-def test_what_cannot_be_read_says_why(data: bytes, why: str) -> None:
+def test_unreadable_record_error_gives_reason(data: bytes, why: str) -> None:
     with pytest.raises(ValueError, match=why) as caught:
         codec.decode(data, log=LOG, transaction=TRANSACTION)
     assert TRANSACTION in str(caught.value)
 
 
-def test_a_branch_of_another_log_or_transaction_is_refused() -> None:
+def test_branch_of_another_log_or_transaction_is_rejected() -> None:
     decision = Decision(Verdict.COMMIT, (branch(),))
     with pytest.raises(ValueError, match="belongs to another"):
         codec.encode(decision, b"", log=LogId("b" * 16), transaction=TRANSACTION)
@@ -158,7 +158,7 @@ def test_a_branch_of_another_log_or_transaction_is_refused() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0" * 15, "A" * 16, "0" * 17, "g" * 16, "00 00" * 4])
-def test_a_malformed_branch_id_is_refused(text: str) -> None:
+def test_malformed_branch_id_is_rejected(text: str) -> None:
     xid = Xid(LOG, MemberId("0" * 16), TRANSACTION, BranchId(text))
     with pytest.raises(ValueError, match="hexadecimal"):
         codec.encode(
@@ -175,12 +175,12 @@ def test_ids_of_unequal_length_are_not_mixed_up() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "0199f3c2", str(TRANSACTION) + "00", "no id at all"])
-def test_a_malformed_transaction_id_is_refused(text: str) -> None:
+def test_malformed_transaction_id_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="id"):
         codec.pack_transaction(TransactionId(text))
 
 
-def test_a_record_has_a_limit() -> None:
+def test_record_size_is_limited() -> None:
     decision = Decision(Verdict.COMMIT, (branch(),))
     room = codec.MAX_RECORD_BYTES - 100
     assert codec.encode(decision, b"x" * room, log=LOG, transaction=TRANSACTION)

@@ -10,7 +10,7 @@ import pytest
 from syncpoint.coordinator.log.group_commit import MAX_ITERATIONS, CommitDelay
 
 
-async def turns_waited(delay: CommitDelay) -> int:
+async def iterations_waited(delay: CommitDelay) -> int:
     left = asyncio.Event()
     delay.wait(left.set)
     for turn in count():
@@ -20,23 +20,23 @@ async def turns_waited(delay: CommitDelay) -> int:
     raise AssertionError
 
 
-async def test_who_is_alone_never_waits() -> None:
-    assert await turns_waited(CommitDelay()) == 0
+async def test_single_writer_never_waits() -> None:
+    assert await iterations_waited(CommitDelay()) == 0
 
 
-async def test_the_more_came_last_time_the_longer_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_delay_grows_with_previous_batch_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         asyncio.get_running_loop(), "time", lambda: 0.0
     )  # loop iterations may be slow here
     delay, waited = CommitDelay(), []
     for delay.siblings in (0, 1, 2, 100, 1_000):
-        waited.append(await turns_waited(delay))
+        waited.append(await iterations_waited(delay))
     assert waited == sorted(waited)
     assert 0 < waited[1] < waited[2] < waited[3] == waited[4] == MAX_ITERATIONS
 
 
-async def test_long_turns_cut_it_short(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_slow_loop_iterations_shorten_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     delay, clock = CommitDelay(), count()
     delay.siblings = 100
     monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: next(clock) / 1_000)
-    assert await turns_waited(delay) <= 3
+    assert await iterations_waited(delay) <= 3

@@ -11,7 +11,7 @@ import pytest
 from syncpoint.coordinator.embedded import conda, downloads
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.extras import install_command
-from tests.support.channel import PLACE, add
+from tests.support.channel import PREFIX_PLACEHOLDER, add_package
 
 
 @pytest.fixture
@@ -26,18 +26,20 @@ def channel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The only configured channel, with two versions of a database package."""
     folder = tmp_path / "channel"
     for version in ("18.1", "18.2", "19.0"):
-        add(folder, "db", version, "serve", f"#!/bin/sh\necho {version} in {PLACE}\n")
+        add_package(
+            folder, "db", version, "serve", f"#!/bin/sh\necho {version} in {PREFIX_PLACEHOLDER}\n"
+        )
     monkeypatch.setattr(conda, "CHANNEL", folder.as_uri())
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
     monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
     return folder
 
 
-def left_in(cache: Path) -> list[str]:
+def remaining_files(cache: Path) -> list[str]:
     return sorted(path.name for path in cache.iterdir() if path.suffix != ".lock")
 
 
-def test_the_newest_of_a_release_is_installed_once(
+def test_newest_version_of_release_is_installed_once(
     cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = conda.ensure_installed("db", "18", cache)
@@ -46,28 +48,28 @@ def test_the_newest_of_a_release_is_installed_once(
     assert "downloading db 18 from " in capsys.readouterr().err
     assert conda.ensure_installed("db", "18", cache) == folder
     assert capsys.readouterr().err == ""
-    assert left_in(cache) == ["db-18"]
+    assert remaining_files(cache) == ["db-18"]
 
 
-async def test_an_event_loop_of_the_caller_is_no_hindrance(cache: Path) -> None:
+async def test_install_works_inside_running_event_loop(cache: Path) -> None:
     assert (conda.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
 
 
-def test_what_the_channel_does_not_have_is_named(cache: Path) -> None:
+def test_missing_package_is_reported(cache: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"could not install db 20 from .*: ") as raised:
         conda.ensure_installed("db", "20", cache)
     assert "\n" not in str(raised.value)
-    assert left_in(cache) == []
+    assert remaining_files(cache) == []
 
 
-def test_a_package_that_came_broken_leaves_nothing(channel: Path, cache: Path) -> None:
+def test_corrupt_package_leaves_no_files(channel: Path, cache: Path) -> None:
     (channel / "noarch" / "db-19.0-0.tar.bz2").write_bytes(b"half of it")
     with pytest.raises(ConfigurationError, match=r"could not install db 19 from .*: "):
         conda.ensure_installed("db", "19", cache)
-    assert left_in(cache) == []
+    assert remaining_files(cache) == []
 
 
-def test_a_package_that_came_broken_once_is_fetched_again(
+def test_corrupt_download_is_retried(
     channel: Path, cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     archive = channel / "noarch" / "db-19.0-0.tar.bz2"
@@ -77,7 +79,9 @@ def test_a_package_that_came_broken_once_is_fetched_again(
     assert (conda.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
 
 
-def test_the_package_that_installs_is_named(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_installer_package_is_reported(
+    cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setitem(sys.modules, "rattler", None)
     with pytest.raises(ConfigurationError, match=re.escape(install_command("demo"))):
         conda.ensure_installed("db", "18", cache)

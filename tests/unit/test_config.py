@@ -31,7 +31,7 @@ def write(folder: Path, *lines: str) -> Path:
     return file
 
 
-def refusal(file: Path) -> str:
+def load_error(file: Path) -> str:
     with pytest.raises(ConfigurationError) as raised:
         Coordinator.from_config(file)
     message = str(raised.value)
@@ -40,9 +40,9 @@ def refusal(file: Path) -> str:
 
 
 @pytest.mark.parametrize("key", KEYS)
-def test_a_mistyped_key_of_the_file(tmp_path: Path, key: str) -> None:
+def test_mistyped_top_level_key_gets_suggestion(tmp_path: Path, key: str) -> None:
     wrong = mistyped(key)
-    message = refusal(write(tmp_path, f"{wrong} = 1"))
+    message = load_error(write(tmp_path, f"{wrong} = 1"))
     assert message.endswith(f"unknown key {wrong!r}: did you mean {key!r}?")
 
 
@@ -54,9 +54,9 @@ def test_a_mistyped_key_of_the_file(tmp_path: Path, key: str) -> None:
         for field in kind.__struct_fields__
     ],
 )
-def test_a_mistyped_key_of_a_table(tmp_path: Path, table: str, field: str) -> None:
+def test_mistyped_table_key_gets_suggestion(tmp_path: Path, table: str, field: str) -> None:
     wrong = mistyped(field)
-    message = refusal(write(tmp_path, f"[{table}]", f"{wrong} = 1"))
+    message = load_error(write(tmp_path, f"[{table}]", f"{wrong} = 1"))
     assert message.endswith(f"unknown key '{table}.{wrong}': did you mean {field!r}?")
 
 
@@ -69,24 +69,26 @@ def test_a_mistyped_key_of_a_table(tmp_path: Path, table: str, field: str) -> No
         if parameter.name != "name" and parameter.kind is not inspect.Parameter.VAR_KEYWORD
     ],
 )
-def test_a_mistyped_option_of_a_participant(tmp_path: Path, kind: str, option: str) -> None:
+def test_mistyped_participant_option_gets_suggestion(
+    tmp_path: Path, kind: str, option: str
+) -> None:
     lines = [f"{key} = {value!r}" for key, value in KINDS[kind][1].items()]
     wrong = mistyped(option)
     file = write(tmp_path, "[participants.trial]", f"kind = {kind!r}", *lines, f"{wrong} = 'x'")
-    message = refusal(file)
+    message = load_error(file)
     assert "trial" in message
     assert wrong in message and message.endswith(f"did you mean {option!r}?")
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_participant_without_its_place(tmp_path: Path, kind: str) -> None:
+def test_participant_without_address_is_rejected(tmp_path: Path, kind: str) -> None:
     (needed,) = KINDS[kind][1]
-    message = refusal(write(tmp_path, "[participants.trial]", f"kind = {kind!r}"))
+    message = load_error(write(tmp_path, "[participants.trial]", f"kind = {kind!r}"))
     assert f": participants.trial.{needed} is missing: write {needed} = " in message
 
 
-def test_a_word_that_is_near_to_none_is_answered_with_all(tmp_path: Path) -> None:
-    message = refusal(write(tmp_path, "[serve]", "tls = true"))
+def test_unknown_value_without_close_match_lists_all_choices(tmp_path: Path) -> None:
+    message = load_error(write(tmp_path, "[serve]", "tls = true"))
     known = ", ".join(ServerConfig.__struct_fields__)
     assert message.endswith(f"unknown key 'serve.tls': there are {known}")
 
@@ -114,7 +116,7 @@ def test_numbers_may_come_from_the_environment(
     assert read.settings.drain_timeout == 2.5
     Coordinator.from_config(file)
     monkeypatch.setenv("PORT", "http")
-    assert refusal(file).endswith("serve.port is 'http': give a whole number")
+    assert load_error(file).endswith("serve.port is 'http': give a whole number")
 
 
 TOP = 'cluster = "shop"\nlog = "memory:"\n'
@@ -154,16 +156,16 @@ ACCOUNTS = '[participants.accounts]\nkind = "postgresql"\nurl = "postgresql://ap
         (TOP + "[serve]\npath = '/a b'", "serve.path is '/a b': give the path alone, such as"),
     ],
 )
-def test_what_is_missing_misplaced_or_of_the_wrong_kind(
+def test_missing_misplaced_or_wrongly_typed_key_is_reported(
     tmp_path: Path, text: str, said: str
 ) -> None:
     file = tmp_path / "syncpoint.toml"
     file.write_text(text, "utf-8")
-    message = refusal(file)
+    message = load_error(file)
     assert said in message and "None" not in message
 
 
-def test_files_as_other_editors_save_them(tmp_path: Path) -> None:
+def test_byte_order_mark_and_line_endings_are_accepted(tmp_path: Path) -> None:
     """Accept a byte order mark and the line endings of other platforms."""
     secret = tmp_path / "url"
     secret.write_bytes(b"\xef\xbb\xbfpostgresql://app@db1/accounts\r\n")
@@ -173,11 +175,11 @@ def test_files_as_other_editors_save_them(tmp_path: Path) -> None:
     (accounts,) = config.load(file).participants
     assert accounts.options["url"] == "postgresql://app@db1/accounts"
     file.write_bytes(text.encode("utf-16"))
-    assert refusal(file).endswith("is not in UTF-8: save it with that encoding")
+    assert load_error(file).endswith("is not in UTF-8: save it with that encoding")
 
 
 @pytest.mark.parametrize("value", [float("inf"), 1e12, float("nan"), 0])
-def test_a_time_that_nobody_can_wait_for_is_refused(value: float) -> None:
+def test_out_of_range_duration_is_rejected(value: float) -> None:
     fix = "give at most 946080000 seconds" if value > 1 else "give seconds above 0"
     standard_names = {former: name for name, former in FORMER_SETTING_NAMES.items()}
     for field in (*Settings.__struct_fields__, *FORMER_SETTING_NAMES):
@@ -191,7 +193,7 @@ def test_a_time_that_nobody_can_wait_for_is_refused(value: float) -> None:
         assert expected in str(raised.value)
 
 
-def test_a_log_in_a_file_is_beside_the_configuration(
+def test_log_file_path_is_relative_to_configuration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A command run from another directory must not find an empty log with nothing in doubt."""
@@ -209,7 +211,7 @@ def test_a_log_in_a_file_is_beside_the_configuration(
     assert config.load(Path("syncpoint.toml")).log == "sqlite:///log.db"
 
 
-def test_the_address_of_the_lra_coordinator_as_clients_need_it() -> None:
+def test_lra_coordinator_url_is_usable_by_clients() -> None:
     def url(written: str) -> str:
         return ServerConfig(lra_url=written).validate().lra_url
 

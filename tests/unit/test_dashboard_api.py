@@ -22,22 +22,22 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.sanitize import escape_text
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.dashboard_place import DEAD, Place
+from tests.support.dashboard_place import DEAD, DashboardHarness
 from tests.support.visiting import TERMINAL
 
 MANY = 5_000
 
 
 @pytest.fixture
-async def place(tmp_path: Path) -> AsyncIterator[Place]:
-    place = Place(tmp_path)
+async def place(tmp_path: Path) -> AsyncIterator[DashboardHarness]:
+    place = DashboardHarness(tmp_path)
     await place.coordinator.open(sweep=False)
     place.house.desk.health.obstacle = ""
     yield place
     await place.coordinator.close()
 
 
-async def test_pages_have_each_of_thousands_once_while_some_come_and_go(place: Place) -> None:
+async def test_pagination_lists_each_transaction_once_under_churn(place: DashboardHarness) -> None:
     in_doubt = [place.leave(place.stock, ago_ms=MANY - item + 5_000) for item in range(MANY)]
     both = place.leave(place.stock, place.bins)
     await place.look()
@@ -58,7 +58,9 @@ async def test_pages_have_each_of_thousands_once_while_some_come_and_go(place: P
         assert (await place.get("/transactions", **query)).json()["matching"] == 0
 
 
-async def test_what_has_ended_is_listed_by_outcome_with_the_newest_first(place: Place) -> None:
+async def test_finished_transactions_are_listed_by_outcome_newest_first(
+    place: DashboardHarness,
+) -> None:
     log = place.coordinator.engine().log  # a new log rejects transactions older than itself
     committed = []
     for number in range(30):
@@ -89,7 +91,7 @@ async def test_what_has_ended_is_listed_by_outcome_with_the_newest_first(place: 
     assert committed[-1] in (await browser.get("/transactions?state=committed")).text
 
 
-async def test_an_abort_needs_a_reason_and_the_version_that_was_seen(place: Place) -> None:
+async def test_abort_requires_reason_and_current_version(place: DashboardHarness) -> None:
     here = place.coordinator.engine().member
     transaction = place.leave(place.stock, place.bins, member=here)
     resolve, version = f"/transactions/{transaction}/resolve", await place.version(transaction)
@@ -110,7 +112,9 @@ async def test_an_abort_needs_a_reason_and_the_version_that_was_seen(place: Plac
     refused = (await place.get("/audit", limit=1)).json()["entries"][0]["outcome"]
     assert refused.startswith("refused: resolve x: a transaction can only be proposed for abort")
 
-    retry = await place.post(f"/transactions/{transaction}/retry", body_of(body, dry_run=False))
+    retry = await place.post(
+        f"/transactions/{transaction}/retry", body_without_verb(body, dry_run=False)
+    )
     assert retry.status_code == 409 and "may still commit" in retry.json()["detail"]
     assert (await place.post(resolve, {**body, "dry_run": False})).status_code == 200
     assert not place.stock.prepared and not place.bins.prepared
@@ -119,12 +123,12 @@ async def test_an_abort_needs_a_reason_and_the_version_that_was_seen(place: Plac
     assert entries[1]["reason"] == "it hangs" and "rolled back" in entries[0]["outcome"]
 
 
-def body_of(body: dict[str, Any], **changed: Any) -> dict[str, Any]:
+def body_without_verb(body: dict[str, Any], **changed: Any) -> dict[str, Any]:
     """Return the body for the other actions, which take no `verb`."""
     return {name: value for name, value in body.items() if name != "verb"} | changed
 
 
-async def test_what_a_dead_member_left_is_ended_in_bulk_as_the_preview_said(place: Place) -> None:
+async def test_bulk_retry_matches_its_preview(place: DashboardHarness) -> None:
     in_doubt = {place.leave(place.stock) for _ in range(20)}
     other = place.leave(place.bins)
     await place.look()
@@ -149,7 +153,7 @@ async def test_what_a_dead_member_left_is_ended_in_bulk_as_the_preview_said(plac
     assert set(announced.targets) == in_doubt == set(ended.targets) and ended.outcome == "20 of 20"
 
 
-async def test_a_heuristic_ending_is_told_and_acknowledged(place: Place) -> None:
+async def test_heuristic_outcome_is_reported_and_acknowledged(place: DashboardHarness) -> None:
     transaction = place.leave(place.stock)
     gid = place.stock.prepared.popitem()[0]
     kind = BranchOutcomeKind.HEURISTIC_ROLLBACK
@@ -171,7 +175,7 @@ async def test_a_heuristic_ending_is_told_and_acknowledged(place: Place) -> None
     assert (word["by"], word["reason"]) == ("ann", "mended")
 
 
-async def test_what_is_away_is_shown_as_away_and_nothing_is_green(place: Place) -> None:
+async def test_unreachable_participant_makes_overview_unhealthy(place: DashboardHarness) -> None:
     place.leave(place.stock)
     await place.look()
     assert (await place.get("/transactions")).json()["unreachable"] == {}
@@ -184,8 +188,8 @@ async def test_what_is_away_is_shown_as_away_and_nothing_is_green(place: Place) 
     assert [item["name"] for item in overview["alerts"]] == ["participant away"]
 
 
-async def test_who_is_away_or_has_ended_a_branch_is_named_once(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+async def test_participant_name_is_not_repeated_in_messages(
+    place: DashboardHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     transaction = place.leave(place.stock)
     place.stock.endings["rollback"] = BranchOutcome(
@@ -210,7 +214,7 @@ async def test_who_is_away_or_has_ended_a_branch_is_named_once(
     assert "bins cannot be reached: refused" in texts
 
 
-async def test_pages_are_for_lists_alone_and_go_on_after_an_id(place: Place) -> None:
+async def test_pagination_parameters_are_validated(place: DashboardHarness) -> None:
     for query in ({}, {"state": "committed"}):
         response = await place.get("/transactions", after="zzz", **query)
         assert response.status_code == 400 and "after" in response.json()["detail"]
@@ -219,7 +223,7 @@ async def test_pages_are_for_lists_alone_and_go_on_after_an_id(place: Place) -> 
         assert response.status_code == 400 and f"`{field}`" in response.json()["detail"]
 
 
-async def test_answers_may_be_read_in_a_terminal(place: Place) -> None:
+async def test_responses_escape_terminal_control_characters(place: DashboardHarness) -> None:
     odd = "\x9b2J\u202e"  # control characters that a terminal would interpret
     await place.house.folder.audit.record(TERMINAL, "abort", odd)
     audit, missing = await place.get("/audit"), await place.get(f"/members/{odd}")
@@ -227,8 +231,8 @@ async def test_answers_may_be_read_in_a_terminal(place: Place) -> None:
     assert escape_text(audit.text + missing.text) == audit.text + missing.text
 
 
-async def test_a_daemon_that_waits_for_its_log_says_so(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+async def test_daemon_reports_unavailable_log(tmp_path: Path) -> None:
+    place = DashboardHarness(tmp_path)
     place.house.desk.health.obstacle = "etcd does not answer"
     for path in ("/overview", "/transactions", "/members", "/needs"):
         assert (await place.get(path)).status_code == 200
@@ -239,19 +243,23 @@ async def test_a_daemon_that_waits_for_its_log_says_so(tmp_path: Path) -> None:
         assert response.json()["detail"] == "etcd does not answer"
 
 
-async def test_a_filter_is_acted_on_from_its_page_after_a_preview(place: Place) -> None:
+async def test_bulk_action_from_filter_page_shows_preview(place: DashboardHarness) -> None:
     for _ in range(3):
         place.leave(place.stock)
     await place.look()
     browser = await place.house.browser(Role.OPERATOR)
     page = await browser.get("/transactions?participant=stock")
     assert "Act on all 3 that match" in page.text and "Abort" not in page.text
-    form = {"csrf": hidden(page.text, "csrf"), "participant": "stock", "reason": "it <b>hangs</b>"}
+    form = {
+        "csrf": hidden_field(page.text, "csrf"),
+        "participant": "stock",
+        "reason": "it <b>hangs</b>",
+    }
     preview = await browser.post("/transactions/retry", data=form)
     assert "3 of 3 would be processed" in preview.text and "<b>hangs" not in preview.text
     assert 'href="/transactions?participant=stock">Back without changes' in preview.text
     assert len(place.stock.prepared) == 3
-    fields = {name: hidden(preview.text, name) for name in ("csrf", "version", "dry_run")}
+    fields = {name: hidden_field(preview.text, name) for name in ("csrf", "version", "dry_run")}
     done = await browser.post("/transactions/retry", data=form | fields)
     assert "3 of 3 were processed" in done.text and not place.stock.prepared
     forged = await browser.post("/transactions/retry", data=form | fields | {"csrf": "x"})
@@ -260,7 +268,7 @@ async def test_a_filter_is_acted_on_from_its_page_after_a_preview(place: Place) 
     assert forged.url.join(back).path == "/transactions"
 
 
-def hidden(page: str, name: str) -> str:
+def hidden_field(page: str, name: str) -> str:
     """The value of a hidden field."""
     match = re.search(rf'name="{name}" value="([^"]+)"', page)
     assert match, name

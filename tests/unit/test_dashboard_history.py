@@ -19,45 +19,45 @@ ONE, TWO = MemberId("1" * 16), MemberId("2" * 16)
 NOON_MS = 1_800_000_000_000 - 1_800_000_000_000 % BUCKET_MS
 
 
-def beat(committed: int, *, seconds: float = 0.02, aborted: int = 0) -> Heartbeat:
+def heartbeat(committed: int, *, seconds: float = 0.02, aborted: int = 0) -> Heartbeat:
     times = Histogram()
     for _ in range(committed):
         times.add(seconds)
     return Heartbeat(0, 1, tally=MemberCounters(committed, aborted, took=tuple(times.counts)))
 
 
-def test_what_members_count_is_added_up_from_their_first_sight_on() -> None:
+def test_member_counters_are_summed_from_first_observation() -> None:
     history = TimeSeries()
-    history.add({ONE: beat(100)}, 0, NOON_MS)
-    history.add({ONE: beat(130), TWO: beat(7)}, 3, NOON_MS + 1)
-    history.add({ONE: beat(131, aborted=2), TWO: beat(9)}, 1, NOON_MS + BUCKET_MS)
+    history.add({ONE: heartbeat(100)}, 0, NOON_MS)
+    history.add({ONE: heartbeat(130), TWO: heartbeat(7)}, 3, NOON_MS + 1)
+    history.add({ONE: heartbeat(131, aborted=2), TWO: heartbeat(9)}, 1, NOON_MS + BUCKET_MS)
     first, second = history.spans
     assert (first.committed, first.in_doubt, sum(first.took)) == (30, 3, 30)
     assert (second.committed, second.aborted, second.in_doubt) == (3, 2, 1)
 
 
-def test_a_member_that_was_away_is_not_counted_twice() -> None:
+def test_returning_member_is_not_counted_twice() -> None:
     history = TimeSeries()
-    history.add({ONE: beat(10)}, 0, NOON_MS)
+    history.add({ONE: heartbeat(10)}, 0, NOON_MS)
     history.add({}, 0, NOON_MS + 1)
-    history.add({ONE: beat(50)}, 0, NOON_MS + 2)
+    history.add({ONE: heartbeat(50)}, 0, NOON_MS + 2)
     assert history.spans[0].committed == 0
 
 
-def test_an_hour_is_kept_and_time_without_a_look_is_empty() -> None:
+def test_series_keeps_one_hour_and_leaves_gaps_empty() -> None:
     history = TimeSeries()
-    history.add({ONE: beat(0)}, 0, NOON_MS)
-    history.add({ONE: beat(4)}, 0, NOON_MS + 3 * BUCKET_MS)
+    history.add({ONE: heartbeat(0)}, 0, NOON_MS)
+    history.add({ONE: heartbeat(4)}, 0, NOON_MS + 3 * BUCKET_MS)
     assert [span.committed for span in history.spans] == [0, 0, 0, 4]
-    history.add({ONE: beat(5)}, 0, NOON_MS + 1000 * BUCKET_MS)
+    history.add({ONE: heartbeat(5)}, 0, NOON_MS + 1000 * BUCKET_MS)
     assert len(history.spans) == BUCKET_COUNT
     assert history.spans[-1].at_ms == NOON_MS + 1000 * BUCKET_MS
-    history.add({ONE: beat(6)}, 0, NOON_MS)
+    history.add({ONE: heartbeat(6)}, 0, NOON_MS)
     assert [span.committed for span in history.spans] == [1], "the clock was set back"
 
 
 @pytest.mark.parametrize("part", [0.5, 0.95, 0.99])
-def test_a_quantile_lies_within_its_bounds(part: float) -> None:
+def test_quantile_lies_within_its_bucket(part: float) -> None:
     times = Histogram()
     for number in range(1, 1001):
         times.add(number / 1000)
@@ -68,11 +68,11 @@ def test_a_quantile_lies_within_its_bounds(part: float) -> None:
     assert quantile([0] * len(times.counts), part) is None
 
 
-def test_charts_show_as_much_as_there_is() -> None:
+def test_charts_scale_to_available_data() -> None:
     history = TimeSeries()
     assert all(chart.is_empty for chart in build_charts(list(history.spans)))
-    history.add({ONE: beat(0)}, 0, NOON_MS)
-    history.add({ONE: beat(8)}, 0, NOON_MS + 1)
+    history.add({ONE: heartbeat(0)}, 0, NOON_MS)
+    history.add({ONE: heartbeat(8)}, 0, NOON_MS + 1)
     outcomes, latency, doubt = build_charts(list(history.spans))
     assert chart_minutes(list(history.spans)) == 10
     assert (outcomes.top, outcomes.lines[0].latest, outcomes.is_empty) == ("10", "8", False)
@@ -81,6 +81,6 @@ def test_charts_show_as_much_as_there_is() -> None:
     assert x + outcomes.step == WIDTH and "8 committed" in hint
 
 
-def test_durations_have_the_digits_that_they_deserve() -> None:
+def test_format_duration_precision() -> None:
     formatted = [format_duration(seconds) for seconds in (None, 0.00025, 0.0123, 0.9, 12.34)]
     assert formatted == ["-", "250 µs", "12.3 ms", "900 ms", "12.3 s"]

@@ -25,7 +25,7 @@ from schemathesis.specs.openapi.checks import (
 
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.openapi import build_openapi_document
-from tests.support.dashboard_place import API, Place
+from tests.support.dashboard_place import API, DashboardHarness
 
 REFERENCE = re.compile(r'"\$ref":"#/components/schemas/([^"]+)"')
 PATHS = build_openapi_document(API)["paths"]
@@ -43,13 +43,13 @@ CHECKS = [
     response_headers_conformance,
     response_schema_conformance,
 ]
-few = settings(
+few_examples = settings(
     max_examples=15,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
 )
 
 
-class Asked:
+class ApiHarness:
     """A daemon with sample transactions, on its own event loop."""
 
     def __init__(self, folder: Any) -> None:
@@ -57,7 +57,7 @@ class Asked:
         self.runner.run(self._begin(folder))
 
     async def _begin(self, folder: Any) -> None:
-        self.place = Place(folder)
+        self.place = DashboardHarness(folder)
         await self.place.coordinator.open(sweep=False)
         self.place.house.desk.health.obstacle = ""
         self.targets = [self.place.leave(self.place.stock) for _ in range(3)]
@@ -73,29 +73,29 @@ class Asked:
 
 
 @pytest.fixture(scope="module")
-def asked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Asked]:
-    asked = Asked(tmp_path_factory.mktemp("openapi"))
+def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiHarness]:
+    asked = ApiHarness(tmp_path_factory.mktemp("openapi"))
     yield asked
     asked.close()
 
 
 @pytest.mark.parametrize("mode", GenerationMode, ids=lambda mode: mode.name.lower())
 @pytest.mark.parametrize(("path", "method"), OPERATIONS)
-@few
+@few_examples
 @given(data=st.data())
-def test_every_answer_is_as_described(
-    asked: Asked, path: str, method: str, mode: GenerationMode, data: st.DataObject
+def test_responses_match_openapi_schema(
+    api: ApiHarness, path: str, method: str, mode: GenerationMode, data: st.DataObject
 ) -> None:
     case = data.draw(SCHEMA[path][method].as_strategy(generation_mode=mode))
     if "{target}" in path and data.draw(st.booleans()):
-        case.path_parameters["target"] = data.draw(st.sampled_from(asked.targets))
+        case.path_parameters["target"] = data.draw(st.sampled_from(api.targets))
     sent = case.as_transport_kwargs(base_url="http://127.0.0.1:7979")
     body = {"json": sent["json"]} if "json" in sent else {"content": sent.get("data")}
-    response = asked.request(method, sent["url"], params=sent["params"], **body)
+    response = api.request(method, sent["url"], params=sent["params"], **body)
     case.validate_response(response, checks=CHECKS)
 
 
-def test_an_answer_that_is_not_as_described_is_noticed() -> None:
+def test_schema_check_detects_nonconforming_response() -> None:
     case = SCHEMA[f"{API}/overview"]["GET"].Case()
     request = httpx.Request("GET", "http://x")
     for response in (
@@ -107,13 +107,13 @@ def test_an_answer_that_is_not_as_described_is_noticed() -> None:
             case.validate_response(response, checks=CHECKS)
 
 
-def test_the_document_is_whole(asked: Asked) -> None:
-    response = asked.request("GET", f"{API}/openapi.json")
+def test_openapi_document_is_complete(api: ApiHarness) -> None:
+    response = api.request("GET", f"{API}/openapi.json")
     names = set(REFERENCE.findall(response.text))
     assert names and names <= response.json()["components"]["schemas"].keys()
     routes = {
         route.path.replace(":path}", "}")
-        for route in asked.place.house.app.routes
+        for route in api.place.house.app.routes
         if getattr(route, "path", "").startswith(API)
     }
     assert routes == {*response.json()["paths"], f"{API}/openapi.json"}

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from syncpoint.coordinator.server.api.redaction import redact
 from syncpoint.coordinator.server.api.schemas import AttentionItem, AttentionList
-from tests.support.dashboard_place import Place
+from tests.support.dashboard_place import DashboardHarness
 
 
-async def test_a_timeline_of_several_days_has_their_dates(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+async def test_timeline_over_several_days_shows_dates(tmp_path: Path) -> None:
+    place = DashboardHarness(tmp_path)
     await place.coordinator.open(sweep=False)
     transaction = place.leave(place.stock, ago_ms=2 * 86_400_000)
     await place.look()
@@ -21,7 +21,7 @@ async def test_a_timeline_of_several_days_has_their_dates(tmp_path: Path) -> Non
     assert f">{started:%Y-%m-%d}<" in page.text
 
 
-def test_readers_see_why_a_saga_is_parked_without_the_text_of_the_exception() -> None:
+def test_parked_reason_omits_exception_text_for_readers() -> None:
     evidence = "the compensation of release failed 3 times, last: OSError: canary: no room"
     item = AttentionItem(
         kind="a saga is parked",

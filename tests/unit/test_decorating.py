@@ -54,24 +54,24 @@ def caused_by(cause: Exception) -> Exception:
         (ValueError(), False),
     ],
 )
-def test_which_errors_another_attempt_may_help(error: Exception, helps: bool) -> None:
+def test_retryable_errors_are_classified(error: Exception, helps: bool) -> None:
     assert is_retryable(error) is helps
 
 
-def test_an_unknown_outcome_is_never_tried_again() -> None:
+def test_unknown_outcome_is_never_retried() -> None:
     unknown = OutcomeUnknown("lost", transaction_id=TransactionId("0" * 36))
     unknown.__cause__ = SerializationFailure()
     assert not is_retryable(unknown)
 
 
-def test_the_pause_grows_up_to_its_bound_and_has_full_jitter() -> None:
+def test_backoff_grows_to_its_limit_with_full_jitter() -> None:
     pauses = [[backoff_delay(attempt) for _ in range(200)] for attempt in (1, 3, 50)]
     assert max(pauses[0]) <= 0.1 < max(pauses[1]) <= 0.4 < max(pauses[2]) <= 2.0
     assert min(pauses[2]) < 0.2
 
 
 @pytest.fixture
-def no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+def no_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(decorator, "backoff_delay", lambda attempt: 0.0)
 
 
@@ -86,10 +86,8 @@ def failing(times: int) -> Callable[[], None]:
     return fail
 
 
-@pytest.mark.usefixtures("no_pause")
-async def test_the_whole_function_runs_again_in_a_transaction_of_its_own(
-    shop: Coordinator, stock: Memory
-) -> None:
+@pytest.mark.usefixtures("no_backoff")
+async def test_retry_reruns_function_in_new_transaction(shop: Coordinator, stock: Memory) -> None:
     seen, fail = [], failing(2)
 
     @shop.transactional(attempts=3)
@@ -104,8 +102,8 @@ async def test_the_whole_function_runs_again_in_a_transaction_of_its_own(
     assert stock.committed == {"try 3": 1}
 
 
-@pytest.mark.usefixtures("no_pause")
-async def test_the_last_attempt_raises_as_it_is(shop: Coordinator) -> None:
+@pytest.mark.usefixtures("no_backoff")
+async def test_last_attempt_raises_unchanged(shop: Coordinator) -> None:
     calls = []
 
     @shop.transactional(attempts=2)
@@ -118,8 +116,8 @@ async def test_the_last_attempt_raises_as_it_is(shop: Coordinator) -> None:
     assert len(calls) == 2
 
 
-@pytest.mark.usefixtures("no_pause")
-async def test_attempts_are_one_unless_asked_for_and_ignored_when_joining(
+@pytest.mark.usefixtures("no_backoff")
+async def test_attempts_default_to_one_and_are_ignored_when_joining(
     shop: Coordinator,
 ) -> None:
     calls = []
@@ -198,7 +196,7 @@ async def asynchronous_generator() -> AsyncIterator[int]:
         (7, "cannot be called"),
     ],
 )
-async def test_what_has_no_body_of_its_own_is_refused(
+async def test_generators_and_unsupported_callables_are_rejected(
     shop: Coordinator, function: Any, says: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=says):
@@ -214,7 +212,7 @@ def plain(function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
     return wrapper
 
 
-def test_a_wrapper_that_returns_an_awaitable_aborts_instead_of_committing_early() -> None:
+def test_wrapper_returning_awaitable_aborts_instead_of_committing_early() -> None:
     ran = []
 
     async def write() -> None:
@@ -227,13 +225,13 @@ def test_a_wrapper_that_returns_an_awaitable_aborts_instead_of_committing_early(
 
 
 @pytest.mark.parametrize("make", [generator, asynchronous_generator])
-def test_a_function_that_returns_a_generator_aborts(make: Callable[[], object]) -> None:
+def test_function_returning_generator_aborts(make: Callable[[], object]) -> None:
     shop = Coordinator("memory:", cluster="shop")
     with shop.blocking, pytest.raises(ConfigurationError, match="returned"):
         shop.transactional(lambda: make())()
 
 
-async def test_an_ordinary_function_on_the_loop_is_refused_at_once(shop: Coordinator) -> None:
+async def test_sync_function_on_event_loop_is_rejected_immediately(shop: Coordinator) -> None:
     ran = []
     with pytest.raises(ConfigurationError, match=r"not a coroutine function.*async def"):
         shop.transactional(lambda: ran.append(1))()
@@ -255,6 +253,6 @@ async def test_an_ordinary_function_on_the_loop_is_refused_at_once(shop: Coordin
         ({"propagation": "sometimes"}, "sometimes"),
     ],
 )
-async def test_wrong_arguments_are_named(shop: Coordinator, how: Any, says: str) -> None:
+async def test_invalid_arguments_are_reported(shop: Coordinator, how: Any, says: str) -> None:
     with pytest.raises(ConfigurationError, match=says):
         shop.transactional(**how)

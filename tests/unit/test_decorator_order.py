@@ -46,7 +46,7 @@ class Task:
 
 
 @pytest.mark.parametrize("register", [Flask("shop").post("/a"), FastAPI().post("/a"), Task])
-def test_a_function_that_was_registered_without_its_transaction_names_the_order(
+def test_function_registered_without_transaction_reports_decorator_order(
     shop: Coordinator, stock: Memory, register: Callable[[Any], Any]
 ) -> None:
     def transfer() -> None:
@@ -63,7 +63,7 @@ def test_a_function_that_was_registered_without_its_transaction_names_the_order(
     )
 
 
-async def test_work_that_is_to_run_outside_is_no_matter_of_the_order(
+async def test_work_meant_to_run_outside_is_not_an_order_error(
     shop: Coordinator, stock: Memory
 ) -> None:
     @shop.transactional(propagation="not_supported")
@@ -76,9 +76,7 @@ async def test_work_that_is_to_run_outside_is_no_matter_of_the_order(
                 await call()
 
 
-def test_a_task_of_celery_and_a_command_of_click_stay_what_they_are(
-    shop: Coordinator, stock: Memory
-) -> None:
+def test_celery_task_and_click_command_keep_their_types(shop: Coordinator, stock: Memory) -> None:
     @shop.transactional(timeout=5)
     @Celery("shop", set_as_current=False).task(bind=True)
     def reserve(self: Any, amount: int) -> str:
@@ -98,7 +96,7 @@ def test_a_task_of_celery_and_a_command_of_click_stay_what_they_are(
     assert stock.committed == {"reserved": 4, "sold": 5}
 
 
-def test_an_actor_of_dramatiq_stays_one(
+def test_dramatiq_actor_keeps_its_type(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Task, "__module__", "dramatiq.actor")
@@ -113,7 +111,7 @@ def test_an_actor_of_dramatiq_stays_one(
     assert stock.committed == {"reserved": 3}
 
 
-async def test_blocks_and_arguments_of_the_other_kind(shop: Coordinator) -> None:
+async def test_mismatched_sync_and_async_blocks_and_arguments(shop: Coordinator) -> None:
     for block, said in (
         (shop, "write `async with coordinator:`, or `with coordinator.blocking:`"),
         (shop.transaction, "write `async with coordinator.transaction():`, or `with coord"),
@@ -131,7 +129,7 @@ async def test_blocks_and_arguments_of_the_other_kind(shop: Coordinator) -> None
         shop.transactional(10)  # type: ignore[call-overload]
 
 
-async def test_who_opens_for_every_call_hears_what_to_do(shop: Coordinator) -> None:
+async def test_opening_per_call_raises_with_hint(shop: Coordinator) -> None:
     async def handle() -> None:
         async with shop:
             raise AssertionError
@@ -144,7 +142,7 @@ async def test_who_opens_for_every_call_hears_what_to_do(shop: Coordinator) -> N
     assert "write synchronous functions (`def`), which work in any thread" in str(error)
 
 
-async def test_of_threads_that_open_it_at_once_one_gets_it(
+async def test_concurrent_open_succeeds_in_one_thread(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     errors: list[BaseException | None] = []

@@ -14,10 +14,10 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import Branch, BranchId, MemberId, TransactionId, Xid, id_floor
 from syncpoint.coordinator.participant import ParticipantBinding
-from tests.unit.scripted import QUICK, Scripted
+from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant
 
 
-class Hanging(Scripted):
+class Hanging(ScriptedParticipant):
     """Holds a dead member's branch, whose rollback never returns."""
 
     async def open(self, binding: ParticipantBinding) -> str:
@@ -28,8 +28,8 @@ class Hanging(Scripted):
         return await super().open(binding)
 
 
-def test_its_time_bounds_a_round_too(capsys: pytest.CaptureFixture[str]) -> None:
-    settings = msgspec.structs.replace(QUICK, scan_timeout=0.2, drain_timeout=0.01)
+def test_drain_timeout_also_bounds_recovery_round(capsys: pytest.CaptureFixture[str]) -> None:
+    settings = msgspec.structs.replace(FAST_SETTINGS, scan_timeout=0.2, drain_timeout=0.01)
     stock = Hanging("stock")
     coordinator = Coordinator("memory:", cluster="shop", participants=[stock], settings=settings)
     began = time.monotonic()

@@ -15,14 +15,14 @@ from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.api import members
-from tests.support.dashboard_place import Place
+from tests.support.dashboard_place import DashboardHarness
 from tests.unit.ordering import Order, Shop, until
 
 HERE, THERE, ELSEWHERE = (MemberId(letter * 16) for letter in "abc")
 DRAIN = DrainOrder(1, True, "ann", "a new release", 0)
 
 
-def test_of_two_orders_given_at_once_one_is_obeyed_and_both_are_answered() -> None:
+def test_concurrent_drain_orders_apply_one_and_confirm_both() -> None:
     other = DrainOrder(1, False, "bob", "it is needed", 0)
     duty, ann, bob = DrainState(HERE), DrainState(THERE), DrainState(ELSEWHERE)
     ann.issued_orders[HERE], bob.issued_orders[HERE] = DRAIN, other
@@ -43,14 +43,14 @@ def test_of_two_orders_given_at_once_one_is_obeyed_and_both_are_answered() -> No
         )
 
 
-def test_nobody_goes_on_asking_a_member_that_is_dead() -> None:
+def test_drain_order_to_dead_member_is_dropped() -> None:
     duty = DrainState(THERE)
     duty.issued_orders[HERE] = DRAIN
     duty.update({THERE: Heartbeat(0, 1)})
     assert not duty.issued_orders
 
 
-async def test_a_saga_goes_on_where_no_other_may_begin() -> None:
+async def test_running_saga_continues_while_new_ones_are_rejected() -> None:
     shop = Shop()
     async with shop.coordinator:
         shop.held["reserve"] = asyncio.Event()
@@ -70,15 +70,15 @@ async def test_a_saga_goes_on_where_no_other_may_begin() -> None:
 
 
 @pytest.fixture
-async def place(tmp_path: Path) -> AsyncIterator[Place]:
-    place = Place(tmp_path)
+async def place(tmp_path: Path) -> AsyncIterator[DashboardHarness]:
+    place = DashboardHarness(tmp_path)
     await place.coordinator.open(sweep=False)
     yield place
     await place.coordinator.close()
 
 
-async def test_a_member_is_drained_from_its_page_and_taken_back(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+async def test_member_is_drained_and_resumed_from_dashboard(
+    place: DashboardHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(members, "CONFIRM_TIMEOUT", 100)
     await place.look()
@@ -103,7 +103,7 @@ async def test_a_member_is_drained_from_its_page_and_taken_back(
     assert (line["action"], line["target"]) == ("resume-member", member)
 
 
-async def test_a_daemon_and_a_stranger_are_not_drained(place: Place) -> None:
+async def test_daemon_and_unknown_member_cannot_be_drained(place: DashboardHarness) -> None:
     engine = place.coordinator.engine()
     body = {"reason": "a new release", "version": "0", "dry_run": False}
     response = await place.post(f"/members/{ELSEWHERE}/drain", body)

@@ -37,7 +37,7 @@ from syncpoint.coordinator.model import (
 
 ID = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 BRANCH = Branch(Xid(LogId("0" * 16), MemberId("1" * 16), ID, BranchId("2" * 16)), "accounts")
-MADE = [
+SYNCPOINT_ERRORS = [
     TransactionAborted("deadlock", transaction_id=ID, retryable=True),
     OutcomeUnknown("no answer", transaction_id=ID, recorded=False),
     AlreadyDecided("a", transaction_id=ID, outcome=Outcome.COMMITTED, attachment=b"7"),
@@ -53,18 +53,20 @@ MADE = [
     LockLost("stock/17", "somebody else has it"),
     LockTimeout("stock/17", holder=ID, since_ms=7),
 ]
-OTHERS = [
+OTHER_ERRORS = [
     kind("a reason")
     for _, kind in inspect.getmembers(errors, inspect.isclass)
-    if issubclass(kind, TransactionError) and kind not in map(type, MADE)
+    if issubclass(kind, TransactionError) and kind not in map(type, SYNCPOINT_ERRORS)
 ]
 
 
-@pytest.mark.parametrize("error", [*MADE, *OTHERS], ids=lambda each: type(each).__name__)
+@pytest.mark.parametrize(
+    "error", [*SYNCPOINT_ERRORS, *OTHER_ERRORS], ids=lambda each: type(each).__name__
+)
 @pytest.mark.parametrize(
     "copied", [lambda each: pickle.loads(pickle.dumps(each)), copy.copy, copy.deepcopy]
 )
-def test_an_exception_comes_as_it_was(
+def test_exception_survives_pickle_and_copy(
     error: TransactionError, copied: Callable[[TransactionError], TransactionError]
 ) -> None:
     error.add_note("a note")

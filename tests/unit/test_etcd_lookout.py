@@ -15,7 +15,7 @@ from syncpoint.coordinator.members.kv import (
 )
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.stores.operations import KeyValue, KVTransaction, KVTransactionResult
-from tests.support.optimistic import MemoryStore, Shelf
+from tests.support.optimistic import MemoryStore, MemoryStoreState
 from tests.support.virtual import virtual
 
 
@@ -24,54 +24,54 @@ def keys(**revisions: int) -> list[KeyValue]:
     return [KeyValue(name.encode(), b"", 1, revision, 1) for name, revision in revisions.items()]
 
 
-def living(lookout: FailureDetector) -> str:
+def live_members(lookout: FailureDetector) -> str:
     return "".join(pair.key.decode() for pair in lookout.live)
 
 
-def test_who_stands_still_for_a_second_is_dead() -> None:
+def test_member_silent_for_one_second_is_dead() -> None:
     lookout, looks = FailureDetector(), math.ceil(MIN_FAILURE_TIMEOUT / KEEPALIVE_SECONDS)
     for look in range(looks):
         lookout.observe(keys(a=look + 1, b=1), KEEPALIVE_SECONDS)
-        assert living(lookout) == "ab"
+        assert live_members(lookout) == "ab"
     lookout.observe(keys(a=looks + 1, b=1), KEEPALIVE_SECONDS)
-    assert living(lookout) == "a"
+    assert live_members(lookout) == "a"
     assert [pair.key for pair in lookout.dead] == [b"b"]
 
 
-def test_who_was_only_paused_is_back_with_its_next_pulse() -> None:
+def test_paused_member_revives_with_next_heartbeat() -> None:
     lookout = FailureDetector()
     lookout.observe(keys(a=1), 0.0)
     lookout.observe(keys(a=1), MIN_FAILURE_TIMEOUT)
-    assert living(lookout) == ""
+    assert live_members(lookout) == ""
     lookout.observe(keys(a=2), KEEPALIVE_SECONDS)
-    assert living(lookout) == "a"
+    assert live_members(lookout) == "a"
 
 
-def test_nobody_dies_while_nobody_can_write() -> None:
+def test_no_member_dies_while_store_rejects_writes() -> None:
     """Time does not count while etcd is full or has no leader."""
     lookout = FailureDetector()
     for _ in range(100):
         lookout.observe(keys(a=1, b=1), 0.0)
-    assert living(lookout) == "ab"
+    assert live_members(lookout) == "ab"
 
 
-def test_after_an_outage_everybody_has_a_whole_second_again() -> None:
+def test_timeout_restarts_after_outage() -> None:
     lookout = FailureDetector()
     lookout.observe(keys(a=1, b=1), 0.0)
     lookout.observe(keys(a=1, b=1), MIN_FAILURE_TIMEOUT - KEEPALIVE_SECONDS)
     lookout.reset_silence()
     lookout.observe(keys(a=1, b=1), MIN_FAILURE_TIMEOUT - KEEPALIVE_SECONDS)
-    assert living(lookout) == "ab"
+    assert live_members(lookout) == "ab"
     lookout.observe(keys(a=2, b=1), KEEPALIVE_SECONDS)
-    assert living(lookout) == "a"
+    assert live_members(lookout) == "a"
 
 
-def test_an_answer_that_was_overtaken_revives_nobody() -> None:
+def test_stale_response_revives_no_member() -> None:
     lookout = FailureDetector()
     lookout.observe(keys(a=5), 0.0)
     lookout.observe(keys(a=5), MIN_FAILURE_TIMEOUT)
     lookout.observe(keys(a=4), 0.0)
-    assert living(lookout) == ""
+    assert live_members(lookout) == ""
 
 
 def test_revision_that_goes_back_after_failover_is_a_heartbeat() -> None:
@@ -79,10 +79,10 @@ def test_revision_that_goes_back_after_failover_is_a_heartbeat() -> None:
     lookout.observe(keys(a=500), 0.0)
     for revision in range(1, 10):
         lookout.observe(keys(a=revision), KEEPALIVE_SECONDS, is_latest=True)
-        assert living(lookout) == "a"
+        assert live_members(lookout) == "a"
 
 
-def test_it_is_sure_of_whom_it_saw_writing() -> None:
+def test_member_is_confirmed_once_seen_writing() -> None:
     lookout = FailureDetector(own=b"a")
     lookout.observe(keys(a=1), 0.0)
     assert lookout.is_settled, "it lives itself"
@@ -94,7 +94,7 @@ def test_it_is_sure_of_whom_it_saw_writing() -> None:
     late.observe(keys(a=4, b=5, c=3), KEEPALIVE_SECONDS)
     assert not late.is_settled
     late.observe(keys(a=6, b=7, c=3), MIN_FAILURE_TIMEOUT)
-    assert late.is_settled and living(late) == "ab"
+    assert late.is_settled and live_members(late) == "ab"
 
 
 class BusyStore(MemoryStore):
@@ -110,8 +110,8 @@ class BusyStore(MemoryStore):
     is_busy = True
 
 
-async def test_a_process_joins_while_many_others_do() -> None:
-    store = BusyStore(Shelf())
+async def test_member_joins_under_startup_load() -> None:
+    store = BusyStore(MemoryStoreState())
     members = KVMembership("log", lambda: store)
     await members.join(MemberId("a" * 16), Heartbeat(clock_ms=1, count=1))
     store.is_busy = False
@@ -120,9 +120,9 @@ async def test_a_process_joins_while_many_others_do() -> None:
 
 
 @virtual
-async def test_a_beat_is_a_pulse_too() -> None:
+async def test_heartbeat_counts_as_liveness_write() -> None:
     """Otherwise idle processes would write and read 50% more often."""
-    shelf = Shelf()
+    shelf = MemoryStoreState()
     members = KVMembership("log", lambda: MemoryStore(shelf))
     await members.join(MemberId("a" * 16), Heartbeat(clock_ms=1, count=1))
     before = shelf.revision
@@ -137,7 +137,7 @@ async def test_a_beat_is_a_pulse_too() -> None:
 
 @virtual
 async def test_dead_members_are_removed_in_writes_that_fit_the_store() -> None:
-    shelf = Shelf()
+    shelf = MemoryStoreState()
     for number in range(90):
         key = b"log/member/%016x" % number
         shelf.pairs[key] = KeyValue(key, b"", 1, 1, 1)

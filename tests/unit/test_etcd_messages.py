@@ -25,7 +25,7 @@ from syncpoint.coordinator.stores.operations import (
     PutIfAbsent,
     PutResult,
 )
-from tests.support.etcd_messages import answer_of, message, request_of
+from tests.support.etcd_messages import build_request, build_response, message
 
 HUGE = (1 << 63) - 1
 
@@ -51,12 +51,12 @@ compares = st.builds(
 leaves = gets | puts | deletes
 
 pairs = st.builds(KeyValue, contents, contents, numbers, numbers, numbers)
-found = st.builds(GetResult, st.lists(pairs, max_size=3).map(tuple), numbers, flags)
-replies = found | st.just(PutResult()) | st.builds(DeleteResult, numbers)
+get_results = st.builds(GetResult, st.lists(pairs, max_size=3).map(tuple), numbers, flags)
+replies = get_results | st.just(PutResult()) | st.builds(DeleteResult, numbers)
 
 
 @given(contents, contents, contents, contents)
-def test_the_step_of_thousands_is_written_as_any_other(
+def test_specialized_txn_encoding_matches_general_one(
     key: bytes, value: bytes, beside: bytes, rest: bytes
 ) -> None:
     quick = PutIfAbsent(key, value, beside, rest)
@@ -69,21 +69,21 @@ def test_the_step_of_thousands_is_written_as_any_other(
 
 
 @given(compares, leaves, leaves, leaves)
-def test_a_step_is_sent_as_it_was_meant(
+def test_txn_request_matches_protobuf(
     compare: Compare, one: KVOperation, other: KVOperation, third: KVOperation
 ) -> None:
     inner = KVTransaction((compare, compare), (one, other), (third,))
     for step in KVTransaction(), inner, KVTransaction((compare,), (other, inner, inner), (inner,)):
-        assert message("TxnRequest").FromString(messages.encode_txn(step)) == request_of(step)
+        assert message("TxnRequest").FromString(messages.encode_txn(step)) == build_request(step)
 
 
 @given(gets)
-def test_a_get_is_sent_as_it_was_meant(get: Get) -> None:
-    assert message("RangeRequest").FromString(messages.encode_get(get)) == request_of(get)
+def test_get_request_matches_protobuf(get: Get) -> None:
+    assert message("RangeRequest").FromString(messages.encode_get(get)) == build_request(get)
 
 
 @given(numbers, st.text(max_size=5), st.text(max_size=200))
-def test_other_requests_are_sent_as_they_were_meant(number: int, user: str, password: str) -> None:
+def test_other_requests_match_protobuf(number: int, user: str, password: str) -> None:
     compaction = message("CompactionRequest").FromString(messages.encode_compaction(number))
     assert compaction.revision == number
     sent = messages.encode_authentication(user, password)
@@ -92,7 +92,7 @@ def test_other_requests_are_sent_as_they_were_meant(number: int, user: str, pass
 
 
 @given(flags, replies, replies, numbers)
-def test_the_answer_to_a_step_is_read_as_it_was_meant(
+def test_txn_response_is_decoded(
     succeeded: bool, one: OperationResult, other: OperationResult, revision: int
 ) -> None:
     inner = KVTransactionResult(not succeeded, (one, other))
@@ -101,17 +101,17 @@ def test_the_answer_to_a_step_is_read_as_it_was_meant(
     )
     most = (1 << 64) - 1
     header = message("ResponseHeader")(cluster_id=most, member_id=3, revision=revision)
-    content = answer_of(done, header).SerializeToString()
+    content = build_response(done, header).SerializeToString()
     assert messages.decode_txn(content) == done
     assert messages.decode_header(content) == messages.ResponseHeader(most, 3, revision, 0)
 
 
-@given(found)
-def test_the_answer_to_a_get_is_read_as_it_was_meant(reply: GetResult) -> None:
-    assert messages.decode_get(answer_of(reply).SerializeToString()) == reply
+@given(get_results)
+def test_get_response_is_decoded(reply: GetResult) -> None:
+    assert messages.decode_get(build_response(reply).SerializeToString()) == reply
 
 
-def test_the_status_of_a_member_is_read() -> None:
+def test_member_status_is_decoded() -> None:
     header = message("ResponseHeader")(cluster_id=1, member_id=2, raft_term=3, revision=100)
     fields = {"header": header, "version": "3.7.3", "dbSize": 20480, "leader": 2, "raftTerm": 3}
     fields["raftAppliedIndex"] = 90
@@ -125,19 +125,19 @@ def test_the_status_of_a_member_is_read() -> None:
     assert messages.decode_status("a:1", older).quota is None
 
 
-def test_the_members_that_vote_are_counted() -> None:
+def test_voting_members_are_counted() -> None:
     members = [message("Member")(ID=1, name="a"), message("Member")(ID=2, isLearner=True)]
     answer = message("MemberListResponse")(members=members).SerializeToString()
     assert messages.decode_voter_count(answer) == 1
 
 
-def test_a_token_is_read() -> None:
+def test_auth_token_is_decoded() -> None:
     answer = message("AuthenticateResponse")(token="AbC.12").SerializeToString()
     assert messages.decode_token(answer) == "AbC.12"
 
 
 @given(st.binary(max_size=60))
-def test_what_cannot_be_read_is_a_value_error(content: bytes) -> None:
+def test_malformed_response_raises_value_error(content: bytes) -> None:
     for read in (messages.decode_txn, messages.decode_get):
         try:
             read(content)
@@ -146,8 +146,8 @@ def test_what_cannot_be_read_is_a_value_error(content: bytes) -> None:
 
 
 @pytest.mark.parametrize("cut", range(1, 20))
-def test_half_an_answer_is_no_answer(cut: int) -> None:
-    whole = answer_of(
+def test_truncated_response_is_rejected(cut: int) -> None:
+    whole = build_response(
         KVTransactionResult(True, (GetResult((KeyValue(b"key", b"value", 1, 2, 3),), 1, False),))
     )
     content = whole.SerializeToString()

@@ -15,7 +15,7 @@ from syncpoint.coordinator.stores.url import split_endpoint
 texts = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=10)
 
 
-def test_a_url_names_members_and_a_prefix() -> None:
+def test_url_gives_endpoints_and_prefix() -> None:
     place = EtcdURL.parse("etcd://a:2379, b:23790,c,[::1]:1/shop/log/")
     assert place.endpoints == ("a:2379", "b:23790", "c:2379", "[::1]:1")
     assert place.prefix == "shop/log"
@@ -23,7 +23,7 @@ def test_a_url_names_members_and_a_prefix() -> None:
     assert split_endpoint("[::1]:1") == ("::1", 1)
 
 
-def test_a_url_names_files_for_tls() -> None:
+def test_url_gives_tls_files() -> None:
     place = EtcdURL.parse("etcds://a/shop?ca=/etc/ca.pem&cert=app%20one.pem&key=app.key")
     assert place == EtcdURL(
         ("a:2379",), "shop", True, ca="/etc/ca.pem", certificate="app one.pem", key="app.key"
@@ -38,7 +38,7 @@ def test_user_password_and_prefix_may_be_any_text(user: str, password: str, pref
     assert place.prefix == prefix.strip("/")
 
 
-def test_nobody_is_shown_a_password() -> None:
+def test_password_is_never_displayed() -> None:
     place = EtcdURL.parse("etcds://app:secret@a,b/shop")
     assert str(place) == "etcds://a:2379,b:2379/shop"
     assert repr(place) == "<EtcdURL etcds://a:2379,b:2379/shop>"
@@ -69,7 +69,7 @@ def test_nobody_is_shown_a_password() -> None:
         ("etcd://app:sec?ret@a/shop", "%3F"),
     ],
 )
-def test_a_wrong_url_is_told_which_part_and_the_fix(url: str, said: str) -> None:
+def test_invalid_url_error_gives_part_and_fix(url: str, said: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         EtcdURL.parse(url)
     assert said in str(caught.value)
@@ -77,7 +77,7 @@ def test_a_wrong_url_is_told_which_part_and_the_fix(url: str, said: str) -> None
 
 
 @given(texts, texts)
-def test_no_error_has_any_part_of_a_password(password: str, rest: str) -> None:
+def test_errors_contain_no_part_of_password(password: str, rest: str) -> None:
     message = ""
     try:
         EtcdURL.parse(f"etcd://app:<{password}>@a/{rest}")

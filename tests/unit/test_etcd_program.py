@@ -43,7 +43,7 @@ def write(path: Path, text: str) -> Path:
     return path
 
 
-def test_it_is_built_once(programs: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_binary_is_built_once(programs: Path, capsys: pytest.CaptureFixture[str]) -> None:
     go = write(programs / "go", GO)
     built = find_etcd()
     assert "go.etcd.io/etcd/server/v3@v3.7." in built.read_text()
@@ -53,13 +53,13 @@ def test_it_is_built_once(programs: Path, capsys: pytest.CaptureFixture[str]) ->
     assert sorted(path.name for path in built.parent.iterdir()) == ["etcd-3.7.3", "etcd.lock"]
 
 
-def test_modules_that_cannot_be_had_for_a_moment_are_asked_for_again(programs: Path) -> None:
+def test_transient_module_download_failure_is_retried(programs: Path) -> None:
     fails_once = '  get) [ -e "$0.failed" ] || { touch "$0.failed"; exit 1; }; '
     write(programs / "go", GO.replace("  get) ", fails_once))
     assert "go.etcd.io/etcd/server/v3@v3.7." in find_etcd().read_text()
 
 
-def test_without_any_way_all_are_named(programs: Path) -> None:
+def test_error_lists_all_sources_when_none_works(programs: Path) -> None:
     with pytest.raises(ConfigurationError) as caught:
         find_etcd()
     message = str(caught.value)
@@ -75,12 +75,12 @@ def test_without_any_way_all_are_named(programs: Path) -> None:
 @pytest.mark.parametrize(
     ("variable", "version"), [("SYNCPOINT_ETCD", CURRENT), ("SYNCPOINT_ETCD_3_4", OLD)]
 )
-def test_one_that_is_named_is_used(
+def test_configured_binary_is_used(
     programs: Path, monkeypatch: pytest.MonkeyPatch, variable: str, version: str
 ) -> None:
     mine = write(programs / "mine", "#!/bin/sh")
     monkeypatch.setenv(variable, str(mine))
     assert find_etcd(version) == mine
     monkeypatch.setenv(variable, str(programs))
-    with pytest.raises(ConfigurationError, match=f"{variable} is .* which is no program"):
+    with pytest.raises(ConfigurationError, match=f"{variable} is .* which is not an executable"):
         find_etcd(version)

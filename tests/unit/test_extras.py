@@ -22,7 +22,7 @@ def installed_from(monkeypatch: pytest.MonkeyPatch, source: object) -> None:
     monkeypatch.setattr(extras, "distribution", lambda name: distribution)
 
 
-def test_the_command_names_where_this_installation_came_from(
+def test_install_command_uses_installation_source(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder = tmp_path / "my clone"
@@ -40,21 +40,23 @@ def test_the_command_names_where_this_installation_came_from(
 
 
 @pytest.mark.parametrize("source", [None, {"url": "file:///not/there"}])
-def test_where_the_source_is_not_known(source: object, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_command_with_unknown_source(
+    source: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
     installed_from(monkeypatch, source)
     assert install_command("etcd") == "pip install '.[etcd]' in a clone of Syncpoint's repository"
     monkeypatch.setattr(extras, "INDEX_NAME", "syncpoint")
     assert install_command("etcd") == "pip install 'syncpoint[etcd]'"
 
 
-def test_a_module_without_its_packages_names_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_module_with_missing_dependencies_lists_them(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "psycopg", None)
     hint = re.escape(install_command("postgres"))
     with pytest.raises(ModuleNotFoundError, match=hint), requires_extra("postgres"):
         import psycopg  # noqa: F401
 
 
-def test_the_documentation_says_the_same() -> None:
+def test_documentation_uses_same_install_command() -> None:
     folders = (ROOT / name for name in ("docs", "docker", "examples"))
     pages = [
         ROOT / "README.md",

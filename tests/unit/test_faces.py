@@ -39,9 +39,23 @@ FUNCTIONS: list[tuple[Callable[..., object], Callable[..., object]]] = [
     (rolled_back, rolled_back_blocking),
 ]
 
-PORT = ("open", "close", "prepare", "commit", "rollback", "commit_one_phase", "recover")
-PROMPT = ("prepare_at_once", "commit_at_once")
-CARRIER = ("identity", "may_carry", "stay_at_once", "prepare_or_stay", "commit_carrying")
+PARTICIPANT_METHODS = (
+    "open",
+    "close",
+    "prepare",
+    "commit",
+    "rollback",
+    "commit_one_phase",
+    "recover",
+)
+FAST_PATH_METHODS = ("prepare_at_once", "commit_at_once")
+LOGGING_RESOURCE_METHODS = (
+    "identity",
+    "may_carry",
+    "stay_at_once",
+    "prepare_or_stay",
+    "commit_carrying",
+)
 EXCEPTIONS: dict[tuple[type, str], str] = {
     (Coordinator, "from_config"): "creates a coordinator, which then has both APIs",
     (Coordinator, "options"): "internal: checks the arguments of both APIs",
@@ -85,16 +99,16 @@ EXCEPTIONS: dict[tuple[type, str], str] = {
     **{
         (each, name): "participant interface, which the engine calls on its event loop"
         for each in (Memory, PostgreSQL)
-        for name in PORT
+        for name in PARTICIPANT_METHODS
     },
     **{
         (PostgreSQL, name): "participant interface, which the engine calls on its loop"
-        for name in (*PROMPT, *CARRIER)
+        for name in (*FAST_PATH_METHODS, *LOGGING_RESOURCE_METHODS)
     },
 }
 
 
-def verbs(api: type) -> dict[str, object]:
+def public_members(api: type) -> dict[str, object]:
     """Return the public names that a class defines, including the context manager methods."""
     found: dict[str, object] = {}
     for base in reversed(api.__mro__):
@@ -122,7 +136,7 @@ def parameters(verb: object) -> dict[str, tuple[object, object]] | None:
 
 def differences(first: type, second: type) -> set[tuple[type, str]]:
     """Return the methods and `method.parameter` names that differ between the two APIs."""
-    ours, theirs = verbs(first), verbs(second)
+    ours, theirs = public_members(first), public_members(second)
     mismatches = {(first, name) for name in ours.keys() - theirs.keys()}
     mismatches |= {(second, name) for name in theirs.keys() - ours.keys()}
     for name in ours.keys() & theirs.keys():
@@ -140,7 +154,7 @@ def differences(first: type, second: type) -> set[tuple[type, str]]:
 
 
 @pytest.mark.parametrize("pair", PAIRS, ids=lambda pair: pair[0].__name__)
-def test_both_faces_have_the_same_verbs(pair: tuple[type, type]) -> None:
+def test_sync_and_async_classes_have_same_methods(pair: tuple[type, type]) -> None:
     mismatches = differences(*pair)
     assert mismatches - EXCEPTIONS.keys() == set()
     allowed = {(api, name) for api, name in EXCEPTIONS if api in pair}
@@ -148,13 +162,13 @@ def test_both_faces_have_the_same_verbs(pair: tuple[type, type]) -> None:
 
 
 @pytest.mark.parametrize("pair", FUNCTIONS, ids=lambda pair: pair[0].__name__)
-def test_functions_for_both_faces_have_the_same_parameters(
+def test_sync_and_async_functions_have_same_parameters(
     pair: tuple[Callable[..., object], Callable[..., object]],
 ) -> None:
     assert parameters(pair[0]) == parameters(pair[1]) != {}
 
 
-def test_the_comparison_finds_what_differs() -> None:
+def test_comparison_detects_differences() -> None:
     class Asynchronous:
         async def same(self, name: str, *, timeout: float = 1) -> None: ...
         async def renamed(self, key: str) -> None: ...

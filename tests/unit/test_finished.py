@@ -15,7 +15,7 @@ DAY_MS = 86_400_000
 
 
 @pytest.mark.parametrize("page", [5, 1_000])
-async def test_every_record_comes_once_wherever_they_are_dense(
+async def test_finished_records_are_yielded_once_at_any_density(
     page: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(history, "PAGE_SIZE", page)

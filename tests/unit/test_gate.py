@@ -15,7 +15,7 @@ from syncpoint.coordinator.engine.limiter import (
 )
 from tests.support.virtual import virtual
 
-FOR_EVER = 1e6
+FOREVER = 1e6
 
 
 def now() -> float:
@@ -33,7 +33,7 @@ def taken(limiter: ConcurrencyLimiter, name: str) -> ConcurrencySlot:
 
 
 def queued(
-    limiter: ConcurrencyLimiter, name: str, until: float = FOR_EVER
+    limiter: ConcurrencyLimiter, name: str, until: float = FOREVER
 ) -> asyncio.Task[ConcurrencySlot]:
     return asyncio.get_running_loop().create_task(limiter.acquire(name, until))
 
@@ -52,16 +52,16 @@ async def work(token: ConcurrencySlot, statements: int, seconds: float) -> None:
 
 
 @virtual
-async def test_who_finds_room_is_not_suspended() -> None:
+async def test_acquire_with_free_slot_does_not_suspend() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=4)
     with pytest.raises(StopIteration) as returned:
-        limiter.acquire("a", FOR_EVER).send(None)
+        limiter.acquire("a", FOREVER).send(None)
     assert isinstance(returned.value.value, ConcurrencySlot) and names(limiter) == ["a"]
     assert limiter.try_acquire("b") is None
 
 
 @virtual
-async def test_leaving_lets_in_exactly_the_first_who_waits() -> None:
+async def test_release_admits_only_first_waiter() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=4)
     first, second = taken(limiter, "first"), taken(limiter, "second")
     first.busy(), second.busy()
@@ -77,7 +77,7 @@ async def test_leaving_lets_in_exactly_the_first_who_waits() -> None:
 
 
 @virtual
-async def test_leaving_twice_frees_one_place_only() -> None:
+async def test_double_release_frees_one_slot() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=4)
     first = taken(limiter, "first")
     taken(limiter, "second")
@@ -88,7 +88,7 @@ async def test_leaving_twice_frees_one_place_only() -> None:
 
 
 @virtual
-async def test_who_gave_up_waiting_is_passed_over() -> None:
+async def test_cancelled_waiter_is_skipped() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=1)
     holder = taken(limiter, "holder")
     gone, next_one = queued(limiter, "gone"), queued(limiter, "next")
@@ -100,7 +100,7 @@ async def test_who_gave_up_waiting_is_passed_over() -> None:
 
 
 @virtual
-async def test_a_place_given_in_the_moment_of_a_cancellation_is_passed_on() -> None:
+async def test_slot_granted_during_cancellation_is_passed_on() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=1)
     holder = taken(limiter, "holder")
     gone, next_one = queued(limiter, "gone"), queued(limiter, "next")
@@ -112,7 +112,7 @@ async def test_a_place_given_in_the_moment_of_a_cancellation_is_passed_on() -> N
 
 
 @virtual
-async def test_a_wait_ends_at_its_deadline_and_names_who_is_inside() -> None:
+async def test_wait_times_out_and_lists_holders() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=2)
     holder = taken(limiter, "reports")
     await asyncio.sleep(1.0)
@@ -131,7 +131,7 @@ async def test_a_wait_ends_at_its_deadline_and_names_who_is_inside() -> None:
 
 
 @virtual
-async def test_a_message_names_only_the_oldest_of_many() -> None:
+async def test_timeout_message_lists_only_oldest_holders() -> None:
     limiter = ConcurrencyLimiter(8, max_slots=8)
     for number in range(8):
         taken(limiter, f"t{number}")
@@ -142,14 +142,14 @@ async def test_a_message_names_only_the_oldest_of_many() -> None:
 
 
 @virtual
-async def test_the_place_of_a_body_that_does_not_work_is_lent_when_somebody_waits() -> None:
+async def test_idle_holders_slot_is_lent_to_waiter() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=10)
     calls, works = taken(limiter, "calls somebody"), taken(limiter, "works")
     works.busy()
     await asyncio.sleep(1.0)
     assert limiter.try_acquire("nothing is lent before somebody waits") is None
     started = now()
-    borrower = await limiter.acquire("borrower", FOR_EVER)
+    borrower = await limiter.acquire("borrower", FOREVER)
     assert now() - started < 2 * MIN_IDLE_SECONDS
     borrower.busy()
     calls.busy()  # immediately, although there are now three
@@ -164,22 +164,22 @@ async def test_the_place_of_a_body_that_does_not_work_is_lent_when_somebody_wait
 
 
 @virtual
-async def test_no_more_places_are_lent_than_somebody_waits_for() -> None:
+async def test_lent_slots_do_not_exceed_waiters() -> None:
     limiter = ConcurrencyLimiter(3, max_slots=10)
     for name in "abc":
         taken(limiter, name)
     await asyncio.sleep(1.0)
-    await limiter.acquire("d", FOR_EVER)
+    await limiter.acquire("d", FOREVER)
     assert limiter.try_acquire("e") is None
 
 
 @virtual
-async def test_the_place_of_who_has_not_worked_for_longest_is_lent() -> None:
+async def test_longest_idle_slot_is_lent_first() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=10)
     worked_later, long_ago = taken(limiter, "a"), taken(limiter, "b")
     await work(worked_later, 1, 0.5)
     await asyncio.sleep(1.0)
-    borrower = await limiter.acquire("c", FOR_EVER)
+    borrower = await limiter.acquire("c", FOREVER)
     worked_later.busy()
     borrower.release()
     taken(limiter, "d")
@@ -188,10 +188,10 @@ async def test_the_place_of_who_has_not_worked_for_longest_is_lent() -> None:
 
 
 @virtual
-async def test_after_its_end_a_token_counts_no_more_whatever_its_owner_says() -> None:
+async def test_released_admission_ignores_later_calls() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=10)
     lent = taken(limiter, "a")
-    borrower = await limiter.acquire("b", FOR_EVER)
+    borrower = await limiter.acquire("b", FOREVER)
     lent.release()
     lent.busy()
     borrower.release()
@@ -199,9 +199,9 @@ async def test_after_its_end_a_token_counts_no_more_whatever_its_owner_says() ->
 
 
 @virtual
-async def test_no_more_are_inside_than_the_smallest_pool_has_connections() -> None:
+async def test_limit_does_not_exceed_smallest_pool() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=3)
-    idle = [taken(limiter, "a"), taken(limiter, "b"), await limiter.acquire("c", FOR_EVER)]
+    idle = [taken(limiter, "a"), taken(limiter, "b"), await limiter.acquire("c", FOREVER)]
     waiting = queued(limiter, "d")
     await asyncio.sleep(10.0)
     assert names(limiter) == ["a", "b", "c"] and not waiting.done()
@@ -210,7 +210,7 @@ async def test_no_more_are_inside_than_the_smallest_pool_has_connections() -> No
 
 
 @virtual
-async def test_a_smaller_pool_lowers_the_limit_and_a_larger_one_lets_in_who_waits() -> None:
+async def test_limit_follows_pool_size_changes() -> None:
     limiter = ConcurrencyLimiter(8, max_slots=1)
     taken(limiter, "a").busy()
     waiting = queued(limiter, "b")
@@ -221,7 +221,7 @@ async def test_a_smaller_pool_lowers_the_limit_and_a_larger_one_lets_in_who_wait
 
 
 @virtual
-async def test_who_waits_is_let_in_before_who_comes_when_the_limit_was_raised() -> None:
+async def test_raised_limit_admits_waiters_before_newcomers() -> None:
     limiter = ConcurrencyLimiter(8, max_slots=1)
     taken(limiter, "a").busy()
     waiting = queued(limiter, "b")
@@ -232,11 +232,11 @@ async def test_who_waits_is_let_in_before_who_comes_when_the_limit_was_raised() 
 
 
 @virtual
-async def test_a_lent_place_counts_when_the_smallest_pool_becomes_smaller() -> None:
+async def test_lent_slot_counts_when_smallest_pool_shrinks() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=3)
     idle, works = taken(limiter, "a"), taken(limiter, "b")
     works.busy()
-    (await limiter.acquire("c", FOR_EVER)).busy()
+    (await limiter.acquire("c", FOREVER)).busy()
     waiting = queued(limiter, "d")
     limiter.max_slots = 2
     works.release()
@@ -247,7 +247,7 @@ async def test_a_lent_place_counts_when_the_smallest_pool_becomes_smaller() -> N
 
 
 @virtual
-async def test_a_body_that_goes_from_statement_to_statement_keeps_its_place() -> None:
+async def test_holder_keeps_slot_between_consecutive_statements() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=10)
     token = taken(limiter, "works")
     waiting = queued(limiter, "waits")
@@ -262,7 +262,7 @@ async def test_a_body_that_goes_from_statement_to_statement_keeps_its_place() ->
 
 
 @virtual
-async def test_while_one_of_two_statements_runs_the_body_works() -> None:
+async def test_holder_is_busy_while_any_statement_runs() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=10)
     token = taken(limiter, "works")
     token.busy()
@@ -276,11 +276,11 @@ async def test_while_one_of_two_statements_runs_the_body_works() -> None:
 
 
 @virtual
-async def test_nobody_stands_in_a_line_after_a_wait_that_failed() -> None:
+async def test_failed_wait_leaves_queue_empty() -> None:
     line: WaitQueue[str] = WaitQueue(undo=lambda item: None)
     with pytest.raises(TimeoutError, match="not today"):
         await line.wait("late", now() + 1.0, lambda: "not today")
-    cancelled = asyncio.create_task(line.wait("cancelled", FOR_EVER, str))
+    cancelled = asyncio.create_task(line.wait("cancelled", FOREVER, str))
     await settle()
     assert line.waiters
     cancelled.cancel()
@@ -289,9 +289,9 @@ async def test_nobody_stands_in_a_line_after_a_wait_that_failed() -> None:
 
 
 @virtual
-async def test_a_line_that_is_closed_refuses_all_who_wait() -> None:
+async def test_closed_queue_rejects_all_waiters() -> None:
     line: WaitQueue[str] = WaitQueue(undo=lambda item: None)
-    waiting = [asyncio.create_task(line.wait(waiter, FOR_EVER, str)) for waiter in "ab"]
+    waiting = [asyncio.create_task(line.wait(waiter, FOREVER, str)) for waiter in "ab"]
     await settle()
     line.reject_all("closed")
     for waiter in waiting:
@@ -300,7 +300,7 @@ async def test_a_line_that_is_closed_refuses_all_who_wait() -> None:
     assert not line.waiters and line.wake_next() is None
 
 
-class Walk:
+class RandomWalk:
     """Clients that randomly arrive, work, wait elsewhere, are cancelled and time out.
 
     Statements are short enough to keep the idle threshold constant at its minimum.
@@ -374,8 +374,8 @@ class Walk:
 
 @pytest.mark.parametrize("seed", range(40))
 @virtual
-async def test_a_random_walk_keeps_order_and_limit_and_loses_no_place(seed: int) -> None:
-    walk = Walk(seed)
+async def test_random_walk_keeps_order_and_limit_and_leaks_no_slot(seed: int) -> None:
+    walk = RandomWalk(seed)
     clients = [asyncio.create_task(walk.client()) for _ in range(60)]
     for _ in range(10):
         await asyncio.sleep(walk.draw.uniform(0, 0.05))

@@ -13,13 +13,13 @@ from syncpoint.coordinator.engine.limiter import (
     ConcurrencyLimiter,
 )
 from tests.support.virtual import virtual
-from tests.unit.test_gate import FOR_EVER, taken, work
+from tests.unit.test_gate import FOREVER, taken, work
 
 MS = 0.001
 
 
 @virtual
-async def test_patience_follows_the_time_of_statements() -> None:
+async def test_idle_threshold_follows_statement_latency() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=1)
     assert limiter.idle_timeout == MIN_IDLE_SECONDS
     token = taken(limiter, "a")
@@ -29,7 +29,7 @@ async def test_patience_follows_the_time_of_statements() -> None:
     assert limiter.idle_timeout == MAX_IDLE_SECONDS
 
 
-class Work:
+class FakeCPUClock:
     """CPU time controlled by the test."""
 
     def __init__(self) -> None:
@@ -44,10 +44,8 @@ class Work:
     [(0.2 * MS, 1000, 8), (20 * MS, 1000, 400), (20 * MS, 30, 30), (20 * MS, 4, 4)],
 )
 @virtual
-async def test_more_are_let_in_where_the_database_is_far(
-    latency: float, most: int, limit: int
-) -> None:
-    clock = Work()
+async def test_limit_rises_with_database_latency(latency: float, most: int, limit: int) -> None:
+    clock = FakeCPUClock()
     limiter = ConcurrencyLimiter(8, max_slots=most, cpu_clock=clock)
     token = taken(limiter, "a")
     await work(token, WINDOW_STATEMENTS - 1, latency)
@@ -58,8 +56,8 @@ async def test_more_are_let_in_where_the_database_is_far(
 
 
 @virtual
-async def test_each_window_counts_by_itself() -> None:
-    clock = Work()
+async def test_windows_are_measured_independently() -> None:
+    clock = FakeCPUClock()
     limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
     token = taken(limiter, "a")
     for latency, work_seconds, limit in (
@@ -73,8 +71,8 @@ async def test_each_window_counts_by_itself() -> None:
 
 
 @virtual
-async def test_the_time_of_statements_side_by_side_is_that_of_all() -> None:
-    clock = Work()
+async def test_concurrent_statements_are_timed_together() -> None:
+    clock = FakeCPUClock()
     limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
     token = taken(limiter, "a")
     clock.seconds += 0.1 * MS * WINDOW_STATEMENTS
@@ -89,8 +87,8 @@ async def test_the_time_of_statements_side_by_side_is_that_of_all() -> None:
 
 
 @virtual
-async def test_one_quick_statement_is_enough_to_lower_the_limit_again() -> None:
-    clock = Work()
+async def test_one_fast_statement_lowers_limit_again() -> None:
+    clock = FakeCPUClock()
     limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
     token = taken(limiter, "a")
     clock.seconds += 0.1 * MS * WINDOW_STATEMENTS
@@ -101,14 +99,14 @@ async def test_one_quick_statement_is_enough_to_lower_the_limit_again() -> None:
 
 
 @virtual
-async def test_a_queue_for_the_processor_does_not_ask_for_more_of_itself() -> None:
+async def test_cpu_contention_does_not_raise_limit() -> None:
     """Tasks share the CPU, so statement latency grows with their number."""
-    clock = Work()
+    clock = FakeCPUClock()
     limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
     processor = asyncio.Lock()
 
     async def body(name: str) -> None:
-        token = await limiter.acquire(name, FOR_EVER)
+        token = await limiter.acquire(name, FOREVER)
         for _ in range(1000):
             token.busy()
             async with processor:

@@ -13,25 +13,25 @@ from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 
 URL = "postgresql://app:s3cret@db1/accounts"
-WORDS = "host=db1 dbname=accounts password=s3cret"
+CONNINFO = "host=db1 dbname=accounts password=s3cret"
 
 
 @pytest.mark.parametrize("name", ["", "x" * 101, "two\nlines", None])
-def test_names_that_are_none(name: Any) -> None:
+def test_invalid_names_are_rejected(name: Any) -> None:
     with pytest.raises(ConfigurationError, match="a participant's name"):
         check_name(name)
 
 
-@pytest.mark.parametrize("given", [URL, WORDS, URL + "x" * 100])
+@pytest.mark.parametrize("given", [URL, CONNINFO, URL + "x" * 100])
 @pytest.mark.parametrize("kind", [PostgreSQL, Kafka])
-def test_a_url_in_the_place_of_the_name(kind: Any, given: str) -> None:
+def test_url_passed_as_name_is_masked(kind: Any, given: str) -> None:
     with pytest.raises(ConfigurationError, match="first the name, then the url") as caught:
         kind(given, "accounts")
     assert "s3cret" not in str(caught.value)
 
 
-@pytest.mark.parametrize("given", [URL, WORDS])
-def test_a_url_in_another_wrong_place(given: Any) -> None:
+@pytest.mark.parametrize("given", [URL, CONNINFO])
+def test_url_passed_as_other_argument_is_masked(given: Any) -> None:
     mistakes: list[tuple[str, Callable[[], object]]] = [
         ("is not a participant", lambda: Coordinator("memory:", cluster="s", participants=[given])),
         ("is not an address", lambda: Kafka("events", given)),

@@ -74,7 +74,7 @@ GOOD = KafkaClusterInfo(
 )
 
 
-def judged(
+def run_checks(
     cluster_info: KafkaClusterInfo,
     mode: KafkaMode = KafkaMode.PREPARED,
     log: LogId | None = LOG,
@@ -103,48 +103,48 @@ def with_open(*transactions: OpenKafkaTransaction) -> KafkaClusterInfo:
 
 
 @pytest.mark.parametrize("mode", KafkaMode)
-def test_a_cluster_that_is_as_it_should_be(mode: KafkaMode) -> None:
-    findings = judged(GOOD, mode)
+def test_healthy_cluster_passes(mode: KafkaMode) -> None:
+    findings = run_checks(GOOD, mode)
     assert {finding.level for finding in findings.values()} == {OK}
     assert findings["connection"].message == f"3 brokers at {SERVERS}, 2 topics; mode {mode}"
 
 
-def test_one_old_broker_decides() -> None:
-    finding = judged(with_brokers(broker(1), broker(2, version=1), broker(3)))["version"]
+def test_oldest_broker_determines_version_finding() -> None:
+    finding = run_checks(with_brokers(broker(1), broker(2, version=1), broker(3)))["version"]
     assert finding.level is MUST and finding.message.startswith("broker 2 is older than Kafka 4.1")
     assert "last_resource" in finding.fix and "outbox" in finding.fix
     older = with_brokers(broker(1, version=1), broker(2, version=0))
-    assert judged(older)["version"].message.startswith("brokers 1, 2 are older than Kafka 4.1")
-    assert judged(older, KafkaMode.LAST_RESOURCE)["version"].level is OK
+    assert run_checks(older)["version"].message.startswith("brokers 1, 2 are older than Kafka 4.1")
+    assert run_checks(older, KafkaMode.LAST_RESOURCE)["version"].level is OK
     oldest = with_brokers(broker(1), broker(2, version=None))
     for mode in KafkaMode:
-        finding = judged(oldest, mode)["version"]
+        finding = run_checks(oldest, mode)["version"]
         assert finding.level is MUST and "broker 2 is older than Kafka 3.0" in finding.message
 
 
-def test_a_broker_that_cannot_be_reached_where_it_says_that_it_is() -> None:
+def test_unreachable_advertised_listener_is_reported() -> None:
     unreachable = BrokerInfo(2, "inside:9092", error="the name 'inside' is unknown")
-    finding = judged(with_brokers(broker(1), unreachable, broker(3)))["brokers"]
+    finding = run_checks(with_brokers(broker(1), unreachable, broker(3)))["brokers"]
     assert finding.level is MUST and "2 at inside:9092: the name 'inside'" in finding.message
     assert "advertised.listeners" in finding.fix
 
 
-def test_the_broker_with_the_shortest_timeout_decides() -> None:
+def test_shortest_broker_timeout_applies() -> None:
     stock = with_brokers(broker(1), broker(2, transaction_max_timeout_ms="900000"), broker(3))
-    finding = judged(stock)["transaction.max.timeout.ms"]
+    finding = run_checks(stock)["transaction.max.timeout.ms"]
     assert finding.level is MUST and "it is 15 min (900000 ms) on broker 2:" in finding.message
     assert "transaction.max.timeout.ms=2147483647 in server.properties" in finding.fix
     assert 'mode="last_resource" or "outbox"' in finding.fix
     # A timeout just below the maximum aborts like any other.
     nearly = with_brokers(broker(1, transaction_max_timeout_ms="2147483646"))
-    assert judged(nearly)["transaction.max.timeout.ms"].level is MUST
-    assert judged(stock, KafkaMode.LAST_RESOURCE)["transaction.max.timeout.ms"].level is OK
-    finding = judged(stock, KafkaMode.LAST_RESOURCE, max_timeout=901, retention=2000)[
+    assert run_checks(nearly)["transaction.max.timeout.ms"].level is MUST
+    assert run_checks(stock, KafkaMode.LAST_RESOURCE)["transaction.max.timeout.ms"].level is OK
+    finding = run_checks(stock, KafkaMode.LAST_RESOURCE, max_timeout=901, retention=2000)[
         "transaction.max.timeout.ms"
     ]
     assert finding.level is NOTE and "max_timeout (901 s)" in finding.message
     tiny = with_brokers(broker(1, transaction_max_timeout_ms="9999"))
-    finding = judged(tiny, KafkaMode.LAST_RESOURCE)["transaction.max.timeout.ms"]
+    finding = run_checks(tiny, KafkaMode.LAST_RESOURCE)["transaction.max.timeout.ms"]
     assert finding.level is MUST and finding.fix.startswith("transaction.max.timeout.ms=900000")
 
 
@@ -164,11 +164,11 @@ def test_the_broker_with_the_shortest_timeout_decides() -> None:
         (3, "4", "nothing can be written", "--entity-name"),
     ],
 )
-def test_copies_that_do_not_outlive_a_broker(
+def test_insufficient_replication_is_reported(
     replicas: int, in_sync: str, said: str, fixed: str
 ) -> None:
     weak = {"replicas": replicas, "min_insync_replicas": in_sync}
-    findings = judged(with_topics(topic("__transaction_state"), topic("a"), topic("b", **weak)))
+    findings = run_checks(with_topics(topic("__transaction_state"), topic("a"), topic("b", **weak)))
     assert findings["transaction log"].level is OK
     assert findings["replicas"].level is NOTE
     assert (
@@ -177,108 +177,110 @@ def test_copies_that_do_not_outlive_a_broker(
     assert fixed in findings["replicas"].fix
     add = "--add-config min.insync.replicas=2"
     assert f"--entity-type topics --entity-name b {add}" in findings["replicas"].fix
-    findings = judged(with_topics(topic("__transaction_state", **weak), topic("a")))
+    findings = run_checks(with_topics(topic("__transaction_state", **weak), topic("a")))
     assert findings["replicas"].level is OK
     assert findings["transaction log"].level is NOTE and said in findings["transaction log"].message
     assert f"--entity-name __transaction_state {add}" in findings["transaction log"].fix
 
 
-def test_a_transaction_log_that_is_not_there_yet_will_be_as_the_settings_say() -> None:
-    assert judged(with_topics())["transaction log"].level is OK
+def test_missing_transaction_log_is_checked_from_settings() -> None:
+    assert run_checks(with_topics())["transaction log"].level is OK
     weak = broker(2, transaction_state_log_min_isr="1")
-    findings = judged(msgspec.structs.replace(with_brokers(broker(1), weak), topics=()))
+    findings = run_checks(msgspec.structs.replace(with_brokers(broker(1), weak), topics=()))
     assert findings["transaction log"].level is NOTE
     assert "transaction.state.log.min.isr=2" in findings["transaction log"].fix
     assert "--entity-name" not in findings["transaction log"].fix
 
 
-def test_an_unclean_election_takes_back_what_was_acknowledged() -> None:
+def test_unclean_leader_election_is_reported() -> None:
     name = "unclean.leader.election.enable"
-    findings = judged(with_brokers(broker(1), broker(2, unclean_leader_election_enable="true")))
+    findings = run_checks(with_brokers(broker(1), broker(2, unclean_leader_election_enable="true")))
     assert findings[name].level is MUST and "true on broker 2" in findings[name].message
     assert f"--entity-type brokers --entity-default --add-config {name}=false" in findings[name].fix
-    findings = judged(with_topics(topic("a"), topic("b", unclean_leader_election_enable="true")))
+    findings = run_checks(
+        with_topics(topic("a"), topic("b", unclean_leader_election_enable="true"))
+    )
     assert findings[name].level is MUST and "it is true for b" in findings[name].message
     assert f"--entity-name b --add-config {name}=false" in findings[name].fix
 
 
-def test_how_long_an_ended_transaction_is_known() -> None:
+def test_transactional_id_expiration_is_checked() -> None:
     name = "transactional.id.expiration.ms"
     short = with_brokers(broker(1), broker(2, transactional_id_expiration_ms="899999"))
-    finding = judged(short)[name]
+    finding = run_checks(short)[name]
     assert finding.level is MUST and "the setting retention, 15 min" in finding.message
     assert finding.fix.startswith(f"{name}={DAYS_7_MS} in server.properties")
     day = with_brokers(broker(1, transactional_id_expiration_ms="86400000"))
-    assert judged(day)[name].level is NOTE
-    assert judged(day, absence_limit=86_400)[name].level is OK
+    assert run_checks(day)[name].level is NOTE
+    assert run_checks(day, absence_limit=86_400)[name].level is OK
 
 
-def test_what_it_costs_where_ids_are_not_used_again() -> None:
+def test_cost_of_not_reusing_ids_is_reported() -> None:
     for version, level in ((0, NOTE), (1, NOTE), (2, OK), (3, OK)):
         cluster_info = msgspec.structs.replace(GOOD, transaction_version=version)
-        finding = judged(cluster_info)["transactional ids"]
+        finding = run_checks(cluster_info)["transactional ids"]
         assert finding.level is level
         assert finding.message.startswith(f"transaction.version is {version}: ")
-    finding = judged(msgspec.structs.replace(GOOD, transaction_version=1))["transactional ids"]
+    finding = run_checks(msgspec.structs.replace(GOOD, transaction_version=1))["transactional ids"]
     assert "keep in memory for 7 d" in finding.message
     assert finding.message.endswith("10 transactions a second take 6 GB")
     assert finding.fix.endswith(f"{SERVERS} upgrade --feature transaction.version=2")
 
 
-def test_how_long_a_group_keeps_its_place() -> None:
+def test_offset_retention_is_checked() -> None:
     day = with_brokers(broker(1, offsets_retention_minutes="1440"))
-    finding = judged(day)["offsets.retention.minutes"]
+    finding = run_checks(day)["offsets.retention.minutes"]
     assert finding.level is NOTE and "24 h (86400000 ms)" in finding.message
     assert finding.fix.startswith("offsets.retention.minutes=10080 in server.properties")
-    assert judged(day, absence_limit=86_400)["offsets.retention.minutes"].level is OK
+    assert run_checks(day, absence_limit=86_400)["offsets.retention.minutes"].level is OK
 
 
-def test_records_that_are_deleted_before_their_decision() -> None:
+def test_topic_retention_shorter_than_decision_is_reported() -> None:
     hour, minute = topic("a", retention_ms="3600000"), topic("b", retention_ms="60000")
     kept = topic("c", retention_ms="-1"), topic("d", cleanup_policy="compact", retention_ms="1")
-    findings = judged(with_topics(hour, minute, *kept))["retention"]
+    findings = run_checks(with_topics(hour, minute, *kept))["retention"]
     assert (
         findings.level is NOTE and "b 60 s (60000 ms), a 60 min (3600000 ms)." in findings.message
     )
     assert f"--entity-name b --add-config retention.ms={DAYS_7_MS}" in findings.fix
-    assert judged(with_topics(*kept))["retention"].level is OK
-    assert judged(with_topics(hour), absence_limit=3600)["retention"].level is OK
-    findings = judged(with_topics(topic("a", retention_bytes="1000"), *kept))
+    assert run_checks(with_topics(*kept))["retention"].level is OK
+    assert run_checks(with_topics(hour), absence_limit=3600)["retention"].level is OK
+    findings = run_checks(with_topics(topic("a", retention_bytes="1000"), *kept))
     assert findings["retention"].level is OK
     assert findings["retention by size"].level is NOTE
     assert "--entity-name a --add-config retention.bytes=-1" in findings["retention by size"].fix
 
 
-def test_many_topics_are_not_all_named() -> None:
+def test_long_topic_list_is_truncated() -> None:
     short = [topic(f"t{number}", 1, retention_ms="1000") for number in range(9)]
-    findings = judged(with_topics(*short))
+    findings = run_checks(with_topics(*short))
     for subject in ("replicas", "retention"):
         assert "t4" in findings[subject].message and "t5" not in findings[subject].message
         assert "and 4 more" in findings[subject].message
 
 
-def test_what_is_open_and_whose_it_is() -> None:
+def test_open_transactions_are_counted_by_owner() -> None:
     ours, other = OpenKafkaTransaction(gid(LOG), 2.0), OpenKafkaTransaction(gid(OTHER_LOG), 1.0)
-    findings = judged(with_open(ours, other, OpenKafkaTransaction("stream-1", None)))
+    findings = run_checks(with_open(ours, other, OpenKafkaTransaction("stream-1", None)))
     assert findings["open transactions"].message == (
         "3 transactions open: 1 ours, 1 of other decision logs, 1 of others; the oldest for 0:00:02"
     )
     assert not findings.keys() & {"old transactions", "foreign transactions"}
-    findings = judged(with_open(ours, other), log=None)
+    findings = run_checks(with_open(ours, other), log=None)
     assert "2 of decision logs" in findings["open transactions"].message
-    assert judged(GOOD)["open transactions"].message == "0 transactions open"
+    assert run_checks(GOOD)["open transactions"].message == "0 transactions open"
 
 
-def test_old_ones_hold_readers_up() -> None:
+def test_old_transactions_are_reported_as_blocking_readers() -> None:
     ours, other = OpenKafkaTransaction(gid(LOG), 301.0), OpenKafkaTransaction(gid(OTHER_LOG), 299.0)
-    findings = judged(with_open(ours, other))
+    findings = run_checks(with_open(ours, other))
     assert (
         findings["old transactions"].level is NOTE
         and "0:05:01" in findings["old transactions"].message
     )
     assert "`syncpoint recover`" in findings["old transactions"].fix
     assert "foreign transactions" not in findings
-    findings = judged(
+    findings = run_checks(
         with_open(OpenKafkaTransaction("a", 400.0), OpenKafkaTransaction("stream-1", 900.0))
     )
     assert "old transactions" not in findings
@@ -287,21 +289,21 @@ def test_old_ones_hold_readers_up() -> None:
     assert "recover" not in finding.fix, "those of others are not ours to end"
 
 
-def test_markers_that_were_lost_are_named_with_the_way_out() -> None:
+def test_hanging_transactions_are_reported_with_fix() -> None:
     lost = [
         HangingTransaction("orders", number, 120, gid(LOG), "CompleteCommit") for number in range(7)
     ]
-    finding = judged(msgspec.structs.replace(GOOD, hanging=lost))["lost markers"]
+    finding = run_checks(msgspec.structs.replace(GOOD, hanging=lost))["lost markers"]
     assert finding.level is MUST
     assert f"orders 4 at offset 120 ({gid(LOG)}, CompleteCommit) and 2 others" in finding.message
     assert "--topic orders --partition 0 --start-offset 120;" in finding.fix
-    assert "lost markers" not in judged(GOOD)
+    assert "lost markers" not in run_checks(GOOD)
 
 
-def test_what_may_not_be_read_is_said_and_not_guessed() -> None:
+def test_missing_acls_are_reported_without_guessing() -> None:
     hidden = BrokerInfo(1, "kafka1:9092", {LIST_TRANSACTIONS_KEY: (0, 2)})
     topics = [TopicInfo("__transaction_state", True, 3, None), TopicInfo("orders", False, 1, None)]
-    findings = judged(
+    findings = run_checks(
         KafkaClusterInfo([hidden], topics, [], ["DESCRIBE on this", "DESCRIBE on that"])
     )
     assert "lacks DESCRIBE on this and DESCRIBE on that:" in findings["rights"].message
@@ -309,5 +311,5 @@ def test_what_may_not_be_read_is_said_and_not_guessed() -> None:
     assert findings["settings"].level is NOTE
     assert "of 1 broker and of 2 topics may not be read" in findings["settings"].message
     assert findings.keys() == {"connection", "version", "rights", "settings", "open transactions"}
-    findings = judged(with_topics(topic("__transaction_state"), topics[1]))
+    findings = run_checks(with_topics(topic("__transaction_state"), topics[1]))
     assert "settings of 1 topic may not be read" in findings["settings"].message

@@ -19,7 +19,7 @@ TAGS = b"\x02" + b"\x00\x03abc" + b"\x81\x01\x00"
 """Two unknown tagged fields: tag 0 with three bytes, and tag 129 with none."""
 
 
-def test_what_is_written() -> None:
+def test_request_encoding() -> None:
     row = (7).to_bytes(8) + b"\1" + b"\0"
     codes = b"\x03" + b"\0\x05" + b"\xff\xff"
     assert ECHO.write("ü", [(7, True)], [5, -1]) == b"\x03\xc3\xbc" + b"\x02" + row + codes + b"\0"
@@ -32,13 +32,13 @@ def test_lengths_of_every_size(length: int) -> None:
     assert response == ("x" * length, [], [3] * length)
 
 
-def test_tags_are_passed_over_wherever_they_stand() -> None:
+def test_unknown_tags_are_skipped_everywhere() -> None:
     row = (7).to_bytes(8) + b"\1" + TAGS
     response = ECHO.read(NUMBER + TAGS + b"\x02a" + b"\x03" + row + row + b"\0" + TAGS)
     assert response.name == "a" and response.codes is None
     assert [(each.at, each.is_new) for each in response.rows] == [(7, True), (7, True)]
 
 
-def test_a_request_has_all_of_its_fields() -> None:
+def test_request_requires_all_fields() -> None:
     with pytest.raises(ValueError, match="shorter"):
         ECHO.write("a", [])

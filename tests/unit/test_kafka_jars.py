@@ -20,7 +20,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.kafka.embedded import jars
 from syncpoint.participants.kafka.embedded.jars import Jar
 from syncpoint.participants.kafka.embedded.java import find_java, java_command
-from tests.support.channel import add
+from tests.support.channel import add_package
 
 CONTENT = {"first": b"classes of the first", "second": b"classes of the second"}
 JARS = tuple(
@@ -29,13 +29,13 @@ JARS = tuple(
 )
 
 
-class Quiet(SimpleHTTPRequestHandler):
+class QuietHandler(SimpleHTTPRequestHandler):
     failures = 0
     """Number of upcoming requests that fail."""
 
     def do_GET(self) -> None:
-        if Quiet.failures:
-            Quiet.failures -= 1
+        if QuietHandler.failures:
+            QuietHandler.failures -= 1
             self.send_error(503)
         else:
             super().do_GET()
@@ -52,7 +52,9 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
         folder = root / "org" / "example" / name / "1.0"
         folder.mkdir(parents=True)
         (folder / f"{name}-1.0.jar").write_bytes(content)
-    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Quiet, directory=str(root))) as server:
+    with ThreadingHTTPServer(
+        ("127.0.0.1", 0), partial(QuietHandler, directory=str(root))
+    ) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
         monkeypatch.setenv(jars.MIRROR_VARIABLE, f"http://127.0.0.1:{server.server_port}")
@@ -74,7 +76,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "cache" / "syncpoint"
 
 
-def left_in(cache: Path) -> list[str]:
+def remaining_files(cache: Path) -> list[str]:
     return sorted(path.name for path in cache.iterdir() if path.suffix != ".lock")
 
 
@@ -100,7 +102,7 @@ class TestJars:
     def test_transient_repository_failure_is_retried(
         self, repository: Path, cache: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(Quiet, "failures", 2)
+        monkeypatch.setattr(QuietHandler, "failures", 2)
         contents = [Path(jar_path).read_bytes() for jar_path in jars.class_path().split(os.pathsep)]
         assert contents == list(CONTENT.values())
 
@@ -110,7 +112,7 @@ class TestJars:
         (repository / "org/example/second/1.0/second-1.0.jar").write_bytes(b"classes of")
         with pytest.raises(ConfigurationError, match=r"org.example:second:1.0 has SHA-256"):
             jars.class_path()
-        assert left_in(cache) == []
+        assert remaining_files(cache) == []
 
     def test_missing_jar_is_reported_with_fixes(self, repository: Path, cache: Path) -> None:
         (repository / "org/example/second/1.0/second-1.0.jar").unlink()
@@ -119,7 +121,7 @@ class TestJars:
         assert jars.DIRECTORY_VARIABLE in str(raised.value)
         assert jars.MIRROR_VARIABLE in str(raised.value)
         assert "\n" not in str(raised.value)
-        assert left_in(cache) == []
+        assert remaining_files(cache) == []
 
     def test_unreachable_repository_is_reported(
         self, cache: Path, monkeypatch: pytest.MonkeyPatch
@@ -223,7 +225,7 @@ class TestJava:
 
     def test_conda_forge_is_fallback_without_system_java(self, tmp_path: Path) -> None:
         script = "#!/bin/sh\necho 'openjdk version \"25.0.2-internal\"'\n"
-        add(tmp_path / "channel", "openjdk", "25.0.2", "java", script)
+        add_package(tmp_path / "channel", "openjdk", "25.0.2", "java", script)
         runtime = find_java()
         assert runtime.program == str(tmp_path / "cache/syncpoint/openjdk-25/bin/java")
         assert 'version "25' in runtime.version

@@ -48,14 +48,14 @@ def test_addresses(given: Any, servers: object) -> None:
         ("two words:9092", "is not an address"),
     ],
 )
-def test_addresses_that_are_none(given: Any, part: str) -> None:
+def test_invalid_addresses_are_rejected(given: Any, part: str) -> None:
     with pytest.raises(ConfigurationError, match="participant 'events'") as caught:
         KafkaConnectionConfig.from_options("events", given)
     assert part in str(caught.value) and "\n" not in str(caught.value)
 
 
 @pytest.mark.parametrize("given", [0, -1, 601, "5", None])
-def test_a_request_timeout_that_is_none(given: Any) -> None:
+def test_invalid_request_timeout_is_rejected(given: Any) -> None:
     with pytest.raises(ConfigurationError, match="request_timeout must be a number of seconds"):
         KafkaConnectionConfig.from_options("events", "broker", request_timeout=given)
 
@@ -84,13 +84,13 @@ def test_a_request_timeout_that_is_none(given: Any) -> None:
         ),
     ],
 )
-def test_security_that_cannot_work(options: dict[str, Any], part: str) -> None:
+def test_invalid_security_options_are_rejected(options: dict[str, Any], part: str) -> None:
     with pytest.raises(ConfigurationError, match="participant 'events'") as caught:
         KafkaConnectionConfig.from_options("events", "broker", **options)
     assert part in str(caught.value)
 
 
-def test_what_connections_and_clients_of_aiokafka_are_given() -> None:
+def test_security_options_reach_connections_and_aiokafka_clients() -> None:
     location = KafkaConnectionConfig.from_options(
         "events",
         "a:1,[::1]:2",
@@ -110,7 +110,7 @@ def test_what_connections_and_clients_of_aiokafka_are_given() -> None:
     assert "secret" not in f"{location} {location!r}"
 
 
-def test_tls_has_a_context_that_verifies() -> None:
+def test_tls_context_verifies_certificates() -> None:
     context = KafkaConnectionConfig.from_options("events", "a", security_protocol="SSL").security[
         "ssl_context"
     ]
@@ -122,7 +122,7 @@ def test_tls_has_a_context_that_verifies() -> None:
     )
 
 
-def test_a_file_that_is_no_certificate(tmp_path: Path) -> None:
+def test_invalid_certificate_file_is_rejected(tmp_path: Path) -> None:
     wrong = tmp_path / "ca.pem"
     wrong.write_text("hello")
     with pytest.raises(ConfigurationError, match="ssl_cafile cannot be used"):

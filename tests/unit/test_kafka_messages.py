@@ -12,7 +12,7 @@ from syncpoint.participants.kafka.client.requests import UnsupportedApiVersion, 
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken, WrittenRange
 
 
-def test_a_version_is_never_negotiated() -> None:
+def test_request_version_is_never_negotiated() -> None:
     """A broker that prefers EndTxn v5 receives v0; one without v0 receives nothing."""
     request = requests.end_transaction("sp:x", 17, 3, commit=True)
     assert request.codec.version == 0
@@ -22,12 +22,12 @@ def test_a_version_is_never_negotiated() -> None:
             request.check_supported(versions)
 
 
-def test_what_ends_a_transaction_on_the_wire() -> None:
+def test_end_txn_wire_format() -> None:
     encoded = requests.end_transaction("sp:x", 17, 3, commit=True).content
     assert encoded == b"\x00\x04sp:x" + (17).to_bytes(8) + (3).to_bytes(2) + b"\x01"
 
 
-def test_codes_are_found_however_they_are_nested() -> None:
+def test_nested_error_codes_are_found() -> None:
     added = codec.AddPartitionsResponse([("a", [(0, 0), (1, 3)]), ("b", [(0, 16)])])
     described = SimpleNamespace(transaction_states=[(15, "sp:x", "", 0, 0, 0, 0, [])])
     listed = SimpleNamespace(error_code=14, transaction_states=[("sp:x", 17, "Ongoing")])
@@ -50,7 +50,7 @@ def test_codes_are_found_however_they_are_nested() -> None:
     ]
 
 
-def test_the_hash_that_brokers_place_ids_by() -> None:
+def test_transactional_id_hash_matches_brokers() -> None:
     """Match Kafka's `Utils.abs("...".hashCode())`. Half of all strings have a negative hash."""
     assert cluster._java_string_hash("hello") == 99162322
     assert cluster._java_string_hash("events") == 1291329255

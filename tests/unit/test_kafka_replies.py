@@ -30,23 +30,23 @@ def described(
     return TransactionDescription(state, ProducerIdAndEpoch(producer_id, epoch), timeout_ms, -1, ())
 
 
-def test_only_none_is_done() -> None:
+def test_only_code_none_means_success() -> None:
     done = [code for code in range(-1, 130) if classify_end_txn(code) is EndTxnResult.DONE]
     assert done == [0]
 
 
 @pytest.mark.parametrize("code", [7, 13, 14, 15, 16, 19, 20, 56, 89])
-def test_what_passes_by_itself_is_tried_again(code: int) -> None:
+def test_transient_errors_are_retried(code: int) -> None:
     assert classify_end_txn(code) is EndTxnResult.RETRY
 
 
 @pytest.mark.parametrize("code", [29, 30, 31, 53])
-def test_a_missing_right_is_for_an_administrator(code: int) -> None:
+def test_authorization_errors_need_administrator(code: int) -> None:
     assert classify_end_txn(code) is EndTxnResult.UNAUTHORIZED
     assert "Fix: the principal needs " in str(RequestRefused(code, "events: EndTxn"))
 
 
-def test_the_right_to_ids_is_named_with_the_command_that_gives_it() -> None:
+def test_missing_transactional_id_acl_error_gives_command() -> None:
     refused = RequestRefused(53, "events: EndTxn of x")
     assert refused.code == 53 and refused.name == "TRANSACTIONAL_ID_AUTHORIZATION_FAILED"
     assert "kafka-acls.sh --add --operation Write" in str(refused)
@@ -54,12 +54,12 @@ def test_the_right_to_ids_is_named_with_the_command_that_gives_it() -> None:
 
 
 @pytest.mark.parametrize("code", [-1, 47, 48, 49, 51, 52, 59, 90, 105, 120, 35, 4711])
-def test_for_everything_else_the_state_decides(code: int) -> None:
+def test_other_errors_are_resolved_from_state(code: int) -> None:
     assert classify_end_txn(code) is EndTxnResult.DESCRIBE
 
 
 @pytest.mark.parametrize("raised", [0, 1])
-def test_an_end_by_either_version_and_by_timeout(raised: int) -> None:
+def test_outcome_for_both_protocol_versions_and_timeout(raised: int) -> None:
     for state in ("PrepareCommit", "CompleteCommit"):
         assert (
             transaction_status(described(state, 3 + raised), SAVED)
@@ -77,12 +77,12 @@ def test_an_end_by_either_version_and_by_timeout(raised: int) -> None:
     "state",
     ["Ongoing", "PrepareCommit", "CompleteCommit", "PrepareAbort", "CompleteAbort", "Empty"],
 )
-def test_another_epoch_is_a_strangers(state: str, raised: int) -> None:
+def test_unexpected_epoch_means_foreign_producer(state: str, raised: int) -> None:
     assert transaction_status(described(state, 3 + raised), SAVED) is KafkaTransactionStatus.UNKNOWN
 
 
 @pytest.mark.parametrize("most_ms", [900_000, 60_000, 10_000, 2**31 - 1])
-def test_an_abort_by_timeout_of_kafka_4_0_0(most_ms: int) -> None:
+def test_timeout_abort_on_kafka_4_0_0(most_ms: int) -> None:
     """It raises the epoch by two, like a foreign producer. The timeout distinguishes them."""
     for wanted_ms in (5_000, 41_234, 8_000_000):
         ours = marked_timeout(wanted_ms, most_ms)
@@ -99,13 +99,13 @@ def test_an_abort_by_timeout_of_kafka_4_0_0(most_ms: int) -> None:
             )
 
 
-def test_another_producer_id_tells_nothing() -> None:
+def test_different_producer_id_is_inconclusive() -> None:
     for state in ("Ongoing", "CompleteCommit", "CompleteAbort", "Empty"):
         description = described(state, producer_id=18, timeout_ms=FENCE_TIMEOUT_MS)
         assert transaction_status(description, SAVED) is KafkaTransactionStatus.UNKNOWN
 
 
-def test_what_is_still_open_is_asked_again() -> None:
+def test_open_transaction_is_polled_again() -> None:
     assert transaction_status(described("Ongoing"), SAVED) is KafkaTransactionStatus.OPEN
     assert (
         transaction_status(described("PrepareEpochFence", 4), SAVED) is KafkaTransactionStatus.OPEN
@@ -113,7 +113,7 @@ def test_what_is_still_open_is_asked_again() -> None:
     assert transaction_status(described("Ongoing", 4), SAVED) is KafkaTransactionStatus.UNKNOWN
 
 
-def test_our_fence_is_told_from_a_strangers_producer() -> None:
+def test_own_fence_is_distinguished_from_foreign_producer() -> None:
     for epoch in (4, 5, 9):
         ours = described("Empty", epoch, timeout_ms=FENCE_TIMEOUT_MS)
         assert transaction_status(ours, SAVED) is KafkaTransactionStatus.FENCED
@@ -123,29 +123,29 @@ def test_our_fence_is_told_from_a_strangers_producer() -> None:
 
 
 @pytest.mark.parametrize("state", ["Dead", "", "Prepared"])
-def test_a_state_that_nobody_has_heard_of_tells_nothing(state: str) -> None:
+def test_unknown_state_is_inconclusive(state: str) -> None:
     assert transaction_status(described(state), SAVED) is KafkaTransactionStatus.UNKNOWN
 
 
-def test_an_id_that_is_gone_tells_nothing() -> None:
+def test_expired_id_is_inconclusive() -> None:
     assert transaction_status(None, SAVED) is KafkaTransactionStatus.UNKNOWN
     assert transaction_status(None, None) is KafkaTransactionStatus.UNKNOWN
 
 
-def test_without_a_saved_producer_the_state_is_the_branchs() -> None:
+def test_state_applies_to_branch_without_saved_producer() -> None:
     assert (
         transaction_status(described("CompleteCommit", 9), None) is KafkaTransactionStatus.COMMITTED
     )
     assert transaction_status(described("Ongoing", 9), None) is KafkaTransactionStatus.OPEN
 
 
-def test_only_a_risen_epoch_stops_a_producer() -> None:
+def test_only_bumped_epoch_fences_producer() -> None:
     assert may_still_write(described("CompleteAbort", 3), SAVED)
     assert not may_still_write(described("CompleteAbort", 4), SAVED)
     assert may_still_write(described("CompleteAbort", 4), None)
 
 
-def test_evidence_is_one_line_with_all_that_is_known() -> None:
+def test_evidence_is_one_complete_line() -> None:
     evidence = format_evidence("sp:x", SAVED, described("CompleteAbort", 4), 47, "it was aborted")
     assert evidence == (
         "transactional id sp:x: voted with producer id 17, epoch 3, found state CompleteAbort, "
@@ -170,7 +170,7 @@ class EarlierToken(msgspec.Struct, frozen=True, array_like=True):
     written: tuple[WrittenRange, ...] = ()
 
 
-def test_tokens_beside_an_earlier_release() -> None:
+def test_tokens_are_compatible_with_earlier_release() -> None:
     """The earlier release decodes tokens of branches that it can complete, and skips the rest."""
     written = (WrittenRange("orders", 0, 7, 1),)
     earlier = EarlierToken(17, 3, written)

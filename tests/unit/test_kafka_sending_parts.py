@@ -30,13 +30,13 @@ def record(value: bytes = b"x" * 50) -> Any:
     return validate_record(value, None, 1, None, 1000)
 
 
-def lane_with(records: int) -> tuple[PartitionQueue, list[Any]]:
+def queue_with(records: int) -> tuple[PartitionQueue, list[Any]]:
     queue = PartitionQueue("t", 0)
     return queue, [queue.append(record(), OPTIONS) for _ in range(records)]
 
 
-async def test_a_full_batch_is_followed_by_another() -> None:
-    queue, _ = lane_with(5)
+async def test_full_batch_starts_new_one() -> None:
+    queue, _ = queue_with(5)
     assert [parcel.batch.record_count() for parcel in queue.batches] == [2, 2, 1]
     first = queue.encode_next(7, 0)
     assert queue.encode_next(7, 0) is first, "it goes again as it went"
@@ -44,15 +44,15 @@ async def test_a_full_batch_is_followed_by_another() -> None:
     assert [parcel.batch.record_count() for parcel in queue.batches] == [2, 2, 2]
 
 
-async def test_a_batch_that_is_on_its_way_takes_nothing_more() -> None:
-    queue, _ = lane_with(1)
+async def test_in_flight_batch_accepts_no_records() -> None:
+    queue, _ = queue_with(1)
     queue.encode_next(7, 0)
     queue.append(record(), OPTIONS)
     assert [parcel.batch.record_count() for parcel in queue.batches] == [1, 1]
 
 
-async def test_every_record_gets_its_offset_and_the_lane_its_result() -> None:
-    queue, sent = lane_with(3)
+async def test_acknowledgement_gives_each_record_its_offset() -> None:
+    queue, sent = queue_with(3)
     assert queue.result is None
     assert queue.acknowledge(10, -1, NO_LOG_START) == ""
     assert queue.acknowledge(15, 99, NO_LOG_START) == ""
@@ -62,23 +62,23 @@ async def test_every_record_gets_its_offset_and_the_lane_its_result() -> None:
     assert (queue.result.offset, queue.result.count) == (10, 3)
 
 
-async def test_an_offset_that_nobody_knows_is_told_as_such() -> None:
+async def test_duplicate_batch_has_unknown_offsets() -> None:
     """The broker reports only that the batch is a duplicate (error 46)."""
-    queue, sent = lane_with(2)
+    queue, sent = queue_with(2)
     assert queue.acknowledge(UNKNOWN_OFFSET, -1, NO_LOG_START) == ""
     assert [future.result().offset for future in sent] == [UNKNOWN_OFFSET] * 2
     assert queue.result is not None
     assert (queue.result.offset, queue.result.count) == (UNKNOWN_OFFSET, 2)
 
 
-async def test_offsets_that_go_back_tell_that_records_are_lost() -> None:
-    queue, _ = lane_with(3)
+async def test_decreasing_offsets_report_lost_records() -> None:
+    queue, _ = queue_with(3)
     assert queue.acknowledge(10, -1, NO_LOG_START) == ""
     assert "was recreated" in queue.acknowledge(11, -1, NO_LOG_START)
 
 
-async def test_a_failure_reaches_every_future_and_nobody_has_to_look() -> None:
-    queue, sent = lane_with(3)
+async def test_failure_reaches_every_future_without_requiring_retrieval() -> None:
+    queue, sent = queue_with(3)
     sent[1].cancel()
     queue.fail(TransactionAborted("why", retryable=True))
     assert not queue.batches
@@ -88,8 +88,8 @@ async def test_a_failure_reaches_every_future_and_nobody_has_to_look() -> None:
         assert raised.value.retryable
 
 
-async def test_records_do_not_enter_a_batch_that_was_given() -> None:
-    queue, _ = lane_with(0)
+async def test_records_are_not_added_to_user_batch() -> None:
+    queue, _ = queue_with(0)
     batch = Batch(OPTIONS)
     batch.append(value=b"a")
     batch.append(value=b"b")
@@ -100,7 +100,7 @@ async def test_records_do_not_enter_a_batch_that_was_given() -> None:
     assert whole.result().offset == 4
 
 
-def test_a_batch_takes_what_fits_and_is_given_away_once() -> None:
+def test_batch_accepts_records_that_fit_and_is_sent_once() -> None:
     batch = Batch(OPTIONS)
     assert batch.append(key=b"large", value=b"x" * 900) is not None, "the first always has room"
     assert batch.append(value=b"y") is None and batch.closed()
@@ -112,7 +112,7 @@ def test_a_batch_takes_what_fits_and_is_given_away_once() -> None:
         batch.give_away()
 
 
-def test_a_closed_batch_takes_nothing() -> None:
+def test_closed_batch_accepts_no_records() -> None:
     batch = Batch(OPTIONS)
     batch.close()
     assert batch.append(value=b"x") is None and batch.record_count() == 0
@@ -122,16 +122,16 @@ def test_a_closed_batch_takes_nothing() -> None:
     ("key", "java"),
     [(b"21", -973932308), (b"foobar", -790332482), (b"a-little-bit-long-string", -985981536)],
 )
-def test_keys_go_where_the_java_client_puts_them(key: bytes, java: int) -> None:
+def test_key_partitioning_matches_java_client(key: bytes, java: int) -> None:
     """The hashes are those of `UtilsTest.testMurmur2` in Apache Kafka."""
     assert partition_for_key(key, range(1000)) == (java & 0x7FFFFFFF) % 1000
 
 
-def test_any_partition_does_for_no_key() -> None:
+def test_record_without_key_uses_any_partition() -> None:
     assert partition_for_key(None, [3]) == 3
 
 
-def test_a_definite_no_decides_and_else_it_goes_again() -> None:
+def test_definite_error_fails_and_others_are_retried() -> None:
     assert most_severe_code([0, 0]) == KafkaErrorCode.NONE
     assert (
         most_severe_code([0, KafkaErrorCode.NOT_ENOUGH_REPLICAS])
@@ -158,14 +158,14 @@ def test_a_definite_no_decides_and_else_it_goes_again() -> None:
         (12345, "error 12345", False),
     ],
 )
-def test_a_refusal_says_why_and_whether_to_run_again(code: int, part: str, retryable: bool) -> None:
+def test_rejection_gives_reason_and_retryability(code: int, part: str, retryable: bool) -> None:
     assert code not in RETRIABLE_ERRORS
     refused = abort_error("t[0]", code)
     assert part in str(refused) and "t[0]" in str(refused)
     assert refused.retryable is retryable
 
 
-def test_options_are_checked_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_options_are_validated_together(monkeypatch: pytest.MonkeyPatch) -> None:
     assert ProducerOptions().check("events").codec == 0
     assert ProducerOptions(compression_type="gzip").check("events").codec == 1
     monkeypatch.setattr(aiokafka_compat, "can_compress", lambda kind: False)

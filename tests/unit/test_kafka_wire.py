@@ -23,7 +23,7 @@ from syncpoint.participants.kafka.client.codec import frame_request
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.diagnostics import admin_requests
 
-WHO = "sp:ü", 2**62, 2**15 - 1
+PRODUCER = "sp:ü", 2**62, 2**15 - 1
 NUMBER = 4711
 
 
@@ -32,19 +32,22 @@ NUMBER = 4711
     [
         (messages.init_producer_id("sp:ü", 2**31 - 1), InitProducerIdRequest_v0("sp:ü", 2**31 - 1)),
         (
-            messages.add_partitions(*WHO, {"a": [0, 7], "bc": range(3)}),
-            AddPartitionsToTxnRequest_v0(*WHO, [("a", [0, 7]), ("bc", [0, 1, 2])]),
+            messages.add_partitions(*PRODUCER, {"a": [0, 7], "bc": range(3)}),
+            AddPartitionsToTxnRequest_v0(*PRODUCER, [("a", [0, 7]), ("bc", [0, 1, 2])]),
         ),
-        (messages.add_partitions(*WHO, {}), AddPartitionsToTxnRequest_v0(*WHO, [])),
-        (messages.end_transaction(*WHO, commit=True), EndTxnRequest_v0(*WHO, True)),
-        (messages.end_transaction(*WHO, commit=False), EndTxnRequest_v0(*WHO, False)),
+        (messages.add_partitions(*PRODUCER, {}), AddPartitionsToTxnRequest_v0(*PRODUCER, [])),
+        (messages.end_transaction(*PRODUCER, commit=True), EndTxnRequest_v0(*PRODUCER, True)),
+        (messages.end_transaction(*PRODUCER, commit=False), EndTxnRequest_v0(*PRODUCER, False)),
         (
             messages.produce("sp:x", {"a": [(0, b"one"), (2, b"")], "b": [(1, b"two" * 99)]}, 5000),
             ProduceRequest_v7(
                 "sp:x", -1, 5000, [("a", [(0, b"one"), (2, b"")]), ("b", [(1, b"two" * 99)])]
             ),
         ),
-        (messages.add_offsets(*WHO, "readers"), AddOffsetsToTxnRequest_v0(*WHO, "readers")),
+        (
+            messages.add_offsets(*PRODUCER, "readers"),
+            AddOffsetsToTxnRequest_v0(*PRODUCER, "readers"),
+        ),
         (messages.find_coordinator("ü", is_group=True), FindCoordinatorRequest_v1("ü", 0)),
         (messages.find_coordinator("sp", is_group=False), FindCoordinatorRequest_v1("sp", 1)),
         (messages.metadata(["a", "ü"], create=True), MetadataRequest_v5(["a", "ü"], True)),
@@ -56,7 +59,7 @@ NUMBER = 4711
     ],
     ids=lambda each: each.name if isinstance(each, KafkaRequest) else "",
 )
-def test_requests(request_: KafkaRequest, same: Any) -> None:
+def test_requests_match_aiokafka(request_: KafkaRequest, same: Any) -> None:
     form = request_.codec
     assert (form.key, form.version) == (same.API_KEY, same.API_VERSION)
     header = same.build_request_header(correlation_id=NUMBER, client_id="syncpoint")
@@ -64,7 +67,7 @@ def test_requests(request_: KafkaRequest, same: Any) -> None:
     assert frame_request(form, NUMBER, request_.content) == len(expected).to_bytes(4) + expected
 
 
-def test_a_request_of_a_flexible_version() -> None:
+def test_flexible_version_request_matches_aiokafka() -> None:
     """Its header has tagged fields."""
     request = messages.describe_transactions(["sp:x"])
     body = b"\x02\x05sp:x\x00"
@@ -91,11 +94,11 @@ PRODUCED = [("a", [(0, 0, 2**40, -1, 5), (2, 46, -1, 17, 0)]), ("ü", [(1, 0, 0,
     [
         (messages.init_producer_id("", 0), InitProducerIdRequest_v0, (9, 0, 2**62, 3)),
         (messages.init_producer_id("", 0), InitProducerIdRequest_v0, (0, 51, -1, -1)),
-        (messages.add_partitions(*WHO, {}), AddPartitionsToTxnRequest_v0, (9, ADDED)),
-        (messages.add_partitions(*WHO, {}), AddPartitionsToTxnRequest_v0, (9, [])),
-        (messages.end_transaction(*WHO, commit=True), EndTxnRequest_v0, (9, 47)),
+        (messages.add_partitions(*PRODUCER, {}), AddPartitionsToTxnRequest_v0, (9, ADDED)),
+        (messages.add_partitions(*PRODUCER, {}), AddPartitionsToTxnRequest_v0, (9, [])),
+        (messages.end_transaction(*PRODUCER, commit=True), EndTxnRequest_v0, (9, 47)),
         (messages.produce("", {}, 0), ProduceRequest_v7, (PRODUCED, 9)),
-        (messages.add_offsets(*WHO, ""), AddOffsetsToTxnRequest_v0, (9, 16)),
+        (messages.add_offsets(*PRODUCER, ""), AddOffsetsToTxnRequest_v0, (9, 16)),
         (
             messages.find_coordinator("", is_group=True),
             FindCoordinatorRequest_v1,
@@ -109,7 +112,9 @@ PRODUCED = [("a", [(0, 0, 2**40, -1, 5), (2, 46, -1, 17, 0)]), ("ü", [(1, 0, 0,
         ),
     ],
 )
-def test_answers(request_: KafkaRequest, same: Any, fields: tuple[object, ...]) -> None:
+def test_responses_match_aiokafka(
+    request_: KafkaRequest, same: Any, fields: tuple[object, ...]
+) -> None:
     expected = same.RESPONSE_TYPE(*fields)
     answer = request_.codec.read(NUMBER.to_bytes(4) + expected.encode())
     names = answer._fields if len(answer) < len(fields) else expected.SCHEMA.names

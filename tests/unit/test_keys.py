@@ -29,7 +29,7 @@ def by_order(order: str, *_: object) -> str:
     return order
 
 
-async def test_a_repeat_is_told_the_id_and_the_outcome(shop: Coordinator, stock: Memory) -> None:
+async def test_duplicate_call_gets_id_and_outcome(shop: Coordinator, stock: Memory) -> None:
     ids = []
 
     @shop.transactional(idempotency_key=by_order)
@@ -46,7 +46,7 @@ async def test_a_repeat_is_told_the_id_and_the_outcome(shop: Coordinator, stock:
     assert ids == ["a", "b"] and stock.committed == {"a": 1, "b": 2}
 
 
-async def test_of_many_callers_one_asks_the_log(
+async def test_concurrent_callers_share_one_log_query(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine, asked, go = shop.engine(), [], asyncio.Event()
@@ -76,7 +76,7 @@ async def test_of_many_callers_one_asks_the_log(
     assert not idempotency._queues[engine]
 
 
-async def test_after_an_abort_the_next_call_runs_anew(shop: Coordinator, stock: Memory) -> None:
+async def test_call_after_abort_runs_again(shop: Coordinator, stock: Memory) -> None:
     with pytest.raises(ZeroDivisionError):
         async with shop.transaction(key="a") as transaction:
             await stock.put("a", 1)
@@ -88,9 +88,7 @@ async def test_after_an_abort_the_next_call_runs_anew(shop: Coordinator, stock: 
 
 
 @pytest.mark.parametrize("fails", [False, True])
-async def test_a_second_caller_waits_for_the_first(
-    shop: Coordinator, stock: Memory, fails: bool
-) -> None:
+async def test_second_caller_waits_for_first(shop: Coordinator, stock: Memory, fails: bool) -> None:
     inside, go = asyncio.Event(), asyncio.Event()
 
     async def first() -> None:
@@ -120,7 +118,7 @@ async def test_a_second_caller_waits_for_the_first(
         assert stock.committed == {"first": 1}
 
 
-async def test_many_callers_of_one_key_commit_once(shop: Coordinator, stock: Memory) -> None:
+async def test_concurrent_callers_commit_once(shop: Coordinator, stock: Memory) -> None:
     calls = []
 
     @shop.transactional(idempotency_key=by_order, record_result=True)
@@ -134,7 +132,7 @@ async def test_many_callers_of_one_key_commit_once(shop: Coordinator, stock: Mem
     assert calls == ["a"]
 
 
-async def test_a_caller_whose_time_is_up_is_told_who_has_the_key(shop: Coordinator) -> None:
+async def test_timed_out_caller_learns_key_holder(shop: Coordinator) -> None:
     async with shop.transaction(key="a", timeout=20) as transaction:
         with pytest.raises(TransactionAborted, match=f"'a' is in use by {''}") as raised:
             async with shop.transaction(key="a", timeout=0.05, propagation="requires_new"):
@@ -142,7 +140,7 @@ async def test_a_caller_whose_time_is_up_is_told_who_has_the_key(shop: Coordinat
         assert raised.value.retryable and transaction.id in str(raised.value)
 
 
-async def test_a_log_that_does_not_answer_holds_nobody_longer_than_the_deadline(
+async def test_unresponsive_log_blocks_only_until_deadline(
     shop: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def never(*_: object) -> None:
@@ -150,7 +148,7 @@ async def test_a_log_that_does_not_answer_holds_nobody_longer_than_the_deadline(
 
     monkeypatch.setattr(idempotency, "GRACE_SECONDS", 0.0)
     monkeypatch.setattr(engine_of(shop).log, "name_attempt", never)
-    with pytest.raises(LogUnavailable, match=r"within 0\.05 s.* nothing was begun .* key 'a'"):
+    with pytest.raises(LogUnavailable, match=r"within 0\.05 s.* nothing was started .* key 'a'"):
         async with shop.transaction(key="a", timeout=0.05):
             pytest.fail("it began")
 
@@ -159,7 +157,7 @@ def engine_of(shop: Coordinator) -> TransactionEngine:
     return shop.engine()
 
 
-async def test_an_attempt_whose_owner_vanished_is_aborted_when_its_time_is_over(
+async def test_attempt_of_vanished_owner_is_aborted_after_its_deadline(
     shop: Coordinator, stock: Memory
 ) -> None:
     engine = engine_of(shop)
@@ -171,7 +169,7 @@ async def test_an_attempt_whose_owner_vanished_is_aborted_when_its_time_is_over(
     assert await shop.status(lost) is Status.ABORTED
 
 
-async def test_an_attempt_whose_owner_is_dead_is_aborted_at_once(
+async def test_attempt_of_dead_owner_is_aborted_immediately(
     shop: Coordinator, stock: Memory
 ) -> None:
     engine = engine_of(shop)
@@ -183,7 +181,7 @@ async def test_an_attempt_whose_owner_is_dead_is_aborted_at_once(
     assert await shop.status(lost) is Status.ABORTED
 
 
-async def test_a_former_attempt_below_the_horizon_is_judged_by_the_claim(
+async def test_previous_attempt_below_horizon_is_resolved_by_claim(
     shop: Coordinator, stock: Memory
 ) -> None:
     engine = engine_of(shop)
@@ -197,7 +195,7 @@ async def test_a_former_attempt_below_the_horizon_is_judged_by_the_claim(
     assert stock.committed == {"a": 1}
 
 
-async def test_who_took_over_cannot_be_overtaken_by_the_former_attempt(
+async def test_previous_attempt_cannot_overtake_its_successor(
     shop: Coordinator, stock: Memory
 ) -> None:
     """The previous attempt was paused. Its abort was recorded before the next one started."""
@@ -211,7 +209,7 @@ async def test_who_took_over_cannot_be_overtaken_by_the_former_attempt(
     assert stock.committed == {"next": 1}
 
 
-async def test_a_key_needs_a_transaction_of_its_own(shop: Coordinator) -> None:
+async def test_key_requires_own_transaction(shop: Coordinator) -> None:
     async with shop.transaction():
         with pytest.raises(TransactionError, match="requires_new"):
             async with shop.transaction(key="a"):
@@ -219,7 +217,7 @@ async def test_a_key_needs_a_transaction_of_its_own(shop: Coordinator) -> None:
 
 
 @pytest.mark.parametrize("key", ["o'neill", 'a"b', "a\nb\0c", "ключ", "x" * 512, " "])
-async def test_any_text_is_a_key(shop: Coordinator, key: str) -> None:
+async def test_any_string_is_valid_key(shop: Coordinator, key: str) -> None:
     async with shop.transaction(key=key):
         pass
     with pytest.raises(AlreadyDecided):
@@ -234,10 +232,10 @@ async def test_any_text_is_a_key(shop: Coordinator, key: str) -> None:
         (b"a", "text, not bytes"),
         ("", "1 to 512 bytes"),
         ("x" * 513, "this one 513"),
-        ("\ud800", "is no text"),
+        ("\ud800", "is not valid text"),
     ],
 )
-async def test_what_is_no_key_is_refused_before_anything_begins(
+async def test_invalid_key_is_rejected_before_transaction_starts(
     shop: Coordinator, key: Any, says: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=says):

@@ -28,7 +28,7 @@ def shop(stock: Memory) -> Coordinator:
     return Coordinator("memory:", cluster="shop", participants=[stock])
 
 
-async def test_a_loop_that_stood_still_names_the_line(
+async def test_blocked_loop_reports_source_line(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.01)
@@ -55,7 +55,7 @@ async def test_a_loop_that_stood_still_names_the_line(
     assert stock.committed == {}
 
 
-async def test_a_thread_whose_loop_stood_still_names_the_line_too(
+async def test_blocked_loop_reports_source_line_to_sync_caller(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.01)
@@ -81,7 +81,9 @@ async def test_a_thread_whose_loop_stood_still_names_the_line_too(
             await writing
 
 
-async def test_what_awaits_something_else_names_the_line(shop: Coordinator, stock: Memory) -> None:
+async def test_body_awaiting_other_work_reports_source_line(
+    shop: Coordinator, stock: Memory
+) -> None:
     @shop.transactional(timeout=0.05)
     async def write() -> None:
         await stock.put("a", 1)
@@ -94,7 +96,7 @@ async def test_what_awaits_something_else_names_the_line(shop: Coordinator, stoc
     assert re.fullmatch(expected, str(raised.value))
 
 
-def test_a_thread_that_does_something_else_names_the_line(shop: Coordinator) -> None:
+def test_busy_thread_reports_source_line(shop: Coordinator) -> None:
     """Also if it returns without an error long after the deadline."""
     over = threading.Event()
 
@@ -107,7 +109,7 @@ def test_a_thread_that_does_something_else_names_the_line(shop: Coordinator) -> 
     assert re.search(rf"its time ran out in write\(\) at {HERE}:\d+", str(raised.value))
 
 
-class Slow(Memory):
+class NeverVotes(Memory):
     """Participant that never votes."""
 
     async def prepare(self, xid: object) -> object:
@@ -117,15 +119,18 @@ class Slow(Memory):
         """Decline the fast path, so that `prepare` is used."""
 
 
-class Telling(Slow):
+class ReportsWaits(NeverVotes):
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
         return ["stock waited for a delivery"]
 
 
 @pytest.mark.parametrize(
-    ("kind", "said"), [(Slow, "stock had not answered"), (Telling, "stock waited for a delivery")]
+    ("kind", "said"),
+    [(NeverVotes, "stock had not answered"), (ReportsWaits, "stock waited for a delivery")],
 )
-async def test_what_has_not_voted_is_named(kind: type[Memory], said: str, stock: Memory) -> None:
+async def test_participant_that_has_not_voted_is_reported(
+    kind: type[Memory], said: str, stock: Memory
+) -> None:
     slow, other = kind("stock"), Memory("orders")
     async with Coordinator("memory:", cluster="shop", participants=[slow, other]) as shop:
         with pytest.raises(TransactionAborted) as raised:
@@ -135,11 +140,11 @@ async def test_what_has_not_voted_is_named(kind: type[Memory], said: str, stock:
     assert said in str(raised.value)
 
 
-async def test_a_vote_that_comes_at_the_last_moment_counts(stock: Memory) -> None:
+async def test_last_moment_vote_counts(stock: Memory) -> None:
     """The transaction may still commit while participants are queried about their waits."""
     voted = asyncio.Event()
 
-    class LateVoter(Telling):
+    class LateVoter(ReportsWaits):
         async def prepare(self, xid: object) -> object:
             await voted.wait()
             return await Memory.prepare(self, xid)  # type: ignore[arg-type]

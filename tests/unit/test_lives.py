@@ -15,7 +15,7 @@ from syncpoint.participants.postgres.twophase.statements import (
 SYSTEM = 7
 
 
-def greeting(
+def server_info(
     life: int, next_number: int, timeline: int = 1, system: int = SYSTEM
 ) -> PostgresServerInfo:
     return PostgresServerInfo(False, system, timeline, "on", 10, "shop", 1, 1, life, next_number)
@@ -25,7 +25,7 @@ def token(number: int, life: int, timeline: int = 1) -> PostgresBranchToken:
     return PostgresBranchToken(number, SYSTEM, timeline, life)
 
 
-def lives(
+def tracker_for(
     *greetings: PostgresServerInfo, promised: PostgresBranchToken | None = None
 ) -> IncarnationTracker:
     """Build one process's view of the incarnations. Its branches voted in the first."""
@@ -40,49 +40,53 @@ def lives(
 @pytest.mark.parametrize(
     ("voted", "now", "lost"),
     [
-        (token(120, life=1), greeting(1, 100), False),  # still running, with no checkpoint since
-        (token(120, life=1), greeting(2, 121), False),  # restarted
-        (token(120, life=1), greeting(2, 120), True),
-        (token(120, life=1), greeting(2, 90), True),
+        (token(120, life=1), server_info(1, 100), False),  # still running, with no checkpoint since
+        (token(120, life=1), server_info(2, 121), False),  # restarted
+        (token(120, life=1), server_info(2, 120), True),
+        (token(120, life=1), server_info(2, 90), True),
         (
             token(120, life=1),
-            greeting(2, 90, timeline=2),
+            server_info(2, 90, timeline=2),
             False,
         ),  # promoted: detected by other means
-        (token(120, life=0), greeting(2, 90), False),  # voted under an earlier version
-        (token(120, life=1), greeting(0, 0), False),  # the role lacks the privilege to query it
+        (token(120, life=0), server_info(2, 90), False),  # voted under an earlier version
+        (token(120, life=1), server_info(0, 0), False),  # the role lacks the privilege to query it
     ],
 )
-def test_what_a_server_never_had(
+def test_xid_that_server_never_had_is_detected(
     voted: PostgresBranchToken, now: PostgresServerInfo, lost: bool
 ) -> None:
-    tracker = lives(greeting(2, 500), now) if now.incarnation == 2 else lives(now)
+    tracker = tracker_for(server_info(2, 500), now) if now.incarnation == 2 else tracker_for(now)
     assert tracker.has_lost(voted, now) is lost
 
 
-def test_what_the_log_keeps_tells_a_later_process() -> None:
-    kept, is_behind = lives(greeting(1, 100), promised=token(120, life=1)).recall("")
+def test_stored_history_informs_later_process() -> None:
+    kept, is_behind = tracker_for(server_info(1, 100), promised=token(120, life=1)).recall("")
     assert not is_behind
-    assert lives(greeting(1, 100)).recall(kept) == (kept, False)
-    assert not lives(greeting(2, 121)).recall(kept)[1]
-    assert not lives(greeting(2, 90, timeline=2)).recall(kept)[1]
-    assert not lives(greeting(2, 90, system=8)).recall(kept)[1]
-    assert lives(greeting(0, 0)).recall(kept) == (kept, False)
-    after, is_behind = lives(greeting(2, 90)).recall(kept)
+    assert tracker_for(server_info(1, 100)).recall(kept) == (kept, False)
+    assert not tracker_for(server_info(2, 121)).recall(kept)[1]
+    assert not tracker_for(server_info(2, 90, timeline=2)).recall(kept)[1]
+    assert not tracker_for(server_info(2, 90, system=8)).recall(kept)[1]
+    assert tracker_for(server_info(0, 0)).recall(kept) == (kept, False)
+    after, is_behind = tracker_for(server_info(2, 90)).recall(kept)
     assert is_behind
     # Stored once. A process that starts after more checkpoints still knows where that incarnation
     # began.
-    late = lives(greeting(2, 700))
-    assert not late.has_lost(token(120, life=1), greeting(2, 700))
+    late = tracker_for(server_info(2, 700))
+    assert not late.has_lost(token(120, life=1), server_info(2, 700))
     assert not late.recall(after)[1] and late.has_lost_on_latest(token(120, life=1))
     # A process that has not yet noticed the new incarnation changes nothing.
-    assert lives(greeting(1, 100)).recall(after) == (after, False)
+    assert tracker_for(server_info(1, 100)).recall(after) == (after, False)
     # Another process missed a short incarnation, and was the first to report the next one.
-    kept = lives(greeting(1, 100), greeting(3, 140)).recall(kept)[0]
-    assert lives(greeting(1, 100), greeting(2, 130), greeting(3, 140)).recall(kept) == (kept, False)
+    kept = tracker_for(server_info(1, 100), server_info(3, 140)).recall(kept)[0]
+    assert tracker_for(server_info(1, 100), server_info(2, 130), server_info(3, 140)).recall(
+        kept
+    ) == (kept, False)
     # A process that was running throughout detects it without the log.
-    assert lives(greeting(1, 100), greeting(2, 90), promised=token(120, life=1)).recall("")[1]
-    assert not lives(greeting(2, 90)).recall("damaged")[1]
+    assert tracker_for(server_info(1, 100), server_info(2, 90), promised=token(120, life=1)).recall(
+        ""
+    )[1]
+    assert not tracker_for(server_info(2, 90)).recall("damaged")[1]
 
 
 @pytest.mark.parametrize(
@@ -97,7 +101,7 @@ def test_what_the_log_keeps_tells_a_later_process() -> None:
         ([1, 1], [0], None),
     ],
 )
-async def test_two_servers_with_one_past(
+async def test_cloned_servers_with_shared_history(
     one: list[int], other: list[int], apart: bool | None
 ) -> None:
     def asking(lives: list[int]) -> FetchIncarnation:

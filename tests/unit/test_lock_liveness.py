@@ -33,7 +33,7 @@ from syncpoint.coordinator.members.processes import ProcessIdentity, has_exited,
 from syncpoint.coordinator.model import LOCKS, Claim, MemberId, RunId, id_floor
 from syncpoint.coordinator.transaction import idempotency
 from syncpoint.saga.worker import locks as saga_locks
-from tests.support.optimistic import MemoryStore, Shelf
+from tests.support.optimistic import MemoryStore, MemoryStoreState
 from tests.support.virtual import virtual
 
 HOLDER, WATCHER = MemberId("a" * 16), MemberId("b" * 16)
@@ -47,7 +47,7 @@ async def join(shelf, member, beat=None):
 
 @virtual
 async def test_silent_holder_is_found_with_its_own_clock_until_it_leaves():
-    shelf = Shelf()
+    shelf = MemoryStoreState()
     watcher = await join(shelf, WATCHER)
     holder = await join(shelf, HOLDER, Heartbeat(clock_ms=5000, count=1))
     await holder.register_holder(3600)
@@ -71,7 +71,7 @@ def test_holder_death_is_certain_only_on_its_own_machine(is_local, monkeypatch):
 
     @virtual
     async def scenario():
-        shelf = Shelf()
+        shelf = MemoryStoreState()
         watcher, holder = await join(shelf, WATCHER), await join(shelf, HOLDER)
         await holder.register_holder(3600)
         holder._keepalive_task.cancel()
@@ -93,7 +93,7 @@ def test_zombie_process_has_exited():
 
 @virtual
 async def test_failure_detection_timeout_of_the_silent_member_applies():
-    shelf = Shelf()
+    shelf = MemoryStoreState()
     watcher = await join(shelf, WATCHER)
     silent = await join(shelf, HOLDER, Heartbeat(1, 1, failure_detection_timeout=10.0))
     silent._keepalive_task.cancel()
@@ -258,7 +258,7 @@ async def test_late_release_does_not_mark_the_next_block_as_lost(pair, monkeypat
 
 @virtual
 async def test_long_failure_detection_timeout_does_not_stall_a_restarted_process():
-    shelf, clock = Shelf(), asyncio.get_running_loop().time
+    shelf, clock = MemoryStoreState(), asyncio.get_running_loop().time
     crashed = await join(
         shelf, HOLDER, Heartbeat(1, 1, reads_notes=True, failure_detection_timeout=60)
     )
@@ -276,7 +276,7 @@ async def test_long_failure_detection_timeout_does_not_stall_a_restarted_process
 async def test_key_held_by_an_unconfirmed_member_is_reported_as_in_use(monkeypatch):
     """The wait for that member's long failure-detection timeout is no outage of the log."""
     monkeypatch.setattr(kv, "MIN_FAILURE_TIMEOUT", 0.05)
-    shelf = Shelf()
+    shelf = MemoryStoreState()
     crashed = await join(shelf, HOLDER, Heartbeat(1, 1, failure_detection_timeout=60))
     crashed._keepalive_task.cancel()
     restarted = await join(shelf, WATCHER)
@@ -296,7 +296,7 @@ async def test_waiter_whose_clock_is_ahead_honours_the_ttl_of_a_holder_it_never_
 ):
     """The members see a clock that is a day ahead, and the engine has the corrected time."""
     one, other = pair
-    shelf, tomorrow = Shelf(), time.time() + 86_400
+    shelf, tomorrow = MemoryStoreState(), time.time() + 86_400
     silent = await join(shelf, one.engine().member)
     await silent.register_holder(86_400)
     silent._keepalive_task.cancel()

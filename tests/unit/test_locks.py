@@ -37,7 +37,7 @@ async def pair() -> AsyncIterator[tuple[Coordinator, Coordinator]]:
         yield one, other
 
 
-async def test_one_at_a_time_has_it_and_the_others_are_told_who(
+async def test_lock_is_exclusive_and_waiters_learn_holder(
     pair: tuple[Coordinator, Coordinator],
 ) -> None:
     one, other = pair
@@ -63,7 +63,9 @@ async def _token(coordinator: Coordinator, name: str, wait: float = 5) -> int:
         return lock.token
 
 
-async def test_several_names_are_taken_in_one_order(pair: tuple[Coordinator, Coordinator]) -> None:
+async def test_multiple_names_are_acquired_in_fixed_order(
+    pair: tuple[Coordinator, Coordinator],
+) -> None:
     """Otherwise two callers that list them in different orders would deadlock."""
 
     async def work(coordinator: Coordinator, *names: str) -> None:
@@ -75,7 +77,7 @@ async def test_several_names_are_taken_in_one_order(pair: tuple[Coordinator, Coo
     await asyncio.gather(work(pair[0], "a", "b"), work(pair[1], "b", "a"))
 
 
-async def test_a_lock_whose_time_is_over_is_taken_over_unless_it_is_renewed(
+async def test_expired_lock_is_taken_over_unless_renewed(
     pair: tuple[Coordinator, Coordinator],
 ) -> None:
     one, other = pair
@@ -96,7 +98,7 @@ async def test_a_lock_whose_time_is_over_is_taken_over_unless_it_is_renewed(
                     pass
 
 
-def test_a_lock_that_is_renewed_all_the_time_lasts_no_longer_than_its_time() -> None:
+def test_constant_renewal_does_not_extend_lock_beyond_ttl() -> None:
     now = 1_800_000_000_000
     held = KeyAttempt(TransactionId(id_floor(now)), 50, MemberId("a"))
     for number in range(10_000):
@@ -106,7 +108,7 @@ def test_a_lock_that_is_renewed_all_the_time_lasts_no_longer_than_its_time() -> 
     assert before.timeout_ms == held.timeout_ms + 1, "whoever waits sees that it was renewed"
 
 
-async def test_an_exception_of_the_block_is_not_hidden(
+async def test_exception_in_block_propagates(
     pair: tuple[Coordinator, Coordinator],
 ) -> None:
     one, other = pair
@@ -116,7 +118,7 @@ async def test_an_exception_of_the_block_is_not_hidden(
             raise KeyError
 
 
-async def test_tokens_grow_whatever_the_clocks_say(
+async def test_tokens_increase_despite_clock_skew(
     pair: tuple[Coordinator, Coordinator], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also if the holder changes more than a thousand times per second."""
@@ -134,7 +136,7 @@ async def test_tokens_grow_whatever_the_clocks_say(
     assert tokens == sorted(set(tokens))
 
 
-async def test_a_forgotten_name_gives_no_smaller_token(
+async def test_purged_name_never_gives_smaller_token(
     pair: tuple[Coordinator, Coordinator], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The name is purged between being read and being acquired."""
@@ -158,7 +160,7 @@ async def test_a_forgotten_name_gives_no_smaller_token(
     assert await _token(other, "a") > former + 2 * HOUR_MS
 
 
-async def test_a_lock_that_is_held_for_days_is_renewed_or_lost(
+async def test_lock_held_for_days_is_renewed_or_lost(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     settings = Settings(key_retention=86_400)
@@ -181,7 +183,7 @@ async def test_a_lock_that_is_held_for_days_is_renewed_or_lost(
 
 
 @pytest.mark.parametrize("when", ["take", "take over", "release"])
-async def test_a_lost_answer_changes_nothing(
+async def test_lost_log_response_changes_nothing(
     when: str, pair: tuple[Coordinator, Coordinator]
 ) -> None:
     one, other = pair
@@ -197,7 +199,7 @@ async def test_a_lost_answer_changes_nothing(
     assert await _token(other, "a", wait=1), "nobody holds it"
 
 
-async def test_a_cancelled_waiter_leaves_nothing_behind(
+async def test_cancelled_waiter_leaves_no_state(
     pair: tuple[Coordinator, Coordinator],
 ) -> None:
     one, other = pair
@@ -211,7 +213,7 @@ async def test_a_cancelled_waiter_leaves_nothing_behind(
     assert one.engine().awaited_locks == {}
 
 
-async def test_a_forked_child_does_not_own_it(pair: tuple[Coordinator, Coordinator]) -> None:
+async def test_forked_child_does_not_own_lock(pair: tuple[Coordinator, Coordinator]) -> None:
     one, other = pair
     async with one.lock("a") as lock:
         child = os.fork()
@@ -227,7 +229,7 @@ async def test_a_forked_child_does_not_own_it(pair: tuple[Coordinator, Coordinat
             await _token(other, "a", wait=0)
 
 
-async def test_a_function_runs_under_the_lock_that_it_names() -> None:
+async def test_transactional_function_runs_under_its_lock() -> None:
     store = Memory("store")
     async with Coordinator("memory:", cluster="a", participants=[store]) as coordinator:
         inside: list[str] = []
@@ -273,7 +275,7 @@ async def _state(coordinator: Coordinator, name: str) -> acquire.KeyAttempt:
 
 
 @pytest.mark.parametrize("name", ["", " a", "a\n", "a\tb", "a" * 513, "\ud800", 17, None])
-async def test_a_wrong_name_is_refused_before_anything_begins(name: object) -> None:
+async def test_invalid_name_is_rejected_early(name: object) -> None:
     coordinator = Coordinator("memory:", cluster="a")
     with pytest.raises(ConfigurationError):
         coordinator.lock(name)  # type: ignore[arg-type]
@@ -281,7 +283,7 @@ async def test_a_wrong_name_is_refused_before_anything_begins(name: object) -> N
         coordinator.lock()
 
 
-async def test_a_name_is_the_same_however_it_is_composed(
+async def test_name_is_unicode_normalized(
     pair: tuple[Coordinator, Coordinator],
 ) -> None:
     async with pair[0].lock("caf\u00e9"):
@@ -289,7 +291,7 @@ async def test_a_name_is_the_same_however_it_is_composed(
             await _token(pair[1], "cafe\u0301", wait=0)
 
 
-async def test_a_transaction_that_was_begun_under_a_lock_commits_while_it_is_held(
+async def test_transaction_started_under_lock_commits_only_while_held(
     pair: tuple[Coordinator, Coordinator],
 ) -> None:
     one, _ = pair

@@ -14,22 +14,22 @@ import pytest
 from syncpoint import HeuristicOutcome, OutcomeUnknown, Status, TransactionAborted
 from syncpoint.coordinator.model import Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.testing import assert_atomic, crash_at, lose_answer, unreachable
-from tests.support.told import Records
-from tests.support.witness import WitnessedShop
+from tests.support.told import CapturedRecords
+from tests.support.witness import RecordingShop
 
 
 @pytest.fixture
-def shop() -> WitnessedShop:
-    return WitnessedShop()
+def shop() -> RecordingShop:
+    return RecordingShop()
 
 
-def levels(records: Records, transaction: str) -> dict[str, int]:
+def levels(records: CapturedRecords, transaction: str) -> dict[str, int]:
     """Return the level of each event logged above DEBUG."""
     above_debug = [record for record in records.of(transaction) if record.levelno > logging.DEBUG]
     return {record.what: record.levelno for record in above_debug}
 
 
-async def test_a_commit(shop: WitnessedShop, records: Records) -> None:
+async def test_commit_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     async with shop.coordinator:
         await shop.sell()
         assert await shop.verdict() == "commit"
@@ -50,7 +50,7 @@ async def test_a_commit(shop: WitnessedShop, records: Records) -> None:
             assert record.branch == branches[record.participant]
 
 
-async def test_a_synchronous_commit(shop: WitnessedShop, records: Records) -> None:
+async def test_sync_commit_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     def sell() -> None:
         with shop.coordinator.blocking.transaction(timeout=5) as transaction:
             shop.id = transaction.id
@@ -62,8 +62,8 @@ async def test_a_synchronous_commit(shop: WitnessedShop, records: Records) -> No
     assert records.told(shop.id) == shop.truth(["commit"], [("commit", True)], "committed", heard)
 
 
-async def test_a_commit_in_one_phase_has_no_record_in_the_log(
-    shop: WitnessedShop, records: Records
+async def test_one_phase_commit_logs_no_decision_record(
+    shop: RecordingShop, records: CapturedRecords
 ) -> None:
     async with shop.coordinator, shop.coordinator.transaction(timeout=5):
         await shop.stock.put("sold", 1)
@@ -73,7 +73,7 @@ async def test_a_commit_in_one_phase_has_no_record_in_the_log(
     assert records.one("answered").verdict == "commit"
 
 
-async def test_an_abort_by_a_vote(shop: WitnessedShop, records: Records) -> None:
+async def test_abort_by_vote_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     shop.ledger.refuses = True
     async with shop.coordinator:
         with pytest.raises(TransactionAborted, match="refused"):
@@ -88,7 +88,7 @@ async def test_an_abort_by_a_vote(shop: WitnessedShop, records: Records) -> None
     ]
 
 
-async def test_what_the_body_raised(shop: WitnessedShop, records: Records) -> None:
+async def test_body_exception_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     async with shop.coordinator:
         with pytest.raises(ZeroDivisionError):
             async with shop.coordinator.transaction() as transaction:
@@ -100,7 +100,9 @@ async def test_what_the_body_raised(shop: WitnessedShop, records: Records) -> No
     assert records.one("abort-requested").reason == "the body raised ZeroDivisionError"
 
 
-async def test_a_doomed_transaction(shop: WitnessedShop, records: Records) -> None:
+async def test_rollback_only_transaction_is_logged(
+    shop: RecordingShop, records: CapturedRecords
+) -> None:
     async with shop.coordinator:
         with pytest.raises(TransactionAborted):
             async with shop.coordinator.transaction() as transaction:
@@ -112,7 +114,7 @@ async def test_a_doomed_transaction(shop: WitnessedShop, records: Records) -> No
     )
 
 
-async def test_a_deadline(shop: WitnessedShop, records: Records) -> None:
+async def test_deadline_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     async with shop.coordinator:
         with pytest.raises(TransactionAborted, match="deadline"):
             await shop.sell(timeout=0.05, work=5)
@@ -122,7 +124,7 @@ async def test_a_deadline(shop: WitnessedShop, records: Records) -> None:
     assert records.one("begun").seconds == 0.05
 
 
-async def test_a_deadline_of_a_thread(shop: WitnessedShop, records: Records) -> None:
+async def test_sync_deadline_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     def sell() -> None:
         with shop.coordinator.blocking.transaction(timeout=0.05) as transaction:
             shop.id = transaction.id
@@ -135,7 +137,7 @@ async def test_a_deadline_of_a_thread(shop: WitnessedShop, records: Records) -> 
     assert levels(records, shop.id) == {"abort-requested": logging.INFO}
 
 
-async def test_a_cancelled_caller(shop: WitnessedShop, records: Records) -> None:
+async def test_cancelled_caller_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     async with shop.coordinator:
         with unreachable(shop.ledger):
             caller = asyncio.create_task(shop.sell())
@@ -148,8 +150,8 @@ async def test_a_cancelled_caller(shop: WitnessedShop, records: Records) -> None
     assert records.told(shop.id).heard == ("aborted", "CancelledError")
 
 
-async def test_a_retry_behind_a_lost_answer_of_the_log(
-    shop: WitnessedShop, records: Records
+async def test_retry_after_lost_log_response_is_logged(
+    shop: RecordingShop, records: CapturedRecords
 ) -> None:
     async with shop.coordinator:
         with lose_answer(shop.coordinator, "propose"):
@@ -161,8 +163,8 @@ async def test_a_retry_behind_a_lost_answer_of_the_log(
     assert (retry.asked, retry.attempt) == ("the log", 1) and "lost" in retry.error
 
 
-async def test_retries_of_a_branch_are_warnings_now_and_then(
-    shop: WitnessedShop, records: Records
+async def test_branch_retries_warn_only_occasionally(
+    shop: RecordingShop, records: CapturedRecords
 ) -> None:
     async with shop.coordinator:
         with lose_answer(shop.ledger, "commit", times=11):
@@ -174,9 +176,7 @@ async def test_retries_of_a_branch_are_warnings_now_and_then(
     assert records.told(shop.id).ended == {"stock": "finished", "ledger": "finished"}
 
 
-async def test_a_participant_that_does_not_answer_prepare(
-    shop: WitnessedShop, records: Records
-) -> None:
+async def test_prepare_timeout_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     async with shop.coordinator:
         with lose_answer(shop.ledger, "prepare"), pytest.raises(TransactionAborted):
             await shop.sell()
@@ -191,7 +191,9 @@ async def test_a_participant_that_does_not_answer_prepare(
     assert levels(records, shop.id) == {"no-answer": logging.WARNING}
 
 
-async def test_an_abort_that_somebody_else_recorded(shop: WitnessedShop, records: Records) -> None:
+async def test_abort_recorded_by_another_member_is_logged(
+    shop: RecordingShop, records: CapturedRecords
+) -> None:
     async with shop.coordinator:
         with pytest.raises(TransactionAborted, match="an abort was recorded first"):
             async with shop.coordinator.transaction() as transaction:
@@ -204,8 +206,8 @@ async def test_an_abort_that_somebody_else_recorded(shop: WitnessedShop, records
     assert records.one("abort-asked").status is Status.ABORTED
 
 
-async def test_a_silent_log(
-    shop: WitnessedShop, records: Records, monkeypatch: pytest.MonkeyPatch
+async def test_unresponsive_log_is_logged(
+    shop: RecordingShop, records: CapturedRecords, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.transaction.transaction.GRACE_SECONDS", 0.05)
     # A sweep that saw the branches just before they completed would propose again.
@@ -238,13 +240,13 @@ async def test_a_silent_log(
         ("commit:before", ["commit"], ["commit"], "committed"),
     ],
 )
-async def test_a_recovery_after_a_crash(
+async def test_recovery_after_crash_is_logged(
     point: str,
     before: list[str],
     after: list[str],
     outcome: str,
-    shop: WitnessedShop,
-    records: Records,
+    shop: RecordingShop,
+    records: CapturedRecords,
 ) -> None:
     await shop.coordinator.open(sweep=False)
     async with crash_at(shop.coordinator, point):
@@ -270,7 +272,7 @@ async def test_a_recovery_after_a_crash(
     assert levels(records, shop.id) == {"recovered": logging.INFO}
 
 
-async def test_a_heuristic_outcome(shop: WitnessedShop, records: Records) -> None:
+async def test_heuristic_outcome_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     await shop.coordinator.open(sweep=False)
     async with crash_at(shop.coordinator, "commit:before"):
         await shop.sell()
@@ -290,8 +292,8 @@ async def test_a_heuristic_outcome(shop: WitnessedShop, records: Records) -> Non
     assert levels(records, shop.id) == expected
 
 
-async def test_a_heuristic_outcome_that_the_caller_hears(
-    shop: WitnessedShop, records: Records
+async def test_heuristic_outcome_raised_to_caller_is_logged(
+    shop: RecordingShop, records: CapturedRecords
 ) -> None:
     shop.ledger.ending = BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, "nobody knows")
     async with shop.coordinator:
@@ -303,7 +305,7 @@ async def test_a_heuristic_outcome_that_the_caller_hears(
     assert levels(records, shop.id) == {"heuristic": logging.ERROR}
 
 
-async def test_a_participant_with_a_bug(shop: WitnessedShop, records: Records) -> None:
+async def test_participant_bug_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     async def lies(branch: Branch) -> Any:
         raise RuntimeError("a row of the user")
 

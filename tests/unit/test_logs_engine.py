@@ -14,13 +14,13 @@ from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
-from tests.support.told import Records
-from tests.support.witness import WitnessedShop
-from tests.unit.scripted import QUICK, Scripted, engine_with, until
+from tests.support.told import CapturedRecords
+from tests.support.witness import RecordingShop
+from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant, open_engine, wait_until
 
 
-async def test_opening_and_closing(records: Records) -> None:
-    shop = WitnessedShop()
+async def test_open_and_close_are_logged(records: CapturedRecords) -> None:
+    shop = RecordingShop()
     async with shop.coordinator:
         engine = shop.coordinator.engine()
         driver = engine.begin(5.0)
@@ -33,7 +33,7 @@ async def test_opening_and_closing(records: Records) -> None:
     assert records.told(driver.core.id).outcome == "aborted"
 
 
-async def test_a_participant_that_can_neither_be_opened_nor_closed(records: Records) -> None:
+async def test_participant_open_and_close_failures_are_logged(records: CapturedRecords) -> None:
     class Stubborn(Memory):
         async def open(self, binding: ParticipantBinding) -> str:
             if self.name == "shut":
@@ -54,7 +54,7 @@ async def test_a_participant_that_can_neither_be_opened_nor_closed(records: Reco
     assert failed.exc_info is not None
 
 
-def test_a_loop_that_ended_without_closing(records: Records) -> None:
+def test_loop_ending_without_close_is_logged(records: CapturedRecords) -> None:
     coordinator = Coordinator("memory:", cluster="shop")
     asyncio.run(coordinator.open(sweep=False))
 
@@ -67,7 +67,7 @@ def test_a_loop_that_ended_without_closing(records: Records) -> None:
     assert (ended.cluster, ended.levelno) == ("shop", logging.WARNING)
 
 
-async def test_a_log_that_takes_no_marks_and_members_that_take_no_beat(records: Records) -> None:
+async def test_completion_and_heartbeat_write_failures_are_logged(records: CapturedRecords) -> None:
     class NoMarks(MemoryLog):
         async def finish(self, marks: object) -> None:
             raise LogUnavailable("no marks now")
@@ -78,13 +78,13 @@ async def test_a_log_that_takes_no_marks_and_members_that_take_no_beat(records: 
     def levels(what: str) -> list[int]:
         return [each.levelno for each in records.all if vars(each)["what"] == what]
 
-    a = Scripted("a")
-    async with engine_with(a, log=NoMarks()) as bench:
+    a = ScriptedParticipant("a")
+    async with open_engine(a, log=NoMarks()) as bench:
         async with bench.scope() as transaction:
             assert transaction.id
             await transaction.enlist(a)
         bench.engine.members.send_heartbeat = beat  # type: ignore[method-assign]
-        await until(lambda: len(levels("no-beat")) > 2 and levels("marks-late"))
+        await wait_until(lambda: len(levels("no-beat")) > 2 and levels("marks-late"))
         # An outage of hours must not fill the disk.
         assert levels("no-beat")[:3] == [logging.WARNING, logging.DEBUG, logging.DEBUG]
         assert levels("marks-late")[0] == logging.WARNING
@@ -95,11 +95,11 @@ async def test_a_log_that_takes_no_marks_and_members_that_take_no_beat(records: 
     assert late.levelno == logging.WARNING
 
 
-async def test_closing_while_a_branch_does_not_end(records: Records) -> None:
-    a = Scripted("a")
+async def test_close_with_unfinished_branch_is_logged(records: CapturedRecords) -> None:
+    a = ScriptedParticipant("a")
     a.hold("commit")
-    settings = msgspec.structs.replace(QUICK, drain_timeout=0.02)
-    async with engine_with(a, settings=settings) as bench, bench.scope(0.02) as transaction:
+    settings = msgspec.structs.replace(FAST_SETTINGS, drain_timeout=0.02)
+    async with open_engine(a, settings=settings) as bench, bench.scope(0.02) as transaction:
         name = transaction.id
         await transaction.enlist(a)
     assert records.one("draining").count == 1
@@ -107,9 +107,9 @@ async def test_closing_while_a_branch_does_not_end(records: Records) -> None:
     assert (left.transaction, left.levelno) == (name, logging.WARNING)
 
 
-async def test_who_is_not_let_in_in_time(records: Records) -> None:
-    settings = msgspec.structs.replace(QUICK, active_most=1)
-    async with engine_with(Scripted("a"), settings=settings) as bench:
+async def test_limiter_timeout_is_logged(records: CapturedRecords) -> None:
+    settings = msgspec.structs.replace(FAST_SETTINGS, active_most=1)
+    async with open_engine(ScriptedParticipant("a"), settings=settings) as bench:
         inside, over = asyncio.Event(), asyncio.Event()
         ids: list[str] = []
 

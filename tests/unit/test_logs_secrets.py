@@ -12,16 +12,16 @@ from syncpoint import Outcome, TransactionAborted
 from syncpoint.coordinator.engine.transaction_logging import TransactionLogger
 from syncpoint.coordinator.model import Vote, Xid
 from syncpoint.testing import refuse
-from tests.support.told import Records
-from tests.support.witness import WitnessedShop
+from tests.support.told import CapturedRecords
+from tests.support.witness import RecordingShop
 
 
 @pytest.fixture
-def shop() -> WitnessedShop:
-    return WitnessedShop()
+def shop() -> RecordingShop:
+    return RecordingShop()
 
 
-async def test_nobody_reads_what_users_work_with(shop: WitnessedShop, records: Records) -> None:
+async def test_user_data_is_never_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     canary = "canary-4711"
 
     def fail(_: Outcome) -> None:
@@ -70,8 +70,8 @@ async def test_nobody_reads_what_users_work_with(shop: WitnessedShop, records: R
     assert canary not in records.texts()
 
 
-async def test_nothing_is_made_where_nobody_listens(
-    shop: WitnessedShop, monkeypatch: pytest.MonkeyPatch
+async def test_disabled_logging_builds_no_records(
+    shop: RecordingShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made: list[object] = []
     monkeypatch.setattr(TransactionLogger, "__init__", lambda self, *_: made.append(self))

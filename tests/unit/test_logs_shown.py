@@ -20,7 +20,7 @@ from syncpoint.coordinator.cli.log import log_app
 from syncpoint.coordinator.cli.outbox import outbox_app
 from syncpoint.coordinator.runtime import log_setup
 from tests.support.told import recording
-from tests.support.witness import WitnessedShop
+from tests.support.witness import RecordingShop
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs/logs.md").read_text("utf-8")
@@ -45,13 +45,13 @@ def sources() -> str:
     )
 
 
-def test_the_page_lists_all_loggers_and_no_other() -> None:
+def test_docs_list_exactly_the_loggers_in_use() -> None:
     named = set(re.findall(r'getLogger\(\s*"(syncpoint\.\w+)"', sources()))
     assert named == {logger for logger, _, _ in documented()}
     assert "getLogger(__name__)" not in sources()
 
 
-def test_every_word_of_the_page_is_said_somewhere_and_no_other() -> None:
+def test_docs_list_exactly_the_events_in_use() -> None:
     logged = set(
         re.findall(
             r"""(?x)
@@ -66,9 +66,9 @@ def test_every_word_of_the_page_is_said_somewhere_and_no_other() -> None:
     assert logged - events == set(), "the page does not list it"
 
 
-async def test_the_levels_of_the_page_are_those_of_the_records() -> None:
+async def test_documented_levels_match_records() -> None:
     with recording() as records:
-        shop = WitnessedShop()
+        shop = RecordingShop()
         async with shop.coordinator:
             await shop.sell()
     emitted = {(record.name, record.levelname, vars(record)["what"]) for record in records.all}
@@ -76,14 +76,14 @@ async def test_the_levels_of_the_page_are_those_of_the_records() -> None:
 
 
 @pytest.mark.parametrize("form", ["stdlib", "structlog"])
-async def test_the_page_shows_how_to_render_them(
+async def test_documented_rendering_example_works(
     form: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     code = CODE_BLOCKS[0 if form == "stdlib" else 1]
     root, ours = logging.getLogger(), logging.getLogger("syncpoint")
     monkeypatch.setattr(root, "handlers", [])
     monkeypatch.setattr(root, "level", root.level)
-    shop = WitnessedShop()
+    shop = RecordingShop()
     level = ours.level
     try:
         with redirect_stderr(io.StringIO()) as errors:
@@ -101,7 +101,7 @@ async def test_the_page_shows_how_to_render_them(
     assert (output["transaction"], output["what"]) == (shop.id, "commit-requested")
 
 
-def test_json_is_an_object_a_line_with_every_field() -> None:
+def test_json_format_has_one_object_per_line_with_all_fields() -> None:
     record = logging.getLogger("syncpoint.trial").makeRecord(
         "syncpoint.trial", logging.WARNING, "file", 1, "é\n%s", ("it",), _raised("boom"),
         extra={"transaction": "t", "what": "seen", "participants": ["a"], "verdict": None},
@@ -124,7 +124,7 @@ def _raised(text: str) -> Any:
         return sys.exc_info()
 
 
-def test_every_command_takes_the_options_of_logs() -> None:
+def test_every_command_accepts_log_options() -> None:
     groups = (app, log_app, outbox_app)
     commands = [command for group in groups for command in group.registered_commands]
     assert len(commands) > 8
@@ -142,7 +142,7 @@ def run(*options: str, serve_config: Path) -> tuple[str, str]:
     return done.stdout, done.stderr
 
 
-def test_a_command_logs_json_to_stderr(tmp_path: Path) -> None:
+def test_command_logs_json_to_stderr(tmp_path: Path) -> None:
     output, errors = run(
         "--log-level", "info", "--log-format", "json", "--json", serve_config=tmp_path
     )
@@ -155,13 +155,13 @@ def test_a_command_logs_json_to_stderr(tmp_path: Path) -> None:
     assert shown[0]["message"].startswith("open: cluster shop, ")
 
 
-def test_a_command_logs_text(tmp_path: Path) -> None:
+def test_command_logs_text(tmp_path: Path) -> None:
     _, errors = run("--log-level", "debug", serve_config=tmp_path)
     assert re.search(r"^\S+ \S+ INFO syncpoint\.coordinator: open: cluster shop", errors, re.M)
 
 
 @pytest.mark.parametrize(("options", "level"), [([], "WARNING"), (["-v"], "DEBUG")])
-def test_the_level_unless_told_otherwise(
+def test_default_log_level(
     options: list[str], level: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     logger = logging.getLogger("syncpoint")

@@ -46,7 +46,7 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
-from tests.support.told import Records
+from tests.support.told import CapturedRecords
 
 ID = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 OTHER = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a12")
@@ -62,16 +62,16 @@ A, B = branch("a", "stock"), branch("b", "broker")
 DELEGATED = Decision(Verdict.DELEGATED, (A,), B)
 
 
-def tell(story: DebugTransactionLogger, *events: Event) -> None:
+def log_events(story: DebugTransactionLogger, *events: Event) -> None:
     for event in events:
         story.step(event)
 
 
-def test_a_last_resource(records: Records) -> None:
+def test_last_resource_is_logged(records: CapturedRecords) -> None:
     story = DebugTransactionLogger(TransactionStateMachine(ID), 5.0, ())
-    tell(story, Enlisted(A), Enlisted(B, last_resource=True), CommitRequested())
-    tell(story, Voted(A.id, PREPARED), Voted(B.id, PREPARED), Decided(DELEGATED))
-    tell(story, ResourceDecided(Verdict.COMMIT), Resolved(Verdict.COMMIT), Finished(A.id))
+    log_events(story, Enlisted(A), Enlisted(B, last_resource=True), CommitRequested())
+    log_events(story, Voted(A.id, PREPARED), Voted(B.id, PREPARED), Decided(DELEGATED))
+    log_events(story, ResourceDecided(Verdict.COMMIT), Resolved(Verdict.COMMIT), Finished(A.id))
     requests = [
         (record.participant, record.verb) for record in records.of(ID) if record.what == "asked"
     ]
@@ -88,28 +88,30 @@ def test_a_last_resource(records: Records) -> None:
     assert records.told(ID).decided == [("delegated", True)]
 
 
-def test_a_key_that_another_transaction_has(records: Records) -> None:
+def test_key_held_by_another_transaction_is_logged(records: CapturedRecords) -> None:
     story = DebugTransactionLogger(TransactionStateMachine(ID, claims=(KEY,)), 5.0, (KEY,))
-    tell(story, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED), ClaimConflict(KEY, OTHER))
+    log_events(
+        story, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED), ClaimConflict(KEY, OTHER)
+    )
     held = records.one("claim-held")
     assert (held.key, held.holder) == ("order-1", OTHER)
-    tell(story, Decided(ABORT))
+    log_events(story, Decided(ABORT))
     assert records.told(ID).decided == [("abort", False)]
     assert records.of(ID)[-1].verb == "roll back"
 
 
-def test_an_abort_behind_a_lost_answer_may_be_ours(records: Records) -> None:
+def test_abort_after_lost_response_may_be_our_own(records: CapturedRecords) -> None:
     story = DebugTransactionLogger(TransactionStateMachine(ID), 5.0, ())
-    tell(story, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED), AbortRequested("late"))
+    log_events(story, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED), AbortRequested("late"))
     story.attempt_failed("the log", 1, ConnectionError("lost"))
-    tell(story, Decided(ABORT))
+    log_events(story, Decided(ABORT))
     assert records.told(ID).decided == [("abort", None)]
     story.wrote_decision = True
-    tell(story, Decided(ABORT))
+    log_events(story, Decided(ABORT))
     assert records.told(ID).decided[-1] == ("abort", True)
 
 
-def test_an_unknown_outcome_is_a_warning_also_where_no_story_is_told(records: Records) -> None:
+def test_unknown_outcome_warns_even_without_debug_logging(records: CapturedRecords) -> None:
     story = TransactionLogger(TransactionStateMachine(ID))
     story.caller_result(None)
     story.caller_result(ValueError())
@@ -122,7 +124,7 @@ def test_an_unknown_outcome_is_a_warning_also_where_no_story_is_told(records: Re
     )
 
 
-def test_telling_changes_nothing_and_never_fails(records: Records) -> None:
+def test_logging_changes_nothing_and_never_fails(records: CapturedRecords) -> None:
     heuristic = BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, "nobody knows")
     votes = (PREPARED, Vote(VoteKind.READ_ONLY), Vote(VoteKind.ABORTED, reason="no"))
     decisions = (ABORT, DELEGATED, Decision(Verdict.COMMIT, (A, B)), Decision(Verdict.COMMIT, (A,)))

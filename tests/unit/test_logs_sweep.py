@@ -31,20 +31,22 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from tests.support.told import Records
-from tests.support.witness import WitnessedShop
-from tests.unit.scripted import Scripted, engine_with
+from tests.support.told import CapturedRecords
+from tests.support.witness import RecordingShop
+from tests.unit.scripted import ScriptedParticipant, open_engine
 
 DEAD = MemberId("d" * 16)
 FIRST = BranchId("1" * 16)
 
 
 @pytest.fixture
-def shop() -> WitnessedShop:
-    return WitnessedShop()
+def shop() -> RecordingShop:
+    return RecordingShop()
 
 
-async def test_attempts_under_a_key(shop: WitnessedShop, records: Records) -> None:
+async def test_idempotency_key_attempts_are_logged(
+    shop: RecordingShop, records: CapturedRecords
+) -> None:
     async with shop.coordinator:
         engine = shop.coordinator.engine()
         dead = engine.generate_id()
@@ -66,11 +68,11 @@ async def test_attempts_under_a_key(shop: WitnessedShop, records: Records) -> No
     assert records.told(shop.id) == shop.truth(["commit"], [("commit", True)], "committed", heard)
 
 
-async def test_what_the_sweep_leaves_for_a_person(records: Records) -> None:
-    a = Scripted("a")
+async def test_cases_that_need_operator_are_logged(records: CapturedRecords) -> None:
+    a = ScriptedParticipant("a")
     hour_ago = now_ms() - 3_600_000
     log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), hour_ago)))
-    async with engine_with(a, log=log) as bench:
+    async with open_engine(a, log=log) as bench:
         old, done = id_floor(hour_ago + 1_000), id_floor(hour_ago + 2_000)
         await log.propose(Proposal(done, ABORT))
         bench.engine.newest_id = bench.engine.generate_id()
@@ -87,9 +89,9 @@ async def test_what_the_sweep_leaves_for_a_person(records: Records) -> None:
     assert quarantined.levelno == logging.ERROR
 
 
-async def test_what_the_sweep_cannot_do_is_said_once(records: Records) -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
+async def test_recovery_obstacle_is_logged_once(records: CapturedRecords) -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
         xid = Xid(bench.engine.identity.id, DEAD, bench.engine.generate_id(), FIRST)
         a.prepared[str(xid)] = Branch(xid, "a")
         a.failures["rollback"] = 3
@@ -109,7 +111,7 @@ async def test_what_the_sweep_cannot_do_is_said_once(records: Records) -> None:
     assert records.whats(xid.transaction)[-1] == "recovered"
 
 
-async def test_a_record_that_cannot_be_read(records: Records) -> None:
+async def test_unreadable_record_is_logged(records: CapturedRecords) -> None:
     class Damaged(MemoryLog):
         damaged = TransactionId("")
 
@@ -118,8 +120,8 @@ async def test_a_record_that_cannot_be_read(records: Records) -> None:
                 raise RecordUnreadable("a record stands that cannot be read")
             return await super().read(transaction)
 
-    a, log = Scripted("a"), Damaged()
-    async with engine_with(a, log=log) as bench:
+    a, log = ScriptedParticipant("a"), Damaged()
+    async with open_engine(a, log=log) as bench:
         engine = bench.engine
         xid = Xid(engine.identity.id, DEAD, engine.generate_id(), FIRST)
         log.damaged = xid.transaction
@@ -130,13 +132,15 @@ async def test_a_record_that_cannot_be_read(records: Records) -> None:
     assert complaint.transaction == xid.transaction and "cannot be read" in complaint.reason
 
 
-async def test_a_sweep_that_fails(records: Records, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_failed_sweep_is_logged(
+    records: CapturedRecords, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def fail(*_: object) -> None:
         raise RuntimeError("a bug")
 
     monkeypatch.setattr(RecoveryLoop, "_drive_one", fail)
-    a = Scripted("a")
-    async with engine_with(a) as bench:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
         engine = bench.engine
         xid = Xid(engine.identity.id, DEAD, engine.generate_id(), FIRST)
         a.prepared[str(xid)] = Branch(xid, "a")
@@ -150,7 +154,7 @@ async def test_a_sweep_that_fails(records: Records, monkeypatch: pytest.MonkeyPa
         while not records.all:
             await asyncio.sleep(0)
         engine.members = MemoryMembership({})
-        engine.log = Silent()
+        engine.log = UnresponsiveLog()
         while len(records.all) < 2:
             await asyncio.sleep(0.001)
         sweep.cancel()
@@ -160,5 +164,5 @@ async def test_a_sweep_that_fails(records: Records, monkeypatch: pytest.MonkeyPa
     assert records.one("complaint").getMessage().startswith("the log: ")
 
 
-class Silent(MemoryLog):
+class UnresponsiveLog(MemoryLog):
     """Log that was never opened, so it does not respond."""

@@ -22,11 +22,11 @@ from syncpoint.coordinator.model import ABORT, Decision, Verdict
 from syncpoint.coordinator.server.monitor import poller
 from syncpoint.coordinator.server.monitor.poller import PollResult
 from syncpoint.testing import Memory
-from tests.support.dashboard_place import DEAD, Place
+from tests.support.dashboard_place import DEAD, DashboardHarness
 from tests.unit.ordering import until
 
 
-async def test_a_participant_that_cannot_list_its_branches_is_named() -> None:
+async def test_participant_that_cannot_list_branches_is_reported() -> None:
     stock, bins = Memory("stock"), Memory("bins")
     async with testing.coordinator(stock, bins) as coordinator:
         assert (await take_snapshot(coordinator)).unreachable == {}
@@ -34,7 +34,9 @@ async def test_a_participant_that_cannot_list_its_branches_is_named() -> None:
             assert list((await take_snapshot(coordinator)).unreachable) == ["stock"]
 
 
-async def test_who_still_works_on_what_was_aborted_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_aborted_transaction_still_running_is_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The branch still holds its locks, so it must not be displayed as finished."""
     monkeypatch.setattr(engine, "PUBLISH_AFTER_SECONDS", 0.0)
     stock = Memory("stock")
@@ -63,10 +65,10 @@ async def test_who_still_works_on_what_was_aborted_is_told(monkeypatch: pytest.M
                 await asyncio.sleep(0.01)
 
 
-class Troubled:
+class RandomIncidents:
     """Seeded generator of every situation that a snapshot can detect."""
 
-    def __init__(self, place: Place, seed: int) -> None:
+    def __init__(self, place: DashboardHarness, seed: int) -> None:
         self.place, self.random = place, random.Random(seed)
         self.members = place.coordinator.engine().member, DEAD
 
@@ -100,12 +102,14 @@ class Troubled:
 
 
 @pytest.mark.parametrize("seed", range(12))
-async def test_looking_again_tells_the_same_as_for_the_first_time(
-    tmp_path: Path, seed: int
-) -> None:
-    place = Place(tmp_path)
+async def test_incremental_snapshot_equals_full_snapshot(tmp_path: Path, seed: int) -> None:
+    place = DashboardHarness(tmp_path)
     await place.coordinator.open(sweep=False)
-    troubled, previous, seen = Troubled(place, seed), ClusterSnapshot(), set[TransactionViewState]()
+    troubled, previous, seen = (
+        RandomIncidents(place, seed),
+        ClusterSnapshot(),
+        set[TransactionViewState](),
+    )
     for _ in range(60):
         await troubled.change()
         snapshot = await take_snapshot(place.coordinator, previous=previous)
@@ -116,10 +120,10 @@ async def test_looking_again_tells_the_same_as_for_the_first_time(
     await place.coordinator.close()
 
 
-async def test_what_is_counted_along_the_way_is_what_there_is(tmp_path: Path) -> None:
-    place = Place(tmp_path)
+async def test_incremental_counts_match_snapshot(tmp_path: Path) -> None:
+    place = DashboardHarness(tmp_path)
     await place.coordinator.open(sweep=False)
-    troubled = Troubled(place, 1)
+    troubled = RandomIncidents(place, 1)
     for _ in range(100):
         await troubled.change()
         await place.look()
@@ -132,12 +136,12 @@ async def test_what_is_counted_along_the_way_is_what_there_is(tmp_path: Path) ->
     await place.coordinator.close()
 
 
-async def test_a_daemon_looks_only_while_somebody_watches(
+async def test_daemon_polls_only_while_clients_watch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(poller, "MIN_POLL_INTERVAL", 0.001)
     monkeypatch.setattr(poller, "IDLE_POLL_INTERVAL", 0.001)
-    place = Place(tmp_path)
+    place = DashboardHarness(tmp_path)
     await place.coordinator.open(sweep=False)
     ours = place.house.desk.poller
     looks, notes, look_around, note = 0, 0, ours._poll, ours._sample_counters

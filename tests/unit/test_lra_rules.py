@@ -33,8 +33,8 @@ from syncpoint.coordinator.lra.rules import LRARequestError
 from syncpoint.participants.lra.protocol import Links, ParticipantStatus, parse_links
 
 CLOSE, CANCEL = LRAOutcome.CLOSE, LRAOutcome.CANCEL
-WHOLE = Links("http://a/do", "http://a/undo", "http://a/how", "http://a/drop", "http://a/end")
-BELOW = Links("http://a/p/complete", "http://a/p/compensate", "http://a/p/status")
+ALL_LINKS = Links("http://a/do", "http://a/undo", "http://a/how", "http://a/drop", "http://a/end")
+DERIVED_LINKS = Links("http://a/p/complete", "http://a/p/compensate", "http://a/p/status")
 LISTENER = Links(after="http://b/end")
 S = ParticipantStatus
 
@@ -50,19 +50,19 @@ S = ParticipantStatus
         ("<http://a/x,y;z>;rel=after", Links(after="http://a/x,y;z")),
         ('<http://a/e>; rel="complete compensate"', Links("http://a/e", "http://a/e")),
         ('<0>; rel="TimeLimit",  <http://a/e>; REL="After" , ', Links(after="http://a/e")),
-        (" http://a/p/ \r\n", BELOW),
-        ('<http://a/p>; rel="participant"', BELOW),
+        (" http://a/p/ \r\n", DERIVED_LINKS),
+        ('<http://a/p>; rel="participant"', DERIVED_LINKS),
         ("", Links()),
         ("<http://a/p>", Links()),
     ],
 )  # fmt: skip
-def test_links_in_any_form(text: str, links: Links) -> None:
+def test_parse_links_accepts_all_forms(text: str, links: Links) -> None:
     assert parse_links(text) == links
     assert parse_links(links.header) == links
 
 
 @pytest.mark.parametrize("text", ["nonsense", "http://a b", '<http://a>; rel="after" and more'])
-def test_what_is_no_link_is_quoted(text: str) -> None:
+def test_parse_links_error_quotes_invalid_text(text: str) -> None:
     with pytest.raises(ValueError, match="is not a link: write <http://host/path>"):
         parse_links(text)
 
@@ -101,7 +101,7 @@ def test_what_is_no_link_is_quoted(text: str) -> None:
         ),
     ],
 )
-def test_the_answers_to_complete_and_compensate(
+def test_classify_callback_response(
     way: LRAOutcome, answer: ParticipantResponse, known: CallbackResult
 ) -> None:
     assert classify_callback(way, answer) == known
@@ -142,30 +142,30 @@ def test_the_answers_to_complete_and_compensate(
         (CANCEL, ParticipantResponse(0), CallbackResult(S.COMPENSATING, is_conclusive=False)),
     ],
 )
-def test_the_answers_to_the_question_for_the_status(
+def test_classify_status_response(
     way: LRAOutcome, answer: ParticipantResponse, known: CallbackResult
 ) -> None:
     assert classify_status(way, answer) == known
 
 
-def action(*links: Links, parent: str = "") -> LongRunningAction:
+def make_lra(*links: Links, parent: str = "") -> LongRunningAction:
     return LongRunningAction().apply(
         [LRAStarted("id", parent=parent), *map(ParticipantJoined, links)]
     )
 
 
-def play(lra: LongRunningAction, *fails: int) -> tuple[LongRunningAction, list[str]]:
+def run_callbacks(lra: LongRunningAction, *fails: int) -> tuple[LongRunningAction, list[str]]:
     """Run all pending callbacks and return their names; the participants in `fails` fail."""
     done = []
     while lra.has_pending_callbacks:
         for number in reversed(range(len(lra.participants))):
             while task := lra.next_callback(number):
                 done.append(f"{task} {number}")
-                lra = lra.apply([event_of(lra, number, task, has_failed=number in fails)])
+                lra = lra.apply([event_for_callback(lra, number, task, has_failed=number in fails)])
     return lra, done
 
 
-def event_of(
+def event_for_callback(
     lra: LongRunningAction, number: int, task: CallbackType, *, has_failed: bool
 ) -> ParticipantResponded | ForgetDelivered | AfterDelivered:
     if task in (CallbackType.FORGET, CallbackType.AFTER):
@@ -186,15 +186,15 @@ def event_of(
         (CANCEL, (0,), "FailedToCancel", ["compensate 0", "forget 0", "after 0", "after 1"]),
     ],
 )
-def test_an_action_ends_as_it_was_told(
+def test_lra_ends_with_requested_outcome(
     way: LRAOutcome, fails: tuple[int, ...], status: str, done: list[str]
 ) -> None:
-    lra = action(WHOLE, LISTENER)
+    lra = make_lra(ALL_LINKS, LISTENER)
     assert lra.status == "Active" and not lra.has_pending_callbacks
     lra = lra.apply(rules.end(lra, way))
     assert lra.status == ("Closing" if way is CLOSE else "Cancelling") and not lra.is_finished
     assert not rules.end(lra, CLOSE) and not rules.end(lra, CANCEL), "the first order counts"
-    lra, callbacks = play(lra, *fails)
+    lra, callbacks = run_callbacks(lra, *fails)
     assert lra.status == status and sorted(callbacks) == sorted(done)
     assert callbacks.index("after 1") > callbacks.index(done[1] if not fails else done[0])
     assert lra.is_finished is not lra.has_failed
@@ -202,53 +202,53 @@ def test_an_action_ends_as_it_was_told(
         assert lra.apply(rules.acknowledge(lra, "ann")).is_finished
 
 
-def test_a_nested_action_can_be_cancelled_until_its_parent_ends() -> None:
-    nested = action(WHOLE, parent="outer")
-    closed, done = play(nested.apply(rules.end(nested, CLOSE)))
+def test_nested_lra_can_be_cancelled_until_parent_ends() -> None:
+    nested = make_lra(ALL_LINKS, parent="outer")
+    closed, done = run_callbacks(nested.apply(rules.end(nested, CLOSE)))
     assert (closed.status, done, closed.is_finished) == ("Closed", ["complete 0"], False)
     assert not rules.end(closed, CLOSE)
-    cancelled, done = play(closed.apply(rules.end(closed, CANCEL)))
+    cancelled, done = run_callbacks(closed.apply(rules.end(closed, CANCEL)))
     assert (cancelled.status, done) == ("Cancelled", ["compensate 0", "after 0"])
-    settled, done = play(closed.apply(rules.end(closed, CLOSE, settled=True)))
+    settled, done = run_callbacks(closed.apply(rules.end(closed, CLOSE, settled=True)))
     assert (settled.status, done, settled.is_finished) == ("Closed", ["forget 0", "after 0"], True)
     assert not rules.end(settled, CANCEL)
-    at_once, done = play(nested.apply(rules.end(nested, CLOSE, settled=True)))
+    at_once, done = run_callbacks(nested.apply(rules.end(nested, CLOSE, settled=True)))
     assert (at_once.is_finished, done) == (True, ["complete 0", "after 0"])
 
 
-def test_who_may_join_and_when() -> None:
-    lra = action(WHOLE)
-    again = Links(WHOLE.complete, WHOLE.compensate)
+def test_join_and_leave_depend_on_lra_state() -> None:
+    lra = make_lra(ALL_LINKS)
+    again = Links(ALL_LINKS.complete, ALL_LINKS.compensate)
     assert rules.find_participant(lra, again) == 0, "it is the same one, with fewer links"
-    assert rules.join(lra, WHOLE, "", 0) == [] and rules.join(lra, LISTENER, "", 0)
+    assert rules.join(lra, ALL_LINKS, "", 0) == [] and rules.join(lra, LISTENER, "", 0)
     closing = lra.apply(rules.end(lra, CLOSE))
     assert rules.join(closing, LISTENER, "", 0)
     both = Links(compensate="http://c/undo", after="http://c/end")
     for refused in (
         lambda: rules.join(closing, both, "", 0),
-        lambda: rules.join(play(closing)[0], LISTENER, "", 0),
+        lambda: rules.join(run_callbacks(closing)[0], LISTENER, "", 0),
         lambda: rules.leave(closing, 0),
         lambda: rules.renew(closing, 5),
         lambda: rules.begin_nested(closing, "inner"),
         lambda: rules.acknowledge(closing, "ann"),
     ):
-        assert _status(refused) == 412
-    assert _status(lambda: rules.leave(lra, None)) == 400
+        assert _error_status(refused) == 412
+    assert _error_status(lambda: rules.leave(lra, None)) == 400
     left = lra.apply(rules.leave(lra, 0))
-    assert play(left.apply([OutcomeRequested(CANCEL)]))[1] == []
-    assert rules.join(left, WHOLE, "", 0) == [ParticipantJoined(WHOLE)], "it can come back"
+    assert run_callbacks(left.apply([OutcomeRequested(CANCEL)]))[1] == []
+    assert rules.join(left, ALL_LINKS, "", 0) == [ParticipantJoined(ALL_LINKS)], "it can come back"
 
 
-def _status(call: Callable[[], object]) -> int:
+def _error_status(call: Callable[[], object]) -> int:
     with pytest.raises(LRARequestError) as refused:
         call()
     return refused.value.status
 
 
-def test_the_earlier_of_two_limits_counts_and_renewing_only_extends() -> None:
+def test_earliest_time_limit_wins_and_renew_only_extends() -> None:
     lra = LongRunningAction().apply([LRAStarted("id", due_ms=100)])
-    assert lra.apply(rules.join(lra, WHOLE, "", 50)).due_ms == 50
-    assert lra.apply(rules.join(lra, WHOLE, "", 200)).due_ms == 100
+    assert lra.apply(rules.join(lra, ALL_LINKS, "", 50)).due_ms == 50
+    assert lra.apply(rules.join(lra, ALL_LINKS, "", 200)).due_ms == 100
     assert lra.apply(rules.renew(lra, 200)).due_ms == 200
     assert lra.apply(rules.renew(lra, 50)).due_ms == 100
     assert lra.apply(rules.renew(lra, 0)).due_ms == 0
@@ -291,7 +291,7 @@ ALLOWED = CallbackAllowlist(["http://orders:8080/api", "https://stock.example/"]
         ("0", False),
     ],
 )  # fmt: skip
-def test_only_allowed_addresses_are_called(url: str, *, may: bool) -> None:
+def test_allowlist_checks_callback_urls(url: str, *, may: bool) -> None:
     assert (ALLOWED.rejection_reason(url) == "") is may
 
 
@@ -314,14 +314,16 @@ def test_link_queries_are_percent_encoded(value: str, encoded: str) -> None:
 
 
 def test_link_stored_without_encoding_identifies_the_same_participant() -> None:
-    lra = action(Links(compensate="http://a/u?v=a|b"))
+    lra = make_lra(Links(compensate="http://a/u?v=a|b"))
     assert rules.find_participant(lra, parse_links("<http://a/u?v=a|b>; rel=compensate")) == 0
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_tally_agrees_with_participants_in_random_histories(seed: int) -> None:
+def test_counters_agree_with_participants_in_random_histories(seed: int) -> None:
     rng = random.Random(seed)
-    lra = action(WHOLE, BELOW, LISTENER, parent="outer").apply([ParticipantJoined(nested="inner")])
+    lra = make_lra(ALL_LINKS, DERIVED_LINKS, LISTENER, parent="outer").apply(
+        [ParticipantJoined(nested="inner")]
+    )
     for _ in range(40):
         number = rng.randrange(4)
         events = [
@@ -329,7 +331,7 @@ def test_tally_agrees_with_participants_in_random_histories(seed: int) -> None:
             ParticipantResponded(number, S.COMPLETED),
             ForgetDelivered(number),
             AfterDelivered(number),
-            ParticipantMoved(number, rng.choice([WHOLE, BELOW])),
+            ParticipantMoved(number, rng.choice([ALL_LINKS, DERIVED_LINKS])),
             OutcomeRequested(CLOSE),
             OutcomeRequested(rng.choice(list(LRAOutcome)), settled=True),
             ParticipantLeft(number),
@@ -338,25 +340,27 @@ def test_tally_agrees_with_participants_in_random_histories(seed: int) -> None:
         assert lra.has_pending_callbacks == any(map(lra.next_callback, range(4)))
         members = [(n, p) for n, p in enumerate(lra.participants) if not p.has_left]
         assert lra.is_ending == bool(lra.way and not all(p.has_ended(lra.way) for _, p in members))
-        same = (n for n, p in members if not p.nested and p.links.compensate == WHOLE.compensate)
-        assert rules.find_participant(lra, WHOLE) == next(same, None)
+        same = (
+            n for n, p in members if not p.nested and p.links.compensate == ALL_LINKS.compensate
+        )
+        assert rules.find_participant(lra, ALL_LINKS) == next(same, None)
 
 
 def test_skip_ends_the_action_unless_another_failure_is_unseen() -> None:
-    lra = action(WHOLE, BELOW).apply([OutcomeRequested(CANCEL)])
+    lra = make_lra(ALL_LINKS, DERIVED_LINKS).apply([OutcomeRequested(CANCEL)])
     one = lra.apply(rules.skip(lra, 0, "ann", "gone"))
     assert one.is_ending and one.next_callback(0) is None
     both = one.apply(rules.skip(one, 1, "ann", "gone"))
     assert (both.status, both.is_finished) == ("FailedToCancel", True)
     failed = lra.apply([ParticipantResponded(1, S.FAILED_TO_COMPENSATE)])
     assert not failed.apply(rules.skip(failed, 0, "ann", "gone")).is_finished
-    listening = action(LISTENER).apply([OutcomeRequested(CLOSE)])
+    listening = make_lra(LISTENER).apply([OutcomeRequested(CLOSE)])
     ended = listening.apply(rules.skip(listening, 0, "ann", "gone"))
     assert (ended.status, ended.is_finished) == ("Closed", True)
-    assert _status(lambda: rules.skip(action(WHOLE), 0, "ann", "gone")) == 412
+    assert _error_status(lambda: rules.skip(make_lra(ALL_LINKS), 0, "ann", "gone")) == 412
 
 
-def test_a_prefix_that_cannot_be_meant_is_refused() -> None:
+def test_allowlist_rejects_invalid_prefix() -> None:
     for prefix in ("orders:8080", "http://", "*"):
         with pytest.raises(ConfigurationError, match="lra_callbacks has"):
             CallbackAllowlist([prefix])

@@ -21,23 +21,23 @@ from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.model import ABORT, BranchOutcome, BranchOutcomeKind, Outcome, id_floor
 from syncpoint.coordinator.protocol import Phase
 from syncpoint.testing import assert_atomic, crash_at, unreachable
-from tests.support.witness import WitnessedShop
-from tests.unit.scripted import QUICK, OnePhaseScripted, Scripted, engine_with
+from tests.support.witness import RecordingShop
+from tests.unit.scripted import FAST_SETTINGS, OnePhaseParticipant, ScriptedParticipant, open_engine
 
-CALLS_MAX = 12
-INSTRUCTIONS_MAX = 400
+MAX_CALLS = 12
+MAX_INSTRUCTIONS = 400
 
 
 @pytest.fixture
-def shop() -> WitnessedShop:
-    return WitnessedShop()
+def shop() -> RecordingShop:
+    return RecordingShop()
 
 
 def phases(measured: CoordinatorStats) -> dict[str, int]:
     return {str(phase): times.count for phase, times in measured.phases.items()}
 
 
-async def test_a_commit_is_counted_and_its_phases_are_timed(shop: WitnessedShop) -> None:
+async def test_commit_is_counted_and_its_phases_are_timed(shop: RecordingShop) -> None:
     async with shop.coordinator:
         await shop.sell(work=0.02)
     measured = shop.coordinator.measures
@@ -50,7 +50,7 @@ async def test_a_commit_is_counted_and_its_phases_are_timed(shop: WitnessedShop)
     assert measured.log["decide"].count == 1
 
 
-async def test_a_question_that_is_cancelled_before_it_began_leaves_nothing_behind() -> None:
+async def test_request_cancelled_before_start_leaves_no_warning() -> None:
     log = MemoryLog()
     identity = await log.open()
     measured = CoordinatorStats()
@@ -67,7 +67,7 @@ async def test_a_question_that_is_cancelled_before_it_began_leaves_nothing_behin
     assert not measured.log["decide"].count and not measured.log_failures["decide"]
 
 
-async def test_an_abort_and_a_commit_in_one_phase(shop: WitnessedShop) -> None:
+async def test_abort_and_one_phase_commit_are_counted(shop: RecordingShop) -> None:
     async with shop.coordinator:
         shop.ledger.refuses = True
         with pytest.raises(TransactionAborted):
@@ -79,8 +79,8 @@ async def test_an_abort_and_a_commit_in_one_phase(shop: WitnessedShop) -> None:
     assert phases(measured)["rolling back"] == phases(measured)["one phase"] == 1
 
 
-async def test_it_goes_on_over_all_openings_and_counts_what_recovery_ends(
-    shop: WitnessedShop,
+async def test_stats_survive_reopening_and_count_recovery(
+    shop: RecordingShop,
 ) -> None:
     await shop.coordinator.open(sweep=False)
     async with crash_at(shop.coordinator, "decide:after"):
@@ -93,15 +93,15 @@ async def test_it_goes_on_over_all_openings_and_counts_what_recovery_ends(
     assert measured.ended == {Outcome.COMMITTED: 1}
 
 
-async def test_what_is_left_at_closing_counts_as_far_as_it_is_known(
+async def test_unfinished_transactions_are_counted_at_close_if_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.transaction.transaction.GRACE_SECONDS", 0.02)
-    decided, silent = Scripted("decided"), OnePhaseScripted("silent")
+    decided, silent = ScriptedParticipant("decided"), OnePhaseParticipant("silent")
     decided.hold("commit")
     silent.hold("commit_one_phase")
-    settings = msgspec.structs.replace(QUICK, drain_timeout=0.02)
-    async with engine_with(decided, silent, settings=settings) as bench:
+    settings = msgspec.structs.replace(FAST_SETTINGS, drain_timeout=0.02)
+    async with open_engine(decided, silent, settings=settings) as bench:
         async with bench.scope(timeout=0.02) as transaction:
             await transaction.enlist(decided)
         with pytest.raises(OutcomeUnknown):
@@ -111,7 +111,7 @@ async def test_what_is_left_at_closing_counts_as_far_as_it_is_known(
     assert bench.engine.stats.ended == {Outcome.COMMITTED: 1, Outcome.UNKNOWN: 1}
 
 
-async def test_a_branch_that_contradicts_is_counted(shop: WitnessedShop) -> None:
+async def test_heuristic_branch_is_counted(shop: RecordingShop) -> None:
     shop.ledger.ending = BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "by hand")
     async with shop.coordinator:
         with pytest.raises(HeuristicOutcome):
@@ -120,7 +120,7 @@ async def test_a_branch_that_contradicts_is_counted(shop: WitnessedShop) -> None
     assert counted == {("ledger", BranchOutcomeKind.HEURISTIC_ROLLBACK): 1}
 
 
-async def test_a_log_that_does_not_answer_is_counted_and_not_timed() -> None:
+async def test_log_timeout_is_counted_but_not_timed() -> None:
     log = MemoryLog()
     identity = await log.open()
     ticks = iter(range(100))
@@ -139,7 +139,7 @@ async def test_a_log_that_does_not_answer_is_counted_and_not_timed() -> None:
     }  # fmt: skip
 
 
-async def test_a_sweep_without_a_log_has_failed(shop: WitnessedShop) -> None:
+async def test_sweep_without_log_counts_as_failed(shop: RecordingShop) -> None:
     await shop.coordinator.open(sweep=False)
     await shop.coordinator.recover()
     with unreachable(shop.coordinator), pytest.raises(LogUnavailable):
@@ -149,7 +149,7 @@ async def test_a_sweep_without_a_log_has_failed(shop: WitnessedShop) -> None:
     assert (measured.sweeps.count, measured.sweep_failures) == (1, 1)
 
 
-async def test_a_commit_takes_few_instructions_for_it(shop: WitnessedShop) -> None:
+async def test_stats_add_few_instructions_per_commit(shop: RecordingShop) -> None:
     """Instructions are counted instead of seconds, so that a busy machine changes nothing."""
     calls, instructions = 0, Counter[bool]()
     counted = []
@@ -180,6 +180,6 @@ async def test_a_commit_takes_few_instructions_for_it(shop: WitnessedShop) -> No
     await shop.coordinator.close()
     # Take the minimum: a heartbeat or other background work may run during a sale.
     calls, instructions = min(counted, key=lambda each: each[0])
-    assert 0 < calls <= CALLS_MAX
-    assert 0 < instructions[True] <= INSTRUCTIONS_MAX
+    assert 0 < calls <= MAX_CALLS
+    assert 0 < instructions[True] <= MAX_INSTRUCTIONS
     assert instructions[False] > 20 * instructions[True]

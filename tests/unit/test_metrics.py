@@ -14,15 +14,15 @@ from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.metrics import FAMILIES, Metrics, MetricsSnapshot
 from syncpoint.coordinator.model import BranchOutcomeKind
 from syncpoint.testing import crash_at, unreachable
-from tests.support.witness import WitnessedShop
+from tests.support.witness import RecordingShop
 
 PAGE = (Path(__file__).parents[2] / "docs/metrics.md").read_text("utf-8")
 ROW = re.compile(r"^\| `(syncpoint_\w+)` \| (\w+) \| (.*?)\| .+ \|$", re.MULTILINE)
 
 
 @pytest.fixture
-def shop() -> WitnessedShop:
-    return WitnessedShop()
+def shop() -> RecordingShop:
+    return RecordingShop()
 
 
 def scrape(coordinator: Coordinator) -> dict[str, float]:
@@ -34,7 +34,7 @@ def scrape(coordinator: Coordinator) -> dict[str, float]:
     return {name.removeprefix("syncpoint_"): float(value) for name, _, value in values}
 
 
-def test_the_page_lists_every_metric_with_its_type_and_labels(shop: WitnessedShop) -> None:
+def test_metrics_page_lists_every_metric_with_type_and_labels(shop: RecordingShop) -> None:
     page = {
         name: (kind, tuple(re.findall(r"`(\w+)`", labels)))
         for name, kind, labels in ROW.findall(PAGE)
@@ -47,7 +47,7 @@ def test_the_page_lists_every_metric_with_its_type_and_labels(shop: WitnessedSho
     assert page == exported
 
 
-async def test_what_a_service_did(shop: WitnessedShop) -> None:
+async def test_transaction_metrics(shop: RecordingShop) -> None:
     before = scrape(shop.coordinator)
     assert before['transactions_total{outcome="committed"}'] == 0 and "members" not in before
     async with shop.coordinator:
@@ -64,7 +64,7 @@ async def test_what_a_service_did(shop: WitnessedShop) -> None:
     assert (samples["in_flight"], samples["members"], samples["gate_inside"]) == (0, 1, 0)
 
 
-async def test_what_is_in_doubt_and_where(shop: WitnessedShop) -> None:
+async def test_in_doubt_metrics_per_participant(shop: RecordingShop) -> None:
     await shop.coordinator.open(sweep=False)
     async with crash_at(shop.coordinator, "decide:after"):
         await shop.sell()
@@ -88,7 +88,7 @@ async def test_what_is_in_doubt_and_where(shop: WitnessedShop) -> None:
     await shop.coordinator.close()
 
 
-async def test_what_waits_for_a_person(shop: WitnessedShop) -> None:
+async def test_needs_person_metric_counts_incidents(shop: RecordingShop) -> None:
     async with shop.coordinator:
         log = shop.coordinator.engine().log
         await log.report(Incident("a", "stock", None, "old", 1))

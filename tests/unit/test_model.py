@@ -67,19 +67,19 @@ def xids(draw: st.DrawFn) -> Xid:
 
 
 @given(xids())
-def test_a_name_is_read_back(xid: Xid) -> None:
+def test_xid_round_trips(xid: Xid) -> None:
     assert Xid.parse(str(xid)) == xid
 
 
 @given(xids())
-def test_a_name_fits_a_gid(xid: Xid) -> None:
+def test_xid_fits_in_gid(xid: Xid) -> None:
     text = str(xid)
     assert len(text.encode()) <= 199
     assert not set(text) & set("'\"\\%_")
 
 
 @given(xids(), hex16)
-def test_the_prefix_tells_our_branches_from_others(xid: Xid, other: str) -> None:
+def test_prefix_distinguishes_our_branches(xid: Xid, other: str) -> None:
     assert str(xid).startswith(Xid.prefix(xid.log))
     assert str(xid).startswith(Xid.prefix(LogId(other))) == (other == xid.log)
 
@@ -99,18 +99,18 @@ def test_the_prefix_tells_our_branches_from_others(xid: Xid, other: str) -> None
         str(NAME) + "\n",
     ],
 )
-def test_what_is_not_ours_has_no_name(text: str) -> None:
+def test_foreign_gid_parses_to_none(text: str) -> None:
     assert Xid.parse(text) is None
 
 
 @given(st.binary(max_size=200).map(lambda raw: raw.decode("latin-1")))
-def test_no_text_breaks_the_parser(text: str) -> None:
+def test_xid_parser_accepts_any_string(text: str) -> None:
     xid = Xid.parse(text)
     assert xid is None or str(xid) == text
 
 
 @given(transaction_ids())
-def test_an_id_is_read_back(transaction: TransactionId) -> None:
+def test_transaction_id_round_trips(transaction: TransactionId) -> None:
     assert parse_transaction_id(transaction) == transaction
     assert parse_transaction_id(f"  {transaction.upper()}\n") == transaction
 
@@ -119,19 +119,19 @@ def test_an_id_is_read_back(transaction: TransactionId) -> None:
     "text",
     [None, "", "order-42", ID[:-1], ID + "0", ID.replace("-7cc2", "-4cc2"), ID.replace("-", "")],
 )
-def test_what_is_no_id_is_answered_with_the_form(text: Any) -> None:
+def test_invalid_id_error_shows_format(text: Any) -> None:
     with pytest.raises(ValueError, match="expected a UUIDv7 such as"):
         parse_transaction_id(text)
 
 
 @given(transaction_ids(), transaction_ids())
-def test_ids_sort_by_their_time(one: TransactionId, other: TransactionId) -> None:
+def test_ids_sort_by_time(one: TransactionId, other: TransactionId) -> None:
     if id_time_ms(one) < id_time_ms(other):
         assert one < other
 
 
 @given(transaction_ids())
-def test_the_floor_is_the_smallest_id_of_its_millisecond(transaction: TransactionId) -> None:
+def test_floor_is_smallest_id_of_its_millisecond(transaction: TransactionId) -> None:
     floor = id_floor(id_time_ms(transaction))
     assert floor <= transaction
     assert id_time_ms(floor) == id_time_ms(transaction)
@@ -139,20 +139,20 @@ def test_the_floor_is_the_smallest_id_of_its_millisecond(transaction: Transactio
 
 
 @given(milliseconds)
-def test_the_floor_rises_with_time(moment: int) -> None:
+def test_floor_increases_with_time(moment: int) -> None:
     assert id_floor(moment) < id_floor(moment + 1) or moment == 2**48 - 1
     assert id_time_ms(id_floor(moment)) == moment
 
 
-def test_time_before_the_epoch_has_the_first_floor() -> None:
+def test_time_before_epoch_has_lowest_floor() -> None:
     assert id_floor(-1) == id_floor(0)
 
 
-def test_a_branch_knows_its_id() -> None:
+def test_branch_exposes_its_id() -> None:
     assert Branch(NAME, "accounts").id == NAME.branch
 
 
-def test_values_are_compared_by_content_and_cannot_change() -> None:
+def test_values_are_immutable_and_compare_by_content() -> None:
     branch = Branch(NAME, "accounts", b"7711")
     assert branch == Branch(NAME, "accounts", b"7711")
     assert len({branch, Branch(NAME, "accounts", b"7711"), Branch(NAME, "accounts")}) == 2
@@ -160,17 +160,17 @@ def test_values_are_compared_by_content_and_cannot_change() -> None:
         branch.token = b""  # type: ignore[misc]
 
 
-def test_claims_have_an_order() -> None:
+def test_claims_are_ordered() -> None:
     claims = [Claim("step", "a"), Claim("key", "b"), Claim("key", "a")]
     assert sorted(claims) == [Claim("key", "a"), Claim("key", "b"), Claim("step", "a")]
 
 
-def test_the_shared_values() -> None:
+def test_shared_constants() -> None:
     assert Decision(Verdict.ABORT) == ABORT
     assert BranchOutcome(BranchOutcomeKind.FINISHED) == FINISHED
 
 
-def test_errors_say_what_to_do_next() -> None:
+def test_errors_give_next_step() -> None:
     unknown = OutcomeUnknown("the log did not answer", transaction_id=ID)
     assert ID in str(unknown)
     assert "ask coordinator.status(id)" in str(unknown)
@@ -180,7 +180,7 @@ def test_errors_say_what_to_do_next() -> None:
     assert (str(aborted), aborted.retryable) == ("deadlock detected", True)
 
 
-def test_a_heuristic_outcome_shows_the_evidence() -> None:
+def test_heuristic_outcome_shows_evidence() -> None:
     ending = BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "pg_xact_status says aborted")
     error = HeuristicOutcome(
         transaction_id=ID,
@@ -191,6 +191,6 @@ def test_a_heuristic_outcome_shows_the_evidence() -> None:
     assert isinstance(error, TransactionError)
 
 
-def test_values_travel_between_processes() -> None:
+def test_values_are_picklable() -> None:
     decision = Decision(Verdict.COMMIT, (Branch(NAME, "accounts", b"7711"),))
     assert pickle.loads(pickle.dumps(decision)) == decision

@@ -7,7 +7,7 @@ import asyncio
 from syncpoint.coordinator.runtime.mutex import Mutex
 
 
-async def test_one_holder_at_a_time_first_come_first_served() -> None:
+async def test_mutex_is_exclusive_and_fifo() -> None:
     mutex, order, inside = Mutex(), list[int](), list[int]()
 
     async def hold(number: int) -> None:
@@ -23,7 +23,7 @@ async def test_one_holder_at_a_time_first_come_first_served() -> None:
     assert not mutex.try_acquire()
 
 
-async def test_who_is_cancelled_while_waiting_is_passed_over() -> None:
+async def test_cancelled_waiter_is_skipped() -> None:
     mutex = Mutex()
     assert mutex.try_acquire()
     first, second = (asyncio.create_task(mutex.wait_acquire()) for _ in range(2))
@@ -35,7 +35,7 @@ async def test_who_is_cancelled_while_waiting_is_passed_over() -> None:
     assert mutex.is_locked
 
 
-async def test_who_is_cancelled_in_the_moment_of_its_turn_hands_it_on() -> None:
+async def test_waiter_cancelled_when_granted_passes_mutex_on() -> None:
     mutex = Mutex()
     assert mutex.try_acquire()
     first, second = (asyncio.create_task(mutex.wait_acquire()) for _ in range(2))

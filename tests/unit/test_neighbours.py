@@ -5,7 +5,7 @@ from __future__ import annotations
 from syncpoint.participants.postgres.connection.capacity import ColocatedDatabases
 
 
-def test_those_of_one_server_are_neighbours_and_copies_of_it_are_not() -> None:
+def test_databases_on_one_server_are_grouped_but_clones_are_not() -> None:
     servers = {"a": (7, 1), "b": (7, 1), "copy": (7, 2), "late": (7, 3)}
     databases = {name: ColocatedDatabases(size) for size, name in enumerate(servers)}
     for name, database in databases.items():

@@ -13,7 +13,7 @@ from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
 
 
-class Watched(Memory):
+class TracksClose(Memory):
     """Participant that records whether it was closed."""
 
     is_closed = False
@@ -23,24 +23,24 @@ class Watched(Memory):
         await super().close()
 
 
-class Wrong(Memory):
+class FailsToOpen(Memory):
     """Participant that cannot be opened."""
 
     async def open(self, binding: ParticipantBinding) -> str:
         raise ConfigurationError("its settings are wrong")
 
 
-async def test_a_failed_opening_closes_what_was_opened(tmp_path: Path) -> None:
-    stock = Watched("stock")
+async def test_failed_open_closes_opened_participants(tmp_path: Path) -> None:
+    stock = TracksClose("stock")
     log = f"sqlite:///{tmp_path}/syncpoint.db"
-    coordinator = Coordinator(log, cluster="shop", participants=[stock, Wrong("ledger")])
+    coordinator = Coordinator(log, cluster="shop", participants=[stock, FailsToOpen("ledger")])
     with pytest.raises(ConfigurationError, match="its settings are wrong"):
         await coordinator.open()
     assert stock.is_closed
     assert [thread.name for thread in threading.enumerate() if "syncpoint.db" in thread.name] == []
 
 
-async def test_of_two_openings_at_once_one_is_refused_and_changes_nothing() -> None:
+async def test_concurrent_open_is_rejected_without_side_effects() -> None:
     stock = Memory("stock")
     coordinator = Coordinator("memory:", cluster="shop", participants=[stock])
     first, second = await asyncio.gather(

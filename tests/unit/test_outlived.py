@@ -17,7 +17,7 @@ from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.memory import Memory
 
-SECONDS_MAX = 10.0
+MAX_SECONDS = 10.0
 
 
 @pytest.fixture
@@ -36,7 +36,7 @@ def outlive_the_deadline() -> None:
     """Block until the current transaction has been rolled back by its deadline."""
     transaction = current()
     assert transaction is not None
-    give_up = time.monotonic() + SECONDS_MAX
+    give_up = time.monotonic() + MAX_SECONDS
     while not transaction.has_ended:
         assert time.monotonic() < give_up
         time.sleep(0.005)
@@ -61,7 +61,7 @@ OUTLIVING = [in_a_function, in_a_block, in_a_transaction_of_its_own]
 
 @pytest.mark.parametrize("propagation", ["required", "mandatory", "supports"])
 @pytest.mark.parametrize("outliving", OUTLIVING)
-def test_what_it_calls_can_neither_join_nor_commit_by_itself(
+def test_late_calls_neither_join_nor_commit_independently(
     shop: Coordinator,
     stock: Memory,
     outliving: Callable[[Coordinator, Callable[[], None]], None],
@@ -87,7 +87,7 @@ def test_what_it_calls_can_neither_join_nor_commit_by_itself(
     assert refusals and stock.committed == {}
 
 
-def test_the_refusal_is_not_what_the_caller_hears(shop: Coordinator, stock: Memory) -> None:
+def test_caller_gets_deadline_error_not_late_call_error(shop: Coordinator, stock: Memory) -> None:
     second = shop.transactional(lambda: stock.blocking.put("second", 1))
 
     def body() -> None:
@@ -99,7 +99,7 @@ def test_the_refusal_is_not_what_the_caller_hears(shop: Coordinator, stock: Memo
     assert aborted.value.retryable and stock.committed == {}
 
 
-def test_another_attempt_begins_anew(shop: Coordinator, stock: Memory) -> None:
+def test_retry_starts_new_transaction(shop: Coordinator, stock: Memory) -> None:
     tries: list[int] = []
 
     @shop.transactional
@@ -117,7 +117,7 @@ def test_another_attempt_begins_anew(shop: Coordinator, stock: Memory) -> None:
     assert tries == [0, 1] and stock.committed == {"second": 2}
 
 
-def test_what_asks_to_be_independent_is(shop: Coordinator, stock: Memory) -> None:
+def test_explicitly_independent_call_still_runs(shop: Coordinator, stock: Memory) -> None:
     @shop.transactional(propagation="requires_new")
     def note() -> None:
         stock.blocking.put("note", 1)
@@ -138,13 +138,13 @@ def test_what_asks_to_be_independent_is(shop: Coordinator, stock: Memory) -> Non
     assert stock.committed == {"note": 1, "outside": 1}
 
 
-def test_a_thread_that_outlives_the_body_is_on_its_own(shop: Coordinator, stock: Memory) -> None:
+def test_thread_that_outlives_body_is_independent(shop: Coordinator, stock: Memory) -> None:
     """Its transaction has returned to the caller, so its later work belongs to no transaction."""
     left = threading.Event()
     write = shop.transactional(lambda: stock.blocking.put("later", 1))
 
     def stray() -> None:
-        assert left.wait(SECONDS_MAX)
+        assert left.wait(MAX_SECONDS)
         write()
 
     with shop.blocking.transaction():

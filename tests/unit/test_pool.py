@@ -15,10 +15,10 @@ from syncpoint.participants.postgres.connection.pool import DEFAULT_IDLE_TIMEOUT
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from tests.support.virtual import virtual
 
-FOR_EVER = 1e6
+FOREVER = 1e6
 
 
-class Session:
+class FakeConnection:
     """The part of a connection that the pool uses."""
 
     found_dead = False
@@ -32,12 +32,12 @@ class Session:
         self.is_closed = True
 
 
-class Server:
+class FakeServer:
     """Server with `room` sessions. Further ones are rejected, or wait if `queues` is set."""
 
     def __init__(self, room: int, *, queues: bool = False, seconds: float = 0.01) -> None:
         self.room, self.queues, self.seconds = room, queues, seconds
-        self.sessions: list[Session] = []
+        self.sessions: list[FakeConnection] = []
 
     @property
     def used(self) -> int:
@@ -49,7 +49,7 @@ class Server:
             if not self.queues:
                 raise psycopg.OperationalError("FATAL:  sorry, too many clients already")
             await asyncio.sleep(0.01)
-        self.sessions.append(Session())
+        self.sessions.append(FakeConnection())
         return cast(ServerConnection, self.sessions[-1])
 
 
@@ -63,7 +63,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(item, "monotonic", now)
 
 
-async def settled(condition: Callable[[], bool], seconds: float) -> bool:
+async def becomes_true(condition: Callable[[], bool], seconds: float) -> bool:
     """Return True if the condition becomes true in time."""
     until = now() + seconds
     while not condition() and now() < until:
@@ -72,21 +72,21 @@ async def settled(condition: Callable[[], bool], seconds: float) -> bool:
 
 
 @virtual
-async def test_closing_refuses_who_waits_and_who_comes_later() -> None:
-    pool = PostgresPool(Server(9).open, size=1)
-    assert await pool.acquire(FOR_EVER)
-    waiting = asyncio.create_task(pool.acquire(FOR_EVER))
+async def test_close_rejects_waiters_and_later_callers() -> None:
+    pool = PostgresPool(FakeServer(9).open, size=1)
+    assert await pool.acquire(FOREVER)
+    waiting = asyncio.create_task(pool.acquire(FOREVER))
     await asyncio.sleep(0)
     pool.close()
-    for late in (waiting, asyncio.create_task(pool.acquire(FOR_EVER))):
+    for late in (waiting, asyncio.create_task(pool.acquire(FOREVER))):
         with pytest.raises(TimeoutError, match="closed"):
             await late
 
 
 @virtual
-async def test_closing_refuses_who_waits_for_an_answer_of_the_server() -> None:
-    pool = PostgresPool(Server(0, queues=True).open, size=1)
-    waiting = asyncio.create_task(pool.acquire(FOR_EVER))
+async def test_close_rejects_caller_waiting_for_server() -> None:
+    pool = PostgresPool(FakeServer(0, queues=True).open, size=1)
+    waiting = asyncio.create_task(pool.acquire(FOREVER))
     await asyncio.sleep(1.0)
     pool.close()
     with pytest.raises(TimeoutError, match="closed"):
@@ -94,22 +94,20 @@ async def test_closing_refuses_who_waits_for_an_answer_of_the_server() -> None:
 
 
 @virtual
-async def test_closed_it_has_nothing_left_on_the_loop() -> None:
+async def test_closed_pool_leaves_nothing_on_loop() -> None:
     half_open: list[float] = []
 
     async def open_slowly() -> ServerConnection:
         half_open.append(now())
         try:
-            await asyncio.sleep(FOR_EVER)
+            await asyncio.sleep(FOREVER)
             raise AssertionError
         finally:
             await asyncio.sleep(0)  # like a connection that removes its socket from the loop
             half_open.pop()
 
     pool = PostgresPool(open_slowly, size=3)
-    given_up, waiting = (
-        asyncio.create_task(pool.acquire(until)) for until in (now() + 1, FOR_EVER)
-    )
+    given_up, waiting = (asyncio.create_task(pool.acquire(until)) for until in (now() + 1, FOREVER))
     with pytest.raises(TimeoutError):
         await given_up
     assert half_open
@@ -121,10 +119,10 @@ async def test_closed_it_has_nothing_left_on_the_loop() -> None:
 
 
 @virtual
-async def test_a_server_without_room_lowers_what_is_asked_of_it() -> None:
-    pool = PostgresPool(Server(3).open, size=8)
+async def test_full_server_lowers_pool_limit() -> None:
+    pool = PostgresPool(FakeServer(3).open, size=8)
     assert pool.capacity.limit == 8
-    tried: Any = (pool.acquire(FOR_EVER) for _ in range(5))
+    tried: Any = (pool.acquire(FOREVER) for _ in range(5))
     results = await asyncio.gather(*tried, return_exceptions=True)
     assert [isinstance(item, psycopg.Error) for item in results] == [False] * 3 + [True] * 2
     assert pool.capacity.limit == 3
@@ -135,11 +133,11 @@ async def test_a_server_without_room_lowers_what_is_asked_of_it() -> None:
 
 
 @virtual
-async def test_who_opens_a_connection_takes_one_that_comes_free_meanwhile() -> None:
-    server = Server(1, queues=True)
+async def test_connecting_caller_takes_connection_released_meanwhile() -> None:
+    server = FakeServer(1, queues=True)
     pool = PostgresPool(server.open, size=8)
-    first = await pool.acquire(FOR_EVER)
-    waiting = asyncio.create_task(pool.acquire(FOR_EVER))
+    first = await pool.acquire(FOREVER)
+    waiting = asyncio.create_task(pool.acquire(FOREVER))
     await asyncio.sleep(1.0)
     assert not waiting.done()
     pool.release(first)
@@ -147,11 +145,11 @@ async def test_who_opens_a_connection_takes_one_that_comes_free_meanwhile() -> N
 
 
 @virtual
-async def test_one_that_comes_in_the_moment_of_a_cancellation_is_not_lost() -> None:
-    server = Server(1, queues=True)
+async def test_connection_granted_during_cancellation_is_not_leaked() -> None:
+    server = FakeServer(1, queues=True)
     pool = PostgresPool(server.open, size=2)
-    first = await pool.acquire(FOR_EVER)
-    waiting = asyncio.create_task(pool.acquire(FOR_EVER))
+    first = await pool.acquire(FOREVER)
+    waiting = asyncio.create_task(pool.acquire(FOREVER))
     await asyncio.sleep(1.0)
     pool.release(first)
     waiting.cancel()
@@ -160,32 +158,32 @@ async def test_one_that_comes_in_the_moment_of_a_cancellation_is_not_lost() -> N
 
 
 @virtual
-async def test_connections_that_nobody_needs_are_closed() -> None:
-    server = Server(9)
+async def test_idle_connections_are_closed() -> None:
+    server = FakeServer(9)
     pool = PostgresPool(server.open, size=3)
-    for item in [await pool.acquire(FOR_EVER) for _ in range(3)]:
+    for item in [await pool.acquire(FOREVER) for _ in range(3)]:
         pool.release(item)
     for _ in range(100):  # one is in use all the time
         await asyncio.sleep(DEFAULT_IDLE_TIMEOUT / 50)
-        pool.release(await pool.acquire(FOR_EVER))
+        pool.release(await pool.acquire(FOREVER))
     assert server.used == 1
-    assert await settled(lambda: server.used == 0, DEFAULT_IDLE_TIMEOUT + 1)
-    assert await pool.acquire(FOR_EVER)
+    assert await becomes_true(lambda: server.used == 0, DEFAULT_IDLE_TIMEOUT + 1)
+    assert await pool.acquire(FOREVER)
 
 
 @virtual
-async def test_one_that_ends_branches_behind_a_pooler_stays_open() -> None:
-    server = Server(9)
+async def test_completion_connection_behind_pooler_stays_open() -> None:
+    server = FakeServer(9)
     pool = PostgresPool(server.open, size=3, min_idle=1)
-    for item in [await pool.acquire(FOR_EVER) for _ in range(3)]:
+    for item in [await pool.acquire(FOREVER) for _ in range(3)]:
         pool.release(item)
     await asyncio.sleep(DEFAULT_IDLE_TIMEOUT * 3)
     assert server.used == 1 and pool.acquire_idle() is not None
 
 
 @virtual
-async def test_who_comes_after_an_outage_asks_the_server_anew() -> None:
-    server = Server(9, seconds=100)  # requests sent to it now are lost
+async def test_caller_after_outage_reconnects() -> None:
+    server = FakeServer(9, seconds=100)  # requests sent to it now are lost
     pool = PostgresPool(server.open, size=8)
     for _ in range(2):
         with pytest.raises(TimeoutError):
@@ -195,26 +193,26 @@ async def test_who_comes_after_an_outage_asks_the_server_anew() -> None:
 
 
 @virtual
-async def test_those_of_a_pooler_are_given_back_soon() -> None:
-    server = Server(4, queues=True)
+async def test_pooler_connections_are_released_soon() -> None:
+    server = FakeServer(4, queues=True)
     mine, others = PostgresPool(server.open, size=8), PostgresPool(server.open, size=8)
     for pool in (mine, others):
         pool.enable_pooler_mode()
-    for item in [await mine.acquire(FOR_EVER) for _ in range(4)]:
+    for item in [await mine.acquire(FOREVER) for _ in range(4)]:
         mine.release(item)
     assert await others.acquire(now() + 2.0), "though the first pool has them all, idle"
 
 
 @virtual
-async def test_a_busy_process_shares_the_connections_of_a_pooler() -> None:
-    server = Server(4, queues=True)
+async def test_busy_process_shares_pooler_connections() -> None:
+    server = FakeServer(4, queues=True)
     mine, others = PostgresPool(server.open, size=8), PostgresPool(server.open, size=8)
     for pool in (mine, others):
         pool.enable_pooler_mode()
 
     async def work() -> None:
         while True:
-            connection = await mine.acquire(FOR_EVER)
+            connection = await mine.acquire(FOREVER)
             await asyncio.sleep(0.1)
             mine.release(connection)
 
@@ -226,12 +224,12 @@ async def test_a_busy_process_shares_the_connections_of_a_pooler() -> None:
 
 
 @virtual
-async def test_the_silence_of_a_pooler_counts_as_a_refusal() -> None:
-    server = Server(3, queues=True)
+async def test_pooler_silence_counts_as_rejection() -> None:
+    server = FakeServer(3, queues=True)
     pool = PostgresPool(server.open, size=20)
     pool.enable_pooler_mode()
     assert pool.capacity.limit == capacity.INITIAL_POOLER_LIMIT
-    waiting = [asyncio.create_task(pool.acquire(FOR_EVER)) for _ in range(5)]
+    waiting = [asyncio.create_task(pool.acquire(FOREVER)) for _ in range(5)]
     await asyncio.sleep(1.0)
     assert sum(item.done() for item in waiting) == 3 == pool.capacity.limit
     pool.close()
@@ -239,8 +237,8 @@ async def test_the_silence_of_a_pooler_counts_as_a_refusal() -> None:
 
 
 @virtual
-async def test_behind_a_pooler_with_room_as_many_work_as_the_pool_has() -> None:
-    pool = PostgresPool(Server(99).open, size=20)
+async def test_pooler_with_capacity_allows_full_pool() -> None:
+    pool = PostgresPool(FakeServer(99).open, size=20)
     pool.enable_pooler_mode()
     await asyncio.sleep(capacity.INITIAL_GROWTH_INTERVAL * 12)
     assert pool.capacity.limit == 20

@@ -11,13 +11,13 @@ from syncpoint.coordinator.embedded import conda, downloads
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.postgres import binaries
 from syncpoint.participants.postgres.binaries import find_binaries, read_major_version
-from tests.support.channel import add
+from tests.support.channel import add_package
 
 
 @pytest.fixture(autouse=True)
 def nothing_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No installation, an empty cache, and a channel that has only PostgreSQL 17."""
-    add(tmp_path / "channel", "postgresql", "17.2", "postgres", answer(17))
+    add_package(tmp_path / "channel", "postgresql", "17.2", "postgres", answer(17))
     monkeypatch.setattr(conda, "CHANNEL", (tmp_path / "channel").as_uri())
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
     monkeypatch.setattr(binaries, "_SYSTEM_INSTALL_DIR", tmp_path / "packaged")
@@ -42,13 +42,15 @@ def package(folder: Path, major: int) -> Path:
     return bin_directory
 
 
-def test_they_are_installed_into_the_cache(tmp_path: Path) -> None:
+def test_binaries_are_installed_into_cache(tmp_path: Path) -> None:
     bin_directory = find_binaries(17)
     assert bin_directory == tmp_path / "cache" / "syncpoint" / "postgresql-17" / "bin"
     assert read_major_version(bin_directory) == 17
 
 
-def test_a_folder_may_be_named_instead(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_binaries_directory_can_be_configured(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("SYNCPOINT_POSTGRESQL_17", str(tmp_path))
     with pytest.raises(
         ConfigurationError, match=r"SYNCPOINT_POSTGRESQL_17 is .* no `postgres` program"
@@ -58,7 +60,7 @@ def test_a_folder_may_be_named_instead(tmp_path: Path, monkeypatch: pytest.Monke
     assert find_binaries(17) == tmp_path / "packaged" / "17" / "bin"
 
 
-def test_what_the_machine_has_serves_where_nothing_can_be_downloaded(
+def test_system_installation_is_fallback_when_download_fails(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for major in (9, 14, 15):
@@ -73,7 +75,7 @@ def test_what_the_machine_has_serves_where_nothing_can_be_downloaded(
         find_binaries(16)
 
 
-def test_one_that_is_too_old_does_not_serve(tmp_path: Path) -> None:
+def test_too_old_system_installation_is_not_used(tmp_path: Path) -> None:
     package(tmp_path, 12)
     with pytest.raises(
         ConfigurationError,
@@ -82,7 +84,7 @@ def test_one_that_is_too_old_does_not_serve(tmp_path: Path) -> None:
         find_binaries()
 
 
-def test_a_server_that_may_not_enter_the_cache_gets_another(
+def test_inaccessible_cache_is_replaced_by_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Root's cache is not accessible to the user that runs the server."""
@@ -91,7 +93,7 @@ def test_a_server_that_may_not_enter_the_cache_gets_another(
     assert find_binaries(17) == tmp_path / "cache of root" / "postgresql-17" / "bin"
 
 
-def test_who_may_enter_is_read_from_the_permissions(tmp_path: Path) -> None:
+def test_directory_access_is_derived_from_permissions(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
     (closed / "open").mkdir()
@@ -99,7 +101,7 @@ def test_who_may_enter_is_read_from_the_permissions(tmp_path: Path) -> None:
     assert binaries.is_world_accessible(Path(os.sep))
 
 
-def test_programs_that_do_not_run_are_named(tmp_path: Path) -> None:
+def test_binaries_that_do_not_run_are_reported(tmp_path: Path) -> None:
     folder = package(tmp_path, 15)
     (folder / "postgres").write_text("#!/bin/sh\necho no library >&2\nexit 127\n")
     with pytest.raises(ConfigurationError, match=r"bin/postgres does not run: no library"):

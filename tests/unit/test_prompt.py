@@ -24,13 +24,21 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.coordinator.participant import SendRequest
-from tests.support.told import Records
-from tests.unit.scripted import PREPARED, QUICK, Bench, Scripted, SlowLog, engine_with, until
+from tests.support.told import CapturedRecords
+from tests.unit.scripted import (
+    FAST_SETTINGS,
+    PREPARED,
+    EngineHarness,
+    ScriptedParticipant,
+    SlowLog,
+    open_engine,
+    wait_until,
+)
 
 NO = Vote(VoteKind.ABORTED, reason="a says no")
 
 
-class PromptScripted(Scripted):
+class FastPathParticipant(ScriptedParticipant):
     """Uses the fast path for the methods in `verbs`. The test responds through `answers`."""
 
     def __init__(self, name: str, *verbs: str) -> None:
@@ -55,20 +63,23 @@ class PromptScripted(Scripted):
         return self._send("commit")
 
 
-async def run(bench: Bench, *participants: Scripted) -> None:
+async def run(bench: EngineHarness, *participants: ScriptedParticipant) -> None:
     async with bench.scope() as transaction:
         for participant in participants:
             await transaction.enlist(participant)
 
 
-async def test_votes_and_commits_without_a_task() -> None:
-    a, b = PromptScripted("a", "prepare", "commit"), PromptScripted("b", "prepare", "commit")
-    async with engine_with(a, b) as bench:
+async def test_fast_path_votes_and_commits_without_task() -> None:
+    a, b = (
+        FastPathParticipant("a", "prepare", "commit"),
+        FastPathParticipant("b", "prepare", "commit"),
+    )
+    async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
         for verb, answer in (("prepare", PREPARED), ("commit", FINISHED)):
-            await until(lambda verb=verb: verb in a.answers and verb in b.answers)
+            await wait_until(lambda verb=verb: verb in a.answers and verb in b.answers)
             (driver,) = bench.engine.drivers.values()
-            await until(lambda driver=driver: not driver._tasks)
+            await wait_until(lambda driver=driver: not driver._tasks)
             assert driver._fast_path_pending == 2
             for participant in (a, b):
                 participant.answers[verb](answer)
@@ -77,99 +88,99 @@ async def test_votes_and_commits_without_a_task() -> None:
         assert not bench.engine.drivers
 
 
-async def test_what_cannot_go_at_once_goes_as_ever() -> None:
-    a, b = PromptScripted("a"), PromptScripted("b", "prepare")
-    async with engine_with(a, b) as bench:
+async def test_declined_fast_path_falls_back_to_task() -> None:
+    a, b = FastPathParticipant("a"), FastPathParticipant("b", "prepare")
+    async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await until(lambda: "prepare" in b.answers)
+        await wait_until(lambda: "prepare" in b.answers)
         b.answers["prepare"](PREPARED)
         await running
         assert a.calls == ["prepare", "commit"] and b.calls == ["prepare at once", "commit"]
 
 
-async def test_a_commit_that_is_to_be_looked_into_is_sent_again() -> None:
-    a, b = PromptScripted("a", "commit"), Scripted("b")
-    async with engine_with(a, b) as bench:
+async def test_inconclusive_fast_commit_is_sent_again() -> None:
+    a, b = FastPathParticipant("a", "commit"), ScriptedParticipant("b")
+    async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await until(lambda: "commit" in a.answers)
+        await wait_until(lambda: "commit" in a.answers)
         a.answers["commit"](None)
         await running
         assert a.calls == ["prepare", "commit at once", "commit"]
 
 
 @pytest.mark.parametrize("late", [PREPARED, NO, ConnectionError("no answer")])
-async def test_an_answer_after_the_rollback(
+async def test_vote_arrives_after_rollback(
     monkeypatch: pytest.MonkeyPatch, late: Vote | Exception
 ) -> None:
     """The rollback stops waiting for the vote, but the driver stays until it arrives."""
     monkeypatch.setattr("syncpoint.coordinator.engine.driver.PREPARE_GRACE_SECONDS", 0.01)
-    a, b = Scripted("a", NO), PromptScripted("b", "prepare")
-    async with engine_with(a, b) as bench:
+    a, b = ScriptedParticipant("a", NO), FastPathParticipant("b", "prepare")
+    async with open_engine(a, b) as bench:
         with pytest.raises(TransactionAborted, match="a says no"):
             await run(bench, a, b)
         assert b.calls == ["prepare at once", "rollback"]
         (driver,) = bench.engine.drivers.values()
         assert driver.is_done
         b.answers["prepare"](late)
-        await until(lambda: not bench.engine.drivers)
+        await wait_until(lambda: not bench.engine.drivers)
         again = ["rollback"] if late is PREPARED else []  # the branch is now prepared on the server
         assert b.calls == ["prepare at once", "rollback", *again]
 
 
-async def test_an_answer_while_the_rollback_waits_for_it() -> None:
-    a, b = Scripted("a", NO), PromptScripted("b", "prepare")
-    async with engine_with(a, b) as bench:
+async def test_vote_arrives_while_rollback_waits() -> None:
+    a, b = ScriptedParticipant("a", NO), FastPathParticipant("b", "prepare")
+    async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await until(lambda: "prepare" in b.answers and "rollback" in a.calls)
+        await wait_until(lambda: "prepare" in b.answers and "rollback" in a.calls)
         assert "rollback" not in b.calls
         b.answers["prepare"](PREPARED)
         with pytest.raises(TransactionAborted, match="a says no"):
             await running
-        await until(lambda: not bench.engine.drivers)
+        await wait_until(lambda: not bench.engine.drivers)
         assert b.calls[:2] == ["prepare at once", "rollback"]
 
 
-async def test_a_late_votes_rollback_is_not_cancelled_by_the_one_that_waits_for_its_prepare(
+async def test_late_vote_rollback_is_not_cancelled_by_earlier_rollback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It may outlast the remaining time that the first rollback waits."""
     monkeypatch.setattr("syncpoint.coordinator.engine.driver.PREPARE_GRACE_SECONDS", 0.05)
-    a, b = Scripted("a", NO), Scripted("b")
+    a, b = ScriptedParticipant("a", NO), ScriptedParticipant("b")
     prepare, rollback = b.hold("prepare"), b.hold("rollback")
-    async with engine_with(a, b) as bench:
+    async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await until(lambda: "rollback" in a.calls and "prepare" in b.calls)
+        await wait_until(lambda: "rollback" in a.calls and "prepare" in b.calls)
         prepare.set()
-        await until(lambda: "rollback" in b.calls)
+        await wait_until(lambda: "rollback" in b.calls)
         await asyncio.sleep(0.1)  # longer than the wait for the prepare
         rollback.set()
-        async with asyncio.timeout(QUICK.timeout / 2):
+        async with asyncio.timeout(FAST_SETTINGS.timeout / 2):
             with pytest.raises(TransactionAborted, match="a says no"):
                 await running
-        await until(lambda: not bench.engine.drivers)
+        await wait_until(lambda: not bench.engine.drivers)
         assert not b.prepared
 
 
-async def test_two_rollbacks_of_a_branch_come_one_after_the_other() -> None:
+async def test_rollbacks_of_one_branch_are_serialized() -> None:
     """If they ran concurrently, the second would find the branch busy."""
-    a, b = Scripted("a", NO), Scripted("b")
+    a, b = ScriptedParticipant("a", NO), ScriptedParticipant("b")
     prepare, rollback = b.hold("prepare"), b.hold("rollback")
-    async with engine_with(a, b) as bench:
+    async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await until(lambda: "rollback" in a.calls and "prepare" in b.calls)
+        await wait_until(lambda: "rollback" in a.calls and "prepare" in b.calls)
         prepare.set()
-        await until(lambda: "rollback" in b.calls)
+        await wait_until(lambda: "rollback" in b.calls)
         for _ in range(20):
             await asyncio.sleep(0)
         assert b.calls == ["prepare", "rollback"]
         rollback.set()
         with pytest.raises(TransactionAborted, match="a says no"):
             await running
-        await until(lambda: not bench.engine.drivers)
+        await wait_until(lambda: not bench.engine.drivers)
         assert b.calls == ["prepare", "rollback", "rollback"] and not b.prepared
 
 
-class Raising(PromptScripted):
+class RaisingParticipant(FastPathParticipant):
     """Raises for the methods in `verbs`, either when called or when the request is sent."""
 
     def __init__(self, name: str, *verbs: str, sends: bool) -> None:
@@ -190,12 +201,12 @@ class Raising(PromptScripted):
 
 @pytest.mark.parametrize("sends", [False, True])
 @pytest.mark.parametrize("verb", ["prepare", "commit"])
-async def test_a_participant_that_raises_is_asked_in_the_ordinary_way(
-    verb: str, sends: bool, records: Records
+async def test_fast_path_exception_falls_back_to_task(
+    verb: str, sends: bool, records: CapturedRecords
 ) -> None:
-    a, b = Raising("a", verb, sends=sends), Scripted("b")
-    async with engine_with(a, b) as bench:
-        async with asyncio.timeout(QUICK.timeout / 2):
+    a, b = RaisingParticipant("a", verb, sends=sends), ScriptedParticipant("b")
+    async with open_engine(a, b) as bench:
+        async with asyncio.timeout(FAST_SETTINGS.timeout / 2):
             if (verb, sends) == (
                 "prepare",
                 True,
@@ -206,7 +217,7 @@ async def test_a_participant_that_raises_is_asked_in_the_ordinary_way(
             else:
                 await run(bench, a, b)
                 assert a.calls == ["prepare", "commit"]
-        await until(lambda: not bench.engine.drivers)
+        await wait_until(lambda: not bench.engine.drivers)
         assert not b.prepared
     record = records.one("not-at-once")
     assert (record.levelno, record.participant) == (logging.WARNING, "a")
@@ -214,12 +225,14 @@ async def test_a_participant_that_raises_is_asked_in_the_ordinary_way(
     assert "has a bug" not in records.texts()
 
 
-async def test_an_answer_after_the_engine_has_stopped_changes_nothing() -> None:
+async def test_response_after_engine_stop_changes_nothing() -> None:
     """Other members may have completed its branches by then."""
-    a, b, log = PromptScripted("a", "prepare"), Scripted("b"), SlowLog()
-    async with engine_with(a, b, log=log, settings=replace(QUICK, drain_timeout=0.01)) as bench:
+    a, b, log = FastPathParticipant("a", "prepare"), ScriptedParticipant("b"), SlowLog()
+    async with open_engine(
+        a, b, log=log, settings=replace(FAST_SETTINGS, drain_timeout=0.01)
+    ) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await until(lambda: "prepare" in a.answers and b.prepared)
+        await wait_until(lambda: "prepare" in a.answers and b.prepared)
         await bench.engine.stop()
         a.answers["prepare"](PREPARED)
         await asyncio.sleep(0)
@@ -229,10 +242,10 @@ async def test_an_answer_after_the_engine_has_stopped_changes_nothing() -> None:
             await running
 
 
-async def test_recovery_ends_when_the_last_answer_comes_behind_what_was_given_up() -> None:
-    a, b = PromptScripted("a", "commit"), Scripted("b")
+async def test_recovery_finishes_when_last_response_follows_abandoned_request() -> None:
+    a, b = FastPathParticipant("a", "commit"), ScriptedParticipant("b")
     b.failures["commit"] = 1
-    async with engine_with(a, b) as bench:
+    async with open_engine(a, b) as bench:
         engine, name = bench.engine, bench.engine.generate_id()
         branches = tuple(
             Branch(
@@ -245,7 +258,7 @@ async def test_recovery_ends_when_the_last_answer_comes_behind_what_was_given_up
         recovery = asyncio.create_task(
             engine.recover(RecoveryCase(name, branches, record), seconds=60)
         )
-        await until(lambda: "commit" in a.answers and not engine.drivers[name]._tasks)
+        await wait_until(lambda: "commit" in a.answers and not engine.drivers[name]._tasks)
         assert engine.drivers[name].abandoned_reasons
         a.answers["commit"](FINISHED)
         driver = await asyncio.wait_for(recovery, 5)

@@ -41,7 +41,7 @@ def inner(
         ("never", "raises", "without"),
     ],
 )
-async def test_each_kind_inside_and_outside(
+async def test_each_propagation_inside_and_outside_transaction(
     shop: Coordinator, stock: Memory, propagation: str, inside: str, outside: str
 ) -> None:
     write = inner(shop, stock, propagation)
@@ -62,7 +62,7 @@ async def test_each_kind_inside_and_outside(
         assert await seen() == inside
 
 
-async def test_a_new_one_commits_although_the_outer_one_aborts(
+async def test_new_transaction_commits_although_outer_aborts(
     shop: Coordinator, stock: Memory
 ) -> None:
     write = inner(shop, stock, "requires_new")
@@ -75,7 +75,7 @@ async def test_a_new_one_commits_although_the_outer_one_aborts(
     assert stock.committed == {"inner": 1}
 
 
-async def test_a_new_one_that_fails_leaves_the_outer_one_alone(
+async def test_failed_new_transaction_does_not_affect_outer(
     shop: Coordinator, stock: Memory
 ) -> None:
     write = inner(shop, stock, "requires_new", fails=True)
@@ -87,7 +87,7 @@ async def test_a_new_one_that_fails_leaves_the_outer_one_alone(
 
 
 @pytest.mark.parametrize("propagation", ["required", "mandatory", "supports"])
-async def test_one_that_joined_and_failed_dooms_the_outer_one_although_it_is_swallowed(
+async def test_swallowed_failure_of_joined_call_marks_outer_rollback_only(
     shop: Coordinator, stock: Memory, propagation: str
 ) -> None:
     write = inner(shop, stock, propagation, fails=True)
@@ -99,7 +99,7 @@ async def test_one_that_joined_and_failed_dooms_the_outer_one_although_it_is_swa
     assert stock.committed == {}
 
 
-async def test_tasks_and_threads_carry_the_transaction(shop: Coordinator, stock: Memory) -> None:
+async def test_tasks_and_threads_inherit_transaction(shop: Coordinator, stock: Memory) -> None:
     async def put(key: str) -> None:
         await stock.put(key, current() is not None)
 
@@ -111,7 +111,7 @@ async def test_tasks_and_threads_carry_the_transaction(shop: Coordinator, stock:
     assert stock.committed == {"a": True, "b": True, "c": True}
 
 
-async def test_what_transaction_returns_is_for_one_block_at_a_time(
+async def test_transaction_scope_allows_one_block_at_a_time(
     shop: Coordinator, stock: Memory
 ) -> None:
     block = shop.transaction()
@@ -127,9 +127,7 @@ async def test_what_transaction_returns_is_for_one_block_at_a_time(
     assert stock.committed == {"a": 1, "b": 2}
 
 
-async def test_a_block_that_is_left_in_another_task_commits(
-    shop: Coordinator, stock: Memory
-) -> None:
+async def test_block_exited_in_another_task_commits(shop: Coordinator, stock: Memory) -> None:
     async def fixture() -> AsyncIterator[None]:
         async with shop.transaction():
             await stock.put("a", 1)
@@ -141,7 +139,7 @@ async def test_a_block_that_is_left_in_another_task_commits(
     assert stock.committed == {"a": 1}
 
 
-async def test_a_stray_task_can_neither_join_an_ending_one_nor_replace_it(
+async def test_stray_task_cannot_join_or_replace_finishing_transaction(
     shop: Coordinator, stock: Memory
 ) -> None:
     write = inner(shop, stock, "required")
@@ -159,7 +157,7 @@ async def test_a_stray_task_can_neither_join_an_ending_one_nor_replace_it(
     assert left != [transaction], "it had ended, so that the task began one of its own"
 
 
-async def test_an_unknown_kind_and_a_block_that_cannot_run_without_are_refused(
+async def test_unknown_propagation_and_block_without_transaction_are_rejected(
     shop: Coordinator,
 ) -> None:
     with pytest.raises(ConfigurationError, match=r"'maybe'.*requires_new"):
@@ -180,7 +178,7 @@ async def test_two_coordinators_cannot_share_a_transaction(shop: Coordinator) ->
 
 
 @pytest.mark.parametrize("works", [True, False])
-async def test_a_generator_that_is_closed_in_its_transaction_says_what_it_undoes(
+async def test_generator_closed_inside_transaction_logs_rollback(
     shop: Coordinator, stock: Memory, works: bool
 ) -> None:
     async def orders() -> AsyncIterator[int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from syncpoint.coordinator.cli.commands.recover import RecoveryReport, _format_summary, _to_json
 
 
-def test_what_nobody_could_look_at_is_not_counted_as_none() -> None:
+def test_unreadable_log_is_not_reported_as_empty() -> None:
     silent = RecoveryReport(log_error="the log did not answer")
     assert "not known" in _format_summary(silent)
     assert _to_json(silent)["in_doubt"] is None

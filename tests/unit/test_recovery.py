@@ -42,20 +42,23 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from tests.unit.scripted import Bench, Scripted, engine_with
+from tests.unit.scripted import EngineHarness, ScriptedParticipant, open_engine
 
 DEAD = MemberId("d" * 16)
 OTHER = MemberId("e" * 16)
 _numbers = itertools.count()
 
 
-def drawn(ago_ms: int = -10) -> TransactionId:
+def new_id(ago_ms: int = -10) -> TransactionId:
     """Generate an id slightly above a new log's horizon, unless an older one is requested."""
     return id_floor(now_ms() - ago_ms)
 
 
 def leave_prepared(
-    bench: Bench, participant: Scripted, transaction: TransactionId, member: MemberId = DEAD
+    bench: EngineHarness,
+    participant: ScriptedParticipant,
+    transaction: TransactionId,
+    member: MemberId = DEAD,
 ) -> Branch:
     """Leave a prepared branch in a participant, as a dead or slow coordinator would."""
     number = BranchId(f"{next(_numbers):016x}")
@@ -65,21 +68,21 @@ def leave_prepared(
     return branch
 
 
-async def record(bench: Bench, transaction: TransactionId, *branches: Branch) -> None:
+async def record(bench: EngineHarness, transaction: TransactionId, *branches: Branch) -> None:
     decision = Decision(Verdict.COMMIT, branches)
     await bench.log.propose(Proposal(transaction, decision))
 
 
 async def settle(
-    bench: Bench, participant: Scripted, transaction: TransactionId
+    bench: EngineHarness, participant: ScriptedParticipant, transaction: TransactionId
 ) -> DecisionRecord | None:
     return (await bench.log.read(transaction)).record
 
 
-async def test_what_a_dead_member_left_undecided_is_aborted_at_first_sight() -> None:
-    a, b = Scripted("a"), Scripted("b")
-    async with engine_with(a, b) as bench:
-        transaction = drawn()
+async def test_undecided_branch_of_dead_member_is_aborted_immediately() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
+    async with open_engine(a, b) as bench:
+        transaction = new_id()
         leave_prepared(bench, a, transaction)
         leave_prepared(bench, b, transaction)
         round_ = await RecoveryLoop(bench.engine, {}).sweep()
@@ -89,10 +92,10 @@ async def test_what_a_dead_member_left_undecided_is_aborted_at_first_sight() -> 
         assert standing is not None and standing.decision == ABORT
 
 
-async def test_a_recorded_commit_is_finished_and_its_unnamed_branch_rolled_back() -> None:
-    a, b = Scripted("a"), Scripted("b")
-    async with engine_with(a, b) as bench:
-        transaction = drawn()
+async def test_recorded_commit_is_completed_and_unlisted_branch_rolled_back() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
+    async with open_engine(a, b) as bench:
+        transaction = new_id()
         named = leave_prepared(bench, a, transaction)
         leave_prepared(bench, b, transaction)
         await record(bench, transaction, named)
@@ -101,10 +104,10 @@ async def test_a_recorded_commit_is_finished_and_its_unnamed_branch_rolled_back(
         assert a.calls == ["recover", "commit"] and b.calls == ["recover", "rollback"]
 
 
-async def test_a_branch_of_a_living_member_waits_for_its_published_deadline() -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
-        transaction = drawn()
+async def test_branch_of_live_member_waits_for_its_published_deadline() -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
+        transaction = new_id()
         leave_prepared(bench, a, transaction, OTHER)
         flights = [InFlightTransaction(transaction, 0.05, "preparing")]
         bench.other_member_beats(OTHER, Heartbeat(now_ms(), 1, flights))
@@ -118,10 +121,10 @@ async def test_a_branch_of_a_living_member_waits_for_its_published_deadline() ->
         assert a.calls[-1] == "rollback"
 
 
-async def test_an_orphan_of_a_member_that_beats_without_it_is_ended() -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
-        leave_prepared(bench, a, drawn(), OTHER)
+async def test_orphan_missing_from_members_heartbeats_is_resolved() -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
+        leave_prepared(bench, a, new_id(), OTHER)
         bench.other_member_beats(OTHER, Heartbeat(now_ms(), 1))
         recovery = RecoveryLoop(bench.engine, {})
         for count in (1, 2, 3):
@@ -131,10 +134,10 @@ async def test_an_orphan_of_a_member_that_beats_without_it_is_ended() -> None:
         assert (await recovery.sweep()).aborted == 1
 
 
-async def test_what_this_process_drives_is_left_alone() -> None:
-    a = Scripted("a")
+async def test_own_running_transaction_is_skipped() -> None:
+    a = ScriptedParticipant("a")
     gate = a.hold("commit")
-    async with engine_with(a) as bench:
+    async with open_engine(a) as bench:
         async with bench.scope(timeout=0.02) as transaction:
             await transaction.enlist(a)
         recovery = RecoveryLoop(bench.engine, {})
@@ -143,11 +146,11 @@ async def test_what_this_process_drives_is_left_alone() -> None:
         gate.set()
 
 
-async def test_one_dead_participant_holds_up_nobody_else() -> None:
-    a, b = Scripted("a"), Scripted("b")
+async def test_dead_participant_does_not_block_others() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
     b.failures["recover"] = b.failures["commit"] = 1000
-    async with engine_with(a, b) as bench:
-        first, second = drawn(-20), drawn(-30)
+    async with open_engine(a, b) as bench:
+        first, second = new_id(-20), new_id(-30)
         both = leave_prepared(bench, a, first), leave_prepared(bench, b, first)
         await record(bench, first, *both)
         leave_prepared(bench, a, second)
@@ -160,10 +163,10 @@ async def test_one_dead_participant_holds_up_nobody_else() -> None:
         assert standing is not None and standing.ended == {both[0].id} and not standing.finished
 
 
-async def test_a_participant_that_is_not_here_leaves_its_commit_to_others() -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
-        transaction = drawn()
+async def test_commit_of_unconfigured_participant_is_left_to_other_members() -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
+        transaction = new_id()
         xid = Xid(bench.engine.identity.id, DEAD, transaction, BranchId("b" * 16))
         await record(bench, transaction, leave_prepared(bench, a, transaction), Branch(xid, "gone"))
         round_ = await RecoveryLoop(bench.engine, {}).sweep()
@@ -171,11 +174,11 @@ async def test_a_participant_that_is_not_here_leaves_its_commit_to_others() -> N
         assert round_.in_doubt == {transaction}
 
 
-async def test_a_branch_below_the_horizon_is_quarantined_and_shown_once() -> None:
-    a = Scripted("a")
+async def test_branch_below_horizon_is_quarantined_and_reported_once() -> None:
+    a = ScriptedParticipant("a")
     log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), now_ms())))
-    async with engine_with(a, log=log) as bench:
-        branch = leave_prepared(bench, a, drawn(ago_ms=60_000))
+    async with open_engine(a, log=log) as bench:
+        branch = leave_prepared(bench, a, new_id(ago_ms=60_000))
         recovery = RecoveryLoop(bench.engine, {})
         first = await recovery.sweep()
         assert first.quarantined == 1
@@ -186,8 +189,8 @@ async def test_a_branch_below_the_horizon_is_quarantined_and_shown_once() -> Non
         assert [i.gid for i in await bench.log.incidents()] == [str(branch.xid)]
 
 
-async def test_a_refused_branch_that_is_gone_at_the_second_look_is_no_incident() -> None:
-    class Vanishing(Scripted):
+async def test_rejected_branch_missing_on_recheck_is_not_an_incident() -> None:
+    class Vanishing(ScriptedParticipant):
         async def recover(self) -> list[Branch]:
             found = list(await super().recover())
             self.prepared.clear()
@@ -195,19 +198,19 @@ async def test_a_refused_branch_that_is_gone_at_the_second_look_is_no_incident()
 
     a = Vanishing("a")
     log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), now_ms())))
-    async with engine_with(a, log=log) as bench:
-        leave_prepared(bench, a, drawn(ago_ms=60_000))
+    async with open_engine(a, log=log) as bench:
+        leave_prepared(bench, a, new_id(ago_ms=60_000))
         round_ = await RecoveryLoop(bench.engine, {}).sweep()
         assert (round_.quarantined, round_.incidents) == (0, [])
 
 
-async def test_a_heuristic_branch_waits_for_a_person_and_keeps_its_record() -> None:
-    a = Scripted("a")
+async def test_heuristic_branch_needs_operator_and_keeps_its_record() -> None:
+    a = ScriptedParticipant("a")
     a.endings["commit"] = BranchOutcome(
         BranchOutcomeKind.HEURISTIC_ROLLBACK, "a person rolled it back"
     )
-    async with engine_with(a) as bench:
-        transaction = drawn()
+    async with open_engine(a) as bench:
+        transaction = new_id()
         branch = leave_prepared(bench, a, transaction)
         await record(bench, transaction, branch)
         recovery = RecoveryLoop(bench.engine, {})
@@ -223,10 +226,10 @@ async def test_a_heuristic_branch_waits_for_a_person_and_keeps_its_record() -> N
         assert standing is not None and standing.finished
 
 
-async def test_a_dry_run_tells_and_changes_nothing() -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
-        transaction = drawn()
+async def test_dry_run_reports_and_changes_nothing() -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
+        transaction = new_id()
         leave_prepared(bench, a, transaction)
         round_ = await RecoveryLoop(bench.engine, {}).sweep(dry_run=True)
         assert [case.transaction for case in round_.cases] == [transaction]
@@ -234,20 +237,20 @@ async def test_a_dry_run_tells_and_changes_nothing() -> None:
         assert await settle(bench, a, transaction) is None
 
 
-async def test_a_silent_log_presumes_nothing() -> None:
+async def test_unresponsive_log_presumes_nothing() -> None:
     class Silent(MemoryLog):
         async def scan(self, *_: object, **__: object) -> object:  # type: ignore[override]
             raise LogUnavailable("no answer")
 
-    a = Scripted("a")
-    async with engine_with(a, log=Silent()) as bench:
-        leave_prepared(bench, a, drawn())
+    a = ScriptedParticipant("a")
+    async with open_engine(a, log=Silent()) as bench:
+        leave_prepared(bench, a, new_id())
         with pytest.raises(LogUnavailable):
             await RecoveryLoop(bench.engine, {}).sweep()
         assert a.prepared
 
 
-class Damaged(MemoryLog):
+class DamagedLog(MemoryLog):
     """Log in which some stored records are unreadable. With `silent` it does not respond."""
 
     def __init__(self) -> None:
@@ -268,12 +271,12 @@ class Damaged(MemoryLog):
         return await super().resources()
 
 
-async def test_a_finished_record_that_cannot_be_read_parks_its_own_transaction_only() -> None:
+async def test_unreadable_finished_record_parks_only_its_transaction() -> None:
     """A scan of unfinished records misses it; it is found through its prepared branch."""
-    a = Scripted("a")
-    log = Damaged()
-    async with engine_with(a, log=log) as bench:
-        damaged, sound = drawn(-20), drawn(-30)
+    a = ScriptedParticipant("a")
+    log = DamagedLog()
+    async with open_engine(a, log=log) as bench:
+        damaged, sound = new_id(-20), new_id(-30)
         left = leave_prepared(bench, a, damaged)
         leave_prepared(bench, a, sound)
         log.damaged = {damaged}
@@ -289,18 +292,18 @@ async def test_a_finished_record_that_cannot_be_read_parks_its_own_transaction_o
         log.silent = False
 
 
-async def test_finished_records_below_the_horizon_are_forgotten_and_unfinished_kept() -> None:
-    a = Scripted("a")
+async def test_only_finished_records_below_horizon_are_purged() -> None:
+    a = ScriptedParticipant("a")
     hour_ago = now_ms() - 3_600_000
     log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), hour_ago)))
-    async with engine_with(a, log=log) as bench:
+    async with open_engine(a, log=log) as bench:
         old, older = id_floor(hour_ago + 2000), id_floor(hour_ago + 1000)
         gone = Branch(Xid(bench.engine.identity.id, DEAD, older, BranchId("1" * 16)), "elsewhere")
         done = Branch(Xid(bench.engine.identity.id, DEAD, old, BranchId("2" * 16)), "a")
         await record(bench, older, gone)
         await record(bench, old, done)
         await bench.log.finish([CompletionMark(old, done.id)])
-        bench.engine.newest_id = drawn()
+        bench.engine.newest_id = new_id()
         await RecoveryLoop(bench.engine, {}).sweep()
         assert await settle(bench, a, older) is not None
         reading = await bench.log.read(old)
@@ -308,9 +311,9 @@ async def test_finished_records_below_the_horizon_are_forgotten_and_unfinished_k
         assert bench.engine.horizon == reading.horizon
 
 
-async def test_a_sweep_is_timed_by_the_smallest_clock_of_the_living() -> None:
+async def test_sweep_uses_slowest_live_clock() -> None:
     """A member that is an hour behind generates old ids, which no scan may count as clear."""
-    async with engine_with(Scripted("a")) as bench:
+    async with open_engine(ScriptedParticipant("a")) as bench:
         behind = now_ms() - 3_600_000
         bench.other_member_beats(OTHER, Heartbeat(behind, 1))
         await RecoveryLoop(bench.engine, {}).sweep()
@@ -319,25 +322,25 @@ async def test_a_sweep_is_timed_by_the_smallest_clock_of_the_living() -> None:
         assert swept.clear == id_floor(behind - int(bench.engine.settings.retention * 1000))
 
 
-async def test_a_round_forgets_more_than_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_round_purges_more_than_one_page(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a log with more than a page of transactions per round grows indefinitely."""
     monkeypatch.setattr("syncpoint.coordinator.engine.recovery.PAGE_SIZE", 3)
-    a = Scripted("a")
+    a = ScriptedParticipant("a")
     hour_ago = now_ms() - 3_600_000
     log = MemoryLog(LogState(LogIdentity(LogId("c" * 16), hour_ago)))
-    async with engine_with(a, log=log) as bench:
+    async with open_engine(a, log=log) as bench:
         old = [id_floor(hour_ago + 1000 + number) for number in range(10)]
         for number, item in enumerate(old):
             xid = Xid(bench.engine.identity.id, DEAD, item, BranchId(f"{number:016x}"))
             await record(bench, item, Branch(xid, "a"))
             await bench.log.finish([CompletionMark(item, xid.branch)])
-        bench.engine.newest_id = drawn()
+        bench.engine.newest_id = new_id()
         await RecoveryLoop(bench.engine, {}).sweep()
         assert [await settle(bench, a, item) for item in old] == [None] * len(old)
 
 
-async def test_who_would_draw_an_id_near_the_horizon_refuses_to_begin() -> None:
-    async with engine_with() as bench:
+async def test_begin_is_rejected_when_id_would_be_near_horizon() -> None:
+    async with open_engine() as bench:
         engine: TransactionEngine = bench.engine
         engine.horizon = id_floor(now_ms() + 5_000)
         with pytest.raises(LogUnavailable, match="clocks is wrong"):
@@ -345,9 +348,9 @@ async def test_who_would_draw_an_id_near_the_horizon_refuses_to_begin() -> None:
         assert not engine.drivers
 
 
-async def test_thousands_left_behind_are_ended_in_pages() -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
+async def test_thousands_of_orphans_are_resolved_in_pages() -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
         started = now_ms()
         for number in range(2_500):
             transaction = id_floor(started + number)
@@ -361,10 +364,10 @@ async def test_thousands_left_behind_are_ended_in_pages() -> None:
         assert told[-1] == (2_500, 2_500)
 
 
-async def test_a_case_that_cannot_be_driven_stops_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
-        broken, sound = drawn(-20), drawn(-30)
+async def test_failing_case_does_not_stop_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
+        broken, sound = new_id(-20), new_id(-30)
         for transaction in (broken, sound):
             leave_prepared(bench, a, transaction)
         recover = bench.engine.recover
@@ -379,11 +382,11 @@ async def test_a_case_that_cannot_be_driven_stops_no_other(monkeypatch: pytest.M
         assert round_.aborted == 1 and round_.in_doubt == {broken}
 
 
-async def test_a_branch_that_a_copy_of_the_database_has_too_is_ended_in_both() -> None:
-    a, b = Scripted("a"), Scripted("b")
-    async with engine_with(a, b) as bench:
+async def test_branch_in_cloned_database_is_resolved_in_both() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
+    async with open_engine(a, b) as bench:
         for number, commits in enumerate((False, True)):
-            branch = leave_prepared(bench, a, drawn(-20 - number))
+            branch = leave_prepared(bench, a, new_id(-20 - number))
             b.prepared[str(branch.xid)] = Branch(branch.xid, "b")
             if commits:
                 await record(bench, branch.xid.transaction, branch)
@@ -398,9 +401,9 @@ def test_member_ids_differ() -> None:
     assert generate_member_id() != generate_member_id()
 
 
-async def test_a_clock_that_was_set_back_begins_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_clock_set_back_rejects_new_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
     """Our earlier heartbeats may have let the horizon rise above the current ids."""
-    async with engine_with(Scripted("a")) as bench:
+    async with open_engine(ScriptedParticipant("a")) as bench:
         engine = bench.engine
         ahead_ms = int(time.time() * 1000) + int(engine.settings.retention * 1000)
         with monkeypatch.context() as patched:
@@ -411,9 +414,9 @@ async def test_a_clock_that_was_set_back_begins_nothing(monkeypatch: pytest.Monk
         assert not engine.drivers
 
 
-async def test_every_record_is_read_page_by_page(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scan_reads_all_records_in_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("syncpoint.coordinator.log.base.PAGE_SIZE", 2)
-    async with engine_with(Scripted("a")) as bench:
+    async with open_engine(ScriptedParticipant("a")) as bench:
         ids = [bench.engine.generate_id() for _ in range(5)]
         for item in reversed(ids):
             await bench.log.propose(Proposal(item, ABORT))

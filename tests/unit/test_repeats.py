@@ -60,7 +60,7 @@ class Order(BaseModel):
     password: SecretStr = SecretStr("hunter2")
 
 
-class Open(BaseModel, extra="allow"):
+class ModelWithExtras(BaseModel, extra="allow"):
     """Model that accepts unknown fields."""
 
 
@@ -102,7 +102,7 @@ async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
 
 
 @pytest.mark.parametrize("records", [True, False])
-async def test_another_request_under_a_used_key_is_refused(
+async def test_different_request_under_used_key_is_rejected(
     shop: Coordinator, records: bool
 ) -> None:
     async def pay(key: str, who: str, amount: int = 5) -> str:
@@ -145,7 +145,7 @@ def record(value: bytes = b"5", offset: int = 1, timestamp: int = 1) -> Consumer
     return ConsumerRecord("paid", 0, offset, timestamp, 0, b"ann", value, None, 3, 1, ())
 
 
-SAME = {
+EQUAL_ARGUMENTS = {
     "numbers": (5, Decimal("5.00")),
     "fractions": (0.5, Decimal("0.50")),
     "sets": ({"a", "b", "c"}, {"c", "b", "a"}),
@@ -174,7 +174,7 @@ SAME = {
     "half of a character": ("\ud800", "\ud800"),
     "nothing, or a client": (None, Client()),
 }
-ANOTHER = {
+DIFFERENT_ARGUMENTS = {
     "numbers": (5, 5.01),
     "large numbers": (10**40, 10**40 + 1),
     "long texts": ("a" * 500, "a" * 499 + "b"),
@@ -184,7 +184,7 @@ ANOTHER = {
     "objects with an equality": (SimpleNamespace(amount=5), SimpleNamespace(amount=6)),
     "Protocol Buffers": (StringValue(value="a"), StringValue(value="b")),
     "messages of Kafka": (record(b"5"), record(b"6")),
-    "more fields": (Open(color="red"), Open(color="blue")),
+    "more fields": (ModelWithExtras(color="red"), ModelWithExtras(color="blue")),
     "dates": (date(2026, 1, 1), date(2026, 1, 2)),
     "bytes": (b"\x00", b"\x01"),
     "lists": (["a", "b"], ["b", "a"]),
@@ -200,22 +200,22 @@ ANOTHER = {
 }
 
 
-@pytest.mark.parametrize("name", list(SAME))
-async def test_the_same_values_are_a_repeat(shop: Coordinator, name: str) -> None:
+@pytest.mark.parametrize("name", list(EQUAL_ARGUMENTS))
+async def test_equal_arguments_are_duplicate(shop: Coordinator, name: str) -> None:
     async def work(key: str, value: Any) -> int:
         return 7
 
     works = keyed(shop, work)
-    for value in (*SAME[name], SAME[name][0]):
+    for value in (*EQUAL_ARGUMENTS[name], EQUAL_ARGUMENTS[name][0]):
         assert await works("a", value) == 7
 
 
-@pytest.mark.parametrize("name", list(ANOTHER))
-async def test_other_values_are_another_request(shop: Coordinator, name: str) -> None:
+@pytest.mark.parametrize("name", list(DIFFERENT_ARGUMENTS))
+async def test_different_arguments_are_conflict(shop: Coordinator, name: str) -> None:
     async def work(key: str, value: Any) -> int:
         return 7
 
-    works, (former, later) = keyed(shop, work), ANOTHER[name]
+    works, (former, later) = keyed(shop, work), DIFFERENT_ARGUMENTS[name]
     assert await works("a", former) == await works("b", later) == 7
     for key, value in ("a", later), ("b", former):
         with pytest.raises(IdempotencyKeyConflict, match="here value differs") as refused:
@@ -223,7 +223,7 @@ async def test_other_values_are_another_request(shop: Coordinator, name: str) ->
         assert "hunter" not in str(refused.value)
 
 
-async def test_repeats_outlive_changes_of_the_function(shop: Coordinator) -> None:
+async def test_fingerprint_survives_function_changes(shop: Coordinator) -> None:
     def version(function: Calls, **how: Any) -> Calls:
         function.__qualname__ = "pay"
         return keyed(shop, function, **how)
@@ -262,7 +262,7 @@ async def test_repeats_outlive_changes_of_the_function(shop: Coordinator) -> Non
         await version(any_number)("b", who="ann")
 
 
-async def test_what_is_called_is_not_compared(shop: Coordinator) -> None:
+async def test_callee_is_not_compared(shop: Coordinator) -> None:
     @dataclass
     class Account:
         balance: int
@@ -302,7 +302,7 @@ async def test_what_is_called_is_not_compared(shop: Coordinator) -> None:
     ],
     ids=["local", "aware", "text", "seconds", "inside"],
 )
-async def test_each_repeat_may_tell_its_own_time(
+async def test_timestamps_may_differ_between_duplicates(
     shop: Coordinator, clock: Callable[[], Any]
 ) -> None:
     async def pay(key: str, sent_at: Any) -> int:
@@ -316,7 +316,7 @@ async def test_each_repeat_may_tell_its_own_time(
             await pays("a", another)
 
 
-async def test_parameters_may_be_left_out(shop: Coordinator) -> None:
+async def test_parameters_can_be_excluded(shop: Coordinator) -> None:
     async def pay(key: str, amount: int, sent_at: datetime) -> int:
         return amount
 
@@ -331,7 +331,7 @@ async def test_parameters_may_be_left_out(shop: Coordinator) -> None:
             keyed(shop, pay, **wrong)
 
 
-async def test_a_framework_adds_what_nobody_asked_for(shop: Coordinator) -> None:
+async def test_framework_injected_arguments_are_ignored(shop: Coordinator) -> None:
     app = FastAPI()
 
     @app.post("/payments")
@@ -362,7 +362,7 @@ async def test_a_framework_adds_what_nobody_asked_for(shop: Coordinator) -> None
             await paid("ann", "1", times=2)
 
 
-def test_what_was_asked_for_stands_behind_any_attachment() -> None:
+def test_fingerprint_is_stored_after_any_attachment() -> None:
     asked = CallFingerprint("pay()", {"who": '"ann"', "amount": "5"})
     for attachment in b"", b'"paid"', b'"paid"' + b" \t" * 16, b"\x00 \n", b" " * 100:
         assert split_attachment(attachment) == (attachment, None), "as programs of before wrote it"

@@ -26,7 +26,7 @@ def by_order(order: str, *_: object) -> str:
     return order
 
 
-async def test_a_repeat_returns_the_first_result(shop: Coordinator, stock: Memory) -> None:
+async def test_duplicate_call_returns_first_result(shop: Coordinator, stock: Memory) -> None:
     @shop.transactional(idempotency_key=by_order, record_result=True)
     async def place(order: str, number: int) -> Receipt:
         await stock.put(order, number)
@@ -37,7 +37,7 @@ async def test_a_repeat_returns_the_first_result(shop: Coordinator, stock: Memor
     assert stock.committed == {"a": 7}
 
 
-async def test_no_result_is_a_result_too(shop: Coordinator) -> None:
+async def test_none_result_is_recorded(shop: Coordinator) -> None:
     calls = []
 
     @shop.transactional(idempotency_key=by_order, record_result=True)
@@ -49,7 +49,7 @@ async def test_no_result_is_a_result_too(shop: Coordinator) -> None:
     assert calls == ["a"]
 
 
-async def test_a_key_that_committed_without_a_result_has_none_to_return(shop: Coordinator) -> None:
+async def test_key_committed_without_result_has_none_to_return(shop: Coordinator) -> None:
     async with shop.transaction(key="a"):
         pass
 
@@ -61,7 +61,7 @@ async def test_a_key_that_committed_without_a_result_has_none_to_return(shop: Co
         await place("a")
 
 
-async def test_a_result_that_cannot_be_recorded_aborts(shop: Coordinator, stock: Memory) -> None:
+async def test_unrecordable_result_aborts(shop: Coordinator, stock: Memory) -> None:
     @shop.transactional(idempotency_key=by_order, record_result=True)
     async def place(order: str, result: Any) -> Any:
         await stock.put(order, 1)
@@ -84,7 +84,7 @@ async def test_a_result_that_cannot_be_recorded_aborts(shop: Coordinator, stock:
         ("Unknown", 7, "name 'Unknown' is not defined. Import"),
     ],
 )
-async def test_what_a_repeat_could_not_be_given_aborts_the_first_call(
+async def test_result_that_would_not_round_trip_aborts_first_call(
     shop: Coordinator, stock: Memory, returns: Any, result: Any, says: str
 ) -> None:
     async def place(order: str) -> Any:
@@ -122,7 +122,7 @@ class Ticket:
         (str, Status.ABORTED),
     ],
 )
-async def test_what_a_repeat_gets_as_it_was_is_recorded(
+async def test_result_that_round_trips_is_recorded(
     shop: Coordinator, returns: Any, result: Any
 ) -> None:
     async def place(order: str) -> Any:
@@ -145,7 +145,7 @@ async def refund(order: str) -> int:
 MARKED = b"30  \t\t \t  \t \t  \t\t\t\t\t\t  \t \t \t \t \t  "
 
 
-async def test_another_function_is_no_repeat(shop: Coordinator) -> None:
+async def test_different_function_is_not_duplicate(shop: Coordinator) -> None:
     keyed = shop.transactional(idempotency_key=by_order, record_result=True)
     assert await keyed(charge)("a") == 30
     with pytest.raises(ConfigurationError, match=r"^refund\(\) .* key 'a', .* another function"):
@@ -153,7 +153,7 @@ async def test_another_function_is_no_repeat(shop: Coordinator) -> None:
     assert await keyed(functools.partial(charge))("a") == 30
 
 
-async def test_a_result_is_written_as_the_first_release_reads_it(shop: Coordinator) -> None:
+async def test_result_encoding_is_readable_by_first_release(shop: Coordinator) -> None:
     keyed = shop.transactional(idempotency_key=by_order, record_result=True)
     await keyed(charge)("new")
     with pytest.raises(AlreadyDecided) as repeated:
@@ -163,7 +163,7 @@ async def test_a_result_is_written_as_the_first_release_reads_it(shop: Coordinat
     assert msgspec.json.decode(MARKED, type=int) == 30
 
 
-async def test_annotations_are_read_where_the_function_is_defined(shop: Coordinator) -> None:
+async def test_annotations_resolve_in_defining_module(shop: Coordinator) -> None:
     @dataclass
     class Local:
         number: int
@@ -175,7 +175,7 @@ async def test_annotations_are_read_where_the_function_is_defined(shop: Coordina
     assert await place("a") == await place("a") == Local(7)
 
 
-async def test_a_partial_and_an_object_have_their_results_too(shop: Coordinator) -> None:
+async def test_partial_and_callable_object_record_results(shop: Coordinator) -> None:
     async def place(number: int, order: str) -> Receipt:
         return Receipt(number, [order])
 

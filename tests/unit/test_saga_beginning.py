@@ -22,31 +22,31 @@ async def shop() -> AsyncIterator[Shop]:
         yield service
 
 
-def journal_of(shop: Shop) -> Journal:
+def get_journal(shop: Shop) -> Journal:
     return cast(Journal, shop.coordinator.engine().log)
 
 
-async def test_a_lost_answer_is_asked_for_again(shop: Shop) -> None:
+async def test_start_is_retried_after_lost_response(shop: Shop) -> None:
     with lose_answer(shop.coordinator, "start_saga"):
         assert await shop.place_order(Order("ada")) == "receipt for 1.5 kg"
     assert shop.did == ["reserve", "charge", "ship"]
 
 
-async def test_its_first_step_stands_with_its_start(shop: Shop) -> None:
+async def test_first_step_is_recorded_with_start(shop: Shop) -> None:
     entries: list[int] = []
-    start = journal_of(shop).start_saga
+    start = get_journal(shop).start_saga
 
     async def watched(*args: object, **options: object) -> object:
         run = await start(*args, **options)  # type: ignore[arg-type]
         entries.append(run.entries)
         return run
 
-    journal_of(shop).start_saga = watched  # type: ignore[method-assign, assignment]
+    get_journal(shop).start_saga = watched  # type: ignore[method-assign, assignment]
     await shop.place_order(Order("ada"))
     assert entries == [1]
 
 
-async def test_of_many_callers_with_one_id_one_begins_it(shop: Shop) -> None:
+async def test_concurrent_starts_with_one_id_create_one_saga(shop: Shop) -> None:
     named = shop.place_order.with_id("order-42")
     handles = await asyncio.gather(*(named.start(Order("ada")) for _ in range(20)))
     assert {await handle.result() for handle in handles} == {"receipt for 1.5 kg"}
@@ -56,7 +56,7 @@ async def test_of_many_callers_with_one_id_one_begins_it(shop: Shop) -> None:
         await named.start(Order("bob"))
 
 
-async def test_who_gives_up_while_the_log_is_away_begins_nothing(shop: Shop) -> None:
+async def test_start_cancelled_while_log_is_unreachable_creates_nothing(shop: Shop) -> None:
     engine = shop.sagas.engine()
     with unreachable(shop.coordinator) as fault:
         starting = asyncio.create_task(shop.place_order.with_id("order-42").start(Order("ada")))
@@ -65,5 +65,5 @@ async def test_who_gives_up_while_the_log_is_away_begins_nothing(shop: Shop) -> 
         with pytest.raises(asyncio.CancelledError):
             await starting
     await until(lambda: not engine.drivers)
-    assert await journal_of(shop).find_saga("order-42") is None
+    assert await get_journal(shop).find_saga("order-42") is None
     assert shop.did == []

@@ -42,7 +42,7 @@ class Declined(Exception):
     left: Decimal
 
 
-def sent(error: Exception) -> Any:
+def round_trip(error: Exception) -> Any:
     """Return the exception as the saga function receives it."""
     declared = DeclaredErrorCodec([type(error)], "reserve()")
     return declared.decode(declared.encode(error))
@@ -60,46 +60,46 @@ def sent(error: Exception) -> Any:
         SagaCompensated("order-42", "SoldOut: no apples"),
     ],
 )
-def test_it_comes_back_as_it_was(error: Exception) -> None:
-    restored = sent(error)
+def test_declared_error_round_trips(error: Exception) -> None:
+    restored = round_trip(error)
     assert (type(restored), restored.args, vars(restored)) == (type(error), error.args, vars(error))
     assert [type(argument) for argument in restored.args] == [
         type(argument) for argument in error.args
     ]
 
 
-def test_it_has_its_slots() -> None:
-    assert sent(Declined("4111", Decimal("0.5"))).left == Decimal("0.5")
+def test_declared_error_keeps_slots() -> None:
+    assert round_trip(Declined("4111", Decimal("0.5"))).left == Decimal("0.5")
 
 
-def test_a_text_is_no_id_because_of_its_annotation() -> None:
+def test_string_argument_is_not_converted_to_annotated_type() -> None:
     class Unknown(Exception):
         def __init__(self, order: UUID) -> None:
             super().__init__(str(order))
 
-    assert sent(Unknown(UUID(int=7))).args == (str(UUID(int=7)),)
+    assert round_trip(Unknown(UUID(int=7))).args == (str(UUID(int=7)),)
 
 
-def test_of_what_nobody_annotates_only_the_text_is_left() -> None:
+def test_unannotated_argument_keeps_only_its_text() -> None:
     error = SoldOut("apple", Order("42"))
-    restored = sent(error)
+    restored = round_trip(error)
     assert (type(restored), str(restored)) == (SoldOut, str(error))
     (_, order) = restored.args
     with pytest.raises(AttributeError, match=r"argument 1 of SoldOut was Order.*: annotate it"):
         _ = order.id
-    assert str(sent(restored)) == str(error), "as when the saga function raises it again"
+    assert str(round_trip(restored)) == str(error), "as when the saga function raises it again"
 
 
-def test_what_json_cannot_write_is_escaped() -> None:
-    assert sent(SoldOut("no file \udcff")).args == (r"no file \udcff",)
+def test_lone_surrogate_is_escaped() -> None:
+    assert round_trip(SoldOut("no file \udcff")).args == (r"no file \udcff",)
 
 
-def test_one_that_is_too_large_keeps_its_text() -> None:
+def test_oversized_error_keeps_truncated_text() -> None:
     error = SoldOut("x" * MAX_VALUE_BYTES)
-    assert str(sent(error)) == "x" * 1999 + "…"
+    assert str(round_trip(error)) == "x" * 1999 + "…"
 
 
-def test_what_older_programs_have_recorded_is_read() -> None:
+def test_legacy_error_format_is_decoded() -> None:
     data = b'{"error":"TooLate","args":["no"],"fields":{"order":{"id":"a"},"since":"2026-03-01"}}'
     restored = DeclaredErrorCodec([TooLate], "reserve()").decode(data)
     assert isinstance(restored, TooLate)

@@ -22,7 +22,7 @@ from syncpoint.saga.core import interventions
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.testing import QUICK
-from tests.support.saga_family import Family
+from tests.support.saga_family import ParentChildSagas
 from tests.unit.ordering import until
 
 STARTS = ["await", "start", "sync await", "sync start", "transactional", "sync transactional"]
@@ -31,7 +31,7 @@ UNDONE = ["reserve", "pack", "unpack", "unship", "release"]
 
 @pytest.fixture
 async def family():
-    service = Family()
+    service = ParentChildSagas()
     async with service.coordinator:
         yield service
 
@@ -72,7 +72,7 @@ async def test_failing_parent_stops_child(family):
 @pytest.mark.parametrize("how", ["await", "sync await"])
 @pytest.mark.parametrize("limit", ["saga", "block", "step"])
 async def test_timeout_stops_child(how, limit):
-    family = Family(**{f"{limit}_timeout": 0.2})
+    family = ParentChildSagas(**{f"{limit}_timeout": 0.2})
     async with family.coordinator:
         parent = await family.order.with_id("order").start(how, "plain")
         with pytest.raises(SagaCompensated):
@@ -174,7 +174,7 @@ async def test_child_that_fails_to_compensate_blocks_parent(family, action):
 @pytest.mark.parametrize("how", ["await", "start", "transactional"])
 async def test_takeover_stops_child_from_the_recorded_link(tmp_path, how):
     log = f"sqlite:///{tmp_path}/log.db"
-    first, second = Family(log), Family(log)
+    first, second = ParentChildSagas(log), ParentChildSagas(log)
     async with first.coordinator:
         parent = await first.place(how)
         await first.until_doing(first.child_id, "waits for event go")
@@ -297,7 +297,7 @@ async def test_waiting_for_child_frees_worker_slot(monkeypatch, slots, by_handle
 @pytest.mark.parametrize("writes", range(1, 10))
 async def test_crash_after_any_write_leaves_no_child_behind(tmp_path, monkeypatch, how, writes):
     log = f"sqlite:///{tmp_path}/log.db"
-    first, second = Family(log), Family(log)
+    first, second = ParentChildSagas(log), ParentChildSagas(log)
     second.calls = first.calls
     appended, remaining = SagaDriver._on_appended, [writes]
 
@@ -325,7 +325,7 @@ async def test_crash_after_any_write_leaves_no_child_behind(tmp_path, monkeypatc
 
 async def test_step_can_start_child_while_the_coordinator_closes(tmp_path):
     log = f"sqlite:///{tmp_path}/log.db"
-    family, entered = Family(log), asyncio.Event()
+    family, entered = ParentChildSagas(log), asyncio.Event()
 
     @family.sagas.step(harmless=True)
     async def spawn() -> None:
@@ -342,6 +342,6 @@ async def test_step_can_start_child_while_the_coordinator_closes(tmp_path):
         await parent.with_id("order").start()
         await entered.wait()
     assert family.child_id == "child"
-    successor = Family(log)
+    successor = ParentChildSagas(log)
     async with successor.coordinator:
         assert await successor.sagas.handle("order").status() is SagaState.COMPLETED

@@ -59,13 +59,13 @@ class Office:
 
 
 @pytest.fixture(autouse=True)
-def quickly() -> Iterator[None]:
+def assert_fast() -> Iterator[None]:
     started = time.monotonic()
     yield
     assert time.monotonic() - started < 5
 
 
-async def test_a_saga_of_days_ends_at_once() -> None:
+async def test_saga_clock_skips_days_of_sleep() -> None:
     office = Office()
     async with office.coordinator:
         with saga_clock(office.coordinator):
@@ -82,7 +82,7 @@ async def test_a_saga_of_days_ends_at_once() -> None:
         assert await office.remind_daily("ada", 0) == timedelta()
 
 
-async def test_a_test_looks_at_a_saga_on_its_way() -> None:
+async def test_saga_clock_advances_manually() -> None:
     office = Office()
     with saga_clock(office.coordinator) as clock:
         async with office.coordinator:
@@ -100,7 +100,7 @@ async def test_a_test_looks_at_a_saga_on_its_way() -> None:
             assert (await first.result(), await second.result()) == ("ada", "nobody")
 
 
-def test_ordinary_functions_sleep_by_it_too() -> None:
+def test_saga_clock_applies_to_sync_saga_functions() -> None:
     office = Office()
     with office.coordinator.blocking, saga_clock(office.coordinator) as clock:
         assert office.sleep(2) == 2 * 86400
@@ -109,7 +109,7 @@ def test_ordinary_functions_sleep_by_it_too() -> None:
         assert handle.doing() == []
 
 
-def test_a_coordinator_without_sagas_is_told_so() -> None:
+def test_saga_clock_requires_sagas() -> None:
     with (
         pytest.raises(ConfigurationError, match="no `Sagas`"),
         saga_clock(Coordinator("memory:", cluster="shop")),
@@ -131,20 +131,20 @@ class PaymentFailed(Exception):
     """An application's own exception."""
 
 
-NETWORK = [
+NETWORK_ERRORS = [
     ConnectionResetError("reset by peer"),
     TimeoutError(),
     OSError(errno.EHOSTUNREACH, "no route to host"),
     HTTPStatusError(503),
     type("ServerDisconnectedError", (type("ClientConnectionError", (Exception,), {}),), {})(),
 ]
-OTHERS = [ValueError("no such card"), HTTPStatusError(500), OSError("out of order")]
+OTHER_ERRORS = [ValueError("no such card"), HTTPStatusError(500), OSError("out of order")]
 
 
 @pytest.mark.parametrize(
-    ("error", "calls"), [*((e, 8) for e in NETWORK), *((e, 1) for e in OTHERS)]
+    ("error", "calls"), [*((e, 8) for e in NETWORK_ERRORS), *((e, 1) for e in OTHER_ERRORS)]
 )
-async def test_a_glitch_of_the_network_undoes_no_order(error: Exception, calls: int) -> None:
+async def test_network_errors_are_retried_by_default(error: Exception, calls: int) -> None:
     shop = coordinator()
     sagas, with_defaults = Sagas(shop), Sagas(shop, attempts=3, backoff=100)
     called: list[str] = []
@@ -193,7 +193,7 @@ async def test_a_glitch_of_the_network_undoes_no_order(error: Exception, calls: 
                 assert len(called) == counted
 
 
-def test_wrong_defaults_are_refused_and_those_that_do_not_suit_a_step_left_out() -> None:
+def test_step_defaults_are_validated_and_skipped_where_inapplicable() -> None:
     with pytest.raises(ConfigurationError, match=r"Sagas\(...\): attempts is 0: give 1 to"):
         Sagas(coordinator(), attempts=0)
     sagas = Sagas(coordinator(), attempts=3, timeout=20)

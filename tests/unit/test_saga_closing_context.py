@@ -87,7 +87,7 @@ async def test_saga_function_is_closed_in_its_context_when_cancelled():
     assert sorted(service.reset) == BLOCKS
 
 
-def test_ordinary_saga_function_is_closed_in_its_context_when_evicted():
+def test_sync_saga_function_is_closed_in_its_context_when_evicted():
     service = Approvals()
     with service.coordinator.blocking:
         service.approve_in_thread.start("first")

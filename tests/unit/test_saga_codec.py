@@ -100,17 +100,17 @@ EVENTS: tuple[JournalEvent, ...] = (
 ENTRY = JournalEntry(WriterToken("ab" * 8), 1_760_000_000_000, EVENTS)
 
 
-def test_every_event_is_here() -> None:
+def test_examples_cover_every_event_type() -> None:
     kinds = [get_args(member) or (member,) for member in get_args(JournalEvent)]
     assert {type(event) for event in EVENTS} == {kind for member in kinds for kind in member}
 
 
-def test_what_was_written_is_read() -> None:
+def test_entry_round_trips() -> None:
     written = codec.encode_entry(ENTRY, run=RUN, number=3)
     assert codec.decode_entry(written, run=RUN, number=3) == ENTRY
 
 
-def test_a_changed_bit_is_seen_wherever_it_is() -> None:
+def test_any_flipped_bit_is_detected() -> None:
     written = codec.encode_entry(ENTRY, run=RUN, number=3)
     for offset in range(len(written)):
         changed = bytearray(written)
@@ -119,13 +119,15 @@ def test_a_changed_bit_is_seen_wherever_it_is() -> None:
             codec.decode_entry(bytes(changed), run=RUN, number=3)
 
 
-def test_an_entry_in_another_place_is_damage() -> None:
+def test_entry_under_another_number_fails_checksum() -> None:
     written = codec.encode_entry(ENTRY, run=RUN, number=3)
     with pytest.raises(ValueError, match="checksum"):
         codec.decode_entry(written, run=RUN, number=4)
 
 
-def _written_later(events: list[object], optional_events: list[object] | None = None) -> bytes:
+def _encode_as_newer_version(
+    events: list[object], optional_events: list[object] | None = None
+) -> bytes:
     optional_events = optional_events or []
     body = msgspec.msgpack.encode(
         [bytes(8), 1, events, [["joined", 1]], optional_events, "a later field"]
@@ -135,35 +137,35 @@ def _written_later(events: list[object], optional_events: list[object] | None = 
     )
 
 
-def test_fields_of_a_later_version_are_ignored() -> None:
-    written = _written_later([["owner", "10" * 8, "a later field"]])
+def test_unknown_fields_are_ignored() -> None:
+    written = _encode_as_newer_version([["owner", "10" * 8, "a later field"]])
     assert codec.decode_entry(written, run=RUN, number=0).events == (
         OwnerChanged(MemberId("10" * 8)),
     )
 
 
-def test_a_remark_of_a_later_version_is_passed_over() -> None:
+def test_unknown_optional_event_is_skipped() -> None:
     optional_events: list[object] = [
         [0, ["invented later", 1]],
         [2, ["progress", b"7", "a later field"]],
     ]
-    written = _written_later([["owner", "10" * 8]], optional_events)
+    written = _encode_as_newer_version([["owner", "10" * 8]], optional_events)
     events = codec.decode_entry(written, run=RUN, number=0).events
     assert events == (OwnerChanged(MemberId("10" * 8)), ProgressReported(b"7"))
 
 
-def test_a_fact_of_a_later_version_is_refused() -> None:
+def test_unknown_required_event_is_rejected() -> None:
     with pytest.raises(ValueError, match="newer version"):
-        codec.decode_entry(_written_later([["invented later"]]), run=RUN, number=0)
+        codec.decode_entry(_encode_as_newer_version([["invented later"]]), run=RUN, number=0)
 
 
-def test_an_entry_that_is_too_large_names_the_way_out() -> None:
+def test_oversized_entry_error_names_the_fix() -> None:
     started = StepStarted(STEP, "ship", bytes(MAX_ENTRY_BYTES), StepPolicy())
     with pytest.raises(ValueError, match="return ids"):
         codec.encode_entry(JournalEntry(WriterToken("ab" * 8), 1, (started,)), run=RUN, number=0)
 
 
-def test_a_start_is_read_where_it_was_written_and_nowhere_else() -> None:
+def test_start_record_is_bound_to_its_run() -> None:
     body = codec.SagaStartRecord(b"[42]", "3f" * 6)
     written = codec.encode_start(body, run=RUN)
     assert codec.decode_start(written, run=RUN) == body

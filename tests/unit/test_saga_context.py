@@ -138,7 +138,7 @@ async def test_declared_variable_reaches_all_code_after_takeover(log, caplog):
     assert logged_warnings(caplog) == []
 
 
-def test_declared_variable_reaches_ordinary_saga_from_blocking_caller():
+def test_declared_variable_reaches_sync_saga_from_blocking_caller():
     service = Billing()
     tenant.set("acme")
     with service.coordinator.blocking:

@@ -22,7 +22,7 @@ from syncpoint.saga.core.commands import FunctionReturned
 from syncpoint.saga.core.model import StepMode
 from syncpoint.saga.definition.compensation import Unknown
 from syncpoint.saga.definition.registry import SagaRegistry
-from tests.support.saga_runs import Played, definitions
+from tests.support.saga_runs import ManualRun, new_registry
 
 
 @dataclass
@@ -41,7 +41,7 @@ class SoldOut(Exception):
 
 @pytest.fixture
 def sagas() -> SagaRegistry:
-    return definitions()
+    return new_registry()
 
 
 async def reserve(order: Order) -> Reservation:
@@ -69,14 +69,14 @@ async def reserve(order: Order) -> Reservation:
     ],
     ids=str,
 )
-def test_options_that_do_not_go_together(
+def test_invalid_step_options_are_rejected(
     sagas: SagaRegistry, options: dict[str, Any], why: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=rf"reserve\(\): .*{why}"):
         sagas.step(**options)(reserve)
 
 
-def test_options_become_the_kind_that_the_journal_keeps(sagas: SagaRegistry) -> None:
+def test_step_options_map_to_policy(sagas: SagaRegistry) -> None:
     policy = sagas.step(barrier=Memory("db"), attempts=3, compensation_attempts=9)(reserve).policy
     assert (policy.mode, policy.resource) == (StepMode.BARRIER, "db")
     assert (policy.attempts, policy.compensation_attempts, policy.compensatable) == (3, 9, False)
@@ -112,7 +112,7 @@ async def generating(order: Order) -> Any:
     ],
 )
 @pytest.mark.parametrize("kind", ["step", "saga"])
-def test_functions_that_cannot_be_recorded(
+def test_unrecordable_function_is_rejected(
     sagas: SagaRegistry, kind: str, function: Any, why: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=why):
@@ -151,7 +151,7 @@ WRITE = r"Write {}\(result: Reservation \| Unknown, order: "
         (other_name, "then its arguments"),
     ],
 )
-def test_compensations_that_cannot_be_called(
+def test_compensation_with_wrong_signature_is_rejected(
     sagas: SagaRegistry, function: Callable[..., Any], why: str
 ) -> None:
     step: Any = sagas.step(reserve)
@@ -159,7 +159,7 @@ def test_compensations_that_cannot_be_called(
         step.compensation(function)
 
 
-def test_where_it_is_known_whether_it_happened_no_unknown_is_needed(sagas: SagaRegistry) -> None:
+def test_transactional_compensation_needs_no_unknown(sagas: SagaRegistry) -> None:
     step = sagas.step(transactional=True)(reserve)
     assert step.compensation(without_unknown) is without_unknown
     assert step.policy.compensatable
@@ -167,14 +167,14 @@ def test_where_it_is_known_whether_it_happened_no_unknown_is_needed(sagas: SagaR
         step.compensation(without_unknown)
 
 
-def test_what_is_never_undone_has_no_compensation(sagas: SagaRegistry) -> None:
+def test_pivot_and_harmless_steps_reject_compensation(sagas: SagaRegistry) -> None:
     for options in ({"pivot": True}, {"harmless": True}):
         step: Any = sagas.step(**options)(reserve)  # type: ignore[call-overload]
         with pytest.raises(ConfigurationError, match="it has no compensation"):
             step.compensation(without_unknown)
 
 
-def test_a_step_that_nobody_could_undo(sagas: SagaRegistry) -> None:
+def test_step_without_compensation_is_rejected(sagas: SagaRegistry) -> None:
     step = sagas.step(reserve)
 
     @sagas.saga
@@ -183,10 +183,10 @@ def test_a_step_that_nobody_could_undo(sagas: SagaRegistry) -> None:
 
     with pytest.raises(ConfigurationError, match=r"reserve\(\) has no compensation.*harmless=True"):
         sagas.check()
-    assert "has no compensation" in str(Played(sagas, place, Order("1")).outcome)
+    assert "has no compensation" in str(ManualRun(sagas, place, Order("1")).outcome)
 
 
-def test_a_class_that_is_defined_further_down(sagas: SagaRegistry) -> None:
+def test_forward_reference_is_resolved_lazily(sagas: SagaRegistry) -> None:
     @sagas.step(harmless=True)
     async def early(later: Later) -> None: ...  # noqa: F821
 
@@ -278,7 +278,7 @@ async def begins_a_thread() -> None:
         (reads_a_file, "uses open, .* use a step"),
     ],
 )
-def test_saga_functions_that_cannot_be_repeated(
+def test_nondeterministic_saga_function_is_rejected(
     sagas: SagaRegistry, function: Callable[..., Any], why: str
 ) -> None:
     with pytest.raises(ConfigurationError, match=rf"^{function.__name__}\(\) {why}"):
@@ -290,7 +290,7 @@ async def names_its_own(input: int, time: Any) -> int:
     return time.time(open)
 
 
-def test_names_of_its_own_are_no_calls(sagas: SagaRegistry) -> None:
+def test_static_check_ignores_local_names(sagas: SagaRegistry) -> None:
     sagas.saga(names_its_own)
 
     @sagas.saga
@@ -300,7 +300,7 @@ def test_names_of_its_own_are_no_calls(sagas: SagaRegistry) -> None:
     later = 1
 
 
-def test_what_is_a_step_or_a_saga_already(sagas: SagaRegistry) -> None:
+def test_decorating_twice_is_rejected(sagas: SagaRegistry) -> None:
     step, saga = sagas.step(name="one")(reserve), sagas.saga(name="all")(reserve)
     for decorate in (sagas.step, sagas.saga, step.compensation):
         for decorated, kind in ((step, "one() is a step"), (saga, "all() is a saga")):
@@ -308,7 +308,7 @@ def test_what_is_a_step_or_a_saga_already(sagas: SagaRegistry) -> None:
                 decorate(decorated)  # type: ignore[operator]
 
 
-def test_a_step_is_bound_to_what_the_journal_has(sagas: SagaRegistry) -> None:
+def test_step_binds_recorded_arguments(sagas: SagaRegistry) -> None:
     results: list[Any] = []
 
     @sagas.step
@@ -330,7 +330,7 @@ def test_a_step_is_bound_to_what_the_journal_has(sagas: SagaRegistry) -> None:
 class Shop:
     """A service whose methods are steps and a saga."""
 
-    sagas = definitions()
+    sagas = new_registry()
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -354,13 +354,13 @@ class Shop:
         return await self.greet(await self.reserve(order))
 
 
-async def test_methods_belong_to_the_registered_object() -> None:
+async def test_methods_bind_to_registered_instance() -> None:
     shop, sagas = Shop("main"), Shop.sagas
     with pytest.raises(ConfigurationError, match=r"has no Shop for it: call sagas.register"):
         shop.place  # noqa: B018
     sagas.register(shop)
     sagas.check()
-    played = Played(sagas, shop.place, Order("1"))
+    played = ManualRun(sagas, shop.place, Order("1"))
     assert played.asked == ["Shop.reserve(Order(id='1'))"]
     data, _ = shop.reserve.parameters.encode((Order("1"),), {})
     assert await shop.reserve.bind(data)() == "main 1"

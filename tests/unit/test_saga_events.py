@@ -74,7 +74,7 @@ async def office(request: pytest.FixtureRequest) -> AsyncIterator[Office]:
         yield service
 
 
-async def test_an_event_from_another_process_wakes_a_saga_within_the_second(
+async def test_event_from_another_process_wakes_saga_within_a_second(
     office: Office,
 ) -> None:
     web = Sagas(Coordinator(office.coordinator.log_url, cluster="web"))  # default settings
@@ -89,7 +89,7 @@ async def test_an_event_from_another_process_wakes_a_saga_within_the_second(
         assert time.monotonic() - started < 1
 
 
-async def test_events_come_once_for_each_key_in_order_and_before_they_are_awaited(
+async def test_events_are_deduplicated_ordered_and_buffered(
     office: Office,
 ) -> None:
     sagas = office.sagas
@@ -109,7 +109,7 @@ async def test_events_come_once_for_each_key_in_order_and_before_they_are_awaite
         await sagas.send("many", "number", 4, key="c")
 
 
-async def test_a_lost_answer_of_the_log_sends_an_event_once(office: Office) -> None:
+async def test_event_is_sent_once_despite_lost_log_response(office: Office) -> None:
     await office.collect.with_id("many").start(2)
     with lose_answer(office.coordinator, "append", times=1):
         await office.sagas.send("many", "number", 1)
@@ -117,7 +117,7 @@ async def test_a_lost_answer_of_the_log_sends_an_event_once(office: Office) -> N
     assert await office.sagas.handle("many").result() == [1, 2]
 
 
-async def test_an_event_that_cannot_come_is_answered_clearly(office: Office) -> None:
+async def test_send_rejects_ended_saga_unknown_saga_and_invalid_name(office: Office) -> None:
     sagas = office.sagas
     await office.approve.with_id("order-42").start("chair")
     await sagas.send("order-42", "approved", Approval("ada"))
@@ -133,7 +133,7 @@ async def test_an_event_that_cannot_come_is_answered_clearly(office: Office) -> 
             await sagas.send("order-42", wrong)  # type: ignore[arg-type]
 
 
-async def test_what_does_not_fit_is_refused_or_set_aside(office: Office) -> None:
+async def test_event_of_wrong_type_is_rejected(office: Office) -> None:
     sagas = office.sagas
     office.may_begin.clear()
     handle = await office.approve.with_id("order-42").start("chair")
@@ -156,12 +156,12 @@ async def test_what_does_not_fit_is_refused_or_set_aside(office: Office) -> None
     assert await handle.result() == Approval("ada")
 
 
-async def test_an_event_that_does_not_come_in_time(office: Office) -> None:
+async def test_event_timeout_compensates_saga(office: Office) -> None:
     with pytest.raises(SagaCompensated, match=r"event approved did not come within 0.0864 s"):
         await office.approve("chair", 1e-6)
 
 
-async def test_steps_transactions_and_saga_functions_send_with_care(office: Office) -> None:
+async def test_send_is_restricted_in_steps_transactions_and_saga_functions(office: Office) -> None:
     sagas = office.sagas
 
     @sagas.step(harmless=True)
@@ -189,7 +189,7 @@ async def test_steps_transactions_and_saga_functions_send_with_care(office: Offi
 # Access by id.
 
 
-async def test_a_process_without_functions_knows_a_saga_by_its_id(office: Office) -> None:
+async def test_handle_by_id_works_without_saga_definitions(office: Office) -> None:
     web = Sagas(Coordinator(office.coordinator.log_url, cluster="web", settings=QUICK))
     async with web._coordinator:
         order = web.handle("order-42")
@@ -216,7 +216,7 @@ async def test_a_process_without_functions_knows_a_saga_by_its_id(office: Office
         assert isinstance(raised.value.__cause__, StepFailed)
 
 
-async def test_ids_are_a_services_own_for_events_too() -> None:
+async def test_saga_ids_are_scoped_by_service_for_events() -> None:
     log = "memory:events of services"
     billing, stock, web = (Office(log, name) for name in ("billing", "stock", None))
     async with billing.coordinator, stock.coordinator, web.coordinator:
@@ -232,7 +232,7 @@ async def test_ids_are_a_services_own_for_events_too() -> None:
             await stock.sagas.handle("43").status()
 
 
-def test_ordinary_functions_wait_for_events_too() -> None:
+def test_sync_saga_function_waits_for_events() -> None:
     coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
     sagas = Sagas(coordinator)
 

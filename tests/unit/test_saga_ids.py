@@ -48,7 +48,7 @@ class Payments:
             await purge_sagas(self.coordinator, journal, build_tombstone)
 
 
-async def test_a_used_id_runs_no_more_when_its_journal_is_forgotten() -> None:
+async def test_used_id_does_not_run_again_after_purge() -> None:
     shop = Payments("memory:used-ids")
     async with shop.coordinator:
         pay, quote, declined = (
@@ -83,7 +83,7 @@ async def test_a_used_id_runs_no_more_when_its_journal_is_forgotten() -> None:
         assert shop.charged == [*charged, "17"], "after saga_id_retention"
 
 
-async def test_ids_that_are_forgotten_are_a_services_own_too() -> None:
+async def test_purged_ids_are_scoped_by_service() -> None:
     billing = Payments("memory:used-ids-of-two", "billing")
     stock = Payments("memory:used-ids-of-two", "stock")
     async with billing.coordinator, stock.coordinator:
@@ -94,7 +94,7 @@ async def test_ids_that_are_forgotten_are_a_services_own_too() -> None:
             assert service.charged == ["17"]
 
 
-async def test_what_an_older_process_has_forgotten_is_refused() -> None:
+async def test_id_purged_by_older_release_is_rejected() -> None:
     shop = Payments("memory:forgotten-by-others")
     async with shop.coordinator:
         await shop.pay.with_id("17")("17")

@@ -28,7 +28,7 @@ async def shop() -> AsyncIterator[Shop]:
         yield service
 
 
-async def test_a_saga_is_started_in_a_step_by_an_id(shop: Shop) -> None:
+async def test_saga_started_in_step_requires_id(shop: Shop) -> None:
     sagas = shop.sagas
 
     @sagas.step(harmless=True)
@@ -49,7 +49,7 @@ async def test_a_saga_is_started_in_a_step_by_an_id(shop: Shop) -> None:
     assert shop.did == ["reserve", "charge", "ship"]
 
 
-async def test_a_step_may_declare_that_its_own_saga_was_undone(shop: Shop) -> None:
+async def test_step_may_declare_saga_compensated(shop: Shop) -> None:
     sagas = shop.sagas
 
     @sagas.step(harmless=True, errors=(SagaCompensated,))
@@ -67,7 +67,7 @@ async def test_a_step_may_declare_that_its_own_saga_was_undone(shop: Shop) -> No
     assert (await shopping("ada")).endswith("was compensated: SoldOut: no seats")
 
 
-async def test_a_saga_that_never_ends_is_ended(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_step_limit_ends_endless_saga(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(next_action, "MAX_STEPS", 5)
 
     @shop.sagas.step(harmless=True)
@@ -84,7 +84,7 @@ async def test_a_saga_that_never_ends_is_ended(shop: Shop, monkeypatch: pytest.M
     assert shop.did == ["look"] * 5
 
 
-async def test_a_saga_whose_function_is_gone_is_told(
+async def test_missing_saga_function_is_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(saga_engine, "ORPHAN_WARNING_DELAY", 0.1)
@@ -104,9 +104,7 @@ async def test_a_saga_whose_function_is_gone_is_told(
     assert later.did == []
 
 
-async def test_steps_beside_each_other_cost_as_much_as_in_a_row(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_parallel_steps_cost_linear_time(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     calls, original = 0, next_action.next_action
 
     def count(state: SagaJournalState, step: StepState) -> Any:
@@ -133,7 +131,7 @@ async def test_steps_beside_each_other_cost_as_much_as_in_a_row(
         assert calls <= 12 * seats
 
 
-async def test_after_a_restart_what_is_due_goes_on_at_once_and_before_the_sleepers() -> None:
+async def test_due_sagas_resume_before_sleeping_ones_after_restart() -> None:
     settings = msgspec.structs.replace(QUICK, sweep_interval=3600.0)  # one round is enough
 
     def service() -> tuple[Coordinator, Any, Any]:
@@ -165,7 +163,7 @@ async def test_after_a_restart_what_is_due_goes_on_at_once_and_before_the_sleepe
         assert next(iter(sagas.engine().drivers)) == due
 
 
-async def test_a_step_has_a_deadline(shop: Shop) -> None:
+async def test_step_timeout(shop: Shop) -> None:
     sagas = shop.sagas
 
     @sagas.step(harmless=True, timeout=0.05)
@@ -180,7 +178,7 @@ async def test_a_step_has_a_deadline(shop: Shop) -> None:
         await wait("ada")
 
 
-async def test_a_saga_has_a_deadline(shop: Shop) -> None:
+async def test_saga_timeout(shop: Shop) -> None:
     @shop.sagas.step
     async def book(name: str) -> None:
         await shop.do("book")
@@ -200,7 +198,7 @@ async def test_a_saga_has_a_deadline(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), "60", True])
-def test_a_deadline_that_is_none_is_refused(timeout: Any) -> None:
+def test_invalid_saga_timeout_is_rejected(timeout: Any) -> None:
     async def wait(name: str) -> None: ...
 
     with pytest.raises(ConfigurationError, match=r"wait\(\): timeout is .*: give seconds above 0"):
@@ -208,11 +206,11 @@ def test_a_deadline_that_is_none_is_refused(timeout: Any) -> None:
 
 
 @pytest.mark.parametrize(("took", "pause"), [(0.001, 1.0), (0.5, 5.0), (60.0, 30.0)])
-def test_looking_after_very_many_sagas_leaves_time_for_them(took: float, pause: float) -> None:
+def test_poll_delay_grows_with_scan_duration(took: float, pause: float) -> None:
     assert saga_engine.next_poll_delay(took, interval=1.0) == pause
 
 
-async def test_nothing_is_kept_of_sagas_that_have_ended(shop: Shop) -> None:
+async def test_finished_sagas_are_garbage_collected(shop: Shop) -> None:
     def count_live() -> int:
         gc.collect()
         return sum(

@@ -31,7 +31,7 @@ async def is_held(coordinator: Coordinator) -> bool:
         return "saga run" in error.holder
 
 
-def service(coordinator: Coordinator, seen: list[SagaLock]) -> Callable[..., object]:
+def define_saga(coordinator: Coordinator, seen: list[SagaLock]) -> Callable[..., object]:
     """A saga that changes an order under its lock, and waits in the middle."""
     sagas = Sagas(coordinator)
 
@@ -51,10 +51,10 @@ def service(coordinator: Coordinator, seen: list[SagaLock]) -> Callable[..., obj
     return change_order
 
 
-async def test_it_ends_with_the_saga_whichever_process_runs_it() -> None:
+async def test_saga_lock_survives_takeover_and_ends_with_saga() -> None:
     first, second, other = (Coordinator("memory:saga-lock", cluster="a") for _ in range(3))
     seen: list[SagaLock] = []
-    begin, _ = service(first, seen), service(second, seen)
+    begin, _ = define_saga(first, seen), define_saga(second, seen)
     async with other, second:
         async with first:
             await begin.start(0.5, False)  # type: ignore[attr-defined]
@@ -67,9 +67,9 @@ async def test_it_ends_with_the_saga_whichever_process_runs_it() -> None:
         assert seen == [seen[0]] * 2, "whoever goes on with it has the same lock"
 
 
-async def test_a_saga_that_fails_gives_it_back_and_names_are_forgotten() -> None:
+async def test_failed_saga_releases_lock() -> None:
     coordinator = Coordinator("memory:", cluster="a")
-    run = service(coordinator, seen := [])
+    run = define_saga(coordinator, seen := [])
     async with coordinator:
         with pytest.raises(SagaCompensated, match="out of stock"):
             await run(0.0, True)  # type: ignore[misc]
@@ -82,9 +82,9 @@ async def test_a_saga_that_fails_gives_it_back_and_names_are_forgotten() -> None
         assert free.timeout_ms == 0 and not await is_held(coordinator)
 
 
-async def test_a_saga_that_cannot_have_it_is_told_by_whom() -> None:
+async def test_saga_lock_timeout_names_holder() -> None:
     coordinator = Coordinator("memory:", cluster="a")
-    run = service(coordinator, [])
+    run = define_saga(coordinator, [])
     async with coordinator:
         async with coordinator.lock(NAME):
             with pytest.raises(SagaCompensated, match="is held by process") as raised:
@@ -92,7 +92,7 @@ async def test_a_saga_that_cannot_have_it_is_told_by_whom() -> None:
         assert isinstance(raised.value.__cause__, LockTimeout)
 
 
-async def test_a_step_that_is_called_again_finds_what_the_saga_has() -> None:
+async def test_repeated_acquisition_by_same_saga_is_idempotent() -> None:
     async with Coordinator("memory:", cluster="a") as coordinator:
         engine = coordinator.engine()
         holder = rules.run_to_holder(RunId(engine.generate_id()))
@@ -103,7 +103,7 @@ async def test_a_step_that_is_called_again_finds_what_the_saga_has() -> None:
         assert len(tickets) == 1
 
 
-async def test_a_saga_that_waits_for_a_person_keeps_it() -> None:
+async def test_parked_saga_keeps_lock() -> None:
     coordinator = Coordinator("memory:", cluster="a")
     sagas = Sagas(coordinator)
 

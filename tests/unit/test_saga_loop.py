@@ -17,9 +17,9 @@ from syncpoint.participants.memory import Memory
 from syncpoint.saga.core.commands import FunctionRaised, FunctionReturned
 from syncpoint.saga.replay import loop
 from syncpoint.saga.replay.runner import FunctionRunner
-from tests.support.saga_runs import Played, definitions
+from tests.support.saga_runs import ManualRun, new_registry
 
-sagas = definitions()
+sagas = new_registry()
 
 
 @sagas.step(harmless=True)
@@ -32,7 +32,7 @@ def ordinary(what: str) -> str:
     return what
 
 
-def cause(played: Played) -> str:
+def failure_text(played: ManualRun) -> str:
     assert isinstance(played.outcome, FunctionRaised)
     return f"{played.outcome.cause.error}: {played.outcome.cause.message}"
 
@@ -58,29 +58,29 @@ async def from_elsewhere() -> None:
 
 
 @pytest.mark.parametrize("reach_out", [to_thread, connect, execute, listen, from_elsewhere])
-def test_what_reaches_outside_belongs_in_a_step(
+def test_loop_io_outside_step_is_rejected(
     reach_out: Callable[[], Coroutine[Any, Any, None]],
 ) -> None:
     @sagas.saga
     async def curious() -> None:
         await reach_out()
 
-    message = cause(Played(sagas, curious))
+    message = failure_text(ManualRun(sagas, curious))
     assert message.startswith("ConfigurationError: curious() called ")
     assert "this belongs in a step" in message
 
 
-def test_who_waits_for_nothing_is_told() -> None:
+def test_wait_that_can_never_finish_is_reported() -> None:
     @sagas.saga
     async def forgetful() -> None:
         await asyncio.Event().wait()
 
-    assert "forgetful() waits for something that can never happen" in cause(
-        Played(sagas, forgetful)
+    assert "forgetful() waits for something that can never happen" in failure_text(
+        ManualRun(sagas, forgetful)
     )
 
 
-def test_who_never_waits_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_busy_loop_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop, "MAX_CALLBACKS", 1000)
 
     @sagas.saga
@@ -88,10 +88,10 @@ def test_who_never_waits_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
         while True:
             await asyncio.sleep(0)
 
-    assert "impatient() keeps its event loop busy" in cause(Played(sagas, impatient))
+    assert "impatient() keeps its event loop busy" in failure_text(ManualRun(sagas, impatient))
 
 
-def test_a_callback_that_calls_itself_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_self_scheduling_callback_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop, "MAX_CALLBACKS", 1000)
 
     @sagas.saga
@@ -102,17 +102,17 @@ def test_a_callback_that_calls_itself_is_told(monkeypatch: pytest.MonkeyPatch) -
         again()
         await work("a")
 
-    assert "restless() keeps its event loop busy" in cause(Played(sagas, restless))
+    assert "restless() keeps its event loop busy" in failure_text(ManualRun(sagas, restless))
 
 
-def test_a_step_that_is_not_awaited_is_waited_for(caplog: pytest.LogCaptureFixture) -> None:
+def test_unawaited_step_task_delays_completion(caplog: pytest.LogCaptureFixture) -> None:
     @sagas.saga
     async def hasty() -> str:
         hasty_task = asyncio.create_task(work("later"))
         await asyncio.sleep(0)
         return f"not awaited: {not hasty_task.done()}"
 
-    played = Played(sagas, hasty)
+    played = ManualRun(sagas, hasty)
     assert played.asked == ["work(later)"]
     assert played.outcome is None
     assert "hasty() returned without awaiting work:" in caplog.text
@@ -120,55 +120,55 @@ def test_a_step_that_is_not_awaited_is_waited_for(caplog: pytest.LogCaptureFixtu
     assert played.outcome == FunctionReturned(b'"not awaited: True"')
 
 
-def test_a_failure_that_nobody_looked_at_fails_the_saga() -> None:
+def test_unretrieved_step_failure_fails_saga() -> None:
     @sagas.saga
     async def hasty() -> None:
         tasks = [asyncio.create_task(work(name)) for name in "ab"]
         await tasks[1]
 
-    played = Played(sagas, hasty)
+    played = ManualRun(sagas, hasty)
     played.failed("work", "OSError", "burnt down")
     played.result("work", "b")
-    assert cause(played) == "OSError: burnt down"
+    assert failure_text(played) == "OSError: burnt down"
 
 
-def test_a_failed_callback_fails_the_saga() -> None:
+def test_failed_callback_fails_saga() -> None:
     @sagas.saga
     async def backwards() -> None:
         task = asyncio.create_task(work("a"))
         task.add_done_callback(lambda _: [][0])
         await task
 
-    played = Played(sagas, backwards)
+    played = ManualRun(sagas, backwards)
     played.result("work", "a")
-    assert cause(played).startswith("IndexError")
+    assert failure_text(played).startswith("IndexError")
 
 
-def test_leaving_the_program_ends_only_the_saga() -> None:
+def test_system_exit_ends_only_the_saga() -> None:
     @sagas.saga
     async def leaving() -> None:
         raise SystemExit("enough")
 
-    assert cause(Played(sagas, leaving)) == "SystemExit: enough"
+    assert failure_text(ManualRun(sagas, leaving)) == "SystemExit: enough"
 
 
-def test_a_saga_that_cancels_itself_has_failed() -> None:
+def test_cancelled_error_fails_saga() -> None:
     @sagas.saga
     async def giving_up() -> None:
         raise asyncio.CancelledError
 
-    assert cause(Played(sagas, giving_up)) == "CancelledError: "
+    assert failure_text(ManualRun(sagas, giving_up)) == "CancelledError: "
 
 
-def test_what_is_returned_fits_the_annotation() -> None:
+def test_result_must_match_annotation() -> None:
     @sagas.saga
     async def careless() -> int:
         return "one"  # type: ignore[return-value]
 
-    assert "the result of careless(), a str ('one')" in cause(Played(sagas, careless))
+    assert "the result of careless(), a str ('one')" in failure_text(ManualRun(sagas, careless))
 
 
-def test_a_dropped_run_leaves_quietly() -> None:
+def test_dropped_runner_unwinds_tasks_silently() -> None:
     events: list[str] = []
 
     @sagas.saga
@@ -188,7 +188,7 @@ def test_a_dropped_run_leaves_quietly() -> None:
             group.create_task(asyncio.Event().wait())
             await asyncio.gather(patient(), patient())
 
-    played = Played(sagas, busy)
+    played = ManualRun(sagas, busy)
     played.run.drop()
     assert events == ["finally"] * 3
     assert not asyncio.all_tasks(played.run)
@@ -198,7 +198,7 @@ def test_a_dropped_run_leaves_quietly() -> None:
     assert run() is None
 
 
-def test_a_finished_run_is_gone_without_the_collector() -> None:
+def test_finished_runner_is_freed_without_gc() -> None:
     @sagas.saga
     async def short() -> None:
         async with asyncio.timeout(5):
@@ -207,7 +207,7 @@ def test_a_finished_run_is_gone_without_the_collector() -> None:
     gc.collect()
     gc.disable()
     try:
-        played = Played(sagas, short)
+        played = ManualRun(sagas, short)
         played.result("work", "a")
         played.result("work", "b")
         assert played.outcome == FunctionReturned(b"null")
@@ -218,7 +218,7 @@ def test_a_finished_run_is_gone_without_the_collector() -> None:
         gc.enable()
 
 
-async def test_it_runs_on_a_thread_that_runs_another_loop() -> None:
+async def test_runner_works_inside_another_event_loop() -> None:
     closed: list[str] = []
 
     async def pages() -> AsyncIterator[str]:
@@ -235,7 +235,7 @@ async def test_it_runs_on_a_thread_that_runs_another_loop() -> None:
         return "nothing"
 
     outer, task = asyncio.get_running_loop(), asyncio.current_task()
-    played = Played(sagas, reading)
+    played = ManualRun(sagas, reading)
     assert (asyncio.get_running_loop(), asyncio.current_task()) == (outer, task)
     played.result("work", "first")
     assert played.outcome == FunctionReturned(b'"first"')
@@ -243,7 +243,7 @@ async def test_it_runs_on_a_thread_that_runs_another_loop() -> None:
     await asyncio.sleep(0)
 
 
-def test_an_ordinary_function_does_one_step_at_a_time() -> None:
+def test_sync_function_runs_steps_sequentially() -> None:
     threads: list[threading.Thread] = []
 
     @sagas.saga
@@ -257,7 +257,7 @@ def test_an_ordinary_function_does_one_step_at_a_time() -> None:
             return f"{first}, {failed}, {sagas.now():%M:%S}"
         return first
 
-    played = Played(sagas, plain, "a")
+    played = ManualRun(sagas, plain, "a")
     assert played.asked == ["ordinary(a)"]
     assert played.result("ordinary", "a") == ["sleep(60)"]
     assert played.wake(60) == ["work(b)"]
@@ -267,7 +267,7 @@ def test_an_ordinary_function_does_one_step_at_a_time() -> None:
     assert not threads[0].is_alive()
 
 
-def test_a_dropped_ordinary_function_ends_its_thread() -> None:
+def test_dropped_sync_function_ends_its_thread() -> None:
     threads: list[threading.Thread] = []
 
     @sagas.saga
@@ -278,13 +278,13 @@ def test_a_dropped_ordinary_function_ends_its_thread() -> None:
         finally:
             ordinary("b")
 
-    played = Played(sagas, plain)
+    played = ManualRun(sagas, plain)
     played.run.drop()
     threads[0].join(10)
     assert not threads[0].is_alive()
 
 
-def test_an_ordinary_function_reaches_nothing_either() -> None:
+def test_sync_function_cannot_run_event_loop() -> None:
     @sagas.saga
     def plain() -> None:
         never = to_thread()
@@ -293,17 +293,17 @@ def test_an_ordinary_function_reaches_nothing_either() -> None:
         finally:
             never.close()
 
-    message = cause(Played(sagas, plain))
+    message = failure_text(ManualRun(sagas, plain))
     assert "cannot be called from a running event loop" in message
 
 
-def test_thousands_run_at_a_time() -> None:
+def test_thousands_of_runners_coexist() -> None:
     @sagas.saga
     async def short(name: str) -> str:
         async with asyncio.timeout(5):
             return await work(name)
 
-    running = [Played(sagas, short, str(number), run=str(number)) for number in range(3000)]
+    running = [ManualRun(sagas, short, str(number), run=str(number)) for number in range(3000)]
     for number, played in enumerate(running):
         played.result("work", str(number))
     assert [played.outcome for played in running] == [
@@ -311,24 +311,24 @@ def test_thousands_run_at_a_time() -> None:
     ]
 
 
-def test_a_step_needs_a_saga() -> None:
+def test_step_call_requires_saga() -> None:
     with pytest.raises(TransactionError, match="no saga is running here"):
         work("a")
 
 
-def test_what_a_function_may_ask_is_not_for_others() -> None:
+def test_now_requires_saga_function() -> None:
     with pytest.raises(
         TransactionError, match=r"sagas.now\(\) is only available in a saga function"
     ):
         sagas.now()
 
 
-def test_the_loop_is_never_current_outside() -> None:
+def test_saga_loop_is_not_current_outside_runner() -> None:
     assert not isinstance(asyncio._get_running_loop(), FunctionRunner)
 
 
 @pytest.mark.parametrize("face", ["asynchronous", "blocking"])
-async def test_a_transaction_belongs_in_a_step(face: str) -> None:
+async def test_transaction_outside_step_is_rejected(face: str) -> None:
     stock = Memory("stock")
     async with Coordinator("memory:", cluster="shop", participants=[stock]) as coordinator:
 
@@ -348,6 +348,8 @@ async def test_a_transaction_belongs_in_a_step(face: str) -> None:
         def direct_blocking() -> None:
             sell_blocking()
 
-        message = cause(Played(sagas, direct if face == "asynchronous" else direct_blocking))
+        message = failure_text(
+            ManualRun(sagas, direct if face == "asynchronous" else direct_blocking)
+        )
         assert "uses a transaction outside of a step" in message
         assert stock.committed == {}

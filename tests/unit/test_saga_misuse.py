@@ -29,13 +29,13 @@ async def shop() -> AsyncIterator[Shop]:
         (SoldOut("\udcff"), r"SoldOut: \\udcff"),
     ],
 )
-async def test_a_step_may_raise_anything(shop: Shop, error: Any, told: str) -> None:
+async def test_any_step_exception_compensates_saga(shop: Shop, error: Any, told: str) -> None:
     shop.failing["reserve"] = error
     with pytest.raises(SagaCompensated, match=f"{told}$"):
         await shop.place_order(Order("ada"))
 
 
-async def test_a_reason_is_text(shop: Shop) -> None:
+async def test_cancel_reason_must_be_text(shop: Shop) -> None:
     shop.held["reserve"] = asyncio.Event()
     handle = await shop.place_order.start(Order("ada"))
     await until(lambda: shop.did)
@@ -47,7 +47,7 @@ async def test_a_reason_is_text(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize(("name", "newest"), [("gift", "2"), ("gift", 0), (2, 1)])
-async def test_a_version_is_a_number(shop: Shop, name: Any, newest: Any) -> None:
+async def test_version_arguments_are_validated(shop: Shop, name: Any, newest: Any) -> None:
     @shop.sagas.saga
     async def order() -> int:
         return await shop.sagas.version(name, newest)
@@ -58,7 +58,7 @@ async def test_a_version_is_a_number(shop: Shop, name: Any, newest: Any) -> None
     assert await handle.status() is SagaState.COMPENSATED
 
 
-async def test_a_sleep_may_last_for_ever(shop: Shop) -> None:
+async def test_infinite_sleep_is_allowed(shop: Shop) -> None:
     @shop.sagas.saga
     async def wait(seconds: str) -> str:
         try:
@@ -73,7 +73,7 @@ async def test_a_sleep_may_last_for_ever(shop: Shop) -> None:
         await wait(str(math.nan))
 
 
-async def test_a_saga_that_is_still_to_begin_has_no_status(shop: Shop) -> None:
+async def test_handle_is_unusable_before_transaction_commits(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         handle = await shop.place_order.start(Order("ada"))
         for method in (handle.status, handle.result, lambda: handle.cancel("no")):
@@ -81,7 +81,7 @@ async def test_a_saga_that_is_still_to_begin_has_no_status(shop: Shop) -> None:
                 await method()
 
 
-async def test_who_would_wait_in_a_transaction_starts_nothing(shop: Shop) -> None:
+async def test_awaiting_saga_in_transaction_starts_nothing(shop: Shop) -> None:
     named = shop.place_order.with_id("order-42")
     async with shop.coordinator.transaction():
         await shop.stock.put("order", "placed")
@@ -90,7 +90,7 @@ async def test_who_would_wait_in_a_transaction_starts_nothing(shop: Shop) -> Non
     assert await named(Order("bob")) == "receipt for 1.5 kg", "the id is free"
 
 
-async def test_an_ordinary_saga_is_refused_on_a_running_loop(shop: Shop) -> None:
+async def test_sync_saga_is_rejected_on_running_loop(shop: Shop) -> None:
     @shop.sagas.saga
     def order(name: str) -> str: ...
 
@@ -99,7 +99,7 @@ async def test_an_ordinary_saga_is_refused_on_a_running_loop(shop: Shop) -> None
             call("ada")
 
 
-async def test_a_step_of_other_sagas_is_refused(shop: Shop) -> None:
+async def test_step_of_another_registry_is_rejected(shop: Shop) -> None:
     others = Sagas(shop.coordinator)
 
     @others.step(harmless=True)
@@ -113,7 +113,7 @@ async def test_a_step_of_other_sagas_is_refused(shop: Shop) -> None:
         await order("ada")
 
 
-async def test_a_barrier_needs_a_database_of_the_coordinator() -> None:
+async def test_barrier_requires_database_of_coordinator() -> None:
     shop = Shop()
 
     @shop.sagas.step(barrier=shop.stock, harmless=True)
@@ -125,14 +125,14 @@ async def test_a_barrier_needs_a_database_of_the_coordinator() -> None:
         await shop.coordinator.open()
 
 
-def test_the_journal_knows_names() -> None:
+def test_step_name_must_be_text() -> None:
     async def order() -> None: ...
 
     with pytest.raises(ConfigurationError, match=r"order\(\): name is 3"):
         Shop().sagas.step(name=3, harmless=True)(order)  # type: ignore[call-overload]
 
 
-async def test_a_connection_belongs_in_a_step(shop: Shop) -> None:
+async def test_participant_use_outside_step_is_rejected(shop: Shop) -> None:
     @shop.sagas.saga
     async def peek(name: str) -> None:
         await shop.stock.get(name)

@@ -8,12 +8,12 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.saga.definition.registry import SagaRegistry, check_unique_saga_names
-from tests.support.saga_runs import Played, definitions
+from tests.support.saga_runs import ManualRun, new_registry
 
 
 @pytest.fixture
 def sagas() -> SagaRegistry:
-    return definitions()
+    return new_registry()
 
 
 async def reserve(order: str) -> None: ...
@@ -22,7 +22,7 @@ async def reserve(order: str) -> None: ...
 async def release(order: str) -> None: ...
 
 
-def test_two_functions_of_one_name(sagas: SagaRegistry) -> None:
+def test_duplicate_step_name_is_rejected(sagas: SagaRegistry) -> None:
     sagas.step(harmless=True)(reserve)
     sagas.step(harmless=True)(reserve)  # the same one again, as when a module is loaded again
     with pytest.raises(ConfigurationError, match=r"two functions are named reserve.*name="):
@@ -39,20 +39,20 @@ def refund_at(sagas: SagaRegistry, bank: str) -> Any:
     return refund
 
 
-def test_a_function_that_defines_a_step_is_called_twice(sagas: SagaRegistry) -> None:
+def test_replaced_step_cannot_be_called(sagas: SagaRegistry) -> None:
     visa, paypal = refund_at(sagas, "visa"), refund_at(sagas, "paypal")
 
     @sagas.saga
     async def give_back(first: bool) -> str:
         return await (visa if first else paypal)(5)
 
-    assert Played(sagas, give_back, False).asked == ["refund(5)"], "the last one counts"
-    refused = str(Played(sagas, give_back, True).outcome)
+    assert ManualRun(sagas, give_back, False).asked == ["refund(5)"], "the last one counts"
+    refused = str(ManualRun(sagas, give_back, True).outcome)
     assert "two functions are named refund: this one, in" in refused
     assert "Give each a name=... of its own" in refused
 
 
-def test_a_saga_that_another_has_replaced_cannot_be_started(sagas: SagaRegistry) -> None:
+def test_replaced_saga_cannot_be_started(sagas: SagaRegistry) -> None:
     def define() -> Any:
         @sagas.saga
         async def order() -> None: ...
@@ -65,10 +65,10 @@ def test_a_saga_that_another_has_replaced_cannot_be_started(sagas: SagaRegistry)
             call()
 
 
-def test_two_sagas_objects_have_a_saga_of_one_name(sagas: SagaRegistry) -> None:
+def test_duplicate_saga_name_across_registries_is_rejected(sagas: SagaRegistry) -> None:
     async def order() -> None: ...
 
-    others = definitions()
+    others = new_registry()
     sagas.saga(order)
     others.saga(name="another order")(order)
     check_unique_saga_names([sagas, others, "another companion"])

@@ -15,7 +15,7 @@ from syncpoint import Coordinator, SagaCompensated, Sagas, StepFailed, Unknown
 from syncpoint.saga.core.commands import FunctionReturned
 from syncpoint.saga.definition.options import StepOptions
 from syncpoint.testing import Memory
-from tests.support.saga_runs import Played, definitions
+from tests.support.saga_runs import ManualRun, new_registry
 
 PAGE = Path(__file__).parents[2] / "docs" / "saga-functions.md"
 TEXT = PAGE.read_text("utf-8")
@@ -29,7 +29,7 @@ def run(block: str, names: dict[str, Any]) -> None:
     exec(compile(block, PAGE.name, "exec", dont_inherit=True), names)
 
 
-def printed(program: str, folder: Path) -> str:
+def run_program(program: str, folder: Path) -> str:
     """Run a program in `folder` and return its output."""
     file = folder / "first_saga.py"
     file.write_text(program, "utf-8")
@@ -41,8 +41,8 @@ def printed(program: str, folder: Path) -> str:
 
 
 @pytest.fixture
-def shown() -> dict[str, Any]:
-    names: dict[str, Any] = {"sagas": definitions(), "stock": Memory("stock"), "__name__": "shown"}
+def examples() -> dict[str, Any]:
+    names: dict[str, Any] = {"sagas": new_registry(), "stock": Memory("stock"), "__name__": "shown"}
     assert len(OTHERS) == 4
     for block in (BARRIER, *OTHERS):
         run(block, names)
@@ -50,15 +50,15 @@ def shown() -> dict[str, Any]:
     return names
 
 
-def test_the_first_saga_prints_what_the_page_says_and_runs_once(tmp_path: Path) -> None:
-    assert printed(FIRST, tmp_path) == PRINTED
+def test_first_example_prints_documented_output_and_runs_once(tmp_path: Path) -> None:
+    assert run_program(FIRST, tmp_path) == PRINTED
     results = [line for line in PRINTED.splitlines() if line.startswith(("paid", "saga"))]
-    assert printed(FIRST, tmp_path).splitlines() == results
+    assert run_program(FIRST, tmp_path).splitlines() == results
 
 
-def test_a_saga_that_is_started_and_asked_later(tmp_path: Path) -> None:
+def test_example_starts_saga_and_queries_it_later(tmp_path: Path) -> None:
     program = FIRST.replace("asyncio.run(main())\n", f"{LATER}\n\nasyncio.run(later())\n")
-    lines = printed(program, tmp_path).splitlines()
+    lines = run_program(program, tmp_path).splitlines()
     assert set(lines) >= {"reserve lamp", "charge 4200", "paid 4200"}
     assert any(re.fullmatch("order-3 is (RUNNING|COMPLETED)", line) for line in lines)
 
@@ -78,7 +78,7 @@ class Hotels:
         self.cancelled.append(key)
 
 
-async def test_a_step_of_which_nobody_knows_is_undone_by_its_key(tmp_path: Path) -> None:
+async def test_example_compensates_unknown_outcome_by_key(tmp_path: Path) -> None:
     coordinator = Coordinator(f"sqlite:///{tmp_path}/syncpoint.db", cluster="page")
     sagas, hotels = Sagas(coordinator), Hotels()
     names: dict[str, Any] = {
@@ -101,7 +101,7 @@ async def test_a_step_of_which_nobody_knows_is_undone_by_its_key(tmp_path: Path)
     assert first == second and hotels.cancelled == [first]
 
 
-def test_the_page_has_the_defaults_of_the_options() -> None:
+def test_documented_option_defaults_are_correct() -> None:
     names: dict[str, Any] = {"Sagas": Sagas, "coordinator": Coordinator("memory:", cluster="page")}
     run(DEFAULTS, names)
     documented = dict(re.findall(r"^\| `(\w+)` \| ([^|]+) \| [A-Z]", TEXT, re.MULTILINE))
@@ -112,19 +112,19 @@ def test_the_page_has_the_defaults_of_the_options() -> None:
     assert set(documented) - {"name"} <= set(StepOptions.__struct_fields__)
 
 
-def test_the_example_with_a_deadline(shown: dict[str, Any]) -> None:
-    order = shown["Order"]("1", ["a", "b"])
-    played = Played(shown["sagas"], shown["quote"], order)
+def test_example_with_deadline(examples: dict[str, Any]) -> None:
+    order = examples["Order"]("1", ["a", "b"])
+    played = ManualRun(examples["sagas"], examples["quote"], order)
     assert played.asked == ["sleep(3600)", "ask_price(a)", "ask_price(b)"]
     played.result("ask_price", 3)
     assert played.result("ask_price", 4) == ["no sleep"]
     assert played.outcome == FunctionReturned(b"7")
-    late = Played(shown["sagas"], shown["quote"], order)
+    late = ManualRun(examples["sagas"], examples["quote"], order)
     assert late.wake(3600) == ["give up ask_price", "give up ask_price"]
     assert late.given_up("ask_price") == [f"remind({order})"]
 
 
-async def test_an_approval_that_a_webhook_brings() -> None:
+async def test_example_with_webhook_approval() -> None:
     coordinator = Coordinator("memory:", cluster="page")
     names: dict[str, Any] = {"sagas": Sagas(coordinator), "__name__": "shown"}
     for block in (OTHERS[0], OTHERS[1], SHOW):  # the first has the imports
@@ -139,16 +139,16 @@ async def test_an_approval_that_a_webhook_brings() -> None:
         assert await order.result() == "approved by ada"
 
 
-def test_an_ordinary_function(shown: dict[str, Any]) -> None:
-    played = Played(shown["sagas"], shown["quote_one"], "a")
+def test_example_with_sync_function(examples: dict[str, Any]) -> None:
+    played = ManualRun(examples["sagas"], examples["quote_one"], "a")
     assert played.wake(60) == ["asking(a)"]
     played.result("asking", 5)
     assert played.outcome == FunctionReturned(b"5")
 
 
-def test_a_changed_function(shown: dict[str, Any]) -> None:
-    order = shown["Order"]("1", ["a"])
-    old, new = (Played(shown["sagas"], shown["quote_with_gift"], order) for _ in range(2))
+def test_example_with_versioned_function(examples: dict[str, Any]) -> None:
+    order = examples["Order"]("1", ["a"])
+    old, new = (ManualRun(examples["sagas"], examples["quote_with_gift"], order) for _ in range(2))
     assert old.result("ask_price", 5) == new.result("ask_price", 5) == ["version(gift, 1)"]
     old.versions(0)
     assert old.outcome == FunctionReturned(b"5")

@@ -121,13 +121,13 @@ def imports_a_client() -> None:
         (imports_a_client, "mail.SMTP"),
     ],
 )
-def test_what_a_saga_function_names_is_refused(function: Callable[..., Any], named: str) -> None:
+def test_io_name_in_saga_function_is_rejected(function: Callable[..., Any], named: str) -> None:
     pattern = rf"^{function.__name__}\(\) uses {named}, which belongs in a step: .*@sagas\.step"
     with pytest.raises(ConfigurationError, match=pattern):
         Shop().sagas.saga(function)
 
 
-def test_what_does_nothing_outside_may_be_named() -> None:
+def test_io_free_names_of_client_libraries_are_allowed() -> None:
     @Shop().sagas.saga
     async def compose() -> str:
         try:
@@ -189,7 +189,7 @@ async def by_an_async_client() -> None:
         await own.post(provider, content="card")
 
 
-WAYS: dict[str, Callable[[], Any]] = {
+IO_FUNCTIONS: dict[str, Callable[[], Any]] = {
     each.__name__: each
     for each in (
         *(by_requests, by_a_kept_connection, by_a_client, by_urllib, by_psycopg, by_sqlalchemy),
@@ -198,35 +198,35 @@ WAYS: dict[str, Callable[[], Any]] = {
 }
 
 
-async def test_what_it_does_through_others_parks_it(charged: list[str]) -> None:
+async def test_indirect_io_parks_saga(charged: list[str]) -> None:
     shop = Shop()
 
     @shop.sagas.saga
     async def order(way: str) -> None:
-        done = WAYS[way]()
+        done = IO_FUNCTIONS[way]()
         if isinstance(done, Awaitable):
             await done
 
     @shop.sagas.saga
     def plain_order(way: str) -> None:
-        WAYS[way]()
+        IO_FUNCTIONS[way]()
 
     by_a_kept_connection()
     by_a_client()
     charged.clear()
     async with shop.coordinator:
-        for way in WAYS:
+        for way in IO_FUNCTIONS:
             pattern = rf"order\(\) called \S+\(\) at {__file__}:\d+ (by_|in_).*@sagas\.step"
             with pytest.raises(TransactionError, match=pattern):
                 await order(way)
-            if not iscoroutinefunction(WAYS[way]):
+            if not iscoroutinefunction(IO_FUNCTIONS[way]):
                 with pytest.raises(TransactionError, match=f"plain_{pattern}"):
                     await asyncio.to_thread(plain_order, way)
     assert not charged
     assert iscoroutinefunction(httpx.AsyncHTTPTransport.handle_async_request), "as mocks ask"
 
 
-async def test_a_pool_computes_and_works_on_behind_the_end(charged: list[str]) -> None:
+async def test_thread_pool_may_compute_and_outlive_saga(charged: list[str]) -> None:
     shop, may_begin = Shop(), threading.Event()
 
     def later() -> None:
@@ -246,7 +246,7 @@ async def test_a_pool_computes_and_works_on_behind_the_end(charged: list[str]) -
     assert charged == ["card"]
 
 
-async def test_steps_and_handlers_of_logs_are_free(charged: list[str]) -> None:
+async def test_io_is_allowed_in_steps_and_log_handlers(charged: list[str]) -> None:
     shop = Shop()
 
     class Handler(logging.Handler):
@@ -282,7 +282,7 @@ async def test_steps_and_handlers_of_logs_are_free(charged: list[str]) -> None:
     assert charged == ["ordered", "card", "card"]
 
 
-async def test_the_end_of_a_lost_object_is_not_the_sagas(charged: list[str]) -> None:
+async def test_io_in_finalizer_is_not_attributed_to_saga(charged: list[str]) -> None:
     """For example, a pool's finalizer rolls back a leaked connection."""
     shop = Shop()
 
@@ -304,7 +304,7 @@ async def test_the_end_of_a_lost_object_is_not_the_sagas(charged: list[str]) -> 
 
 
 @pytest.mark.parametrize("held", ["reserve", "ship"])
-async def test_a_saga_that_is_under_way_is_kept(charged: list[str], held: str) -> None:
+async def test_running_saga_is_parked_and_resumes_after_fix(charged: list[str], held: str) -> None:
     """Before or after the pivot, the saga resumes where it was once the function is fixed."""
     shop, ways = Shop("memory:under-way-" + held), [lambda: None]
 

@@ -85,7 +85,7 @@ async def test_json_event_is_validated_at_send_and_never_on_replay(log):
     assert (second.seen, second.seen[0].by, validated) == (first.seen, "ada!", [])
 
 
-async def test_event_that_was_set_aside_can_be_corrected_under_its_key(log):
+async def test_rejected_event_can_be_corrected_under_its_key(log):
     worker = Worker(log, Approval)
     async with worker.coordinator:
         await worker.approve.with_id("s").start()

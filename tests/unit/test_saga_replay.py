@@ -16,9 +16,9 @@ from syncpoint.saga.core.commands import (
     TimerElapsed,
 )
 from syncpoint.saga.core.model import CompensationCause, StepId, StepResult
-from tests.support.saga_runs import BEGAN_MS, Played, definitions
+from tests.support.saga_runs import START_MS, ManualRun, new_registry
 
-sagas = definitions()
+sagas = new_registry()
 
 
 class SoldOut(Exception):
@@ -35,13 +35,13 @@ async def ship(what: str) -> str:
     return what
 
 
-def test_steps_one_after_the_other() -> None:
+def test_sequential_steps() -> None:
     @sagas.saga
     async def trip(city: str) -> str:
         hotel = await book(f"hotel in {city}")
         return await book(f"taxi to {hotel}")
 
-    played = Played(sagas, trip, "Rome")
+    played = ManualRun(sagas, trip, "Rome")
     assert played.asked == ["book(hotel in Rome)"]
     assert played.result("book", "Roma") == ["book(taxi to Roma)"]
     assert played.outcome is None
@@ -49,7 +49,7 @@ def test_steps_one_after_the_other() -> None:
     assert played.outcome == FunctionReturned(b'"Luigi"')
 
 
-def test_parallel_steps_are_asked_for_together_and_answered_one_by_one() -> None:
+def test_parallel_steps_are_issued_together_and_resumed_individually() -> None:
     @sagas.saga
     async def both() -> list[str]:
         async def two(name: str) -> str:
@@ -57,7 +57,7 @@ def test_parallel_steps_are_asked_for_together_and_answered_one_by_one() -> None
 
         return await asyncio.gather(two("a"), two("b"))
 
-    played = Played(sagas, both)
+    played = ManualRun(sagas, both)
     assert played.asked == ["book(a)", "book(b)"]
     (_, second) = played.open
     assert second.startswith("book:")
@@ -68,17 +68,17 @@ def test_parallel_steps_are_asked_for_together_and_answered_one_by_one() -> None
     assert played.outcome == FunctionReturned(b'["a3","b3"]')
 
 
-def test_equal_calls_are_told_apart_by_their_order() -> None:
+def test_identical_calls_are_numbered_in_order() -> None:
     @sagas.saga
     async def twice() -> None:
         await asyncio.gather(book("a"), book("a"), book("b"))
 
-    first, second, other = Played(sagas, twice).open
+    first, second, other = ManualRun(sagas, twice).open
     assert (first.rpartition(":")[0], first[-2:], second[-2:]) == (second[:-2], ":0", ":1")
     assert other.rpartition(":")[0] != first.rpartition(":")[0]
 
 
-def test_what_a_step_declares_comes_as_itself() -> None:
+def test_declared_error_is_raised_unchanged() -> None:
     @sagas.saga
     async def careful() -> str:
         try:
@@ -86,28 +86,28 @@ def test_what_a_step_declares_comes_as_itself() -> None:
         except SoldOut as error:
             return f"sold out: {error}"
 
-    played = Played(sagas, careful)
+    played = ManualRun(sagas, careful)
     played.declared("book", SoldOut("yesterday"))
     assert played.outcome == FunctionReturned(b'"sold out: yesterday"')
 
 
-def test_any_other_exception_comes_by_its_name_and_text() -> None:
+def test_undeclared_exception_keeps_name_and_message() -> None:
     @sagas.saga
     async def careless() -> None:
         await book("a")
 
-    played = Played(sagas, careless)
+    played = ManualRun(sagas, careless)
     played.failed("book", "ValueError", "no such room")
     assert played.outcome == FunctionRaised(CompensationCause("ValueError", "no such room"))
 
 
-def test_a_declared_error_that_ends_the_saga_can_be_rebuilt_for_its_caller() -> None:
+def test_declared_error_that_ends_saga_is_decodable() -> None:
     @sagas.saga
     async def careless() -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(book("a"))
 
-    played = Played(sagas, careless)
+    played = ManualRun(sagas, careless)
     played.declared("book", SoldOut("yesterday"))
     assert isinstance(played.outcome, FunctionRaised)
     cause = played.outcome.cause
@@ -115,7 +115,7 @@ def test_a_declared_error_that_ends_the_saga_can_be_rebuilt_for_its_caller() -> 
     assert isinstance(sagas.steps["book"].errors.decode(cause.value), SoldOut)
 
 
-def test_the_first_of_several_is_enough() -> None:
+def test_wait_first_completed_abandons_other_steps() -> None:
     @sagas.saga
     async def race() -> str:
         tasks = [asyncio.create_task(book(name)) for name in "abcdefgh"]
@@ -125,7 +125,7 @@ def test_the_first_of_several_is_enough() -> None:
         await asyncio.gather(*pending, return_exceptions=True)
         return done.pop().result()
 
-    played = Played(sagas, race)
+    played = ManualRun(sagas, race)
     assert played.result("book", "won") == ["give up book"] * 7
     for _ in range(7):
         assert played.outcome is None, "it goes on when all of them are undone"
@@ -133,13 +133,13 @@ def test_the_first_of_several_is_enough() -> None:
     assert played.outcome == FunctionReturned(b'"won"')
 
 
-def test_as_completed_begins_in_the_order_of_its_list() -> None:
+def test_as_completed_starts_in_list_order() -> None:
     @sagas.saga
     async def all_of_them() -> str:
         names = [chr(97 + number) for number in range(20)]
         return "".join([await future for future in asyncio.as_completed([book(n) for n in names])])
 
-    played = Played(sagas, all_of_them)
+    played = ManualRun(sagas, all_of_them)
     assert played.asked == [f"book({chr(97 + number)})" for number in range(20)]
     for number in reversed(range(20)):
         result = StepResult(sagas.steps["book"].result.encode(chr(97 + number)))
@@ -147,7 +147,7 @@ def test_as_completed_begins_in_the_order_of_its_list() -> None:
     assert played.outcome == FunctionReturned(b'"tsrqponmlkjihgfedcba"')
 
 
-def test_as_completed_is_refused_where_the_order_is_lost() -> None:
+def test_as_completed_rejects_generator() -> None:
     @sagas.saga
     async def generated() -> None:
         calls = [book(name) for name in "ab"]
@@ -158,7 +158,7 @@ def test_as_completed_is_refused_where_the_order_is_lost() -> None:
             for call in calls:
                 call.close()
 
-    outcome = Played(sagas, generated).outcome
+    outcome = ManualRun(sagas, generated).outcome
     assert isinstance(outcome, FunctionRaised)
     if sys.version_info < (3, 12):  # asyncio itself takes no generator there
         assert outcome.cause.error == "TypeError"
@@ -167,7 +167,7 @@ def test_as_completed_is_refused_where_the_order_is_lost() -> None:
         assert "give it a list" in outcome.cause.message
 
 
-def test_a_failed_sibling_gives_the_others_up() -> None:
+def test_task_group_failure_abandons_siblings() -> None:
     @sagas.saga
     async def group() -> str:
         try:
@@ -179,7 +179,7 @@ def test_a_failed_sibling_gives_the_others_up() -> None:
             return str(failed.exceptions)
         return "all"
 
-    played = Played(sagas, group)
+    played = ManualRun(sagas, group)
     assert played.failed("book") == ["give up ship", "give up book"]
     played.given_up("book")
     assert played.outcome is None, "the retriable step holds the cancellation back"
@@ -187,7 +187,7 @@ def test_a_failed_sibling_gives_the_others_up() -> None:
     assert played.outcome == FunctionReturned(b"\"(StepFailed('OSError', 'gone'),)\"")
 
 
-def test_a_timeout_gives_its_step_up_before_it_is_raised() -> None:
+def test_timeout_abandons_step_before_raising() -> None:
     @sagas.saga
     async def patient() -> str:
         try:
@@ -197,31 +197,31 @@ def test_a_timeout_gives_its_step_up_before_it_is_raised() -> None:
             return "too late"
         return "in time"
 
-    played = Played(sagas, patient)
+    played = ManualRun(sagas, patient)
     assert played.asked == ["sleep(60)", "book(a)"]
     assert played.wake(60) == ["give up book"]
     assert played.outcome is None
     played.given_up("book")
     assert played.outcome == FunctionReturned(b'"too late"')
 
-    in_time = Played(sagas, patient)
+    in_time = ManualRun(sagas, patient)
     assert in_time.result("book", "a") == ["no sleep"]
     assert in_time.outcome == FunctionReturned(b'"in time"')
 
 
-def test_a_step_that_cannot_be_given_up_returns_after_the_timeout() -> None:
+def test_retriable_step_returns_after_timeout() -> None:
     @sagas.saga
     async def patient() -> str:
         async with asyncio.timeout(60):
             return await ship("a")
 
-    played = Played(sagas, patient)
+    played = ManualRun(sagas, patient)
     assert played.wake(60) == ["give up ship"]
     played.result("ship", "arrived")
     assert played.outcome == FunctionReturned(b'"arrived"')
 
 
-def test_wait_for_gives_up_too() -> None:
+def test_wait_for_abandons_step() -> None:
     @sagas.saga
     async def patient() -> str:
         try:
@@ -229,13 +229,13 @@ def test_wait_for_gives_up_too() -> None:
         except TimeoutError:
             return "too late"
 
-    played = Played(sagas, patient)
+    played = ManualRun(sagas, patient)
     assert played.wake(5) == ["give up book"]
     played.given_up("book")
     assert played.outcome == FunctionReturned(b'"too late"')
 
 
-def test_events_locks_and_queues() -> None:
+def test_asyncio_events_locks_and_queues() -> None:
     @sagas.saga
     async def workshop() -> list[str]:
         lock, ready, queue = asyncio.Lock(), asyncio.Event(), asyncio.Queue[str]()
@@ -253,7 +253,7 @@ def test_events_locks_and_queues() -> None:
 
         return (await asyncio.gather(produce(), consume()))[1]
 
-    played = Played(sagas, workshop)
+    played = ManualRun(sagas, workshop)
     assert played.asked == ["book(a)"]
     assert played.result("book", "a") == ["book(b)"]
     assert played.result("book", "b") == ["ship(c)"]
@@ -261,7 +261,7 @@ def test_events_locks_and_queues() -> None:
     assert played.outcome == FunctionReturned(b'["a","c"]')
 
 
-def test_the_clock_is_that_of_the_last_answer() -> None:
+def test_clock_follows_last_response() -> None:
     @sagas.saga
     async def slow() -> list[float]:
         loop, started = asyncio.get_running_loop(), sagas.now().timestamp()
@@ -272,29 +272,29 @@ def test_the_clock_is_that_of_the_last_answer() -> None:
         times.append(sagas.now().timestamp())
         return [instant - started for instant in times]
 
-    played = Played(sagas, slow)
+    played = ManualRun(sagas, slow)
     played.now_ms += 2000
     played.result("book", "a")
     (sleep,) = played.open
-    played.now_ms = BEGAN_MS  # another machine, whose clock is behind
+    played.now_ms = START_MS  # another machine, whose clock is behind
     played.answer(sleep, TimerElapsed())
     assert played.outcome == FunctionReturned(b"[0.0,2.0,5.0]"), (
         "a sleep is never shorter than asked for"
     )
 
 
-def test_chance_is_the_same_for_one_run_and_another_for_the_next() -> None:
+def test_random_values_are_deterministic_per_run() -> None:
     @sagas.saga
     async def lottery() -> tuple[float, float, UUID, UUID]:
         return sagas.random(), sagas.random(), sagas.uuid(), sagas.uuid()
 
-    first, again, other = (Played(sagas, lottery, run=run).outcome for run in ("1", "1", "2"))
+    first, again, other = (ManualRun(sagas, lottery, run=run).outcome for run in ("1", "1", "2"))
     assert first == again != other
     assert isinstance(first, FunctionReturned)
     assert len(set(first.value.split(b","))) == 4
 
 
-def test_a_version_is_asked_for_without_changing_the_order_of_the_rest() -> None:
+def test_version_does_not_reorder_other_commands() -> None:
     @sagas.saga
     async def changed() -> None:
         async def first() -> None:
@@ -306,29 +306,29 @@ def test_a_version_is_asked_for_without_changing_the_order_of_the_rest() -> None
 
         await asyncio.gather(first(), book("b"))
 
-    old = Played(sagas, changed)
+    old = ManualRun(sagas, changed)
     assert old.asked == ["version(gift, 1)"], "nothing runs before it is answered"
     assert old.versions(0) == ["book(a)", "book(b)"]
-    new = Played(sagas, changed)
+    new = ManualRun(sagas, changed)
     assert new.versions(1) == ["book(b)", "book(gift)", "book(a)"]
 
 
-def test_an_answer_that_nobody_waits_for_is_a_bug() -> None:
+def test_unexpected_response_raises_protocol_error() -> None:
     @sagas.saga
     async def one() -> None:
         await book("a")
 
-    played = Played(sagas, one)
+    played = ManualRun(sagas, one)
     with pytest.raises(ProtocolError, match="does not wait for sleep:0"):
-        played.run.resume(StepId("sleep:0"), TimerElapsed(), BEGAN_MS)
+        played.run.resume(StepId("sleep:0"), TimerElapsed(), START_MS)
 
 
-def test_a_refused_step_is_told_to_the_function() -> None:
+def test_rejected_step_raises_in_saga_function() -> None:
     @sagas.saga
     async def early() -> None:
         with pytest.raises(ConfigurationError, match="after the pivot"):
             await ship("a")
 
-    played = Played(sagas, early)
+    played = ManualRun(sagas, early)
     played.answer(next(iter(played.open)), StepRejected("ship() comes after the pivot"))
     assert played.outcome == FunctionReturned(b"null")

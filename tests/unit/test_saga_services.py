@@ -26,7 +26,7 @@ from syncpoint.saga.journal.store import get_service
 from syncpoint.saga.worker import engine as saga_engine
 from tests.unit.ordering import Order, Shop, until
 
-BOTH = (("orders", "events"), ("payments", "events"))
+PARTICIPANT_SETS = (("orders", "events"), ("payments", "events"))
 CASES = {
     # A program started differently, or from another path, is the same service.
     "the same": ("shop.main /srv/shop/main.py", "shop.main /srv/shop/main.py", {}, True),
@@ -71,55 +71,63 @@ RELEASES = (
 )
 
 
-def service(text: str) -> ServiceIdentity:
+def parse_identity(text: str) -> ServiceIdentity:
     program, slash, rest = text.partition(" /")
     file, _, host = rest.partition(" ")
     return ServiceIdentity("", program, slash.strip() + file, (), host)
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_what_is_known_of_programs_tells_them_apart(case: str) -> None:
+def test_program_identity_distinguishes_services(case: str) -> None:
     theirs, here, files, is_ours = CASES[case]
 
     def text(file: str) -> bytes | None:
         return next((content for start, content in files.items() if file.startswith(start)), None)
 
-    ours = LocalProgram(service(here), ("place",), text)
-    assert (explain_foreign(service(theirs), ours) == "") is bool(is_ours)
+    ours = LocalProgram(parse_identity(here), ("place",), text)
+    assert (explain_foreign(parse_identity(theirs), ours) == "") is bool(is_ours)
 
 
 @pytest.mark.parametrize(("one", "other"), RELEASES)
-def test_the_folder_of_the_next_release_is_the_same_service(one: str, other: str) -> None:
-    theirs, here = (service(f"main /srv/{folder}/main.py") for folder in (one, other))
+def test_next_release_directory_is_same_service(one: str, other: str) -> None:
+    theirs, here = (parse_identity(f"main /srv/{folder}/main.py") for folder in (one, other))
     assert explain_foreign(theirs, LocalProgram(here, ("place",), str.encode)) == ""
-    theirs = service("main /srv/billing/main.py")
+    theirs = parse_identity("main /srv/billing/main.py")
     assert "its file still exists" in explain_foreign(
         theirs, LocalProgram(here, ("place",), str.encode)
     )
 
 
-def test_names_and_participants_decide_before_places() -> None:
+def test_service_name_and_participants_take_precedence_over_path() -> None:
     def explain(theirs: ServiceIdentity, here: ServiceIdentity, *formerly: str) -> str:
         return explain_foreign(theirs, LocalProgram(here, ("place",), lambda _: None, formerly))
 
     one, other = (
-        ServiceIdentity("", "main", "/app/main.py", participants) for participants in BOTH
+        ServiceIdentity("", "main", "/app/main.py", participants)
+        for participants in PARTICIPANT_SETS
     )
     assert explain(one, other) == "it has other participants: events, orders"
     assert explain(one, other, "/app/main.py") == ""
-    assert explain(one, ServiceIdentity("", "main", "/app/main.py", (*BOTH[0], "audit"))) == ""
-    billing = ServiceIdentity("billing", "a", "/a.py", BOTH[0])
-    assert explain(billing, ServiceIdentity("billing", "b", "/b.py", BOTH[1])) == ""
     assert (
-        explain(billing, ServiceIdentity("stock", "a", "/a.py", BOTH[0])) == "it has another name"
+        explain(one, ServiceIdentity("", "main", "/app/main.py", (*PARTICIPANT_SETS[0], "audit")))
+        == ""
     )
-    assert explain(billing, ServiceIdentity("stock", "a", "/a.py", BOTH[0]), "billing") == ""
-    assert explain(ServiceIdentity("", "a", "/a.py", BOTH[0]), billing) == "", (
+    billing = ServiceIdentity("billing", "a", "/a.py", PARTICIPANT_SETS[0])
+    assert explain(billing, ServiceIdentity("billing", "b", "/b.py", PARTICIPANT_SETS[1])) == ""
+    assert (
+        explain(billing, ServiceIdentity("stock", "a", "/a.py", PARTICIPANT_SETS[0]))
+        == "it has another name"
+    )
+    assert (
+        explain(billing, ServiceIdentity("stock", "a", "/a.py", PARTICIPANT_SETS[0]), "billing")
+        == ""
+    )
+    assert explain(ServiceIdentity("", "a", "/a.py", PARTICIPANT_SETS[0]), billing) == "", (
         "it has got its name since"
     )
 
 
-async def test_named_services_never_meet(
+async def test_named_services_are_isolated(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(saga_engine, "FOREIGN_WARNING_DELAY", 0)
@@ -148,7 +156,7 @@ async def test_named_services_never_meet(
     assert replica.did == ["charge", "ship"]
 
 
-async def test_what_an_older_process_has_begun_belongs_to_the_service_with_its_functions() -> None:
+async def test_legacy_saga_belongs_to_service_with_its_function() -> None:
     shop = Shop("memory:older", "billing")
     async with shop.coordinator:
         engine = shop.sagas.engine()
@@ -161,7 +169,7 @@ async def test_what_an_older_process_has_begun_belongs_to_the_service_with_its_f
         assert stored is not None and stored.start.run == run and get_service(stored) is None
 
 
-async def test_an_id_of_another_service_without_a_name_is_refused(
+async def test_id_of_another_unnamed_service_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     log = "memory:without-names"
@@ -183,7 +191,7 @@ async def test_an_id_of_another_service_without_a_name_is_refused(
     assert formerly.did == []
 
 
-async def test_a_saga_function_that_is_defined_anew_is_let_go() -> None:
+async def test_redefined_saga_function_is_garbage_collected() -> None:
     shop, defined = Shop(), []
 
     def define() -> None:
@@ -203,12 +211,12 @@ async def test_a_saga_function_that_is_defined_anew_is_let_go() -> None:
 
 
 @pytest.mark.parametrize("name", ["", " ", "a\nb", 7, "x" * 65])
-def test_a_service_has_a_name_that_can_be_shown(name: str) -> None:
+def test_invalid_service_name_is_rejected(name: str) -> None:
     with pytest.raises(ConfigurationError, match="service"):
         Shop(service=name)
 
 
-def test_a_damaged_start_names_no_service() -> None:
+def test_damaged_start_record_has_no_service() -> None:
     assert get_service(SagaRun(SagaStart("17", RunId("run"), "place", b"damaged"))) is None
 
 
@@ -222,7 +230,7 @@ def test_a_damaged_start_names_no_service() -> None:
         (None, "", "", f"python in {Path.cwd()}"),
     ],
 )
-def test_a_program_is_known_by_how_it_was_started(
+def test_program_is_identified_by_its_command_line(
     file: str | None, spec: str, arguments: str, program: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def place() -> None: ...

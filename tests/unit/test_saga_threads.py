@@ -20,27 +20,27 @@ from syncpoint.saga.worker import executor
 from syncpoint.testing import QUICK, saga_clock
 from tests.unit.ordering import until
 
-OF_SAGAS = ("syncpoint step", "syncpoint <Loop")
-FEW = msgspec.structs.replace(QUICK, saga_threads=3)
+SAGA_THREAD_PREFIXES = ("syncpoint step", "syncpoint <Loop")
+FEW_THREADS = msgspec.structs.replace(QUICK, saga_threads=3)
 
 
-def service(log: str = "memory:") -> tuple[Coordinator, Sagas]:
-    coordinator = Coordinator(log, cluster="shop", settings=FEW)
+def make_service(log: str = "memory:") -> tuple[Coordinator, Sagas]:
+    coordinator = Coordinator(log, cluster="shop", settings=FEW_THREADS)
     return coordinator, Sagas(coordinator)
 
 
 @pytest.fixture
 async def sagas() -> AsyncIterator[Sagas]:
-    coordinator, registry = service()
+    coordinator, registry = make_service()
     async with coordinator:
         yield registry
 
 
-def threads(name: str) -> int:
+def count_threads(name: str) -> int:
     return sum(thread.name.startswith(name) for thread in threading.enumerate())
 
 
-async def journal(sagas: Sagas, saga: str) -> list[JournalEntry]:
+async def read_journal(sagas: Sagas, saga: str) -> list[JournalEntry]:
     run = await sagas.engine().journal.find_saga(saga)
     assert run is not None
     return await read_entries(sagas.engine().journal, run.start.run)
@@ -52,7 +52,7 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     begin, refused = threading.Thread.start, list[str]()
 
     def refuse(thread: threading.Thread) -> None:
-        if not thread.name.startswith(OF_SAGAS):
+        if not thread.name.startswith(SAGA_THREAD_PREFIXES):
             return begin(thread)
         refused.append(thread.name)
         raise RuntimeError("can't start new thread")
@@ -62,9 +62,11 @@ def no_threads(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
         yield refused
 
 
-async def test_a_wide_saga_runs_few_steps_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_parallel_sync_steps_are_bounded_by_pool_size(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("syncpoint.saga.worker.thread_pool.INITIAL_STALL_TIMEOUT", 600.0)
-    coordinator, sagas = service()
+    coordinator, sagas = make_service()
     active, peak, counting = 0, 0, threading.Lock()
 
     @sagas.step(harmless=True)
@@ -85,11 +87,11 @@ async def test_a_wide_saga_runs_few_steps_at_a_time(monkeypatch: pytest.MonkeyPa
 
     async with coordinator:
         assert await wide(60) == sum(range(60))
-    assert 1 < peak <= FEW.saga_threads
+    assert 1 < peak <= FEW_THREADS.saga_threads
 
 
-async def test_steps_that_wait_for_other_steps_do_not_stop_each_other(sagas: Sagas) -> None:
-    both = threading.Barrier(FEW.saga_threads + 1)
+async def test_interdependent_steps_do_not_deadlock_pool(sagas: Sagas) -> None:
+    both = threading.Barrier(FEW_THREADS.saga_threads + 1)
 
     @sagas.step(harmless=True)
     def meet(number: int) -> int:
@@ -104,8 +106,8 @@ async def test_steps_that_wait_for_other_steps_do_not_stop_each_other(sagas: Sag
     assert await meeting(both.parties) == both.parties
 
 
-async def test_ordinary_sagas_beyond_the_threads_go_on_all_the_same() -> None:
-    coordinator, sagas = service()
+async def test_sync_sagas_beyond_pool_size_make_progress() -> None:
+    coordinator, sagas = make_service()
     did: list[int] = []
 
     @sagas.step(harmless=True)
@@ -126,14 +128,19 @@ async def test_ordinary_sagas_beyond_the_threads_go_on_all_the_same() -> None:
     with saga_clock(coordinator) as clock:
         async with coordinator:
             handles = [await asyncio.to_thread(nap.start, number) for number in range(12)]
-            await until(lambda: len(did) == 12 and threads(OF_SAGAS[1]) <= FEW.saga_threads)
+            await until(
+                lambda: (
+                    len(did) == 12
+                    and count_threads(SAGA_THREAD_PREFIXES[1]) <= FEW_THREADS.saga_threads
+                )
+            )
             await clock.advance(3600)
             ended = await asyncio.gather(*[asyncio.to_thread(handle.result) for handle in handles])
     assert ended == [([number, -number, number + 100], True) for number in range(12)]
     assert sorted(did) == [*range(12), *range(100, 112)], "no step is called again"
 
 
-async def test_a_saga_that_is_taken_over_waits_for_a_thread(
+async def test_taken_over_saga_waits_for_thread(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     undone = []
@@ -155,8 +162,8 @@ async def test_a_saga_that_is_taken_over_waits_for_a_thread(
 
         return nap
 
-    first, before = service("memory:short of threads")
-    second, after = service("memory:short of threads")
+    first, before = make_service("memory:short of threads")
+    second, after = make_service("memory:short of threads")
     nap = define(before)
     async with first:
         await asyncio.to_thread(nap.with_id("nap").start, 21)
@@ -171,13 +178,13 @@ async def test_a_saga_that_is_taken_over_waits_for_a_thread(
         await until(lambda: len(refused) > 3)
     handle = await asyncio.to_thread(nap.with_id("nap").start, 21)
     assert await asyncio.to_thread(handle.result) == 42
-    entries = await journal(after, "nap")
+    entries = await read_journal(after, "nap")
     assert not [event for item in entries for event in item.events if isinstance(event, SagaParked)]
     assert undone == []
     await second.close()
 
 
-async def test_a_step_waits_for_a_thread(sagas: Sagas, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_step_waits_for_thread(sagas: Sagas, monkeypatch: pytest.MonkeyPatch) -> None:
     @sagas.step(harmless=True, timeout=0.05)
     def ask(number: int) -> int:
         return number
@@ -192,7 +199,7 @@ async def test_a_step_waits_for_a_thread(sagas: Sagas, monkeypatch: pytest.Monke
     assert await handle.result() == 7
 
 
-SHORT = [
+SHORTAGE_ERRORS = [
     OSError(errno.EMFILE, "Too many open files"),
     MemoryError(),
     RuntimeError("can't start new thread"),
@@ -200,9 +207,9 @@ SHORT = [
 ]
 
 
-@pytest.mark.parametrize("error", SHORT, ids=lambda each: type(each).__name__)
+@pytest.mark.parametrize("error", SHORTAGE_ERRORS, ids=lambda each: type(each).__name__)
 @pytest.mark.parametrize("transactional", [False, True])
-async def test_what_is_short_for_a_moment_is_no_failure(
+async def test_transient_shortage_is_not_a_failure(
     sagas: Sagas, error: Exception, transactional: bool
 ) -> None:
     remaining = {"book": 2, "cancel": 2}
@@ -231,13 +238,13 @@ async def test_what_is_short_for_a_moment_is_no_failure(
 
     with pytest.raises(SagaCompensated, match="no hotel"):
         await travel.with_id("trip")(3)
-    events = [event for item in await journal(sagas, "trip") for event in item.events]
+    events = [event for item in await read_journal(sagas, "trip") for event in item.events]
     assert not [item for item in events if isinstance(item, AttemptFailed | SagaParked)]
     assert len([item for item in events if isinstance(item, AttemptRetried)]) == 4 * transactional
     assert remaining == {"book": -1, "cancel": -1}
 
 
-async def test_what_stays_short_counts_in_the_end(
+async def test_persistent_shortage_fails_step(
     sagas: Sagas, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(executor, "MAX_SHORTAGE_RETRIES", 3)
@@ -257,7 +264,7 @@ async def test_what_stays_short_counts_in_the_end(
     assert len(calls) == 4
 
 
-async def test_a_saga_function_may_run_short(sagas: Sagas) -> None:
+async def test_saga_function_is_retried_after_shortage(sagas: Sagas) -> None:
     remaining = 2
 
     @sagas.step(harmless=True)
@@ -276,7 +283,7 @@ async def test_a_saga_function_may_run_short(sagas: Sagas) -> None:
     assert await think(4) == 8
 
 
-def test_a_step_that_has_failed_for_days_is_tried_again() -> None:
+def test_backoff_delay_is_capped() -> None:
     assert [executor.backoff_delay(0.5, failures) for failures in (1, 2, 4, 9000)] == [
         0.5,
         1,

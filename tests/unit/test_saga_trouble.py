@@ -24,7 +24,7 @@ async def shop() -> AsyncIterator[Shop]:
         yield service
 
 
-async def test_whatever_a_step_raises_is_an_answer(shop: Shop) -> None:
+async def test_base_exception_in_step_is_a_failure(shop: Shop) -> None:
     @shop.sagas.step(harmless=True)
     async def ask_price(name: str) -> int:
         pytest.fail("nobody should ask")  # raises a BaseException
@@ -38,7 +38,7 @@ async def test_whatever_a_step_raises_is_an_answer(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("timeout", [None, 0.05])
-async def test_a_thread_ends_before_its_step_is_undone(shop: Shop, timeout: float | None) -> None:
+async def test_compensation_waits_for_step_thread(shop: Shop, timeout: float | None) -> None:
     did, proceed, sagas = [], threading.Event(), shop.sagas
 
     @sagas.step
@@ -74,7 +74,7 @@ async def test_a_thread_ends_before_its_step_is_undone(shop: Shop, timeout: floa
     assert did == ["booked", "undone"]
 
 
-async def test_a_pivot_whose_result_cannot_be_recorded_parks_its_saga(shop: Shop) -> None:
+async def test_unrecordable_pivot_result_parks_saga(shop: Shop) -> None:
     calls = []
 
     @shop.sagas.step(pivot=True)
@@ -93,7 +93,7 @@ async def test_a_pivot_whose_result_cannot_be_recorded_parks_its_saga(shop: Shop
     assert calls == ["ada"]
 
 
-async def test_the_log_says_where_a_step_failed(
+async def test_log_records_location_of_step_failure(
     shop: Shop, caplog: pytest.LogCaptureFixture
 ) -> None:
     shop.failing["reserve"] = KeyError("price")
@@ -105,7 +105,7 @@ async def test_the_log_says_where_a_step_failed(
     assert "price" not in caplog.text
 
 
-async def test_one_who_starts_again_in_a_transaction_finds_the_saga(shop: Shop) -> None:
+async def test_repeated_start_in_transaction_finds_saga(shop: Shop) -> None:
     async def order(seats: int) -> str:
         async with shop.coordinator.transaction():
             await shop.stock.put("orders", seats)
@@ -118,7 +118,7 @@ async def test_one_who_starts_again_in_a_transaction_finds_the_saga(shop: Shop) 
         await order(3)
 
 
-async def test_a_parked_saga_that_is_sent_back_is_waited_for() -> None:
+async def test_result_waits_for_cancelled_parked_saga() -> None:
     undone, version = [], 1
     coordinator = Coordinator("memory:sent back", cluster="shop", settings=QUICK)
     sagas = Sagas(coordinator)
@@ -158,7 +158,7 @@ async def test_a_parked_saga_that_is_sent_back_is_waited_for() -> None:
     assert undone == [1]
 
 
-async def test_an_exception_at_replay_is_told() -> None:
+async def test_exception_during_replay_is_reported() -> None:
     coordinator = Coordinator("memory:replay raises", cluster="shop", settings=QUICK)
     sagas, is_new = Sagas(coordinator), False
 
@@ -188,22 +188,22 @@ async def test_an_exception_at_replay_is_told() -> None:
 
 
 @pytest.mark.parametrize("saga_id", ["", "x" * 513, "half \ud800", 42])
-async def test_ids_are_checked(shop: Shop, saga_id: str) -> None:
+async def test_invalid_saga_id_is_rejected(shop: Shop, saga_id: str) -> None:
     with pytest.raises(ConfigurationError, match="a saga's id is text of 1 to 512 bytes"):
         await shop.place_order.with_id(saga_id).start(Order("ada"))
 
 
-def test_none_is_no_id(shop: Shop) -> None:
+def test_none_is_rejected_as_saga_id(shop: Shop) -> None:
     with pytest.raises(ConfigurationError, match=r"place_order.with_id\(None\): give text"):
         shop.place_order.with_id(None)  # type: ignore[arg-type]
 
 
-def test_sagas_belong_to_a_coordinator() -> None:
+def test_sagas_requires_coordinator() -> None:
     with pytest.raises(ConfigurationError, match="give the Coordinator"):
         Sagas("sqlite:///syncpoint.db")  # type: ignore[arg-type]
 
 
-async def test_a_saga_that_finds_the_log_full_has_not_begun(
+async def test_saga_does_not_start_when_log_is_full(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @shop.sagas.saga

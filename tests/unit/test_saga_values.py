@@ -103,14 +103,14 @@ ORDER = Order(
     ],
     ids=str,
 )
-def test_what_can_be_recorded_comes_back(kind: Any, value: object) -> None:
+def test_supported_value_round_trips(kind: Any, value: object) -> None:
     recorded = RecordedValueCodec(kind, "the value")
     restored = recorded.decode(recorded.encode(value))
     assert (type(restored), restored) == (type(value), value)
 
 
 @pytest.mark.parametrize("kind", [asyncio.Event, list[Item | Order], str | bytes])
-def test_types_that_cannot_be_recorded_are_told_at_once(kind: Any) -> None:
+def test_unsupported_type_is_rejected_at_definition(kind: Any) -> None:
     with pytest.raises(ConfigurationError, match=r"^the value cannot be recorded: .*dataclasses"):
         RecordedValueCodec(kind, "the value")
 
@@ -125,7 +125,7 @@ def test_types_that_cannot_be_recorded_are_told_at_once(kind: Any) -> None:
         (str, "x" * MAX_VALUE_BYTES, f"at most {MAX_VALUE_BYTES}: pass an id"),
     ],
 )
-def test_what_would_be_lost_is_refused(kind: Any, value: object, why: str) -> None:
+def test_lossy_value_is_rejected(kind: Any, value: object, why: str) -> None:
     with pytest.raises(TransactionError, match=r"^the value(, a|  ?has)") as refused:
         RecordedValueCodec(kind, "the value").encode(value)
     assert why in str(refused.value)
@@ -163,7 +163,7 @@ class Box(Place):
         (list, [Item("mug")], "Item would come back as a dict"),
     ],
 )
-def test_what_would_be_lost_inside_is_refused_too(kind: Any, value: object, lost: str) -> None:
+def test_lossy_nested_value_is_rejected(kind: Any, value: object, lost: str) -> None:
     with pytest.raises(TransactionError, match=lost):
         RecordedValueCodec(kind, "the value").encode(value)
 
@@ -173,7 +173,7 @@ def test_what_would_be_lost_inside_is_refused_too(kind: Any, value: object, lost
         RecordedFunction(give, InstanceRegistry()).parameters.encode((value,), {})
 
 
-def test_a_set_may_come_back_in_another_order() -> None:
+def test_set_round_trips_in_any_order() -> None:
     places = {Place(number) for number in range(50)}
     recorded = RecordedValueCodec(set[Place], "the places")
     assert recorded.decode(recorded.encode(places)) == places
@@ -199,20 +199,20 @@ def test_arguments_are_recorded_by_name() -> None:
         ((3,), {}, TransactionError, r"argument 'order' of place\(\), an? int \(3\)"),
     ],
 )
-def test_a_wrong_call_names_its_argument(
+def test_invalid_call_names_its_argument(
     args: tuple[Any, ...], kwargs: dict[str, Any], kind: type[Exception], why: str
 ) -> None:
     with pytest.raises(kind, match=why):
         RecordedFunction(place, InstanceRegistry()).parameters.encode(args, kwargs)
 
 
-def test_arguments_that_are_too_large_name_the_largest() -> None:
+def test_oversized_arguments_error_names_the_largest() -> None:
     large = replace(ORDER, notes={"all": "x" * MAX_VALUE_BYTES})
     with pytest.raises(TransactionError, match=r"most of it argument 'order', has \d+ bytes"):
         RecordedFunction(place, InstanceRegistry()).parameters.encode((large, True), {})
 
 
-def test_an_outgrown_record_says_what_to_do() -> None:
+def test_incompatible_record_error_names_the_fix() -> None:
     parameters = RecordedFunction(place, InstanceRegistry()).parameters
     with pytest.raises(TransactionError, match=r"recorded by an older program.*`order`.*default"):
         parameters.decode(b"{}")
@@ -228,12 +228,12 @@ class NewItem:
 
 
 @given(st.text(), st.integers(0, 3))
-def test_a_new_field_with_a_default_leaves_the_digest(sku: str, count: int) -> None:
+def test_digest_ignores_new_field_with_default(sku: str, count: int) -> None:
     assert digest([Item(sku, count)]) == digest([NewItem(sku=sku, count=count)])
     assert digest(Item(sku, count)) != digest(Item(sku, count + 1))
 
 
-def test_the_digest_knows_no_order_of_sets_and_keys() -> None:
+def test_digest_ignores_order_of_sets_and_keys() -> None:
     names = [f"name {number}" for number in range(50)]
     assert digest(set(names)) == digest({*names[25:], *names[:25]})
     assert digest(dict.fromkeys(names)) == digest(dict.fromkeys(reversed(names)))
@@ -241,7 +241,7 @@ def test_the_digest_knows_no_order_of_sets_and_keys() -> None:
     assert digest(Card("1")) != digest(Cash())
 
 
-def test_keys_that_are_no_text_count_in_any_order() -> None:
+def test_digest_ignores_order_of_non_string_keys() -> None:
     assert digest({1: "a", 2: "b"}) == digest({2: "b", 1: "a"}) != digest({1: "b", 2: "a"})
 
 
@@ -250,11 +250,11 @@ class Parcel(pydantic.BaseModel):
     price: int = pydantic.Field(default_factory=lambda fields: 2 * fields["weight"])
 
 
-def test_a_default_may_follow_from_other_fields() -> None:
+def test_digest_handles_default_derived_from_other_fields() -> None:
     assert digest(Parcel(weight=1)) != digest(Parcel(weight=1, price=3))
 
 
-def test_the_digest_is_the_same_in_every_version() -> None:
+def test_digest_is_stable_across_versions() -> None:
     assert digest([ORDER, Card("1"), None]) == "317beab5fa80", "running sagas would be parked"
 
 
@@ -271,7 +271,7 @@ class Gone(SoldOut):
 
 
 @pytest.mark.parametrize("kind", [SoldOut, Gone])
-def test_a_declared_error_comes_back_with_what_it_carries(kind: type[SoldOut]) -> None:
+def test_declared_error_keeps_its_attributes(kind: type[SoldOut]) -> None:
     declared = DeclaredErrorCodec([SoldOut], "reserve()")
     error = kind("apple", Decimal("0.5"))
     error.add_note("for bob")
@@ -285,7 +285,7 @@ def test_a_declared_error_comes_back_with_what_it_carries(kind: type[SoldOut]) -
     )
 
 
-def test_an_error_that_cannot_be_made_again_keeps_its_name_and_text() -> None:
+def test_unrestorable_error_keeps_name_and_message() -> None:
     declared = DeclaredErrorCodec([pydantic.ValidationError], "reserve()")
     with pytest.raises(pydantic.ValidationError) as raised:
         Address.model_validate({})
@@ -294,7 +294,7 @@ def test_an_error_that_cannot_be_made_again_keeps_its_name_and_text() -> None:
     assert "Field required" in restored.message
 
 
-def test_an_error_that_is_declared_no_more_keeps_its_name() -> None:
+def test_error_no_longer_declared_keeps_its_name() -> None:
     data = DeclaredErrorCodec([SoldOut], "reserve()").encode(SoldOut("apple", Decimal(0)))
     assert repr(DeclaredErrorCodec([], "reserve()").decode(data)) == (
         "StepFailed('SoldOut', 'apple is sold out')"
@@ -305,12 +305,12 @@ def test_an_error_that_is_declared_no_more_keeps_its_name() -> None:
     "kind",
     [Exception, TimeoutError, OSError, ConnectionResetError, StepFailed, TransactionAborted, str],
 )
-def test_errors_that_say_nothing_definite_cannot_be_declared(kind: Any) -> None:
+def test_ambiguous_error_types_cannot_be_declared(kind: Any) -> None:
     with pytest.raises(ConfigurationError, match=r"^errors of reserve\(\): "):
         DeclaredErrorCodec([kind], "reserve()")
 
 
-def test_a_group_of_one_is_that_one() -> None:
+def test_single_exception_group_is_unwrapped() -> None:
     group = ExceptionGroup("in a task group", [ExceptionGroup("again", [KeyError("sku")])])
     assert to_step_failure(group).error == "KeyError"
     assert to_cause(group, []).message == "'sku'"
@@ -323,12 +323,12 @@ class Mute(Exception):
         raise RuntimeError("no")
 
 
-def test_every_exception_has_a_text() -> None:
+def test_safe_str_handles_broken_and_long_messages() -> None:
     assert safe_str(Mute()) == "str() failed: RuntimeError('no')"
     assert len(safe_str(ValueError("x" * 10_000))) == 2000
 
 
-def test_times_keep_their_zone() -> None:
+def test_datetime_keeps_time_zone() -> None:
     recorded = RecordedValueCodec(datetime, "the time")
     at = datetime(2026, 3, 1, 12, tzinfo=timezone(timedelta(hours=2)))
     assert recorded.decode(recorded.encode(at)).utcoffset() == timedelta(hours=2)

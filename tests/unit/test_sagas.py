@@ -31,14 +31,14 @@ async def shop() -> AsyncIterator[Shop]:
         yield service
 
 
-async def test_a_saga_runs_to_its_end(shop: Shop) -> None:
+async def test_saga_completes(shop: Shop) -> None:
     assert await shop.place_order(Order("ada", 2)) == "receipt for 3.0 kg"
     assert shop.did == ["reserve", "charge", "ship"]
     async with shop.coordinator.transaction():
         assert await shop.stock.get("ada") == 2
 
 
-async def test_a_declared_error_comes_as_itself(shop: Shop) -> None:
+async def test_declared_error_is_cause_of_compensation(shop: Shop) -> None:
     shop.failing["reserve"] = SoldOut("no seat left")
     with pytest.raises(SagaCompensated, match="SoldOut: no seat left") as raised:
         await shop.place_order(Order("ada"))
@@ -46,7 +46,7 @@ async def test_a_declared_error_comes_as_itself(shop: Shop) -> None:
     assert shop.did == ["reserve"], "there is nothing to undo"
 
 
-async def test_a_failure_undoes_what_ran(shop: Shop) -> None:
+async def test_step_failure_compensates_earlier_steps(shop: Shop) -> None:
     shop.failing["charge"] = ValueError("no such card")
     with pytest.raises(SagaCompensated) as raised:
         await shop.place_order(Order("ada"))
@@ -57,14 +57,14 @@ async def test_a_failure_undoes_what_ran(shop: Shop) -> None:
         assert await shop.stock.get("ada") is None
 
 
-async def test_a_step_that_may_have_happened_is_undone_by_its_key(shop: Shop) -> None:
+async def test_step_with_unknown_outcome_is_compensated_by_key(shop: Shop) -> None:
     shop.failing["reserve"] = ConnectionError("the answer was lost")
     with pytest.raises(SagaCompensated):
         await shop.place_order(Order("ada"))
     assert shop.did == ["reserve", "release perhaps"]
 
 
-async def test_a_retriable_step_is_repeated_under_one_key(shop: Shop) -> None:
+async def test_retriable_step_keeps_its_idempotency_key(shop: Shop) -> None:
     shop.failing["ship"] = OSError("no van")
     handle = await shop.place_order.start(Order("ada"))
     await until(lambda: shop.did.count("ship") > 2)
@@ -74,7 +74,7 @@ async def test_a_retriable_step_is_repeated_under_one_key(shop: Shop) -> None:
     assert len(shop.keys["ship"]) == 1
 
 
-async def test_an_id_names_one_saga(shop: Shop) -> None:
+async def test_saga_id_identifies_one_saga(shop: Shop) -> None:
     named = shop.place_order.with_id("order-42")
     first, second = await named.start(Order("ada")), await named.start(Order("ada"))
     assert await first.result() == await second.result()
@@ -85,7 +85,7 @@ async def test_an_id_names_one_saga(shop: Shop) -> None:
     assert "ada" in str(raised.value) and "bob" in str(raised.value)
 
 
-async def test_cancelling_the_waiter_leaves_the_saga_alone(shop: Shop) -> None:
+async def test_cancelling_waiter_does_not_cancel_saga(shop: Shop) -> None:
     shop.held["charge"] = asyncio.Event()
     waiter = asyncio.create_task(shop.place_order.with_id("order-42")(Order("ada")))
     await until(lambda: "charge" in shop.did)
@@ -96,7 +96,7 @@ async def test_cancelling_the_waiter_leaves_the_saga_alone(shop: Shop) -> None:
     assert await handle.result() == "receipt for 1.5 kg"
 
 
-async def test_a_handle_cancels_the_saga_itself(shop: Shop) -> None:
+async def test_handle_cancels_saga(shop: Shop) -> None:
     shop.held["reserve"] = asyncio.Event()
     handle = await shop.place_order.start(Order("ada"))
     await until(lambda: shop.did)
@@ -106,7 +106,7 @@ async def test_a_handle_cancels_the_saga_itself(shop: Shop) -> None:
     assert shop.did == ["reserve", "release perhaps"]
 
 
-async def test_a_step_that_is_cancelled_before_it_has_begun_ends_too(shop: Shop) -> None:
+async def test_step_cancelled_before_it_starts_finishes(shop: Shop) -> None:
     @shop.sagas.step(harmless=True)
     async def ask(whom: str) -> str:
         await shop.do(whom)
@@ -125,7 +125,7 @@ async def test_a_step_that_is_cancelled_before_it_has_begun_ends_too(shop: Shop)
     assert shop.did == ["ada"]
 
 
-async def test_after_the_pivot_nothing_is_cancelled(shop: Shop) -> None:
+async def test_cancel_is_rejected_after_pivot(shop: Shop) -> None:
     shop.held["ship"] = asyncio.Event()
     handle = await shop.place_order.start(Order("ada"))
     await until(lambda: "ship" in shop.did)
@@ -135,7 +135,7 @@ async def test_after_the_pivot_nothing_is_cancelled(shop: Shop) -> None:
     assert await handle.result() == "receipt for 1.5 kg"
 
 
-async def test_a_saga_begins_with_the_transaction_that_starts_it(shop: Shop) -> None:
+async def test_saga_starts_when_transaction_commits(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         await shop.stock.put("order", "placed")
         handle = await shop.place_order.start(Order("ada"))
@@ -151,7 +151,7 @@ async def test_a_saga_begins_with_the_transaction_that_starts_it(shop: Shop) -> 
         await handle.status()
 
 
-async def test_lost_answers_of_the_log_change_nothing(shop: Shop) -> None:
+async def test_saga_survives_lost_log_responses(shop: Shop) -> None:
     lost = [lose_answer(shop.coordinator, verb, times=2) for verb in ("start_saga", "append")]
     with lost[0], lost[1]:
         assert await shop.place_order(Order("ada")) == "receipt for 1.5 kg"
@@ -159,9 +159,7 @@ async def test_lost_answers_of_the_log_change_nothing(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("times", [20, 1_000_000])
-async def test_a_beginning_that_the_log_does_not_confirm_is_found_there(
-    times: int, shop: Shop
-) -> None:
+async def test_unconfirmed_start_is_found_in_log(times: int, shop: Shop) -> None:
     shop.held["charge"] = asyncio.Event()
     with lose_answer(shop.coordinator, "start_saga", times=times) as lost:
         order = asyncio.create_task(shop.place_order(Order("ada")))
@@ -171,7 +169,7 @@ async def test_a_beginning_that_the_log_does_not_confirm_is_found_there(
     assert shop.did == ["reserve", "charge", "ship"]
 
 
-async def test_a_beginning_that_was_given_up_is_driven_if_it_stands(shop: Shop) -> None:
+async def test_cancelled_start_runs_if_it_was_recorded(shop: Shop) -> None:
     with lose_answer(shop.coordinator, "start_saga", times=1_000_000) as lost:
         order = asyncio.create_task(shop.place_order(Order("ada")))
         await until(lambda: lost.struck)
@@ -179,13 +177,13 @@ async def test_a_beginning_that_was_given_up_is_driven_if_it_stands(shop: Shop) 
         await until(lambda: shop.did == ["reserve", "charge", "ship"])
 
 
-async def test_many_sagas_run_at_once(shop: Shop) -> None:
+async def test_many_sagas_run_concurrently(shop: Shop) -> None:
     results = await asyncio.gather(*(shop.place_order(Order(f"{n}")) for n in range(100)))
     assert set(results) == {"receipt for 1.5 kg"}
     assert len(shop.did) == 300
 
 
-async def test_a_closed_service_lets_a_step_end_and_goes_on_when_it_is_open_again() -> None:
+async def test_close_finishes_current_step_and_reopen_resumes() -> None:
     shop = Shop("memory:closed-and-opened")
     shop.held["charge"] = asyncio.Event()
     async with shop.coordinator:
@@ -200,7 +198,7 @@ async def test_a_closed_service_lets_a_step_end_and_goes_on_when_it_is_open_agai
 
 
 @pytest.mark.parametrize("point", ["prepare:after", "decide:before", "commit:before"])
-async def test_a_crash_in_a_transactional_step_is_survived(point: str) -> None:
+async def test_saga_survives_crash_in_transactional_step(point: str) -> None:
     shop = Shop(f"memory:crash at {point}")
     async with shop.coordinator, crash_at(shop.coordinator, point):
         await shop.place_order.with_id("order-42")(Order("ada"))
@@ -211,7 +209,7 @@ async def test_a_crash_in_a_transactional_step_is_survived(point: str) -> None:
     assert shop.did.count("reserve") == 1
 
 
-async def test_a_living_owner_that_is_silent_is_taken_over(
+async def test_stalled_live_owner_is_taken_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(saga_engine, "INITIAL_TAKEOVER_TIMEOUT", 0.1)
@@ -228,7 +226,7 @@ async def test_a_living_owner_that_is_silent_is_taken_over(
     assert first.keys["reserve"] == second.keys["reserve"]
 
 
-async def test_who_begins_a_saga_while_others_look_around_is_not_dead(
+async def test_member_that_joins_during_scan_is_not_presumed_dead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     busy, scanner = Shop("memory:joining"), Shop("memory:joining")
@@ -255,7 +253,7 @@ async def test_who_begins_a_saga_while_others_look_around_is_not_dead(
             await busy.coordinator.close()
 
 
-async def test_who_lacks_a_step_leaves_the_saga_to_others() -> None:
+async def test_worker_without_step_leaves_saga_to_others() -> None:
     shop, other = Shop("memory:lacking"), Shop("memory:lacking")
     del other.sagas.steps["reserve"]
     shop.held["reserve"] = asyncio.Event()
@@ -277,7 +275,7 @@ async def test_who_lacks_a_step_leaves_the_saga_to_others() -> None:
     assert other.did == []
 
 
-async def test_what_cannot_be_undone_is_told(shop: Shop) -> None:
+async def test_failed_compensation_is_reported(shop: Shop) -> None:
     sagas = shop.sagas
 
     @sagas.step(compensation_attempts=1)
@@ -300,7 +298,7 @@ async def test_what_cannot_be_undone_is_told(shop: Shop) -> None:
     assert await handle.status() is SagaState.FAILED_TO_COMPENSATE
 
 
-async def test_who_waits_for_a_parked_saga_is_told(shop: Shop) -> None:
+async def test_result_raises_for_parked_saga(shop: Shop) -> None:
     sagas, room = shop.sagas, {"seat": 3}
 
     @sagas.step(pivot=True)
@@ -322,7 +320,7 @@ async def test_who_waits_for_a_parked_saga_is_told(shop: Shop) -> None:
     assert await handle.result() == 4
 
 
-def test_ordinary_functions_run_sagas_too() -> None:
+def test_sync_saga_functions() -> None:
     coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
     sagas = Sagas(coordinator)
 
@@ -341,7 +339,7 @@ def test_ordinary_functions_run_sagas_too() -> None:
         assert handle.status() is SagaState.COMPLETED
 
 
-async def test_keys_and_barriers_belong_to_steps(shop: Shop) -> None:
+async def test_keys_and_barriers_require_a_step(shop: Shop) -> None:
     for method in (shop.sagas.idempotency_key, shop.sagas.step_key):
         with pytest.raises(TransactionError, match="belongs to a step"):
             method()
@@ -349,7 +347,7 @@ async def test_keys_and_barriers_belong_to_steps(shop: Shop) -> None:
         shop.sagas.barrier(None)
 
 
-async def test_a_wrong_definition_is_answered_when_the_coordinator_opens() -> None:
+async def test_invalid_definition_fails_on_open() -> None:
     coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
     sagas = Sagas(coordinator)
 

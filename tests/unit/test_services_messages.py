@@ -19,7 +19,7 @@ from syncpoint.participants.http.messages import (
     VotesMessage,
 )
 
-SEAL = MessageSigner("sixteen or more letters")
+SIGNER = MessageSigner("sixteen or more letters")
 LOG, ID = LogId("0123456789abcdef"), TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 MESSAGES = [
     CallMessage(LOG, ID, "c", 1.5),
@@ -30,32 +30,32 @@ MESSAGES = [
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda each: type(each).__name__)
-def test_what_was_signed_is_read(
+def test_signed_message_round_trips(
     message: CallMessage | VotesMessage | SecondPhaseRequest | SecondPhaseResponse,
 ) -> None:
-    text = SEAL.sign(message)
-    assert SEAL.verify(text, type(message)) == message
+    text = SIGNER.sign(message)
+    assert SIGNER.verify(text, type(message)) == message
     assert text.isascii() and text.isprintable() and " " not in text  # it fits into a header
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda each: type(each).__name__)
-def test_no_letter_of_it_can_be_changed(
+def test_tampered_message_is_rejected(
     message: CallMessage | VotesMessage | SecondPhaseRequest | SecondPhaseResponse,
 ) -> None:
-    text = SEAL.sign(message)
+    text = SIGNER.sign(message)
     for place, letter in enumerate(text):
         changed = text[:place] + ("x" if letter != "x" else "y") + text[place + 1 :]
         with pytest.raises(InvalidMessage):
-            SEAL.verify(changed, type(message))
+            SIGNER.verify(changed, type(message))
 
 
-def test_a_secret_of_bytes_is_not_called_short() -> None:
+def test_bytes_secret_reports_type_not_length() -> None:
     secret: Any = b"sixteen or more letters"
     with pytest.raises(ConfigurationError, match="is of type bytes: it must be a str"):
         MessageSigner(secret)
 
 
-def test_what_is_remembered_is_forgotten_in_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cache_entries_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     now = 0.0
     monkeypatch.setattr(time, "monotonic", lambda: now)
     lately: ExpiringMap[str, int] = ExpiringMap(10)

@@ -49,7 +49,7 @@ SECTIONS: dict[str, Mapping[str, Any]] = {
 
 
 @pytest.mark.parametrize("title", SECTIONS)
-def test_every_setting_is_there_with_its_default(title: str) -> None:
+def test_every_setting_is_documented_with_its_default(title: str) -> None:
     section = dict(SECTION.findall(PAGE.read_text()))[title]
     shown = {
         name: default

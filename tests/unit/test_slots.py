@@ -9,7 +9,7 @@ import pytest
 from syncpoint.coordinator.model import BranchId
 from syncpoint.participants.postgres.twophase.slots import PreparedSlots
 
-FOR_EVER = 1e12
+FOREVER = 1e12
 A, B, C, D = (BranchId(letter * 16) for letter in "abcd")
 
 
@@ -18,7 +18,7 @@ def names(slots: PreparedSlots) -> list[BranchId]:
 
 
 def queued(slots: PreparedSlots, branch: BranchId) -> asyncio.Task[None]:
-    return asyncio.get_running_loop().create_task(slots.acquire(branch, FOR_EVER))
+    return asyncio.get_running_loop().create_task(slots.acquire(branch, FOREVER))
 
 
 async def settle() -> None:
@@ -31,31 +31,29 @@ async def settle() -> None:
     ("slots", "sharers", "share"),
     [(64, 1, 58), (64, 4, 14), (10, 1, 9), (2, 1, 1), (1, 1, 1), (10, 100, 1), (10, 0, 9)],
 )
-def test_the_share_leaves_a_reserve_and_is_at_least_one(
-    slots: int, sharers: int, share: int
-) -> None:
+def test_share_leaves_reserve_and_is_at_least_one(slots: int, sharers: int, share: int) -> None:
     assert PreparedSlots(slots, lambda: sharers).share == share
 
 
-async def test_who_finds_a_slot_is_not_suspended() -> None:
+async def test_acquire_with_free_slot_does_not_suspend() -> None:
     slots = PreparedSlots(3)
     with pytest.raises(StopIteration):
-        slots.acquire(A, FOR_EVER).send(None)
+        slots.acquire(A, FOREVER).send(None)
     assert slots.try_acquire(B) and not slots.try_acquire(C)
     assert names(slots) == [A, B]
 
 
-async def test_a_branch_that_asks_again_has_one_slot() -> None:
+async def test_repeated_acquire_by_branch_uses_one_slot() -> None:
     slots = PreparedSlots(2)
     assert slots.try_acquire(A) and slots.try_acquire(A)
-    await slots.acquire(A, FOR_EVER)
+    await slots.acquire(A, FOREVER)
     slots.release(A)
     assert names(slots) == []
 
 
-async def test_a_slot_goes_to_the_first_who_waits() -> None:
+async def test_slot_goes_to_first_waiter() -> None:
     slots = PreparedSlots(2)
-    await slots.acquire(A, FOR_EVER)
+    await slots.acquire(A, FOREVER)
     waiting = [queued(slots, branch) for branch in (B, C)]
     await settle()
     slots.release(A)
@@ -69,9 +67,9 @@ async def test_a_slot_goes_to_the_first_who_waits() -> None:
     await waiting[1]
 
 
-async def test_a_wait_ends_at_its_deadline_and_names_setting_share_and_holders() -> None:
+async def test_wait_times_out_and_reports_setting_share_and_holders() -> None:
     slots = PreparedSlots(8, lambda: 4)
-    await slots.acquire(A, FOR_EVER)
+    await slots.acquire(A, FOREVER)
     with pytest.raises(
         TimeoutError,
         match=rf"max_prepared_transactions = 8 the share of this process is 1, held by {A} for .* "
@@ -83,9 +81,9 @@ async def test_a_wait_ends_at_its_deadline_and_names_setting_share_and_holders()
 
 
 @pytest.mark.parametrize("served_first", [False, True])
-async def test_a_cancelled_wait_loses_no_slot(served_first: bool) -> None:
+async def test_cancelled_wait_leaks_no_slot(served_first: bool) -> None:
     slots = PreparedSlots(2)
-    await slots.acquire(A, FOR_EVER)
+    await slots.acquire(A, FOREVER)
     gone, next_one = queued(slots, B), queued(slots, C)
     await settle()
     if served_first:
@@ -97,10 +95,10 @@ async def test_a_cancelled_wait_loses_no_slot(served_first: bool) -> None:
     assert gone.cancelled() and names(slots) == [C]
 
 
-async def test_a_share_that_grew_serves_who_waits_before_who_comes() -> None:
+async def test_larger_share_serves_waiters_before_newcomers() -> None:
     members = 4
     slots = PreparedSlots(8, lambda: members)
-    await slots.acquire(A, FOR_EVER)
+    await slots.acquire(A, FOREVER)
     waiting = queued(slots, B)
     await settle()
     members = 2  # a share of three
@@ -109,7 +107,7 @@ async def test_a_share_that_grew_serves_who_waits_before_who_comes() -> None:
     assert names(slots) == [A, B, C] and not slots.try_acquire(D)
 
 
-async def test_a_share_that_shrank_is_respected_as_slots_come_back() -> None:
+async def test_smaller_share_applies_as_slots_are_released() -> None:
     members = 1
     slots = PreparedSlots(4, lambda: members)
     for branch in (A, B, C):

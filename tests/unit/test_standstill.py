@@ -16,7 +16,7 @@ from syncpoint.coordinator.runtime.loop_thread import EventLoopBlocked, LoopThre
 from syncpoint.coordinator.transaction import scope
 from syncpoint.coordinator.transaction import transaction as transactions
 from syncpoint.participants.memory import Memory
-from tests.unit.scripted import until
+from tests.unit.scripted import wait_until
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_a_call_that_the_loop_waits_for_ends_with_the_fix(
+async def test_call_from_thread_that_blocks_loop_raises_with_fix(
     shop: Coordinator, stock: Memory
 ) -> None:
     @shop.transactional(timeout=0.05)
@@ -54,9 +54,7 @@ async def test_a_call_that_the_loop_waits_for_ends_with_the_fix(
 
 
 @pytest.mark.usefixtures("impatient")
-async def test_a_commit_that_the_loop_does_not_get_to_is_an_unknown_outcome(
-    shop: Coordinator, stock: Memory
-) -> None:
+async def test_commit_on_blocked_loop_has_unknown_outcome(shop: Coordinator, stock: Memory) -> None:
     written, go_on = threading.Event(), threading.Event()
 
     @shop.transactional(timeout=0.2)
@@ -72,13 +70,13 @@ async def test_a_commit_that_the_loop_does_not_get_to_is_an_unknown_outcome(
             go_on.set()
             error = task.exception(10)
         assert isinstance(error, OutcomeUnknown) and "has been blocked" in str(error)
-        await until(lambda: not shop.engine().drivers)
+        await wait_until(lambda: not shop.engine().drivers)
         assert await shop.abort(error.transaction_id) is Status.ABORTED
     assert stock.committed == {}
 
 
 @pytest.mark.usefixtures("impatient")
-def test_a_coroutine_that_nobody_waits_for_any_more_cleans_up() -> None:
+def test_abandoned_coroutine_cleans_up() -> None:
     there, go_on, cleaned = LoopThread("there"), threading.Event(), threading.Event()
 
     async def work() -> None:
@@ -96,7 +94,7 @@ def test_a_coroutine_that_nobody_waits_for_any_more_cleans_up() -> None:
 
 
 @pytest.mark.usefixtures("impatient")
-def test_what_takes_long_on_a_loop_that_runs_is_waited_for() -> None:
+def test_slow_call_on_running_loop_is_awaited() -> None:
     there = LoopThread("there")
 
     async def work() -> str:
@@ -107,7 +105,7 @@ def test_what_takes_long_on_a_loop_that_runs_is_waited_for() -> None:
     there.stop()
 
 
-def test_the_id_that_comes_with_ctrl_c_leads_to_the_outcome(
+def test_id_in_keyboard_interrupt_leads_to_outcome(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with shop.blocking:

@@ -17,13 +17,13 @@ from syncpoint.testing import QUICK, Memory, lose_answer, refuse
 _numbers = count()
 
 
-def start(saga: str = "order-42") -> SagaStart:
+def make_start(saga: str = "order-42") -> SagaStart:
     """Return a start record with a new run id."""
     run = RunId(f"0199f3c2-7a10-7cc2-98a4-{next(_numbers):012x}")
     return SagaStart(saga, run, "place_order", b"arguments")
 
 
-def journal_of(shop: Coordinator) -> Journal:
+def get_journal(shop: Coordinator) -> Journal:
     return cast(Journal, shop.engine().log)
 
 
@@ -42,76 +42,74 @@ async def shop(stock: Memory) -> AsyncIterator[Coordinator]:
 
 
 @pytest.mark.parametrize("writes", [0, 1])
-async def test_it_begins_with_the_commit(shop: Coordinator, stock: Memory, writes: int) -> None:
+async def test_saga_starts_on_commit(shop: Coordinator, stock: Memory, writes: int) -> None:
     """Both cases would otherwise commit in one phase or without a log record."""
-    record = start()
+    record = make_start()
     async with shop.transaction() as transaction:
         for number in range(writes):
             await stock.put("apples", number)
         assert transaction.start_saga(record) is record
-        assert await journal_of(shop).find_saga("order-42") is None
-    assert await journal_of(shop).find_saga("order-42") == SagaRun(record)
+        assert await get_journal(shop).find_saga("order-42") is None
+    assert await get_journal(shop).find_saga("order-42") == SagaRun(record)
 
 
-async def test_nothing_begins_with_an_abort(shop: Coordinator, stock: Memory) -> None:
+async def test_saga_does_not_start_on_abort(shop: Coordinator, stock: Memory) -> None:
     with pytest.raises(LookupError):
         async with shop.transaction() as transaction:
-            transaction.start_saga(start())
+            transaction.start_saga(make_start())
             raise LookupError
     with pytest.raises(TransactionAborted), refuse(stock):
         async with shop.transaction() as transaction:
             await stock.put("apples", 1)
-            transaction.start_saga(start())
-    assert await journal_of(shop).find_saga("order-42") is None
+            transaction.start_saga(make_start())
+    assert await get_journal(shop).find_saga("order-42") is None
 
 
-async def test_of_two_with_one_id_the_first_counts(shop: Coordinator) -> None:
-    first, second, other = start(), start(), start("order-43")
+async def test_first_start_with_an_id_wins(shop: Coordinator) -> None:
+    first, second, other = make_start(), make_start(), make_start("order-43")
     async with shop.transaction() as transaction:
         assert [transaction.start_saga(record) for record in (first, second, other)] == [
             first,
             first,
             other,
         ]
-    page = await journal_of(shop).sagas(None, 10)
+    page = await get_journal(shop).sagas(None, 10)
     assert page.runs == (SagaRun(first), SagaRun(other))
 
 
-async def test_an_id_that_was_taken_meanwhile_aborts_it(shop: Coordinator, stock: Memory) -> None:
+async def test_id_taken_concurrently_aborts_transaction(shop: Coordinator, stock: Memory) -> None:
     with pytest.raises(TransactionAborted, match="saga id 'order-42' is held by") as caught:
         async with shop.transaction() as transaction:
             await stock.put("apples", 1)
-            transaction.start_saga(start())
-            await journal_of(shop).start_saga(start())
+            transaction.start_saga(make_start())
+            await get_journal(shop).start_saga(make_start())
     assert caught.value.retryable, "it will find the saga, and start none"
     assert stock.committed == {}
 
 
-async def test_a_lost_answer_of_the_log_is_asked_for_again(
-    shop: Coordinator, stock: Memory
-) -> None:
-    record = start()
+async def test_proposal_is_retried_after_lost_response(shop: Coordinator, stock: Memory) -> None:
+    record = make_start()
     with lose_answer(shop, "propose"):
         async with shop.transaction() as transaction:
             await stock.put("apples", 1)
             transaction.start_saga(record)
     assert stock.committed == {"apples": 1}
-    assert await journal_of(shop).find_saga("order-42") == SagaRun(record)
+    assert await get_journal(shop).find_saga("order-42") == SagaRun(record)
 
 
-async def test_what_is_over_starts_nothing(shop: Coordinator) -> None:
+async def test_finished_transaction_cannot_start_saga(shop: Coordinator) -> None:
     async with shop.transaction() as transaction:
         pass
     with pytest.raises(TransactionError, match="is over: it can start no saga"):
-        transaction.start_saga(start())
+        transaction.start_saga(make_start())
 
 
-async def test_a_synchronous_transaction_starts_sagas_too(shop: Coordinator) -> None:
-    record = start()
+async def test_sync_transaction_starts_saga(shop: Coordinator) -> None:
+    record = make_start()
 
     def work() -> None:
         with shop.blocking.transaction() as transaction:
             transaction.start_saga(record)
 
     await asyncio.to_thread(work)
-    assert await journal_of(shop).find_saga("order-42") == SagaRun(record)
+    assert await get_journal(shop).find_saga("order-42") == SagaRun(record)

@@ -25,7 +25,7 @@ from syncpoint.saga.worker.transactional_step import CommittedAttempt, Transacti
 from syncpoint.testing import QUICK, Memory, MemoryStore, lose_answer, unreachable
 
 CLAIM = step_claim(RunId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"), "book", "work")
-LATER_THAN_ALL = 1 << 47
+FAR_FUTURE_MS = 1 << 47
 
 
 class Worker:
@@ -39,7 +39,7 @@ class Worker:
         )
         self.book = TransactionalOperation(self.coordinator, CLAIM)
 
-    async def try_it(self, attempt: TransactionId, value: str) -> None:
+    async def run_attempt(self, attempt: TransactionId, value: str) -> None:
         async with self.book.attempt(attempt) as transaction:
             await self.stock.put("booked", value)
             transaction.attach(value.encode())
@@ -55,23 +55,23 @@ async def workers(request: pytest.FixtureRequest) -> AsyncIterator[tuple[Worker,
         yield both
 
 
-async def forget_everything(worker: Worker) -> None:
+async def purge_log(worker: Worker) -> None:
     """Purge all finished transactions, as if their retention had expired."""
     log = worker.coordinator.engine().log
     for record in (await log.scan(None, 10)).records:
         await log.finish(
             [CompletionMark(record.transaction, branch.id) for branch in record.decision.branches]
         )
-    await log.raise_horizon(id_floor(LATER_THAN_ALL))
-    await log.forget(10, claims_before_ms=LATER_THAN_ALL)
+    await log.raise_horizon(id_floor(FAR_FUTURE_MS))
+    await log.forget(10, claims_before_ms=FAR_FUTURE_MS)
 
 
-async def test_it_happens_once_with_its_result(workers: tuple[Worker, Worker]) -> None:
+async def test_operation_commits_once_with_its_result(workers: tuple[Worker, Worker]) -> None:
     one, other = workers
     first, second = one.book.new_attempt_id(), other.book.new_attempt_id()
-    await one.try_it(first, "by one")
+    await one.run_attempt(first, "by one")
     with pytest.raises(TransactionAborted, match="is held by") as caught:
-        await other.try_it(second, "by another")
+        await other.run_attempt(second, "by another")
     assert not caught.value.retryable
     happened = CommittedAttempt(first, b"by one")
     for worker in workers:
@@ -79,7 +79,7 @@ async def test_it_happens_once_with_its_result(workers: tuple[Worker, Worker]) -
     assert one.stock.committed == {"booked": "by one"}
 
 
-async def test_after_a_failure_the_next_attempt_has_its_turn(
+async def test_next_attempt_runs_after_failure(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, other = workers
@@ -89,11 +89,11 @@ async def test_after_a_failure_the_next_attempt_has_its_turn(
             await one.stock.put("booked", "by one")
             raise LookupError
     assert await other.book.decide(first) is None
-    await other.try_it(second, "by another")
+    await other.run_attempt(second, "by another")
     assert await one.book.decide(first) == CommittedAttempt(second, b"by another")
 
 
-async def test_who_takes_over_ends_an_attempt_that_only_sleeps(
+async def test_takeover_aborts_stalled_attempt(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, other = workers
@@ -103,14 +103,12 @@ async def test_who_takes_over_ends_an_attempt_that_only_sleeps(
             await one.stock.put("slept", "by one")
             transaction.attach(b"by one")
             assert await other.book.decide(first) is None
-            await other.try_it(second, "by another")
+            await other.run_attempt(second, "by another")
     assert one.stock.committed == {"booked": "by another"}
 
 
 @pytest.mark.parametrize("stands", [True, False])
-async def test_an_unknown_outcome_is_found_out(
-    workers: tuple[Worker, Worker], stands: bool
-) -> None:
+async def test_unknown_outcome_is_resolved(workers: tuple[Worker, Worker], stands: bool) -> None:
     one, other = workers
     attempt = one.book.new_attempt_id()
     if stands:
@@ -126,31 +124,31 @@ async def test_an_unknown_outcome_is_found_out(
     assert outcome == (CommittedAttempt(attempt, b"by one") if stands else None)
 
 
-async def test_the_claim_tells_when_the_record_is_gone(workers: tuple[Worker, Worker]) -> None:
+async def test_claim_gives_outcome_after_record_is_purged(workers: tuple[Worker, Worker]) -> None:
     one, other = workers
     never, done = one.book.new_attempt_id(), one.book.new_attempt_id()
-    await one.try_it(done, "by one")
-    await forget_everything(one)
+    await one.run_attempt(done, "by one")
+    await purge_log(one)
     assert (await one.coordinator.engine().log.read(done)).record is None
     assert await other.book.decide(done) == CommittedAttempt(done, b"by one")
     other.book = TransactionalOperation(other.coordinator, step_claim(RunId(never), "book", "work"))
     assert await other.book.decide(never) is None, "it never committed and never can"
 
 
-async def test_what_the_log_refuses_never_happens(workers: tuple[Worker, Worker]) -> None:
+async def test_attempt_below_horizon_never_commits(workers: tuple[Worker, Worker]) -> None:
     """The attempt stalls before its decision until the log's horizon has passed it."""
     one, other = workers
     attempt = one.book.new_attempt_id()
     with pytest.raises(OutcomeUnknown):
         async with one.book.attempt(attempt):
             await one.stock.put("booked", "by one")
-            await forget_everything(other)
+            await purge_log(other)
             assert await other.book.decide(attempt) is None
     assert await one.book.decide(attempt) is None
     assert one.stock.committed == {}
 
 
-async def test_nothing_is_prepared_before_its_attempt_is_named(
+async def test_prepare_waits_until_attempt_is_recorded(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, _ = workers
@@ -185,7 +183,7 @@ async def test_nothing_is_prepared_before_its_attempt_is_named(
 
 
 @pytest.mark.parametrize("answer", [Verdict.COMMIT, Verdict.ABORT])
-async def test_a_last_resource_is_waited_for(
+async def test_decide_waits_for_last_resource(
     workers: tuple[Worker, Worker], answer: Verdict
 ) -> None:
     one, other = workers
@@ -201,7 +199,9 @@ async def test_a_last_resource_is_waited_for(
     assert outcome == (CommittedAttempt(attempt, b"by one") if answer is Verdict.COMMIT else None)
 
 
-async def test_what_it_calls_joins_and_it_joins_nothing(workers: tuple[Worker, Worker]) -> None:
+async def test_attempt_is_joinable_and_independent_of_outer_transaction(
+    workers: tuple[Worker, Worker],
+) -> None:
     one, _ = workers
     attempt = one.book.new_attempt_id()
 
@@ -219,7 +219,7 @@ async def test_what_it_calls_joins_and_it_joins_nothing(workers: tuple[Worker, W
     assert one.stock.committed == {"booked": "by one"}
 
 
-async def test_an_ordinary_function_is_an_attempt_in_its_thread(
+async def test_sync_attempt_runs_in_its_thread(
     workers: tuple[Worker, Worker],
 ) -> None:
     one, other = workers

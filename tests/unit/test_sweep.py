@@ -33,7 +33,7 @@ def branch(transaction: TransactionId, number: int) -> Branch:
     return Branch(Xid(LogId("c" * 16), MEMBER, transaction, BranchId(f"{number:016x}")), "accounts")
 
 
-def mark_after(
+def watermark_after(
     seen: list[Branch],
     record: DecisionRecord | None = None,
     alive: dict[MemberId, Heartbeat] | None = None,
@@ -48,12 +48,12 @@ def mark_after(
     )
 
 
-def test_a_scan_that_sees_nothing_is_clear_of_what_can_prepare_no_more() -> None:
+def test_empty_scan_clears_only_ids_that_can_no_longer_prepare() -> None:
     """A transaction younger than the retention may still prepare after the scan."""
-    assert mark_after([]) == CLEAR
+    assert watermark_after([]) == CLEAR
 
 
-def test_a_sweep_tells_its_times_by_the_smallest_clock() -> None:
+def test_sweep_times_use_slowest_clock() -> None:
     beats = {
         MEMBER: Heartbeat(SCAN_MS - 3_600_000, 1),
         MemberId("b" * 16): Heartbeat(SCAN_MS + 5, 1),
@@ -62,45 +62,45 @@ def test_a_sweep_tells_its_times_by_the_smallest_clock() -> None:
     assert smallest_clock_ms({}, SCAN_MS) == SCAN_MS, "one that has not joined is alone"
 
 
-def test_what_a_member_drives_undecided_may_still_prepare() -> None:
+def test_undecided_running_transaction_holds_watermark_back() -> None:
     for phase, mark in (("preparing", OLD), ("rolling back", OLD), ("committing", CLEAR)):
         beat = Heartbeat(SCAN_MS, 1, [InFlightTransaction(OLD, 1.0, phase)])
-        assert mark_after([], alive={MEMBER: beat}) == mark
+        assert watermark_after([], alive={MEMBER: beat}) == mark
 
 
-def test_a_branch_without_a_record_holds_the_mark_back() -> None:
-    assert mark_after([branch(id_floor(SCAN_MS - 110), 1), branch(OLD, 2)]) == OLD
+def test_branch_without_record_holds_watermark_back() -> None:
+    assert watermark_after([branch(id_floor(SCAN_MS - 110), 1), branch(OLD, 2)]) == OLD
 
 
-def test_a_named_branch_of_a_commit_does_not() -> None:
+def test_branch_listed_in_commit_does_not_hold_watermark_back() -> None:
     """Its record is retained anyway, so one dead database never blocks purging."""
     named = branch(OLD, 1)
     record = DecisionRecord(OLD, Decision(Verdict.COMMIT, (named,)))
-    assert mark_after([named], record) == CLEAR
+    assert watermark_after([named], record) == CLEAR
 
 
-def test_a_branch_that_the_commit_does_not_name_does() -> None:
+def test_branch_not_listed_in_commit_holds_watermark_back() -> None:
     record = DecisionRecord(OLD, Decision(Verdict.COMMIT, (branch(OLD, 1),)))
-    assert mark_after([branch(OLD, 2)], record) == OLD
+    assert watermark_after([branch(OLD, 2)], record) == OLD
 
 
-def test_a_branch_of_a_delegation_does_until_a_commit_is_its_answer() -> None:
+def test_delegated_branch_holds_watermark_back_until_committed() -> None:
     """If the outcome is abort, the record may be purged while the branch is still prepared."""
     named, last = branch(OLD, 1), branch(OLD, 2)
     delegation = Decision(Verdict.DELEGATED, (named,), last)
     for answer, mark in ((None, OLD), (Verdict.ABORT, OLD), (Verdict.COMMIT, CLEAR)):
-        assert mark_after([named], DecisionRecord(OLD, delegation, answer=answer)) == mark
+        assert watermark_after([named], DecisionRecord(OLD, delegation, answer=answer)) == mark
 
 
-def test_a_branch_that_had_ended_and_is_there_again_does() -> None:
+def test_reappeared_branch_holds_watermark_back() -> None:
     """A restored database brings the branch back, while its record counts as finished."""
     named = branch(OLD, 1)
     record = DecisionRecord(OLD, Decision(Verdict.COMMIT, (named,)), ended=frozenset({named.id}))
-    assert mark_after([named], record) == OLD
+    assert watermark_after([named], record) == OLD
 
 
-def test_a_branch_of_a_recorded_abort_does() -> None:
-    assert mark_after([branch(OLD, 1)], DecisionRecord(OLD, ABORT)) == OLD
+def test_branch_of_recorded_abort_holds_watermark_back() -> None:
+    assert watermark_after([branch(OLD, 1)], DecisionRecord(OLD, ABORT)) == OLD
 
 
 def candidate(
@@ -124,7 +124,7 @@ def candidate(
     )
 
 
-def test_the_horizon_stays_behind_each_of_its_bounds() -> None:
+def test_horizon_respects_every_bound() -> None:
     assert candidate() == id_floor(SCAN_MS - 100)
     assert candidate(clock_ms=SCAN_MS - 300) == id_floor(SCAN_MS - 400)
     assert candidate(newest=OLD) == OLD
@@ -134,19 +134,19 @@ def test_the_horizon_stays_behind_each_of_its_bounds() -> None:
     assert candidate(clear=OLD) == OLD
 
 
-def test_a_resource_that_stays_away_for_too_long_is_waited_for_no_more() -> None:
+def test_resource_absent_too_long_no_longer_holds_horizon() -> None:
     assert candidate(clear=OLD, swept_ms=SCAN_MS - 10_000) == OLD
     assert candidate(clear=OLD, swept_ms=SCAN_MS - 10_001) == id_floor(SCAN_MS - 100)
 
 
-def test_a_sweep_by_a_clock_that_was_far_ahead_does_not_stop_forgetting() -> None:
+def test_sweep_with_clock_far_ahead_does_not_stop_purging() -> None:
     """The log treats all other scans as older, so that watermark stays until its time comes."""
     far_ahead = SCAN_MS + 10_001
     assert candidate(clear=OLD, swept_ms=far_ahead) == id_floor(SCAN_MS - 100)
     assert candidate(clear=OLD, swept_ms=far_ahead - 1) == OLD, "an hour is waited for"
 
 
-def test_absence_is_measured_by_the_smallest_clock() -> None:
+def test_absence_is_measured_by_slowest_clock() -> None:
     """A sweeper whose clock is ahead must not consider a resource absent."""
     behind = SCAN_MS - 5_000
     assert candidate(clear=OLD, swept_ms=behind - 10_000, clock_ms=behind) == min(

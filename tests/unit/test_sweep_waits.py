@@ -17,35 +17,37 @@ from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import Branch, Decision, Verdict
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
-from tests.support.told import Records
-from tests.unit.scripted import Scripted, engine_with, until
-from tests.unit.test_recovery import OTHER, drawn, leave_prepared, record
+from tests.support.told import CapturedRecords
+from tests.unit.scripted import ScriptedParticipant, open_engine, wait_until
+from tests.unit.test_recovery import OTHER, leave_prepared, new_id, record
 
 
-async def test_who_hangs_is_waited_for_behind_the_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_hanging_participant_is_awaited_in_background(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(recovery, "RECOVERY_WAIT_SECONDS", 0.02)
     monkeypatch.setattr(recovery, "MAX_CONCURRENT_RECOVERIES", 2)
-    hangs, works = Scripted("hangs"), Scripted("works")
+    hangs, works = ScriptedParticipant("hangs"), ScriptedParticipant("works")
     gate = hangs.hold("commit")
-    async with engine_with(hangs, works) as bench:
+    async with open_engine(hangs, works) as bench:
         for number in range(6):
-            transaction = drawn(-20 * (number + 1))
+            transaction = new_id(-20 * (number + 1))
             await record(bench, transaction, leave_prepared(bench, hangs, transaction))
-        leave_prepared(bench, works, drawn(-1000))
+        leave_prepared(bench, works, new_id(-1000))
         sweep = asyncio.create_task(RecoveryLoop(bench.engine, {}).run())
-        await until(lambda: not works.prepared)
-        await until(lambda: hangs.calls.count("commit") == 6)
+        await wait_until(lambda: not works.prepared)
+        await wait_until(lambda: hangs.calls.count("commit") == 6)
         assert len(hangs.prepared) == 6
         gate.set()
-        await until(lambda: not hangs.prepared)
+        await wait_until(lambda: not hangs.prepared)
         assert hangs.calls.count("commit") == 6, "a round asks again while it is asked"
         sweep.cancel()
 
 
 async def test_unavailable_participant_commits_in_a_later_round() -> None:
-    away, works = Scripted("away"), Scripted("works")
-    async with engine_with(away, works) as bench:
-        transaction = drawn()
+    away, works = ScriptedParticipant("away"), ScriptedParticipant("works")
+    async with open_engine(away, works) as bench:
+        transaction = new_id()
         branches = [
             leave_prepared(bench, participant, transaction) for participant in (away, works)
         ]
@@ -59,20 +61,20 @@ async def test_unavailable_participant_commits_in_a_later_round() -> None:
         assert not away.prepared
 
 
-async def test_who_joins_while_a_round_looks_around_is_no_dead_member() -> None:
-    class Busy(Scripted):
+async def test_member_joining_during_round_is_not_considered_dead() -> None:
+    class Busy(ScriptedParticipant):
         async def recover(self) -> Collection[Branch]:
             bench.other_member_beats(OTHER, Heartbeat(now_ms(), 1))
-            leave_prepared(bench, self, drawn(), OTHER)
+            leave_prepared(bench, self, new_id(), OTHER)
             return await super().recover()
 
     busy = Busy("busy")
-    async with engine_with(busy) as bench:
+    async with open_engine(busy) as bench:
         assert not (await RecoveryLoop(bench.engine, {}).sweep()).cases
         assert busy.prepared
 
 
-class Last(Scripted):
+class LastResourceParticipant(ScriptedParticipant):
     """Last resource: its own commit is the decision."""
 
     async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
@@ -81,10 +83,10 @@ class Last(Scripted):
         return Verdict.COMMIT
 
 
-async def test_a_last_resource_that_is_away_is_asked_when_it_is_back() -> None:
-    first, last = Scripted("first"), Last("last")
-    async with engine_with(first, last) as bench:
-        transaction = drawn()
+async def test_unreachable_last_resource_is_queried_when_it_returns() -> None:
+    first, last = ScriptedParticipant("first"), LastResourceParticipant("last")
+    async with open_engine(first, last) as bench:
+        transaction = new_id()
         named, delegate = (
             leave_prepared(bench, participant, transaction) for participant in (first, last)
         )
@@ -98,20 +100,20 @@ async def test_a_last_resource_that_is_away_is_asked_when_it_is_back() -> None:
         assert last.calls == ["recover", "ask", "recover", "ask"]
 
 
-async def test_closing_waits_for_what_the_sweep_is_ending() -> None:
-    slow = Scripted("slow")
+async def test_close_waits_for_running_recovery() -> None:
+    slow = ScriptedParticipant("slow")
     gate = slow.hold("rollback")
-    async with engine_with(slow) as bench:
-        leave_prepared(bench, slow, drawn())
+    async with open_engine(slow) as bench:
+        leave_prepared(bench, slow, new_id())
         sweep = asyncio.create_task(RecoveryLoop(bench.engine, {}).run())
-        await until(lambda: "rollback" in slow.calls)
+        await wait_until(lambda: "rollback" in slow.calls)
         sweep.cancel()
         await asyncio.wait({sweep})
         asyncio.get_running_loop().call_later(0.05, gate.set)
     assert not slow.prepared and not bench.engine.drivers
 
 
-class Late(Memory):
+class OpensLate(Memory):
     """Participant that fails to open a given number of times."""
 
     def __init__(self, name: str, refusals: int) -> None:
@@ -129,11 +131,11 @@ class Late(Memory):
         return await super().open(binding)
 
 
-async def test_who_was_away_at_the_start_takes_part_later(
-    monkeypatch: pytest.MonkeyPatch, records: Records
+async def test_participant_unreachable_at_start_joins_later(
+    monkeypatch: pytest.MonkeyPatch, records: CapturedRecords
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.engine.participants.REOPEN_INTERVAL_SECONDS", 0.02)
-    there, late, slow = Memory("there"), Late("late", 2), Late("slow", 0)
+    there, late, slow = Memory("there"), OpensLate("late", 2), OpensLate("slow", 0)
     slow.hangs = True
     settings = Settings(scan_timeout=0.05, sweep_interval=0.01)
     coordinator = Coordinator(
@@ -146,7 +148,7 @@ async def test_who_was_away_at_the_start_takes_part_later(
         }  # fmt: skip
         async with asyncio.timeout(5), coordinator.transaction():
             await there.put("a", 1)
-        await until(lambda: not coordinator.unreachable)
+        await wait_until(lambda: not coordinator.unreachable)
         async with asyncio.timeout(5), coordinator.transaction():
             await late.put("a", 1)
             await slow.put("a", 1)
@@ -160,12 +162,12 @@ async def test_who_was_away_at_the_start_takes_part_later(
     assert "late is away" in complaints
 
 
-async def test_two_names_of_one_resource_are_refused_also_when_one_comes_late(
+async def test_duplicate_resource_is_rejected_even_when_opened_late(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.engine.participants.REOPEN_INTERVAL_SECONDS", 0.01)
 
-    class Same(Late):
+    class Same(OpensLate):
         async def open(self, binding: ParticipantBinding) -> str:
             await super().open(binding)
             return "the same"
@@ -174,7 +176,7 @@ async def test_two_names_of_one_resource_are_refused_also_when_one_comes_late(
     coordinator = Coordinator("memory:", cluster="shop", participants=[first, second])
     await coordinator.open(tolerate_unreachable=True)
     try:
-        await until(lambda: "are one resource" in coordinator.unreachable["second"])
+        await wait_until(lambda: "are one resource" in coordinator.unreachable["second"])
         assert set(coordinator.engine().participants) == {"first"}
     finally:
         await coordinator.close()

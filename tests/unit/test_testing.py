@@ -42,9 +42,7 @@ def shop() -> Iterator[Shop]:
 @pytest.mark.parametrize(
     ("verb", "sold"), [("prepare", False), ("commit", True), ("propose", True), ("finish", True)]
 )
-async def test_a_lost_answer_changes_nothing_about_atomicity(
-    shop: Shop, verb: str, sold: bool
-) -> None:
+async def test_lose_answer_preserves_atomicity(shop: Shop, verb: str, sold: bool) -> None:
     async with shop.coordinator:
         target = shop.coordinator if verb in ("propose", "finish") else shop.ledger
         with lose_answer(target, verb) as fault:
@@ -56,7 +54,7 @@ async def test_a_lost_answer_changes_nothing_about_atomicity(
     assert shop.sold
 
 
-async def test_a_lost_answer_of_a_rollback_is_asked_for_again(shop: Shop) -> None:
+async def test_lose_answer_on_rollback_is_retried(shop: Shop) -> None:
     async with shop.coordinator:
         with (
             refuse(shop.stock),
@@ -69,7 +67,7 @@ async def test_a_lost_answer_of_a_rollback_is_asked_for_again(shop: Shop) -> Non
     assert not shop.sold
 
 
-async def test_a_lost_answer_of_one_phase_is_an_unknown_outcome(shop: Shop) -> None:
+async def test_lose_answer_on_one_phase_commit_gives_unknown_outcome(shop: Shop) -> None:
     async with shop.coordinator:
         with lose_answer(shop.stock, "commit_one_phase"), pytest.raises(OutcomeUnknown):
             async with shop.coordinator.transaction():
@@ -77,7 +75,7 @@ async def test_a_lost_answer_of_one_phase_is_an_unknown_outcome(shop: Shop) -> N
     assert shop.stock.committed == {"sold": 1}
 
 
-async def test_a_refusal_is_told_to_the_caller_and_ends_the_branch(shop: Shop) -> None:
+async def test_refuse_aborts_transaction_with_reason(shop: Shop) -> None:
     async with shop.coordinator:
         with refuse(shop.ledger, "the disk is full", retryable=True):
             with pytest.raises(TransactionAborted, match="the disk is full") as raised:
@@ -91,7 +89,7 @@ async def test_a_refusal_is_told_to_the_caller_and_ends_the_branch(shop: Shop) -
     assert shop.sold
 
 
-async def test_an_unreachable_participant_aborts_and_is_recovered(shop: Shop) -> None:
+async def test_unreachable_participant_aborts_and_is_recovered(shop: Shop) -> None:
     async with shop.coordinator:
         with unreachable(shop.ledger) as fault, pytest.raises(TransactionAborted):
             await shop.sell(timeout=0.1)
@@ -100,7 +98,7 @@ async def test_an_unreachable_participant_aborts_and_is_recovered(shop: Shop) ->
     assert not shop.sold
 
 
-async def test_an_unreachable_log_leaves_the_outcome_unknown_and_then_it_is_found(
+async def test_unreachable_log_gives_unknown_outcome_until_recovery(
     shop: Shop,
 ) -> None:
     async with shop.coordinator as coordinator:
@@ -111,7 +109,7 @@ async def test_an_unreachable_log_leaves_the_outcome_unknown_and_then_it_is_foun
     assert shop.sold is (status is Status.COMMITTED)
 
 
-def test_switches_work_for_the_synchronous_face(shop: Shop) -> None:
+def test_faults_work_with_sync_api(shop: Shop) -> None:
     with lose_answer(shop.ledger, "commit") as fault:
         shop.sell_blocking()
     assert (fault.struck, shop.sold) == (1, True)
@@ -121,7 +119,7 @@ def test_switches_work_for_the_synchronous_face(shop: Shop) -> None:
     assert_atomic_blocking(shop.coordinator)
 
 
-async def test_a_switch_leaves_the_participant_as_it_was(shop: Shop) -> None:
+async def test_fault_restores_participant(shop: Shop) -> None:
     before = dict(vars(shop.ledger))
     async with shop.coordinator:
         with lose_answer(shop.ledger, "commit"), lose_answer(shop.ledger, "commit", times=2) as two:
@@ -134,7 +132,7 @@ async def test_a_switch_leaves_the_participant_as_it_was(shop: Shop) -> None:
     "switch",
     [lambda shop: lose_answer(shop.ledger, "commit"), lambda shop: refuse(shop.ledger)],
 )
-async def test_a_switch_that_is_never_reached_fails_the_test(
+async def test_fault_that_never_triggers_fails_test(
     shop: Shop, switch: Callable[[Shop], AbstractContextManager[Fault]]
 ) -> None:
     async with shop.coordinator:
@@ -144,7 +142,7 @@ async def test_a_switch_that_is_never_reached_fails_the_test(
             raise LookupError("the test's own reason to fail is not hidden")
 
 
-async def test_a_switch_for_what_is_not_there_is_refused_at_once(shop: Shop) -> None:
+async def test_fault_on_unknown_method_is_rejected(shop: Shop) -> None:
     for verb in ("ask", "put", "comit"):
         with pytest.raises(ConfigurationError, match=verb), lose_answer(shop.ledger, verb):
             pass
@@ -168,7 +166,7 @@ class Slotted:
         return FINISHED
 
 
-def test_a_participant_with_slots_is_told_why_it_cannot_have_switches() -> None:
+def test_fault_on_slotted_participant_is_rejected() -> None:
     slotted = cast(Participant, Slotted())
     with pytest.raises(ConfigurationError, match="__slots__"), lose_answer(slotted, "commit"):
         pass
@@ -177,7 +175,7 @@ def test_a_participant_with_slots_is_told_why_it_cannot_have_switches() -> None:
 # Rollback.
 
 
-async def test_a_test_is_rolled_back_and_its_functions_join(shop: Shop) -> None:
+async def test_rolled_back_discards_joined_work(shop: Shop) -> None:
     async with shop.coordinator:
         async with rolled_back(shop.coordinator) as transaction:
             await shop.sell()
@@ -190,7 +188,7 @@ async def test_a_test_is_rolled_back_and_its_functions_join(shop: Shop) -> None:
     assert shop.ledger.committed == {"kept": 1}
 
 
-async def test_an_exception_of_the_test_leaves_the_block_unchanged(shop: Shop) -> None:
+async def test_rolled_back_propagates_exceptions(shop: Shop) -> None:
     error = AssertionError("mine")
     async with shop.coordinator:
         with pytest.raises(AssertionError) as raised:
@@ -208,7 +206,7 @@ async def test_an_exception_of_the_test_leaves_the_block_unchanged(shop: Shop) -
     assert not shop.sold
 
 
-def test_the_synchronous_face_is_rolled_back_in_its_thread(shop: Shop) -> None:
+def test_rolled_back_blocking_is_thread_local(shop: Shop) -> None:
     with rolled_back_blocking(shop.coordinator):
         shop.sell_blocking()
         with ThreadPoolExecutor(1) as threads:  # another thread, another transaction
@@ -219,7 +217,7 @@ def test_the_synchronous_face_is_rolled_back_in_its_thread(shop: Shop) -> None:
     assert_atomic_blocking(shop.coordinator)
 
 
-async def test_memory_stores_are_shared_like_databases() -> None:
+async def test_memory_store_is_shared_between_participants() -> None:
     store = MemoryStore()
     first, second = Memory("stock", store), Memory("stock", store)
     async with make_coordinator(first) as coordinator, coordinator.transaction():

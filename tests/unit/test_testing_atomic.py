@@ -61,7 +61,7 @@ class NeverEnds(Memory):
         return FINISHED
 
 
-async def check_finds(broken: Memory, message: str, *, refused: bool = False) -> None:
+async def assert_violation_reported(broken: Memory, message: str, *, refused: bool = False) -> None:
     shop = Shop(broken)
     async with shop.coordinator as coordinator:
         with suppress(TransactionAborted, HeuristicOutcome), ExitStack() as faults:
@@ -73,23 +73,29 @@ async def check_finds(broken: Memory, message: str, *, refused: bool = False) ->
     assert message in str(raised.value)
 
 
-async def test_planted_commits_by_itself() -> None:
-    await check_finds(CommitsByItself("ledger"), "of ledger: heuristic commit", refused=True)
+async def test_assert_atomic_detects_heuristic_commit() -> None:
+    await assert_violation_reported(
+        CommitsByItself("ledger"), "of ledger: heuristic commit", refused=True
+    )
 
 
-async def test_planted_loses_commits() -> None:
-    await check_finds(LosesCommits("ledger"), "is committed, but ledger: heuristic rollback")
+async def test_assert_atomic_detects_lost_commit() -> None:
+    await assert_violation_reported(
+        LosesCommits("ledger"), "is committed, but ledger: heuristic rollback"
+    )
 
 
-async def test_planted_forgets_prepared() -> None:
-    await check_finds(ForgetsPrepared("ledger"), "of ledger: heuristic rollback")
+async def test_assert_atomic_detects_lost_prepared_branch() -> None:
+    await assert_violation_reported(ForgetsPrepared("ledger"), "of ledger: heuristic rollback")
 
 
-async def test_planted_never_ends() -> None:
-    await check_finds(NeverEnds("ledger"), "is in doubt; prepared in: ledger", refused=True)
+async def test_assert_atomic_detects_branch_left_prepared() -> None:
+    await assert_violation_reported(
+        NeverEnds("ledger"), "is in doubt; prepared in: ledger", refused=True
+    )
 
 
-async def test_a_transaction_that_still_runs_is_named(shop: Shop) -> None:
+async def test_assert_atomic_reports_running_transaction(shop: Shop) -> None:
     proceed = asyncio.Event()
 
     async def sell_slowly() -> None:
@@ -106,7 +112,7 @@ async def test_a_transaction_that_still_runs_is_named(shop: Shop) -> None:
         proceed.set()
 
 
-async def test_an_unreachable_participant_is_named(shop: Shop) -> None:
+async def test_assert_atomic_reports_unreachable_participant(shop: Shop) -> None:
     async with shop.coordinator as coordinator:
         for target, message in (
             (shop.ledger, "ledger cannot be"),
@@ -116,7 +122,7 @@ async def test_an_unreachable_participant_is_named(shop: Shop) -> None:
                 await assert_atomic(coordinator, within=0.05)
 
 
-async def test_a_participant_that_is_not_here_cannot_be_vouched_for(shop: Shop) -> None:
+async def test_assert_atomic_reports_missing_participant(shop: Shop) -> None:
     async with shop.coordinator:
         await shop.sell()
     half = Coordinator(
@@ -126,7 +132,7 @@ async def test_a_participant_that_is_not_here_cannot_be_vouched_for(shop: Shop) 
         await assert_atomic(half)
 
 
-async def test_it_is_not_for_the_inside_of_a_transaction_nor_for_a_forgotten_log() -> None:
+async def test_assert_atomic_rejects_open_transaction_and_discarded_log() -> None:
     shop = Shop()
     async with shop.coordinator as coordinator, coordinator.transaction():
         with pytest.raises(TransactionError, match="inside a transaction"):

@@ -31,7 +31,7 @@ def shop() -> Iterator[Shop]:
 
 
 @pytest.mark.parametrize("point", BEFORE_DECISION + AFTER_DECISION)
-async def test_what_a_crash_leaves_is_ended_in_one_way(shop: Shop, point: str) -> None:
+async def test_crash_at_each_point_is_recovered_atomically(shop: Shop, point: str) -> None:
     async with shop.coordinator:
         async with crash_at(shop.coordinator, point) as crash:
             await shop.sell()
@@ -44,7 +44,7 @@ async def test_what_a_crash_leaves_is_ended_in_one_way(shop: Shop, point: str) -
     assert shop.sold
 
 
-async def test_the_second_time_that_a_point_is_reached(shop: Shop) -> None:
+async def test_crash_at_second_occurrence(shop: Shop) -> None:
     async with shop.coordinator:
         async with crash_at(shop.coordinator, "commit:before", occurrence=2):
             await shop.sell()
@@ -53,7 +53,7 @@ async def test_the_second_time_that_a_point_is_reached(shop: Shop) -> None:
     assert shop.sold
 
 
-async def test_a_running_sweep_of_another_process_finishes_what_a_crash_left(shop: Shop) -> None:
+async def test_crash_is_recovered_by_another_process(shop: Shop) -> None:
     stock, ledger = Memory("stock", shop.stock.store), Memory("ledger", shop.ledger.store)
     other = Coordinator(
         shop.coordinator.log_url, cluster="testing", participants=[stock, ledger], settings=QUICK
@@ -66,7 +66,7 @@ async def test_a_running_sweep_of_another_process_finishes_what_a_crash_left(sho
     assert shop.sold
 
 
-async def test_points_of_another_coordinator_do_not_count(shop: Shop) -> None:
+async def test_crash_at_ignores_other_coordinators(shop: Shop) -> None:
     other = Shop()
     async with other.coordinator, shop.coordinator:
         async with crash_at(shop.coordinator, "commit:before"):
@@ -89,7 +89,7 @@ async def test_two_coordinators_crash_in_one_block(shop: Shop) -> None:
     assert (shop.sold, other.sold) == (True, False)
 
 
-async def test_everybody_else_stops_too() -> None:
+async def test_crash_stops_all_transactions() -> None:
     """One transaction runs and one waits for a slot: neither commits or waits for its deadline."""
     shop = Shop(settings=Settings(timeout=60))
     stock, coordinator = shop.stock, shop.coordinator
@@ -125,7 +125,7 @@ async def test_everybody_else_stops_too() -> None:
     await assert_atomic(coordinator)
 
 
-async def test_after_the_crash_nothing_can_begin_in_the_block(shop: Shop) -> None:
+async def test_transaction_cannot_start_after_crash(shop: Shop) -> None:
     async with crash_at(shop.coordinator, "prepare:before"), shop.coordinator:
         with pytest.raises(Crashed):
             await shop.sell()
@@ -134,7 +134,7 @@ async def test_after_the_crash_nothing_can_begin_in_the_block(shop: Shop) -> Non
     assert not shop.sold
 
 
-def test_a_crash_of_the_synchronous_face(shop: Shop) -> None:
+def test_crash_with_sync_api(shop: Shop) -> None:
     with crash_at(shop.coordinator, "commit:before") as crash:
         shop.sell_blocking()
     assert crash.happened
@@ -144,7 +144,7 @@ def test_a_crash_of_the_synchronous_face(shop: Shop) -> None:
         shop.sell_blocking()
 
 
-async def test_a_crash_while_a_thread_uses_the_loop_of_an_application(shop: Shop) -> None:
+async def test_crash_in_thread_that_uses_application_loop(shop: Shop) -> None:
     def crash() -> None:
         with crash_at(shop.coordinator, "decide:after"):
             shop.sell_blocking()
@@ -156,7 +156,7 @@ async def test_a_crash_while_a_thread_uses_the_loop_of_an_application(shop: Shop
     assert shop.sold
 
 
-async def test_a_point_that_is_not_reached_fails_the_test(
+async def test_unreached_crash_point_fails_test(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.testing.crash.REACH_TIMEOUT_SECONDS", 0.05)
@@ -171,7 +171,7 @@ async def test_a_point_that_is_not_reached_fails_the_test(
     assert shop.sold
 
 
-async def test_a_point_that_is_none_is_refused_at_once(shop: Shop) -> None:
+async def test_invalid_crash_point_is_rejected(shop: Shop) -> None:
     with pytest.raises(ConfigurationError, match="decide:before"):
         crash_at(shop.coordinator, "decided")
     with pytest.raises(ConfigurationError, match="async with"):

@@ -64,7 +64,7 @@ def test_loses_a_commit(syncpoint_coordinator):
 
 
 @pytest.mark.parametrize("plugin", PLUGINS)
-def test_the_fixture_ends_each_test_with_assert_atomic(plugin: str, tmp_path: Path) -> None:
+def test_fixture_runs_assert_atomic_after_each_test(plugin: str, tmp_path: Path) -> None:
     (tmp_path / "conftest.py").write_text(f"pytest_plugins = [{plugin!r}]\n")
     (tmp_path / "test_suite.py").write_text(SUITE)
     without = ["-p", "no:cacheprovider", "-p", "no:asyncio", "-p", "no:anyio", "-c", os.devnull]

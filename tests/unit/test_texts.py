@@ -19,9 +19,9 @@ from syncpoint.coordinator.sanitize import escape_text
 from tests.support.told import ID as ID_IN_TEXT
 from tests.unit.test_errors import ID
 
-ODD = "a\nb\r\x1b[2J\x9b1A\u2028\u202e\u200b\ud800"
-SHOWN = r"a\nb\r\x1b[2J\u009b1A\u2028\u202e\u200b\ud800"
-LEGAL = [
+UNSAFE = "a\nb\r\x1b[2J\x9b1A\u2028\u202e\u200b\ud800"
+ESCAPED = r"a\nb\r\x1b[2J\u009b1A\u2028\u202e\u200b\ud800"
+SAFE_TEXTS = [
     "Zoë, naïve, e\u0301",
     "مرحبا ١٢٣ \u0600",
     "שָׁלוֹם",
@@ -33,9 +33,9 @@ LEGAL = [
 ]
 
 
-def test_what_cannot_be_seen_is_escaped_and_nothing_else() -> None:
-    assert escape_text(ODD) == SHOWN == escape_text(SHOWN)
-    assert [escape_text(value) for value in LEGAL] == LEGAL
+def test_only_invisible_characters_are_escaped() -> None:
+    assert escape_text(UNSAFE) == ESCAPED == escape_text(ESCAPED)
+    assert [escape_text(value) for value in SAFE_TEXTS] == SAFE_TEXTS
     left = [
         value
         for value in map(chr, range(sys.maxunicode + 1))
@@ -48,15 +48,17 @@ def test_what_cannot_be_seen_is_escaped_and_nothing_else() -> None:
         assert escape_text(hidden).count("\\u") == 1
 
 
-def test_a_cell_is_one_line_without_markup(capsys: pytest.CaptureFixture[str]) -> None:
-    stdout_console().print(f"[bold]{ODD} :bug:", soft_wrap=True)
+def test_table_cell_is_one_line_without_markup(capsys: pytest.CaptureFixture[str]) -> None:
+    stdout_console().print(f"[bold]{UNSAFE} :bug:", soft_wrap=True)
     stdout_console().print(Group("[/]", "two"))
-    assert capsys.readouterr().out == f"[bold]{SHOWN} :bug:\n[/]\ntwo\n"
+    assert capsys.readouterr().out == f"[bold]{ESCAPED} :bug:\n[/]\ntwo\n"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "ascii"])
-@pytest.mark.parametrize("odd", [ODD, ODD.rstrip("\ud800")])
-def test_json_has_the_text_itself(odd: str, encoding: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("odd", [UNSAFE, UNSAFE.rstrip("\ud800")])
+def test_json_output_keeps_original_text(
+    odd: str, encoding: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     import json
 
     out = io.TextIOWrapper(io.BytesIO(), encoding)
@@ -68,35 +70,35 @@ def test_json_has_the_text_itself(odd: str, encoding: str, monkeypatch: pytest.M
     assert escape_text(text.rstrip()) == text.rstrip(), "a terminal obeys it"
 
 
-def test_a_record_is_one_line_with_any_formatter(caplog: pytest.LogCaptureFixture) -> None:
+def test_log_record_is_one_line_with_any_formatter(caplog: pytest.LogCaptureFixture) -> None:
     logger = logging.getLogger("syncpoint.trial")
-    log_event(logger, logging.WARNING, "seen", "saga %s, %d times", ODD, 2, saga=ODD)
-    log_event(logger, logging.WARNING, "seen", f"saga {ODD}, 100%")
-    log_transaction(logger, logging.WARNING, ID, "seen", "%s", ValueError(ODD))
+    log_event(logger, logging.WARNING, "seen", "saga %s, %d times", UNSAFE, 2, saga=UNSAFE)
+    log_event(logger, logging.WARNING, "seen", f"saga {UNSAFE}, 100%")
+    log_transaction(logger, logging.WARNING, ID, "seen", "%s", ValueError(UNSAFE))
     first, second, third = caplog.records
-    assert logging.Formatter("%(message)s").format(first) == f"saga {SHOWN}, 2 times"
-    assert second.getMessage() == f"saga {SHOWN}, 100%"
-    assert third.getMessage() == f"transaction {ID}: {SHOWN}" and ID_IN_TEXT.search(third.message)
-    assert vars(first)["saga"] == ODD and first.msg == "saga %s, %d times"
+    assert logging.Formatter("%(message)s").format(first) == f"saga {ESCAPED}, 2 times"
+    assert second.getMessage() == f"saga {ESCAPED}, 100%"
+    assert third.getMessage() == f"transaction {ID}: {ESCAPED}" and ID_IN_TEXT.search(third.message)
+    assert vars(first)["saga"] == UNSAFE and first.msg == "saga %s, %d times"
     as_json = log_setup._create_json_formatter().format(first)
-    assert __import__("json").loads(as_json)["message"] == f"saga {ODD}, 2 times"
+    assert __import__("json").loads(as_json)["message"] == f"saga {UNSAFE}, 2 times"
     assert escape_text(as_json) == as_json, "a terminal obeys it"
 
 
-def test_our_programs_show_records_of_others_in_one_line_too() -> None:
+def test_third_party_log_records_are_one_line_in_our_programs() -> None:
     try:
-        raise ValueError(f"{ODD}\n2026-12-24 ERROR syncpoint.driver: fake")
+        raise ValueError(f"{UNSAFE}\n2026-12-24 ERROR syncpoint.driver: fake")
     except ValueError:
         raised = sys.exc_info()
-    record = logging.LogRecord("asyncio", logging.ERROR, __file__, 1, "%s", (ODD,), raised)
+    record = logging.LogRecord("asyncio", logging.ERROR, __file__, 1, "%s", (UNSAFE,), raised)
     first, *rest = log_setup._TextFormatter("%(levelname)s: %(message)s").format(record).split("\n")
-    assert first == f"ERROR: {SHOWN}" and len(rest) > 3
+    assert first == f"ERROR: {ESCAPED}" and len(rest) > 3
     assert all(line.startswith("  ") and escape_text(line) == line for line in rest)
 
 
-def test_an_exception_tells_it_in_one_line(tmp_path: Path) -> None:
-    assert str(TransactionAborted(ODD)) == SHOWN
-    assert TransactionAborted(ODD).args == (ODD,)
+def test_exception_message_is_one_line(tmp_path: Path) -> None:
+    assert str(TransactionAborted(UNSAFE)) == ESCAPED
+    assert TransactionAborted(UNSAFE).args == (UNSAFE,)
     assert str(StepFailed("IntegrityError", "taken\nDETAIL:  it is")) == (
         "IntegrityError: taken DETAIL: it is"
     )

@@ -26,12 +26,18 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.protocol import Phase
 from syncpoint.coordinator.transaction.context import current
-from tests.unit.scripted import OnePhaseScripted, Scripted, SlowLog, engine_with, until
+from tests.unit.scripted import (
+    OnePhaseParticipant,
+    ScriptedParticipant,
+    SlowLog,
+    open_engine,
+    wait_until,
+)
 
 
-async def test_returning_commits_every_branch_after_one_record() -> None:
-    a, b, log = Scripted("a"), Scripted("b"), SlowLog()
-    async with engine_with(a, b, log=log) as bench:
+async def test_return_commits_every_branch_after_one_record() -> None:
+    a, b, log = ScriptedParticipant("a"), ScriptedParticipant("b"), SlowLog()
+    async with open_engine(a, b, log=log) as bench:
         async with bench.scope() as transaction:
             assert current() is transaction
             await transaction.enlist(a)
@@ -43,9 +49,9 @@ async def test_returning_commits_every_branch_after_one_record() -> None:
         assert named == {"a", "b"}
 
 
-async def test_an_exception_aborts_and_is_raised_unchanged() -> None:
-    a, log = Scripted("a"), SlowLog()
-    async with engine_with(a, log=log) as bench:
+async def test_exception_aborts_and_propagates_unchanged() -> None:
+    a, log = ScriptedParticipant("a"), SlowLog()
+    async with open_engine(a, log=log) as bench:
         with pytest.raises(ZeroDivisionError) as raised:
             async with bench.scope() as transaction:
                 await transaction.enlist(a)
@@ -55,10 +61,10 @@ async def test_an_exception_aborts_and_is_raised_unchanged() -> None:
         assert log.proposals == []
 
 
-async def test_a_vote_no_rolls_back_all_with_its_reason() -> None:
+async def test_no_vote_rolls_back_all_branches_with_its_reason() -> None:
     no = Vote(VoteKind.ABORTED, reason="deferred constraint", retryable=False)
-    a, b = Scripted("a"), Scripted("b", vote=no)
-    async with engine_with(a, b) as bench:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b", vote=no)
+    async with open_engine(a, b) as bench:
         with pytest.raises(TransactionAborted, match="deferred constraint") as raised:
             async with bench.scope() as transaction:
                 await transaction.enlist(a)
@@ -68,10 +74,10 @@ async def test_a_vote_no_rolls_back_all_with_its_reason() -> None:
         assert "commit" not in a.calls + b.calls
 
 
-async def test_an_exception_of_prepare_is_a_retryable_no() -> None:
-    a, b = Scripted("a"), Scripted("b")
+async def test_prepare_exception_is_retryable_no_vote() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
     b.failures["prepare"] = 1
-    async with engine_with(a, b) as bench:
+    async with open_engine(a, b) as bench:
         with pytest.raises(TransactionAborted, match="b does not answer prepare") as raised:
             async with bench.scope() as transaction:
                 await transaction.enlist(a)
@@ -79,18 +85,18 @@ async def test_an_exception_of_prepare_is_a_retryable_no() -> None:
         assert raised.value.retryable
 
 
-async def test_a_single_private_branch_commits_in_one_phase_without_a_record() -> None:
-    a, log = OnePhaseScripted("a"), SlowLog()
-    async with engine_with(a, log=log) as bench:
+async def test_single_private_branch_commits_in_one_phase_without_record() -> None:
+    a, log = OnePhaseParticipant("a"), SlowLog()
+    async with open_engine(a, log=log) as bench:
         async with bench.scope() as transaction:
             await transaction.enlist(a, one_phase=True)
         assert a.calls == ["commit_one_phase"]
         assert log.proposals == []
 
 
-async def test_reading_the_id_makes_the_commit_a_recorded_one() -> None:
-    a, log = OnePhaseScripted("a"), SlowLog()
-    async with engine_with(a, log=log) as bench:
+async def test_reading_id_forces_recorded_commit() -> None:
+    a, log = OnePhaseParticipant("a"), SlowLog()
+    async with open_engine(a, log=log) as bench:
         async with bench.scope() as transaction:
             await transaction.enlist(a, one_phase=True)
             known = transaction.id
@@ -98,23 +104,23 @@ async def test_reading_the_id_makes_the_commit_a_recorded_one() -> None:
         assert [p.transaction for p in log.proposals] == [known]
 
 
-async def test_an_id_older_than_a_second_is_published_and_its_commit_recorded() -> None:
-    a, log = OnePhaseScripted("a"), SlowLog()
-    async with engine_with(a, log=log) as bench:
+async def test_id_older_than_one_second_is_published_and_commit_recorded() -> None:
+    a, log = OnePhaseParticipant("a"), SlowLog()
+    async with open_engine(a, log=log) as bench:
         async with bench.scope() as transaction:
             await transaction.enlist(a, one_phase=True)
             driver = next(iter(bench.engine.drivers.values()))
             driver.started_at -= 1.0
-            await until(lambda: not driver.core.private)
+            await wait_until(lambda: not driver.core.private)
             alive = await bench.engine.members.alive()
             shown = alive[bench.engine.member].in_flight
             assert [flight.transaction for flight in shown] == [driver.core.id]
         assert a.calls == ["prepare", "commit"]
 
 
-async def test_the_deadline_cancels_the_body_and_is_named() -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
+async def test_deadline_cancels_body_and_is_reported() -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
         with pytest.raises(TransactionAborted, match=r"deadline of 0\.02 s") as raised:
             async with bench.scope(timeout=0.02) as transaction:
                 await transaction.enlist(a)
@@ -124,9 +130,9 @@ async def test_the_deadline_cancels_the_body_and_is_named() -> None:
 
 
 @pytest.mark.parametrize("says", ["this connection is over", ""])
-async def test_the_deadline_is_named_whatever_the_body_makes_of_its_cancellation(says: str) -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
+async def test_deadline_is_reported_however_body_handles_cancellation(says: str) -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
         with pytest.raises(TransactionAborted, match="deadline") as raised:
             async with bench.scope(timeout=0.02) as transaction:
                 await transaction.enlist(a)
@@ -140,8 +146,8 @@ async def test_the_deadline_is_named_whatever_the_body_makes_of_its_cancellation
         assert a.calls == ["rollback"]
 
 
-async def test_the_deadline_is_named_to_a_body_that_raises_before_it_can_be_cancelled() -> None:
-    async with engine_with() as bench:
+async def test_deadline_is_reported_when_body_raises_before_cancellation() -> None:
+    async with open_engine() as bench:
         with pytest.raises(TransactionAborted, match="deadline") as raised:
             async with bench.scope(timeout=0.02):
                 time.sleep(0.03)  # noqa: ASYNC251  # the loop is busy, and no timer fires
@@ -149,58 +155,58 @@ async def test_the_deadline_is_named_to_a_body_that_raises_before_it_can_be_canc
         assert raised.value.retryable and isinstance(raised.value.__cause__, LookupError)
 
 
-async def test_the_deadline_ends_a_prepare_that_does_not_answer() -> None:
-    a, b = Scripted("a"), Scripted("b")
+async def test_deadline_ends_hanging_prepare() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
     b.hold("prepare")
-    async with engine_with(a, b) as bench:
+    async with open_engine(a, b) as bench:
         with pytest.raises(TransactionAborted, match="deadline"):
             async with bench.scope(timeout=0.02) as transaction:
                 await transaction.enlist(a)
                 await transaction.enlist(b)
-        await until(lambda: "rollback" in a.calls and "rollback" in b.calls)
+        await wait_until(lambda: "rollback" in a.calls and "rollback" in b.calls)
 
 
-async def test_at_the_deadline_after_the_decision_the_result_is_returned_all_the_same() -> None:
-    a = Scripted("a")
+async def test_deadline_after_decision_still_returns_result() -> None:
+    a = ScriptedParticipant("a")
     gate = a.hold("commit")
-    async with engine_with(a) as bench:
+    async with open_engine(a) as bench:
         async with bench.scope(timeout=0.02) as transaction:
             await transaction.enlist(a)
         assert a.prepared
         gate.set()
-        await until(lambda: not a.prepared)
+        await wait_until(lambda: not a.prepared)
 
 
-async def test_a_silent_log_makes_the_outcome_unknown_and_the_driver_goes_on() -> None:
-    a, log = Scripted("a"), SlowLog()
+async def test_unresponsive_log_gives_unknown_outcome_and_driver_continues() -> None:
+    a, log = ScriptedParticipant("a"), SlowLog()
     log.gate = asyncio.Event()
-    async with engine_with(a, log=log) as bench:
+    async with open_engine(a, log=log) as bench:
         with pytest.raises(OutcomeUnknown) as raised:
             async with bench.scope(timeout=0.02) as transaction:
                 await transaction.enlist(a)
         assert raised.value.transaction_id in str(raised.value)
         assert "rollback" not in a.calls and a.prepared
         log.gate.set()
-        await until(lambda: not a.prepared)
+        await wait_until(lambda: not a.prepared)
         reading = await log.read(raised.value.transaction_id)
         assert reading.record is not None
         committed = reading.record.decision.verdict is Verdict.COMMIT
         assert ("commit" in a.calls) is committed
 
 
-async def test_a_lost_answer_of_the_log_is_asked_again_and_compared() -> None:
-    a, log = Scripted("a"), SlowLog()
+async def test_lost_log_response_is_retried_and_compared() -> None:
+    a, log = ScriptedParticipant("a"), SlowLog()
     log.lose_answers = 2
-    async with engine_with(a, log=log) as bench:
+    async with open_engine(a, log=log) as bench:
         async with bench.scope() as transaction:
             await transaction.enlist(a)
         assert a.calls == ["prepare", "commit"]
         assert len(log.proposals) == 3
 
 
-async def test_an_abort_recorded_by_others_is_obeyed() -> None:
-    a, log = Scripted("a"), SlowLog()
-    async with engine_with(a, log=log) as bench:
+async def test_abort_recorded_by_another_member_is_applied() -> None:
+    a, log = ScriptedParticipant("a"), SlowLog()
+    async with open_engine(a, log=log) as bench:
         with pytest.raises(TransactionAborted, match="an abort was recorded first"):
             async with bench.scope() as transaction:
                 await transaction.enlist(a)
@@ -208,55 +214,55 @@ async def test_an_abort_recorded_by_others_is_obeyed() -> None:
         assert a.calls == ["prepare", "rollback"]
 
 
-async def test_phase_two_is_repeated_until_it_succeeds() -> None:
-    a = Scripted("a")
+async def test_phase_two_is_retried_until_it_succeeds() -> None:
+    a = ScriptedParticipant("a")
     a.failures["commit"] = 7
-    async with engine_with(a) as bench:
+    async with open_engine(a) as bench:
         async with bench.scope() as transaction:
             await transaction.enlist(a)
         assert a.calls.count("commit") == 8
 
 
-async def test_cancelling_before_the_decision_aborts() -> None:
-    a = Scripted("a")
+async def test_cancel_before_decision_aborts() -> None:
+    a = ScriptedParticipant("a")
     a.hold("prepare")
-    async with engine_with(a) as bench:
+    async with open_engine(a) as bench:
 
         async def body() -> None:
             async with bench.scope() as transaction:
                 await transaction.enlist(a)
 
         task = asyncio.create_task(body())
-        await until(lambda: "prepare" in a.calls)
+        await wait_until(lambda: "prepare" in a.calls)
         task.cancel()
         with pytest.raises(asyncio.CancelledError) as raised:
             await task
         assert any("aborted" in note for note in raised.value.__notes__)
-        await until(lambda: "rollback" in a.calls)
+        await wait_until(lambda: "rollback" in a.calls)
 
 
-async def test_cancelling_after_the_decision_does_not_stop_the_second_phase() -> None:
-    a = Scripted("a")
+async def test_cancel_after_decision_does_not_stop_phase_two() -> None:
+    a = ScriptedParticipant("a")
     gate = a.hold("commit")
-    async with engine_with(a) as bench:
+    async with open_engine(a) as bench:
 
         async def body() -> None:
             async with bench.scope() as transaction:
                 await transaction.enlist(a)
 
         task = asyncio.create_task(body())
-        await until(lambda: "commit" in a.calls)
+        await wait_until(lambda: "commit" in a.calls)
         task.cancel()
         with pytest.raises(asyncio.CancelledError) as raised:
             await task
         assert any("committed" in note for note in raised.value.__notes__)
         gate.set()
-        await until(lambda: not a.prepared)
+        await wait_until(lambda: not a.prepared)
 
 
-async def test_a_nested_function_joins_and_its_exception_dooms_even_if_swallowed() -> None:
-    a = Scripted("a")
-    async with engine_with(a) as bench:
+async def test_swallowed_exception_of_nested_function_marks_rollback_only() -> None:
+    a = ScriptedParticipant("a")
+    async with open_engine(a) as bench:
 
         async def inner() -> None:
             transaction = current()
@@ -274,9 +280,9 @@ async def test_a_nested_function_joins_and_its_exception_dooms_even_if_swallowed
         assert a.calls == ["rollback"]
 
 
-async def test_abort_dooms_without_an_exception_and_refuses_further_work() -> None:
-    a, b = Scripted("a"), Scripted("b")
-    async with engine_with(a, b) as bench:
+async def test_abort_marks_rollback_only_and_rejects_further_work() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
+    async with open_engine(a, b) as bench:
         with pytest.raises(TransactionAborted, match="not today"):
             async with bench.scope() as transaction:
                 await transaction.enlist(a)
@@ -286,24 +292,24 @@ async def test_abort_dooms_without_an_exception_and_refuses_further_work() -> No
         assert a.calls == ["rollback"] and b.calls == []
 
 
-async def test_abort_after_the_commit_is_refused() -> None:
-    async with engine_with(Scripted("a")) as bench:
+async def test_abort_after_commit_is_rejected() -> None:
+    async with open_engine(ScriptedParticipant("a")) as bench:
         async with bench.scope() as transaction:
             pass
         with pytest.raises(TransactionError, match="cannot be aborted any more"):
             transaction.abort()
 
 
-async def test_enlisting_after_the_commit_began_is_refused() -> None:
-    a, b = Scripted("a"), Scripted("b")
+async def test_enlist_after_commit_started_is_rejected() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
     gate = a.hold("prepare")
-    async with engine_with(a, b) as bench:
+    async with open_engine(a, b) as bench:
         late: list[TransactionError] = []
 
         async def stray() -> None:
             transaction = current()
             assert transaction is not None
-            await until(lambda: "prepare" in a.calls)
+            await wait_until(lambda: "prepare" in a.calls)
             try:
                 await transaction.enlist(b)
             except TransactionError as error:
@@ -318,36 +324,36 @@ async def test_enlisting_after_the_commit_began_is_refused() -> None:
         assert b.calls == []
 
 
-async def test_a_participant_of_another_coordinator_is_refused() -> None:
-    a, stranger = Scripted("a"), Scripted("a")
-    async with engine_with(a) as bench:
+async def test_participant_of_another_coordinator_is_rejected() -> None:
+    a, stranger = ScriptedParticipant("a"), ScriptedParticipant("a")
+    async with open_engine(a) as bench:
         with pytest.raises(ConfigurationError, match="not a participant of this coordinator"):
             async with bench.scope() as transaction:
                 await transaction.enlist(stranger)
 
 
 async def test_transactions_of_two_coordinators_do_not_nest() -> None:
-    async with engine_with() as one, engine_with() as two:
+    async with open_engine() as one, open_engine() as two:
         with pytest.raises(ConfigurationError, match="another coordinator"):
             async with one.scope(), two.scope():
                 pass
 
 
-async def test_a_second_last_resource_is_refused() -> None:
-    a, b = Scripted("a"), Scripted("b")
-    async with engine_with(a, b) as bench:
+async def test_second_last_resource_is_rejected() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
+    async with open_engine(a, b) as bench:
         with pytest.raises(ConfigurationError, match="at most one"):
             async with bench.scope() as transaction:
                 await transaction.enlist(a, last_resource=True)
                 await transaction.enlist(b, last_resource=True)
 
 
-async def test_a_heuristic_ending_is_raised_and_kept_for_a_person() -> None:
-    a, b = Scripted("a"), Scripted("b")
+async def test_heuristic_outcome_is_raised_and_stored_for_operator() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
     a.endings["commit"] = BranchOutcome(
         BranchOutcomeKind.HEURISTIC_ROLLBACK, "a person rolled it back"
     )
-    async with engine_with(a, b) as bench:
+    async with open_engine(a, b) as bench:
         with pytest.raises(HeuristicOutcome, match="a person rolled it back"):
             async with bench.scope() as transaction:
                 await transaction.enlist(a)
@@ -357,20 +363,20 @@ async def test_a_heuristic_ending_is_raised_and_kept_for_a_person() -> None:
         assert b.calls == ["prepare", "commit"]
 
 
-async def test_closing_waits_for_second_phases_and_aborts_what_only_works() -> None:
-    a, b = Scripted("a"), Scripted("b")
+async def test_close_waits_for_phase_two_and_aborts_active_transactions() -> None:
+    a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
     gate = a.hold("commit")
-    async with engine_with(a, b) as bench:
+    async with open_engine(a, b) as bench:
         async with bench.scope(timeout=0.02) as transaction:
             await transaction.enlist(a)
 
         async def works() -> None:
             async with bench.scope() as transaction:
                 await transaction.enlist(b)
-                await until(lambda: transaction.is_over)
+                await wait_until(lambda: transaction.is_over)
 
         working = asyncio.create_task(works())
-        await until(lambda: len(bench.engine.drivers) == 2)
+        await wait_until(lambda: len(bench.engine.drivers) == 2)
         stopping = asyncio.create_task(bench.engine.stop())
         with pytest.raises(TransactionAborted, match="closing"):
             await working
@@ -383,17 +389,17 @@ async def test_closing_waits_for_second_phases_and_aborts_what_only_works() -> N
                 pass
 
 
-async def test_a_published_event_is_refused_in_one_phase_only() -> None:
-    a = OnePhaseScripted("a")
+async def test_published_event_is_rejected_only_in_one_phase() -> None:
+    a = OnePhaseParticipant("a")
     gate = a.hold("commit_one_phase")
-    async with engine_with(a) as bench:
+    async with open_engine(a) as bench:
 
         async def body() -> None:
             async with bench.scope() as transaction:
                 await transaction.enlist(a, one_phase=True)
 
         task = asyncio.create_task(body())
-        await until(lambda: "commit_one_phase" in a.calls)
+        await wait_until(lambda: "commit_one_phase" in a.calls)
         driver = next(iter(bench.engine.drivers.values()))
         assert driver.core.phase is Phase.ONE_PHASE
         with pytest.raises(TransactionError):

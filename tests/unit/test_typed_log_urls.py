@@ -19,7 +19,7 @@ from syncpoint.coordinator.log import open_log
         ("consul://:secret@a/shop", "consul://any:secret@a/shop"),
     ],
 )
-def test_it_is_the_same_log(typed: str, clean: str) -> None:
+def test_url_variants_give_same_log(typed: str, clean: str) -> None:
     locations = [open_log(url)[0].location for url in (typed, clean)]  # type: ignore[attr-defined]
     assert str(locations[0]) == str(locations[1])
     for part in ("conninfo", "password", "prefix", "databases"):
@@ -46,7 +46,7 @@ def test_it_is_the_same_log(typed: str, clean: str) -> None:
         ("zookeeper://a/../shop", "not a valid znode path"),
     ],
 )
-def test_a_wrong_one_is_told_the_fix_and_shows_no_password(url: str, said: str) -> None:
+def test_invalid_url_error_gives_fix_and_hides_password(url: str, said: str) -> None:
     with pytest.raises(ConfigurationError) as caught:
         open_log(url)
     assert said in str(caught.value)

@@ -24,7 +24,7 @@ pytestmark = [
 
 
 @pytest.fixture(autouse=True)
-def collected() -> Iterator[None]:
+def collect_garbage() -> Iterator[None]:
     """Collect unawaited coroutines now, so that they do not warn in a later test."""
     yield
     gc.collect()
@@ -34,7 +34,7 @@ async def nothing() -> None:
     """Do nothing; tests call this with or without `await`."""
 
 
-async def give_up(calls: list[Coroutine[Any, Any, None]]) -> None:
+async def cancel_before_start(calls: list[Coroutine[Any, Any, None]]) -> None:
     """Cancel the calls before they start, as a timeout does to work queued behind a limit."""
 
     async def take_turn(call: Coroutine[Any, Any, None]) -> None:
@@ -96,7 +96,7 @@ async def orders() -> AsyncIterator[Orders]:
         yield service
 
 
-async def test_a_saga_that_forgets_a_step_never_reaches_its_pivot(orders: Orders) -> None:
+async def test_unawaited_call_prevents_pivot(orders: Orders) -> None:
     charge, ship, sagas = orders.charge, orders.ship, orders.sagas
 
     @sagas.saga
@@ -163,7 +163,7 @@ async def test_a_saga_that_forgets_a_step_never_reaches_its_pivot(orders: Orders
     assert orders.did == ["charge", "refund"]
 
 
-async def test_past_the_pivot_a_person_is_asked(orders: Orders) -> None:
+async def test_unawaited_call_after_pivot_parks_saga(orders: Orders) -> None:
     ship, thank = orders.ship, orders.thank
 
     @orders.sagas.saga
@@ -184,7 +184,7 @@ async def test_past_the_pivot_a_person_is_asked(orders: Orders) -> None:
         ("ship", "parked, past the pivot .* without `await`", ["ship"]),
     ],
 )
-async def test_a_journal_of_before_is_gone_on_with(
+async def test_unawaited_call_is_detected_in_legacy_journal(
     held: str, told: str, did: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An unawaited call leaves no journal entry, so a function without one writes the journal."""
@@ -214,7 +214,7 @@ async def test_a_journal_of_before_is_gone_on_with(
     assert after.did == did
 
 
-async def test_what_a_saga_function_gives_up_on_purpose_is_no_mistake(orders: Orders) -> None:
+async def test_deliberately_discarded_call_is_allowed_in_saga(orders: Orders) -> None:
     charge, ship = orders.charge, orders.ship
 
     @orders.sagas.saga
@@ -222,7 +222,7 @@ async def test_what_a_saga_function_gives_up_on_purpose_is_no_mistake(orders: Or
         charge(order).close()
         never = asyncio.create_task(charge(order))
         never.cancel()
-        await give_up([charge(order), charge(order), charge(order)])
+        await cancel_before_start([charge(order), charge(order), charge(order)])
         later = ship(order)
         await asyncio.sleep(0)
         await later
@@ -231,7 +231,7 @@ async def test_what_a_saga_function_gives_up_on_purpose_is_no_mistake(orders: Or
     assert orders.did == ["ship"]
 
 
-async def test_a_step_that_forgets_half_of_its_work_has_not_happened(orders: Orders) -> None:
+async def test_unawaited_call_in_step_fails_step(orders: Orders) -> None:
     sagas, did = orders.sagas, orders.did
 
     @sagas.step
@@ -279,7 +279,7 @@ async def test_a_step_that_forgets_half_of_its_work_has_not_happened(orders: Ord
         await calls(pivot)("o1")
 
 
-async def test_a_transaction_notices_what_runs_only_after_it(orders: Orders) -> None:
+async def test_unawaited_call_aborts_transaction(orders: Orders) -> None:
     stock, transaction = orders.stock, orders.coordinator.transaction
     with pytest.raises(TransactionAborted, match=r"stock\.put\(\) was called"):
         async with transaction():
@@ -293,7 +293,7 @@ async def test_a_transaction_notices_what_runs_only_after_it(orders: Orders) -> 
     assert stock.committed == {}
 
 
-async def test_what_is_no_mistake_commits(orders: Orders) -> None:
+async def test_deliberately_discarded_call_is_allowed_in_transaction(orders: Orders) -> None:
     stock = orders.stock
 
     async def cycle() -> None:
@@ -307,7 +307,7 @@ async def test_what_is_no_mistake_commits(orders: Orders) -> None:
         never.cancel()
         await asyncio.gather(*(stock.put(f"a{index}", index) for index in range(100)))
         await asyncio.wait_for(asyncio.create_task(stock.put("a", 1)), 5)
-        await give_up([stock.put("c", index) for index in range(3)])
+        await cancel_before_start([stock.put("c", index) for index in range(3)])
         after = nothing()
         del own
         gc.collect()

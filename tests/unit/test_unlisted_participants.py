@@ -10,13 +10,13 @@ import pytest
 from syncpoint.coordinator.engine.recovery import MAX_CONCURRENT_RECOVERIES, RecoveryLoop
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Decision, Verdict
-from tests.unit.scripted import QUICK, Scripted, engine_with
-from tests.unit.test_recovery import drawn, leave_prepared, record
+from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant, open_engine
+from tests.unit.test_recovery import leave_prepared, new_id, record
 
-SETTINGS = msgspec.structs.replace(QUICK, scan_timeout=0.3)
+SETTINGS = msgspec.structs.replace(FAST_SETTINGS, scan_timeout=0.3)
 
 
-class LastResource(Scripted):
+class LastResource(ScriptedParticipant):
     async def ask(self, branch, *, commit):
         await self._did("ask")
         return Verdict.COMMIT
@@ -31,9 +31,9 @@ def break_listing(participant, how):
 
 @pytest.mark.parametrize("how", ["fails", "hangs"])
 async def test_recorded_branch_commits_without_listing(how):
-    database = Scripted("database")
-    async with engine_with(database, settings=SETTINGS) as bench:
-        transaction = drawn()
+    database = ScriptedParticipant("database")
+    async with open_engine(database, settings=SETTINGS) as bench:
+        transaction = new_id()
         await record(bench, transaction, leave_prepared(bench, database, transaction))
         break_listing(database, how)
         report = await RecoveryLoop(bench.engine, {}).sweep()
@@ -43,9 +43,9 @@ async def test_recorded_branch_commits_without_listing(how):
 
 @pytest.mark.parametrize("how", ["fails", "hangs"])
 async def test_last_resource_is_asked_without_listing(how):
-    database, events = Scripted("database"), LastResource("events")
-    async with engine_with(database, events, settings=SETTINGS) as bench:
-        transaction = drawn()
+    database, events = ScriptedParticipant("database"), LastResource("events")
+    async with open_engine(database, events, settings=SETTINGS) as bench:
+        transaction = new_id()
         branch, last = (leave_prepared(bench, p, transaction) for p in (database, events))
         await bench.log.propose(Proposal(transaction, Decision(Verdict.DELEGATED, (branch,), last)))
         break_listing(events, how)
@@ -54,10 +54,10 @@ async def test_last_resource_is_asked_without_listing(how):
 
 
 async def test_hanging_participant_gets_one_batch_of_requests_in_a_round():
-    healthy, hanging = Scripted("healthy"), Scripted("hanging")
-    async with engine_with(healthy, hanging, settings=SETTINGS) as bench:
+    healthy, hanging = ScriptedParticipant("healthy"), ScriptedParticipant("hanging")
+    async with open_engine(healthy, hanging, settings=SETTINGS) as bench:
         for number in range(3 * MAX_CONCURRENT_RECOVERIES):
-            transaction = drawn(-10 - 1000 * number)
+            transaction = new_id(-10 - 1000 * number)
             branches = [leave_prepared(bench, p, transaction) for p in (healthy, hanging)]
             await record(bench, transaction, *branches)
         hanging.hold("recover")

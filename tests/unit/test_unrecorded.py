@@ -13,22 +13,24 @@ from syncpoint import OutcomeUnknown, Status, TransactionAborted
 from syncpoint.coordinator.engine import status
 from syncpoint.coordinator.model import Branch, TransactionId, Verdict
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from tests.unit.scripted import Bench, OnePhaseScripted, SlowLog, engine_with, until
+from tests.unit.scripted import EngineHarness, OnePhaseParticipant, SlowLog, open_engine, wait_until
 
 
-class Refusing(OnePhaseScripted):
+class RejectsCommit(OnePhaseParticipant):
     async def commit_one_phase(self, branch: Branch) -> tuple[Verdict, str, bool]:
         await super().commit_one_phase(branch)
         return Verdict.ABORT, "a says no", False
 
 
-async def work(bench: Bench, a: OnePhaseScripted, timeout: float = 5.0) -> GlobalTransaction:
+async def work(
+    bench: EngineHarness, a: OnePhaseParticipant, timeout: float = 5.0
+) -> GlobalTransaction:
     async with bench.scope(timeout) as transaction:
         await transaction.enlist(a, one_phase=True)
     return transaction
 
 
-async def asked(bench: Bench, transaction: TransactionId) -> set[Status]:
+async def query_status_and_abort(bench: EngineHarness, transaction: TransactionId) -> set[Status]:
     """Return the results of both queries."""
     return {
         await status.request_abort(bench.engine, transaction),
@@ -36,18 +38,18 @@ async def asked(bench: Bench, transaction: TransactionId) -> set[Status]:
     }
 
 
-async def test_an_id_that_is_read_after_the_commit() -> None:
-    a, log = OnePhaseScripted("a"), SlowLog()
-    async with engine_with(a, log=log) as bench:
+async def test_status_of_id_read_after_commit() -> None:
+    a, log = OnePhaseParticipant("a"), SlowLog()
+    async with open_engine(a, log=log) as bench:
         transaction = await work(bench, a)
-        assert await asked(bench, transaction.id) == {Status.COMMITTED}
+        assert await query_status_and_abort(bench, transaction.id) == {Status.COMMITTED}
         assert log.proposals == []
 
 
-async def test_an_id_that_is_read_while_the_database_commits() -> None:
-    a, log = OnePhaseScripted("a"), SlowLog()
+async def test_status_of_id_read_during_commit() -> None:
+    a, log = OnePhaseParticipant("a"), SlowLog()
     answer = a.hold("commit_one_phase")
-    async with engine_with(a, log=log) as bench:
+    async with open_engine(a, log=log) as bench:
         begun: list[GlobalTransaction] = []
 
         async def body() -> None:
@@ -56,76 +58,78 @@ async def test_an_id_that_is_read_while_the_database_commits() -> None:
                 await transaction.enlist(a, one_phase=True)
 
         running = asyncio.create_task(body())
-        await until(lambda: a.calls)
+        await wait_until(lambda: a.calls)
         (seen_in_logs,) = bench.engine.drivers
-        assert await asked(bench, seen_in_logs) == {Status.UNDECIDED}
-        assert await asked(bench, begun[0].id) == {Status.UNDECIDED}
+        assert await query_status_and_abort(bench, seen_in_logs) == {Status.UNDECIDED}
+        assert await query_status_and_abort(bench, begun[0].id) == {Status.UNDECIDED}
         answer.set()
         await running
-        assert await asked(bench, begun[0].id) == {Status.COMMITTED}
+        assert await query_status_and_abort(bench, begun[0].id) == {Status.COMMITTED}
         assert log.proposals == []
 
 
-async def test_a_refusal_of_the_database() -> None:
-    a, log = Refusing("a"), SlowLog()
-    async with engine_with(a, log=log) as bench:
+async def test_status_after_database_rejects_commit() -> None:
+    a, log = RejectsCommit("a"), SlowLog()
+    async with open_engine(a, log=log) as bench:
         begun: list[GlobalTransaction] = []
         with pytest.raises(TransactionAborted, match="a says no"):
             async with bench.scope() as transaction:
                 begun.append(transaction)
                 await transaction.enlist(a, one_phase=True)
-        assert await asked(bench, begun[0].id) == {Status.ABORTED}
+        assert await query_status_and_abort(bench, begun[0].id) == {Status.ABORTED}
         assert log.proposals == []
 
 
-async def test_a_caller_that_was_cancelled_reads_the_id_in_the_note() -> None:
-    a, log = OnePhaseScripted("a"), SlowLog()
+async def test_cancelled_caller_finds_id_in_exception_note() -> None:
+    a, log = OnePhaseParticipant("a"), SlowLog()
     answer = a.hold("commit_one_phase")
-    async with engine_with(a, log=log) as bench:
+    async with open_engine(a, log=log) as bench:
         running = asyncio.create_task(work(bench, a))
-        await until(lambda: a.calls)
+        await wait_until(lambda: a.calls)
         (transaction,) = bench.engine.drivers
         running.cancel()
         with pytest.raises(asyncio.CancelledError) as cancelled:
             await running
         assert f"transaction {transaction}: unknown" in cancelled.value.__notes__
-        assert await asked(bench, transaction) == {Status.UNDECIDED}
+        assert await query_status_and_abort(bench, transaction) == {Status.UNDECIDED}
         answer.set()
-        await until(lambda: not bench.engine.drivers)
-        assert await asked(bench, transaction) == {Status.COMMITTED}
+        await wait_until(lambda: not bench.engine.drivers)
+        assert await query_status_and_abort(bench, transaction) == {Status.COMMITTED}
         assert log.proposals == []
 
 
-async def test_a_caller_who_waited_in_vain_is_told_later() -> None:
-    a, log = OnePhaseScripted("a"), SlowLog()
+async def test_timed_out_caller_learns_outcome_later() -> None:
+    a, log = OnePhaseParticipant("a"), SlowLog()
     answer = a.hold("commit_one_phase")
-    async with engine_with(a, log=log) as bench:
+    async with open_engine(a, log=log) as bench:
         with pytest.raises(OutcomeUnknown) as unknown:
             await work(bench, a, timeout=0.01)
         transaction = unknown.value.transaction_id
-        assert await asked(bench, transaction) == {Status.UNDECIDED}
+        assert await query_status_and_abort(bench, transaction) == {Status.UNDECIDED}
         answer.set()
-        await until(lambda: not bench.engine.drivers)
-        assert await asked(bench, transaction) == {Status.COMMITTED}
+        await wait_until(lambda: not bench.engine.drivers)
+        assert await query_status_and_abort(bench, transaction) == {Status.COMMITTED}
         assert log.proposals == []
 
 
-async def test_a_database_that_has_lost_track() -> None:
+async def test_status_when_database_lost_outcome() -> None:
     """The outcome can never be known, and an abort in the log would claim otherwise."""
-    a, log = OnePhaseScripted("a"), SlowLog()
+    a, log = OnePhaseParticipant("a"), SlowLog()
     a.failures["commit_one_phase"] = 1
-    async with engine_with(a, log=log) as bench:
+    async with open_engine(a, log=log) as bench:
         with pytest.raises(OutcomeUnknown) as unknown:
             await work(bench, a)
         assert not unknown.value.recorded and not bench.engine.drivers
-        assert await asked(bench, unknown.value.transaction_id) == {Status.UNDECIDED}
+        assert await query_status_and_abort(bench, unknown.value.transaction_id) == {
+            Status.UNDECIDED
+        }
         assert log.proposals == []
 
 
-async def test_only_the_last_ones_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_only_recent_outcomes_are_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("syncpoint.coordinator.engine.engine.MAX_UNRECORDED", 2)
-    a = OnePhaseScripted("a")
-    async with engine_with(a) as bench:
+    a = OnePhaseParticipant("a")
+    async with open_engine(a) as bench:
         ids = [(await work(bench, a)).id for _ in range(3)]
         await work(bench, a)  # its id is never read, so it uses no cache entry
         for transaction_id in ids[1:]:

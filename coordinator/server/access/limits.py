@@ -144,6 +144,6 @@ def _too_large() -> HTTPProblem:
     return HTTPProblem(
         413,
         f"a request may have {MAX_BODY_BYTES} bytes",
-        "send less at once",
+        "send a smaller request",
         headers=CLOSE_CONNECTION,
     )

@@ -65,7 +65,7 @@ async def get_saga_reader(coordinator: Coordinator) -> journals.SagaReader:
     engine = coordinator.engine()
     if not isinstance(engine.log, Journal):
         kind = coordinator.log_url.partition(":")[0]
-        raise HTTPProblem(404, f"a log of the kind {kind}: keeps no sagas", "use sqlite: or etcd:")
+        raise HTTPProblem(404, f"a {kind}: log cannot store sagas", "use sqlite: or etcd:")
     return journals.SagaReader(
         with_payload_codec(engine.log, engine.payloads), await engine.members.alive()
     )

@@ -271,7 +271,7 @@ class ConsulStore(ChunkedStore):
             raise self._access_denied_error(response.agent, reason)
         message = f"Consul at {response.agent} refused: {reason}"
         if response.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
-            raise ConfigurationError(f"{message}: record less at once, or raise txn_max_req_len")
+            raise ConfigurationError(f"{message}: store smaller values, or raise txn_max_req_len")
         if response.status == HTTPStatus.BAD_REQUEST and b"HTTPS server" in response.body:
             raise ConfigurationError(f"{message}: begin the URL with consuls://")
         agents.demote(response.agent)

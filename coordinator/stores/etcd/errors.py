@@ -62,7 +62,7 @@ class EtcdError(Exception):
 
 
 _SIZE_ADVICE = (
-    "raise --max-request-bytes of etcd, which is 1.5 MB by default, or record less at once"
+    "raise --max-request-bytes of etcd, which is 1.5 MB by default, or store smaller values"
 )
 _KNOWN_ERRORS = {
     "required revision has been compacted": (EtcdErrorKind.REVISION_UNAVAILABLE, ""),

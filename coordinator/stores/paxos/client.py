@@ -46,7 +46,9 @@ async def _create_in_database(url: PostgresURL, seconds: float, role: str) -> No
     try:
         session = await StoreSession.open(url, seconds)
     except LogUnavailable as error:
-        raise LogUnavailable(f"to make a log, all its databases have to answer: {error}") from error
+        raise LogUnavailable(
+            f"to create a log, all its databases must be reachable: {error}"
+        ) from error
     try:
         await query_server_state(session, url, seconds)
         # DDL on existing tables would block the log.

@@ -57,7 +57,7 @@ class EndTxnResult(StrEnum):
 
     DONE = "done"
     RETRY = "retry soon"
-    UNAUTHORIZED = "retry slowly: a person has to change something"
+    UNAUTHORIZED = "retry slowly: an operator must change something"
     DESCRIBE = "ask for the id's state"
 
 

@@ -123,7 +123,7 @@ def _check_slots(server: PostgresSnapshot, pools: Sequence[int]) -> Iterator[Fin
         "standbys first; or lower pool_size"
     )
     message = (
-        f"max_prepared_transactions is {slots}, of which {usable} can be used beside the reserve"
+        f"max_prepared_transactions is {slots}, of which {usable} are usable after the reserve"
     )
     if by_slots == 0:
         demand = f"the {sum(pools)} of {'one pool' if len(pools) == 1 else 'its pools'}"

@@ -275,5 +275,5 @@ def _describe_prepared(gid: str, seconds: str) -> str:
         )
     return (
         f"transaction {xid.transaction}, prepared {seconds} s ago as {gid!r}: `syncpoint show "
-        f"{xid.transaction}` tells why it has not ended"
+        f"{xid.transaction}` shows why it has not ended"
     )

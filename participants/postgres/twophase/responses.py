@@ -64,7 +64,7 @@ class ResponseClass(StrEnum):
     IN_DOUBT = "in doubt"
     GONE = "gone"
     RETRY = "retry soon"
-    MISCONFIGURED = "retry slowly: a person has to change something"
+    MISCONFIGURED = "retry slowly: an operator must change something"
     UNEXPECTED = "bug"
 
 

@@ -76,7 +76,7 @@ def define_saga(
     return place_order
 
 
-def open_service(path: Path, payments: str) -> tuple[Coordinator, PlaceOrder]:
+def build_service(path: Path, payments: str) -> tuple[Coordinator, PlaceOrder]:
     """Build the service from the demo's configuration file."""
     parsed = config.load(path)
     options = {participant.name: participant.options for participant in parsed.participants}
@@ -94,7 +94,7 @@ async def _order_and_stop(path: Path, payments: str, order: str, card: str) -> N
         if completed_calls == 2:  # the stock, then the payment
             wait_to_be_killed()
 
-    coordinator, place_order = open_service(path, payments)
+    coordinator, place_order = build_service(path, payments)
     async with coordinator:
         failpoint.install(stop)
         await place_order.with_id(order)(order, card)

@@ -68,7 +68,7 @@ def define_transfer(
     return transfer
 
 
-def open_service(path: Path, *, slow: bool = False) -> tuple[Coordinator, Transfer]:
+def build_service(path: Path, *, slow: bool = False) -> tuple[Coordinator, Transfer]:
     """Build the service from the configuration file that `syncpoint recover` reads too.
 
     `slow` blocks every commit indefinitely, except that of accounts.
@@ -91,7 +91,7 @@ async def _transfer_and_stop(path: Path, point: str, account: int, amount: int) 
         if reached == point:
             wait_to_be_killed()
 
-    coordinator, transfer = open_service(path, slow=point == BETWEEN_COMMITS)
+    coordinator, transfer = build_service(path, slow=point == BETWEEN_COMMITS)
     async with coordinator:
         failpoint.install(stop)
         await transfer(account, account, amount)

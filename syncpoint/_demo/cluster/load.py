@@ -10,7 +10,7 @@ import signal
 import sys
 from pathlib import Path
 
-from syncpoint._demo.apps.transfer import open_service
+from syncpoint._demo.apps.transfer import build_service
 from syncpoint._demo.crashes import CONCURRENCY, generate_transfers
 from syncpoint.coordinator import TransactionError
 
@@ -19,7 +19,7 @@ ERROR_DELAY = 0.05
 
 
 async def _run_load(config: Path) -> None:
-    coordinator, transfer = open_service(config)
+    coordinator, transfer = build_service(config)
     transfers, stop, committed = generate_transfers(), asyncio.Event(), 0
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
 

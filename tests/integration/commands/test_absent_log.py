@@ -9,19 +9,19 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 
-ID, WHY = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11", ("--reason", "ticket 17")
+ID, REASON = "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11", ("--reason", "ticket 17")
 
 
 @pytest.mark.parametrize(
     "command",
     [
-        ("list",), ("show", ID), ("recover",), ("drain",), ("resolve", ID, "abort", *WHY),
-        ("forget", ID, *WHY), ("sagas", "list"), ("sagas", "show", "order-42"),
-        ("sagas", "cancel", "order-42", *WHY),
+        ("list",), ("show", ID), ("recover",), ("drain",), ("resolve", ID, "abort", *REASON),
+        ("forget", ID, *REASON), ("sagas", "list"), ("sagas", "show", "order-42"),
+        ("sagas", "cancel", "order-42", *REASON),
     ],
     ids=" ".join,
 )  # fmt: skip
-def test_it_is_told_and_none_is_made(
+def test_missing_log_is_reported_and_not_created(
     command: tuple[str, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """An empty log would report that nothing is in doubt, whatever the databases hold."""

@@ -52,13 +52,13 @@ def bench(*arguments: str) -> int:
 
 
 @pytest.fixture
-def on_servers_of_tests(databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch) -> None:
+def reuse_test_servers(databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch) -> None:
     """Use servers that are already running, to save startup time."""
     monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: databases)
 
 
-def test_json_has_an_object_a_line_for_every_case_of_every_part(
-    narayana_made: None, on_servers_of_tests: None, capsys: pytest.CaptureFixture[str]
+def test_bench_json_has_one_line_per_case(
+    narayana_made: None, reuse_test_servers: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     parts = ("--only", "transfers,log,growth")  # the fourth is in test_bench_kafka
     assert bench("--json", "--clients", "1,12", "--finished", "40", *parts) == 0
@@ -115,8 +115,8 @@ def _check_growth(rows: list[dict[str, Any]]) -> None:
             assert row["memory_more_mb"] == pytest.approx(more, abs=0.01)
 
 
-def test_tables_have_what_was_asked_for_and_the_bars(
-    on_servers_of_tests: None, capsys: pytest.CaptureFixture[str]
+def test_bench_table_shows_selected_cases(
+    reuse_test_servers: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert bench("--only", "by-hand-8,syncpoint-sqlite", "--clients", "2") == 0
     output, errors = capsys.readouterr()
@@ -128,7 +128,7 @@ def test_tables_have_what_was_asked_for_and_the_bars(
     assert "The decision log alone" not in output and "long been in use" not in output
 
 
-def test_the_log_alone_needs_no_server(
+def test_bench_log_part_needs_no_server(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(EmbeddedServer, "start", lambda self: pytest.fail("a server was started"))
@@ -141,10 +141,10 @@ def test_the_log_alone_needs_no_server(
 @pytest.mark.parametrize(
     ("log", "names_of_logs"), [("etcd", ["etcd-1", "etcd-3"]), ("postgresql", ["postgresql"])]
 )
-def test_other_logs_are_measured_beside_the_file_and_the_loop(
+def test_bench_compares_other_log_backends(
     log: str,
     names_of_logs: list[str],
-    on_servers_of_tests: None,
+    reuse_test_servers: None,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     only = "by-hand-8,syncpoint-sqlite,log"
@@ -171,7 +171,7 @@ def test_other_logs_are_measured_beside_the_file_and_the_loop(
         (["--finished", "0"], "see `syncpoint bench --help`"),
     ],
 )
-def test_a_wrong_option_is_one_line_and_starts_nothing(
+def test_bench_rejects_bad_option_before_starting_servers(
     arguments: list[str],
     said: str,
     monkeypatch: pytest.MonkeyPatch,
@@ -184,7 +184,7 @@ def test_a_wrong_option_is_one_line_and_starts_nothing(
     assert said in errors
 
 
-class Interrupting(SingleDatabaseBaseline):
+class InterruptingCase(SingleDatabaseBaseline):
     """Sends SIGINT during the third transfer of the second measurement."""
 
     def __init__(self, opened: Callable[[], int]) -> None:
@@ -203,15 +203,15 @@ class Interrupting(SingleDatabaseBaseline):
 
 
 @pytest.fixture
-def heeds_ctrl_c() -> Iterator[None]:
+def default_sigint_handler() -> Iterator[None]:
     """Restore the default SIGINT handler, which a background run may have set to ignore."""
     previous = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, previous)
 
 
-@pytest.mark.usefixtures("heeds_ctrl_c")
-def test_ctrl_c_tells_what_was_measured_until_then(
+@pytest.mark.usefixtures("default_sigint_handler")
+def test_bench_reports_partial_results_on_sigint(
     databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stopped: list[str] = []
@@ -222,7 +222,7 @@ def test_ctrl_c_tells_what_was_measured_until_then(
 
     monkeypatch.setattr(runner, "_start_databases", servers)
     opened = itertools.count(1).__next__
-    monkeypatch.setitem(cases.CASES, "one-database", lambda: Interrupting(opened))
+    monkeypatch.setitem(cases.CASES, "one-database", lambda: InterruptingCase(opened))
     only = ("--only", "one-database,best-effort", "--clients", "2", "--rounds", "3")
     assert bench(*only, "--json") == 130
     output, errors = capsys.readouterr()
@@ -238,7 +238,7 @@ def test_ctrl_c_tells_what_was_measured_until_then(
 # Results are rejected when money was lost.
 
 
-class Planted(BenchCase):
+class FaultyCase(BenchCase):
     """A case with the given fault in its second transfer, or with none."""
 
     def __init__(self, wrong: str) -> None:
@@ -275,11 +275,11 @@ class Planted(BenchCase):
 @pytest.mark.parametrize(
     "wrong", ["loses", "wins", "does nothing", "moves back", "in doubt", "raises"]
 )
-def test_a_case_that_is_wrong_once_is_found(wrong: str, databases: BenchDatabases) -> None:
+def test_bench_detects_faulty_case(wrong: str, databases: BenchDatabases) -> None:
     expected = "the cable was pulled" if wrong == "raises" else "the results are invalid"
     try:
         with pytest.raises(TransactionError, match=expected):
-            measure(Planted(wrong), databases, 1, SECONDS)
+            measure(FaultyCase(wrong), databases, 1, SECONDS)
     finally:
         if wrong == "in doubt":
             with psycopg.connect(databases.urls[1], autocommit=True) as connection:
@@ -289,7 +289,7 @@ def test_a_case_that_is_wrong_once_is_found(wrong: str, databases: BenchDatabase
 @pytest.mark.parametrize(
     "case",
     [
-        Planted(""),
+        FaultyCase(""),
         TwoPhaseBaseline(None),
         TwoPhaseBaseline(2),
         BestEffortBaseline(2),
@@ -298,14 +298,14 @@ def test_a_case_that_is_wrong_once_is_found(wrong: str, databases: BenchDatabase
     ],
     ids=lambda case: type(case).__name__,
 )
-def test_a_case_that_is_right_is_believed(case: BenchCase, databases: BenchDatabases) -> None:
+def test_bench_accepts_correct_case(case: BenchCase, databases: BenchDatabases) -> None:
     measurement = measure(case, databases, 4, SECONDS)
     assert measurement.per_second > 0
     assert measurement.servers_cpu_ms is None or measurement.servers_cpu_ms > 0
 
 
-def test_several_coordinators_are_measured_on_one_log(
-    on_servers_of_tests: None, capsys: pytest.CaptureFixture[str]
+def test_bench_measures_several_coordinators_on_one_log(
+    reuse_test_servers: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert bench("--json", "--only", "processes") == 0
     rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
@@ -315,7 +315,7 @@ def test_several_coordinators_are_measured_on_one_log(
         assert row["baseline"] == "processes-1-file" and row["per_second"] > 0
 
 
-def test_a_process_of_its_own_that_fails_is_told_in_one_line(databases: BenchDatabases) -> None:
+def test_bench_child_process_failure_is_one_line(databases: BenchDatabases) -> None:
     request = MeasurementRequest(
         databases, clients=1, seconds=SECONDS, log="sqlite:////nowhere/log.db"
     )

@@ -38,7 +38,7 @@ class CountingFile(apsw.VFSFile):
         super().xSync(flags)
 
 
-class CountingFiles(apsw.VFS):
+class CountingVFS(apsw.VFS):
     """A wrapper of SQLite's default VFS that counts every fsync."""
 
     def __init__(self) -> None:
@@ -51,17 +51,17 @@ class CountingFiles(apsw.VFS):
 @pytest.fixture
 def real_fsyncs() -> Iterator[None]:
     """Count the fsyncs of every database opened in the test."""
-    files = CountingFiles()
+    files = CountingVFS()
     CountingFile.synced = 0
     yield
     files.unregister()
 
 
-def drawn() -> TransactionId:
+def new_transaction_id() -> TransactionId:
     return TransactionId(str(uuid7()))
 
 
-async def test_fsyncs_are_those_that_sqlite_makes(tmp_path: Path, real_fsyncs: None) -> None:
+async def test_fsync_count_matches_sqlite(tmp_path: Path, real_fsyncs: None) -> None:
     log = SQLiteLog(tmp_path / "log.db")
     commits = CommitFactory((await log.open()).id)
     counter = LogUsageCounter(log)
@@ -69,7 +69,7 @@ async def test_fsyncs_are_those_that_sqlite_makes(tmp_path: Path, real_fsyncs: N
     page = bytes(150_000)
     for number in range(1, 61):
         # Large attachments force several WAL checkpoints, and proposals share writes.
-        ids = [drawn() for _ in range(1 + number % 8)]
+        ids = [new_transaction_id() for _ in range(1 + number % 8)]
         proposals = [
             Proposal(transaction, commits.create_decision(transaction), attachment=page)
             for transaction in ids
@@ -82,14 +82,14 @@ async def test_fsyncs_are_those_that_sqlite_makes(tmp_path: Path, real_fsyncs: N
     assert abs(used.fsyncs - synced) <= 3  # a checkpoint may overlap the end
 
 
-async def test_lazy_writes_are_counted_apart_and_others_are_not(tmp_path: Path) -> None:
+async def test_lazy_writes_are_counted_separately(tmp_path: Path) -> None:
     log = SQLiteLog(tmp_path / "log.db")
     commits = CommitFactory((await log.open()).id)
-    await log.propose(Proposal(first := drawn(), commits.create_decision(first)))
+    await log.propose(Proposal(first := new_transaction_id(), commits.create_decision(first)))
     counter = LogUsageCounter(log)
     before = counter.usage()
     for _ in range(3):
-        transaction = drawn()
+        transaction = new_transaction_id()
         decision = commits.create_decision(transaction)
         await log.propose(Proposal(transaction, decision))
         await log.finish([CompletionMark(transaction, branch.id) for branch in decision.branches])
@@ -97,7 +97,7 @@ async def test_lazy_writes_are_counted_apart_and_others_are_not(tmp_path: Path) 
     assert usage == LogUsage(decisions=3, writes=6, lazy_calls=3, lazy_ended=3, checkpoints=0)
     assert (usage.decision_writes, usage.fsyncs) == (3, 6)
     # A second write that the transaction waits for must not count as lazy.
-    attempt = KeyAttempt(drawn(), 1000, MemberId("a" * 16))
+    attempt = KeyAttempt(new_transaction_id(), 1000, MemberId("a" * 16))
     await log.name_attempt(Claim("key", "order"), attempt, None)
     assert counter.usage().since(before).decision_writes == 4
     await log.close()
@@ -122,7 +122,7 @@ def test_shared_writes_count_once() -> None:
     assert crowded.fsyncs == 23
 
 
-def test_a_lazy_write_across_the_beginning_or_the_end_is_not_taken_for_another() -> None:
+def test_lazy_write_overlapping_interval_is_not_a_decision_write() -> None:
     # One was in progress at the start and one at the end; both wrote in between.
     begin = LogUsage(decisions=10, writes=12, lazy_calls=3, lazy_ended=2, checkpoints=0)
     end = LogUsage(decisions=20, writes=24, lazy_calls=4, lazy_ended=3, checkpoints=0)
@@ -137,7 +137,7 @@ def rows(path: Path) -> list[tuple[object, ...]]:
         connection.close()
 
 
-async def test_an_old_log_has_the_rows_that_propose_and_finish_leave(tmp_path: Path) -> None:
+async def test_prefilled_log_matches_real_log(tmp_path: Path) -> None:
     prefilled, real = tmp_path / "made.db", tmp_path / "real.db"
     assert list(await asyncio.to_thread(lambda: list(prefill_log(prefilled, 50))))[-1] == 50
     before = rows(prefilled)
@@ -153,7 +153,7 @@ async def test_an_old_log_has_the_rows_that_propose_and_finish_leave(tmp_path: P
     log = SQLiteLog(real)
     await log.open()
     await log.close()
-    _take_place_of(real, str(identity.id), identity.created_ms)
+    _copy_log_identity(real, str(identity.id), identity.created_ms)
     log = SQLiteLog(real)
     await log.open()
     for record in records:
@@ -166,7 +166,7 @@ async def test_an_old_log_has_the_rows_that_propose_and_finish_leave(tmp_path: P
     assert rows(real) == before
 
 
-def _take_place_of(path: Path, log: str, created_ms: int) -> None:
+def _copy_log_identity(path: Path, log: str, created_ms: int) -> None:
     connection = apsw.Connection(str(path))
     horizon = bytes.fromhex(id_floor(created_ms).replace("-", ""))
     connection.execute(
@@ -176,7 +176,7 @@ def _take_place_of(path: Path, log: str, created_ms: int) -> None:
 
 
 @pytest.mark.parametrize(("retention", "forgotten"), [(900.0, PAGE_SIZE + CHUNKS), (86_400.0, 0)])
-async def test_the_sweep_forgets_of_an_old_log_what_is_older_than_the_retention(
+async def test_sweep_purges_prefilled_records_older_than_retention(
     retention: float, forgotten: int, tmp_path: Path
 ) -> None:
     path = tmp_path / "log.db"

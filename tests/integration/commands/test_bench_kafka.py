@@ -38,7 +38,7 @@ def databases(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> BenchD
 
 
 @pytest.fixture
-def on_servers_of_tests(
+def reuse_test_servers(
     databases: BenchDatabases, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Use servers that are already running, to save startup time."""
@@ -50,8 +50,8 @@ def bench(*arguments: str) -> int:
     return main(["bench", "--rounds", "1", "--seconds", str(SECONDS), *arguments])
 
 
-def test_every_case_is_measured_and_every_record_is_there_once(
-    on_servers_of_tests: None, capsys: pytest.CaptureFixture[str]
+def test_kafka_bench_measures_every_case(
+    reuse_test_servers: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert bench("--json", "--only", "kafka", "--clients", "1,32,64") == 0
     output, errors = capsys.readouterr()
@@ -74,8 +74,8 @@ def test_every_case_is_measured_and_every_record_is_there_once(
         assert f"throughput of {name} vs. baseline, 32 clients" in target_names
 
 
-def test_a_table_has_the_case_that_was_asked_for(
-    on_servers_of_tests: None, capsys: pytest.CaptureFixture[str]
+def test_kafka_bench_table_shows_selected_case(
+    reuse_test_servers: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert bench("--only", "kafka-last-resource", "--clients", "2") == 0
     output, errors = capsys.readouterr()
@@ -89,7 +89,7 @@ def without_java(brokers: Brokers) -> Brokers:
     raise ConfigurationError("there is no Java here. Fix: install one")
 
 
-def test_without_java_the_rest_is_measured(
+def test_kafka_bench_is_skipped_without_java(
     databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(Brokers, "start", without_java)
@@ -103,7 +103,7 @@ def test_without_java_the_rest_is_measured(
     assert (output, errors.count("\n")) == ("", 1) and "Fix: install one" in errors
 
 
-def test_a_broker_does_not_run_while_others_are_measured(
+def test_broker_is_stopped_during_other_benchmarks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     calls: list[str] = []
@@ -118,7 +118,7 @@ def test_a_broker_does_not_run_while_others_are_measured(
     assert calls[-1] == "close"
 
 
-def test_too_many_clients_are_told_at_once(
+def test_kafka_bench_rejects_too_many_clients(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(EmbeddedServer, "start", lambda self: pytest.fail("a server was started"))
@@ -130,9 +130,9 @@ def test_too_many_clients_are_told_at_once(
 
 
 @pytest.mark.parametrize("value", [None, b"0"], ids=["lost", "doubled"])
-def test_a_case_that_is_wrong_is_found(
+def test_kafka_bench_detects_lost_or_duplicate_record(
     value: bytes | None,
-    on_servers_of_tests: None,
+    reuse_test_servers: None,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -158,7 +158,7 @@ async def _leave_open(topic: BenchTopic) -> Any:
     return producer
 
 
-def test_a_transaction_that_stays_open_is_found(
+def test_kafka_bench_detects_open_transaction(
     broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verification, "READ_TIMEOUT", 1.5)
@@ -171,8 +171,8 @@ def test_a_transaction_that_stays_open_is_found(
         runner.run(producer.stop())
 
 
-def test_an_outbox_that_nobody_empties_is_found(
-    on_servers_of_tests: None,
+def test_kafka_bench_detects_unpublished_outbox(
+    reuse_test_servers: None,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:

@@ -48,7 +48,7 @@ def bench(*arguments: str) -> int:
     ],
     ids=["lost", "failed"],
 )
-def test_nothing_is_believed_when_money_is_lost_or_a_client_failed(
+def test_narayana_bench_detects_lost_money_or_failed_client(
     statement: str,
     said: str,
     databases: BenchDatabases,
@@ -83,7 +83,7 @@ def test_nothing_is_believed_when_money_is_lost_or_a_client_failed(
     ],
     ids=["no Maven", "no Java", "old Java"],
 )
-def test_without_java_or_maven_the_rest_is_measured(
+def test_narayana_bench_is_skipped_without_java_or_maven(
     mvn: str | None,
     said: str,
     databases: BenchDatabases,

@@ -30,7 +30,7 @@ def rounds(*rates: float, p50_ms: float = 1.0) -> list[Measurement]:
     return [Measurement(rate, p50_ms, 2.0, 0.5) for rate in rates]
 
 
-def test_a_result_is_the_median_and_its_spread() -> None:
+def test_summary_has_median_and_range() -> None:
     summary = summarise("case", 8, rounds(10, 50, 30))
     assert (summary.per_second, summary.per_second_lowest, summary.per_second_highest) == (
         30,
@@ -40,7 +40,7 @@ def test_a_result_is_the_median_and_its_spread() -> None:
     assert (summary.rounds, summary.log_writes, summary.fsyncs) == (3, None, None)
 
 
-def test_a_ratio_is_taken_within_each_round() -> None:
+def test_ratio_is_computed_per_round() -> None:
     # The machine was twice as fast in the second round, for both.
     assert throughput_ratio(rounds(90, 180, 110), rounds(100, 200, 100)) == 0.9
     assert p50_ratio(rounds(1, p50_ms=3), rounds(1, p50_ms=2)) == 1.5
@@ -57,7 +57,7 @@ def test_a_ratio_is_taken_within_each_round() -> None:
         (64, ["by-hand-8", "by-hand-16", "by-hand-32"]),
     ],
 )
-def test_the_baseline_is_the_best_of_the_bounded_loops(clients: int, names: list[str]) -> None:
+def test_baseline_is_fastest_bounded_loop(clients: int, names: list[str]) -> None:
     # With 32 clients a limit of 32 has no effect: it is the unbounded loop.
     assert list(baseline_candidates(clients)) == names
     measured = {name: rounds(rate) for rate, name in enumerate(CASES, 1)}
@@ -65,7 +65,7 @@ def test_the_baseline_is_the_best_of_the_bounded_loops(clients: int, names: list
     assert find_fastest(names, {}) is None
 
 
-def test_a_bound_that_bounds_nothing_is_left_out() -> None:
+def test_case_with_ineffective_limit_is_skipped() -> None:
     everything = parse_only(None)
     plain = ["best-effort", "one-database", "narayana"]
     assert select_transfer_cases(8, everything) == [
@@ -90,7 +90,7 @@ def test_kafka_runs_with_few_clients_only() -> None:
     assert select_transfer_cases(64, ["kafka", "kafka-outbox"]) == []
 
 
-def test_rounds_are_interleaved_and_the_order_turns() -> None:
+def test_rounds_interleave_and_rotate_cases() -> None:
     cases = ["by-hand-8", "best-effort", "one-database"]
     part = TransferBenchmark(BenchDatabases(()), [1, 2], 3, 1.0, cases, {})
     first, second, third = "by-hand-unbounded", "best-effort", "one-database"
@@ -108,7 +108,7 @@ def result(case: str, clients: int) -> BenchResult:
     return summarise(case, clients, rounds(100))
 
 
-def good() -> list[BenchResult]:
+def passing_results() -> list[BenchResult]:
     """Return results that meet every target exactly."""
     return [
         replace(result("syncpoint-sqlite", 1), p50_to_baseline=1.25, log_writes=1.0),
@@ -121,7 +121,7 @@ def good() -> list[BenchResult]:
     ]
 
 
-WORSE = [
+FAILING_VALUES = [
     (0, "p50_to_baseline", 1.251),
     (0, "log_writes", 1.001),
     (0, "log_writes", 0.999),
@@ -137,24 +137,24 @@ WORSE = [
 ]
 
 
-def met(results: Sequence[BenchResult]) -> list[bool]:
+def targets_met(results: Sequence[BenchResult]) -> list[bool]:
     return [target.met for target in report.evaluate_targets(results)]
 
 
-def test_every_bar_is_met_at_its_limit_and_only_what_was_measured_is_told() -> None:
-    assert met(good()) == [True] * 9
-    assert met(good()[2:3]) == [True]
-    assert met([result("syncpoint-sqlite", 32), result("by-hand-8", 32)]) == []
+def test_targets_are_met_at_limit_and_reported_only_if_measured() -> None:
+    assert targets_met(passing_results()) == [True] * 9
+    assert targets_met(passing_results()[2:3]) == [True]
+    assert targets_met([result("syncpoint-sqlite", 32), result("by-hand-8", 32)]) == []
 
 
-@pytest.mark.parametrize(("place", "field", "value"), WORSE)
-def test_a_bar_is_not_met_beyond_its_limit(place: int, field: str, value: float) -> None:
-    results = good()
+@pytest.mark.parametrize(("place", "field", "value"), FAILING_VALUES)
+def test_target_is_missed_beyond_limit(place: int, field: str, value: float) -> None:
+    results = passing_results()
     results[place] = replace(results[place], **{field: value})
-    assert sorted(met(results)) == [False] + [True] * 8
+    assert sorted(targets_met(results)) == [False] + [True] * 8
 
 
-def test_growth_compares_three_logs_of_which_one_is_forgotten_from(
+def test_growth_compares_empty_retained_and_purged_logs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     requests: list[MeasurementRequest] = []
@@ -179,7 +179,7 @@ def test_growth_compares_three_logs_of_which_one_is_forgotten_from(
     assert [result.memory_more_mb for result in part.results()] == [None, 10.0, 1.5]
 
 
-def test_the_widest_tables_fit_and_nothing_is_cut_off(capsys: pytest.CaptureFixture[str]) -> None:
+def test_widest_tables_fit_without_truncation(capsys: pytest.CaptureFixture[str]) -> None:
     wide = {"per_second": 9999.9, "per_second_lowest": 9999.9, "per_second_highest": 9999.9}
     times = {"p50_ms": 999.99, "p99_ms": 9999.9, "cpu_ms": 99.99, "servers_cpu_ms": 99.99}
     compared = {"ratio_to_baseline": 0.99, "ratio_to_unbounded": 1.11, "memory_more_mb": -19.9}
@@ -189,7 +189,7 @@ def test_the_widest_tables_fit_and_nothing_is_cut_off(capsys: pytest.CaptureFixt
     names = [*((name, 64) for name in CASES), ("log", 64), *((item, 32) for item in growth.CASES)]
     names += [(name, 32) for name in KAFKA_CASES]
     results = [replace(result(*name), **everything) for name in names]
-    print_results([*good()[:2], *results], "a machine", as_json=False)
+    print_results([*passing_results()[:2], *results], "a machine", as_json=False)
     output = capsys.readouterr().out
     assert max(map(len, output.splitlines())) <= 100
     assert "…" not in output

@@ -14,8 +14,8 @@ from syncpoint._bench.workload import BenchDatabases
 from syncpoint.coordinator.cli import main
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
-OURS = ["saga-plain", "saga-plain-old", "saga-barrier", "saga-transactional"]
-BY_HAND = ["saga-by-hand", "saga-by-hand-journal"]
+SYNCPOINT_CASES = ["saga-plain", "saga-plain-old", "saga-barrier", "saga-transactional"]
+BASELINE_CASES = ["saga-by-hand", "saga-by-hand-journal"]
 
 
 @pytest.fixture
@@ -33,29 +33,27 @@ def bench(capsys: pytest.CaptureFixture[str], *arguments: str) -> list[dict[str,
     return [json.loads(line) for line in capsys.readouterr().out.splitlines()]
 
 
-def test_every_way_takes_each_coin_once(
+def test_saga_bench_measures_every_case(
     databases: None, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    names = [*BY_HAND, *OURS]
+    names = [*BASELINE_CASES, *SYNCPOINT_CASES]
     *rows, bars = bench(capsys, "--clients", "32", "--only", ",".join(names))
     assert [row["case"] for row in rows] == names
     for row in rows:
         assert row["per_second"] > 0 and row["ratio_to_journal"] > 0
-        assert ("log_writes" in row) is (row["case"] not in BY_HAND)
+        assert ("log_writes" in row) is (row["case"] not in BASELINE_CASES)
     assert [target["name"].split(",")[0] for target in bars["bars"]] == [
         "throughput of saga-plain vs. hand-written journal", "throughput with 200"
     ]  # fmt: skip
 
 
-def test_dbos_is_measured_where_it_is_installed(
-    databases: None, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_dbos_is_measured_if_installed(databases: None, capsys: pytest.CaptureFixture[str]) -> None:
     names = ["saga-dbos", "saga-dbos-datasource", "saga-dbos-empty"]
     rows = bench(capsys, "--clients", "2", "--only", ",".join(names))
     assert [row["case"] for row in rows] == names
 
 
-def test_without_dbos_a_line_says_how_to_install_it(
+def test_missing_dbos_prints_install_hint(
     databases: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(benchmark, "find_spec", lambda name: None)

@@ -18,16 +18,18 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import query
-from tests.support.stage import DatabaseStage, service
+from tests.support.stage import DatabaseEnvironment, service
 
-EVERYBODYS_FUNCTIONS = (
+PUBLIC_FUNCTIONS = (
     "pg_control_system, pg_backend_pid, pg_is_in_recovery, pg_current_wal_lsn, pg_walfile_name, "
     "pg_prepared_xact, pg_current_xact_id, pg_current_xact_id_if_assigned, pg_xact_status, "
     "pg_stat_get_activity, pg_terminate_backend"
 )
 
 
-def told(capsys: pytest.CaptureFixture[str]) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
+def read_report(
+    capsys: pytest.CaptureFixture[str],
+) -> tuple[dict[str, Any], dict[str, dict[str, Any]]]:
     """Return the JSON report and each component's findings by subject; assert stderr is empty."""
     output, errors = capsys.readouterr()
     assert errors == "" and output.count("\n") == 1
@@ -39,7 +41,9 @@ def told(capsys: pytest.CaptureFixture[str]) -> tuple[dict[str, Any], dict[str, 
     }
 
 
-def test_servers_that_are_as_they_must_be(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_passes_on_correctly_configured_servers(
+    config: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["check", "--config", str(config)]) == 0
     output, errors = capsys.readouterr()
     assert errors == "" and "Healthy: nothing must change, " in output
@@ -49,8 +53,8 @@ def test_servers_that_are_as_they_must_be(config: Path, capsys: pytest.CaptureFi
     assert os.listdir(config.parent) == [config.name]
 
 
-def test_a_server_that_is_down_stops_no_other_check(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_check_continues_past_unreachable_server(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     stage.ledger.server.stop()
     try:
@@ -61,35 +65,35 @@ def test_a_server_that_is_down_stops_no_other_check(
         stage.ledger.server.start()
     assert "✗   connection" in output and "Fix: start the server" in output
     assert "1 must change, " in output
-    report, findings = told(capsys)
+    report, findings = read_report(capsys)
     assert report["exit_code"] == 2 and report["must_change"] == 1 and report["cluster"] == "demo"
     assert findings["ledger"]["connection"]["level"] == "must-change"
     assert findings["accounts"]["connection"]["level"] == "ok" and "slots" in findings["accounts"]
 
 
-def test_two_names_of_one_database(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_check_detects_two_names_for_one_database(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A coordinator cannot open with both, even if their URLs differ."""
     again = stage.accounts.url.replace("127.0.0.1", "localhost")
     assert again != stage.accounts.url
     config.write_text(config.read_text().replace(stage.ledger.url, again))
     assert main(["check", "--config", str(config), "--json"]) == 2
-    _, findings = told(capsys)
+    _, findings = read_report(capsys)
     assert "identity" not in findings["accounts"]
     assert "'accounts' and 'ledger' are one resource" in findings["ledger"]["identity"]["message"]
     assert os.listdir(config.parent) == [config.name]
 
 
-def test_it_runs_beside_a_service_and_changes_nothing(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_check_changes_nothing_while_service_runs(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with stopped_at(*service(config, BEFORE_DECISION)):
         members = os.listdir(config.parent / "syncpoint.db.members")
         prepared = stage.prepared()
         assert len(prepared) == 2
         assert main(["check", "--config", str(config), "--json"]) == 0
-        _, findings = told(capsys)
+        _, findings = read_report(capsys)
         assert os.listdir(config.parent / "syncpoint.db.members") == members
         assert stage.prepared() == prepared
     assert ": 1 ours; the oldest for" in findings["accounts"]["branches"]["message"]
@@ -97,12 +101,12 @@ def test_it_runs_beside_a_service_and_changes_nothing(
     assert main(["recover", "--config", str(config)]) == 0
 
 
-def test_a_crashed_service_left_a_decision_unfinished(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_check_reports_unfinished_decision(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     assert main(["check", "--config", str(config), "--json"]) == 0
-    _, findings = told(capsys)
+    _, findings = read_report(capsys)
     unfinished = findings["decision log"]["unfinished"]["message"]
     assert "1 decisions have incomplete branches" in unfinished
     assert main(["recover", "--config", str(config)]) == 0
@@ -134,17 +138,17 @@ def application(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return name
 
 
-def test_a_log_in_memory_and_a_kind_without_checks(
+def test_check_notes_memory_log_and_participant_without_checks(
     application: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["check", "--app", f"{application}:quiet", "--json"]) == 0
-    _, findings = told(capsys)
+    _, findings = read_report(capsys)
     assert findings["decision log"]["place"]["level"] == "note"
     assert "nothing survives" in findings["decision log"]["place"]["message"]
     assert findings["stock"]["check"]["level"] == "note"
 
 
-def test_a_check_that_fails_is_a_finding(
+def test_check_reports_exception_as_finding(
     application: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["check", "--app", f"{application}:broken"]) == 2
@@ -152,7 +156,7 @@ def test_a_check_that_fails_is_a_finding(
     assert "KeyError: '[bold]nothing[/]'" in output and "stock" in output
 
 
-def test_role_sql_of_those_that_have_some(
+def test_role_sql_omits_participants_without_any(
     application: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["check", "--app", f"{application}:broken", "--role-sql"]) == 0
@@ -168,20 +172,20 @@ def test_role_sql_never_shows_a_password_and_quotes_names() -> None:
     assert 'CREATE ROLE "app"' in PostgreSQL("a", "postgresql://postgres@127.0.0.1/x").role_sql()
 
 
-def test_the_proposed_role_can_commit_and_recover_and_no_more(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_proposed_role_can_only_commit_and_recover(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The servers grant no privileges to PUBLIC."""
     text = config.read_text()
     for database in stage.databases:
-        query(database.url, f"REVOKE EXECUTE ON FUNCTION {EVERYBODYS_FUNCTIONS} FROM PUBLIC")
+        query(database.url, f"REVOKE EXECUTE ON FUNCTION {PUBLIC_FUNCTIONS} FROM PUBLIC")
         query(database.url, "REVOKE SELECT ON pg_prepared_xacts, pg_stat_activity FROM PUBLIC")
         query(database.url, f"REVOKE ALL ON DATABASE check_{database.name} FROM PUBLIC")
         query(database.url, "REVOKE ALL ON SCHEMA public FROM PUBLIC")
         text = text.replace(f"postgres:{database.server.password}@", "shop_service:secret@")
     config.write_text(text)
     assert main(["check", "--config", str(config), "--json"]) == 2
-    _, findings = told(capsys)
+    _, findings = read_report(capsys)
     assert findings["ledger"]["connection"]["message"].endswith('for user "shop_service"')
     assert main(["check", "--config", str(config), "--role-sql", "--json"]) == 0
     proposed = json.loads(capsys.readouterr().out)
@@ -190,7 +194,7 @@ def test_the_proposed_role_can_commit_and_recover_and_no_more(
         query(database.url, "ALTER ROLE shop_service PASSWORD 'secret'")
     try:
         assert main(["check", "--config", str(config), "--json"]) == 0
-        _, findings = told(capsys)
+        _, findings = read_report(capsys)
         assert findings["accounts"]["role"]["level"] == findings["ledger"]["role"]["level"] == "ok"
         before = stage.total()
         kill_at(*service(config, BETWEEN_COMMITS))
@@ -210,7 +214,7 @@ def test_the_proposed_role_can_commit_and_recover_and_no_more(
             query(database.url, "DROP ROLE shop_service")
 
 
-def test_the_log_is_not_opened(config: Path) -> None:
+def test_check_does_not_open_log(config: Path) -> None:
     """Opening would generate an identity for a new log, which may belong to another service."""
     path = config.parent / "syncpoint.db"
     path.touch()

@@ -16,7 +16,7 @@ from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint._demo.kill import kill_at, stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Xid
-from tests.support.stage import ACCOUNT, AMOUNT, DatabaseStage, service
+from tests.support.stage import ACCOUNT, AMOUNT, DatabaseEnvironment, service
 
 COMMANDS = (
     "demo", "serve", "recover", "list", "show", "resolve", "forget", "drain", "check", "log",
@@ -29,7 +29,7 @@ def crash(config: Path, point: str) -> None:
     kill_at(*service(config, point))
 
 
-def test_help_names_the_commands(
+def test_help_lists_commands(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert main(["--help"]) == 0
@@ -41,7 +41,7 @@ def test_help_names_the_commands(
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_each_command_explains_itself(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_has_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--help"]) == 0
     output = capsys.readouterr().out
     assert f"Usage: syncpoint {command}" in output
@@ -52,7 +52,7 @@ def test_version(capsys: pytest.CaptureFixture[str]) -> None:
     assert capsys.readouterr().out.startswith("syncpoint ")
 
 
-def test_python_m_coordinator_is_the_same_program() -> None:
+def test_python_m_syncpoint_runs_cli() -> None:
     process = subprocess.run(
         [sys.executable, "-m", "syncpoint", "recover", "--nope"],
         capture_output=True, text=True, check=False,
@@ -84,7 +84,7 @@ def test_python_m_coordinator_is_the_same_program() -> None:
         (["audit"], "Missing command; see `syncpoint audit --help`"),
     ],
 )
-def test_a_wrong_option_or_file_exits_2_with_one_line(
+def test_bad_option_or_file_exits_2_with_one_line(
     arguments: list[str],
     said: str,
     tmp_path: Path,
@@ -107,7 +107,7 @@ def test_a_wrong_option_or_file_exits_2_with_one_line(
         (">&-", 0, ""),
     ],
 )
-def test_output_that_nobody_gets(output: str, code: int, said: str) -> None:
+def test_unwritable_stdout(output: str, code: int, said: str) -> None:
     process = subprocess.run(
         ["sh", "-c", f'exec "$0" -m syncpoint --version {output}', sys.executable],
         stderr=subprocess.PIPE, text=True, check=False,
@@ -115,7 +115,7 @@ def test_output_that_nobody_gets(output: str, code: int, said: str) -> None:
     assert (process.returncode, process.stderr) == (code, said)
 
 
-def test_a_log_that_is_away(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unreachable_log_exits_1(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "syncpoint.toml"
     file.write_text('cluster = "shop"\nlog = "etcd://127.0.0.1:1/shop"\n')
     assert main(["list", "--config", str(file)]) == 1
@@ -134,7 +134,7 @@ def test_a_log_that_is_away(tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
         ('cluster = "s"\nlog = "memory:"\n[participants.a]\nkind = "oracle"\n', "unknown kind"),
     ],
 )
-def test_a_bad_file_is_answered_in_one_line(
+def test_bad_config_file_is_reported_in_one_line(
     text: str,
     said: str,
     tmp_path: Path,
@@ -157,7 +157,7 @@ def test_a_bad_file_is_answered_in_one_line(
         ("coordinator = (", "SyntaxError: '(' was never closed"),
     ],
 )
-def test_an_application_that_cannot_be_imported_says_why(
+def test_app_import_error_is_reported(
     code: str,
     said: str,
     tmp_path: Path,
@@ -175,14 +175,14 @@ def test_an_application_that_cannot_be_imported_says_why(
 
 class TestRecover:
     @pytest.mark.usefixtures("made_log")
-    def test_healthy_databases_have_nothing_in_doubt(
+    def test_reports_nothing_in_doubt(
         self, config: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
         assert main(["recover", "--config", str(config)]) == 0
         assert capsys.readouterr() == ("Nothing is in doubt.\n", "")
 
-    def test_a_transfer_killed_between_its_commits_is_completed(
-        self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+    def test_completes_transfer_killed_between_commits(
+        self, config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
     ) -> None:
         before = stage.total()
         crash(config, BETWEEN_COMMITS)
@@ -195,8 +195,8 @@ class TestRecover:
         assert [row["result"] for row in report["transactions"]] == ["committed"]
         assert stage.total() == before and stage.prepared() == []
 
-    def test_a_transfer_killed_before_its_decision_is_rolled_back(
-        self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+    def test_rolls_back_transfer_killed_before_decision(
+        self, config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
     ) -> None:
         before = [stage.accounts.balance(ACCOUNT), stage.ledger.balance(ACCOUNT)]
         crash(config, BEFORE_DECISION)
@@ -207,8 +207,8 @@ class TestRecover:
         assert [stage.accounts.balance(ACCOUNT), stage.ledger.balance(ACCOUNT)] == before
         assert stage.prepared() == []
 
-    def test_a_dry_run_only_tells(
-        self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+    def test_dry_run_changes_nothing(
+        self, config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
     ) -> None:
         crash(config, BETWEEN_COMMITS)
         in_doubt = stage.prepared()
@@ -219,8 +219,8 @@ class TestRecover:
         assert stage.prepared() == in_doubt
         assert main(["recover", "--config", str(config)]) == 0
 
-    def test_a_server_that_is_down_is_named_and_stops_nobody_else(
-        self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+    def test_continues_past_unreachable_server(
+        self, config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
     ) -> None:
         before = stage.total()
         crash(config, BEFORE_DECISION)
@@ -236,8 +236,8 @@ class TestRecover:
         assert main(["recover", "--config", str(config)]) == 0
         assert stage.total() == before and stage.prepared() == []
 
-    def test_a_decided_transfer_waits_for_the_server_that_is_down(
-        self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+    def test_decided_transfer_waits_for_unreachable_server(
+        self, config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
     ) -> None:
         before = stage.total()
         crash(config, BETWEEN_COMMITS)
@@ -255,8 +255,8 @@ class TestRecover:
         assert main(["recover", "--config", str(config)]) == 0
         assert stage.total() == before and stage.prepared() == []
 
-    def test_wait_goes_on_until_the_server_is_back(
-        self, config: Path, stage: DatabaseStage
+    def test_wait_retries_until_server_is_back(
+        self, config: Path, stage: DatabaseEnvironment
     ) -> None:
         before = stage.total()
         crash(config, BETWEEN_COMMITS)
@@ -277,8 +277,8 @@ class TestRecover:
         assert "1 committed" in output
         assert stage.total() == before and stage.prepared() == []
 
-    def test_what_a_living_process_works_on_is_left_alone(
-        self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+    def test_skips_transaction_of_live_process(
+        self, config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
     ) -> None:
         with stopped_at(*service(config, BEFORE_DECISION)):
             assert main(["recover", "--config", str(config)]) == 3
@@ -289,8 +289,8 @@ class TestRecover:
         assert main(["recover", "--config", str(config)]) == 0
         assert stage.prepared() == []
 
-    def test_wait_ends_what_a_process_that_hangs_has_left(
-        self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+    def test_wait_rolls_back_transaction_of_hung_process(
+        self, config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
     ) -> None:
         """A live process without heartbeats looks like a slow one until its timeout expires."""
         with config.open("a") as file:
@@ -302,8 +302,8 @@ class TestRecover:
             assert "1 rolled back, 0 still in doubt" in capsys.readouterr().out
             assert stage.prepared() == []
 
-    def test_a_branch_ended_against_the_decision_needs_a_person(
-        self, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+    def test_heuristic_rollback_needs_attention(
+        self, config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
     ) -> None:
         crash(config, BETWEEN_COMMITS)
         (gid,) = stage.ledger.prepared()
@@ -317,10 +317,10 @@ class TestRecover:
             assert "ledger: heuristic rollback, branch " in output
             assert "another client rolled it back" in output and "run: syncpoint forget " in output
 
-    def test_an_application_can_name_its_coordinator(
+    def test_app_option_selects_coordinator(
         self,
         config: Path,
-        stage: DatabaseStage,
+        stage: DatabaseEnvironment,
         monkeypatch: pytest.MonkeyPatch,
         capsys: pytest.CaptureFixture[str],
     ) -> None:

@@ -16,11 +16,11 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.model import ABORT, TransactionId
-from tests.support.left import leave
-from tests.support.stage import ACCOUNT, DatabaseStage
+from tests.support.left import leave_prepared
+from tests.support.stage import ACCOUNT, DatabaseEnvironment
 
 
-def told(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
+def run_json(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
     """Run a command with --json and return its output, adding the exit code if it is missing."""
     capsys.readouterr()
     code = main([*arguments, "--config", str(config), "--json"])
@@ -41,16 +41,16 @@ def without_ledger(config: Path) -> Path:
     return path
 
 
-def test_a_removed_participant_parks_its_own_transactions_only(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_removed_participant_parks_only_its_transactions(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = [item.balance(ACCOUNT) for item in stage.databases]
-    decided = leave(config, *stage.databases, account=ACCOUNT, commit=True)[0].transaction
-    undecided = leave(config, *stage.databases, account=ACCOUNT + 1)[0].transaction
-    other = leave(config, stage.accounts, account=ACCOUNT + 2)[0].transaction
+    decided = leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)[0].transaction
+    undecided = leave_prepared(config, *stage.databases, account=ACCOUNT + 1)[0].transaction
+    other = leave_prepared(config, stage.accounts, account=ACCOUNT + 2)[0].transaction
     removed = without_ledger(config)
 
-    recovered = told(removed, capsys, "recover")
+    recovered = run_json(removed, capsys, "recover")
     assert recovered["exit_code"] == 3 and recovered["in_doubt"] == [decided]
     assert results(recovered) == {
         decided: "parked: not configured here: ledger",
@@ -65,18 +65,18 @@ def test_a_removed_participant_parks_its_own_transactions_only(
     assert errors.startswith(f"syncpoint: transaction {decided} is parked: ledger is not ")
     assert errors.count("\n") == 1 and "back into the configuration" in errors
 
-    (listed,) = told(removed, capsys, "list")["transactions"]
+    (listed,) = run_json(removed, capsys, "list")["transactions"]
     states = {item["participant"]: item["state"] for item in listed["branches"]}
     assert (listed["transaction"], listed["state"]) == (decided, "in-doubt")
     assert states == {"accounts": "ended", "ledger": "not configured"}
-    detail = told(removed, capsys, "show", decided)
+    detail = run_json(removed, capsys, "show", decided)
     assert "by a process that has ledger, which is not configured here" in detail["next"]
     (holds,) = (item["holds"] for item in detail["branches"] if item["participant"] == "ledger")
     assert holds == "unknown: not configured"
     assert main(["drain", "--timeout", "0", "--config", str(removed)]) == 3
     assert "ledger not configured" in capsys.readouterr().err
 
-    assert told(config, capsys, "recover")["exit_code"] == 0
+    assert run_json(config, capsys, "recover")["exit_code"] == 0
     assert stage.prepared() == []
     assert [item.balance(ACCOUNT) for item in stage.databases] == [item + 1 for item in before]
 
@@ -93,19 +93,19 @@ def damage(config: Path, *transactions: TransactionId) -> None:
         database.commit()
 
 
-def test_a_damaged_record_parks_its_own_transaction_only(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_damaged_record_parks_only_its_transaction(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """One record is unfinished; the other does not appear in a scan of unfinished records."""
-    (first,) = leave(config, stage.ledger, account=ACCOUNT, commit=True)
-    (aborted,) = leave(config, stage.accounts, account=ACCOUNT)
-    (sound,) = leave(config, stage.ledger, account=ACCOUNT + 1, commit=True)
-    (undecided,) = leave(config, stage.accounts, account=ACCOUNT + 1)
+    (first,) = leave_prepared(config, stage.ledger, account=ACCOUNT, commit=True)
+    (aborted,) = leave_prepared(config, stage.accounts, account=ACCOUNT)
+    (sound,) = leave_prepared(config, stage.ledger, account=ACCOUNT + 1, commit=True)
+    (undecided,) = leave_prepared(config, stage.accounts, account=ACCOUNT + 1)
     damaged = {first.transaction, aborted.transaction}
-    asyncio.run(abort_is_recorded(config, aborted.transaction))
+    asyncio.run(record_abort(config, aborted.transaction))
     damage(config, *damaged)
 
-    recovered = told(config, capsys, "recover", "--wait", "60")  # returns without waiting
+    recovered = run_json(config, capsys, "recover", "--wait", "60")  # returns without waiting
     assert recovered["exit_code"] == 4 and recovered["unreadable"].keys() == damaged
     outcomes = results(recovered)
     assert outcomes[sound.transaction] == "committed"
@@ -116,34 +116,34 @@ def test_a_damaged_record_parks_its_own_transaction_only(
     )
     assert set(stage.prepared()) == {str(first), str(aborted)}
 
-    views = told(config, capsys, "list", "--state", "needs-person")["transactions"]
+    views = run_json(config, capsys, "list", "--state", "needs-person")["transactions"]
     assert {view["transaction"] for view in views} == damaged
     assert {view["phase"] for view in views} == {"unreadable"}
     for transaction in damaged:
-        detail = told(config, capsys, "show", transaction)
+        detail = run_json(config, capsys, "show", transaction)
         assert (detail["decision"], detail["acts"]) == ("unreadable", "person")
         assert detail["next"].startswith("nothing: its record cannot be read (")
-        rejection = told(config, capsys, "resolve", transaction, "abort", "--reason", "x")
+        rejection = run_json(config, capsys, "resolve", transaction, "abort", "--reason", "x")
         assert rejection["exit_code"] == 4 and "cannot be read" in rejection["refused"]
     assert set(stage.prepared()) == {str(first), str(aborted)}
-    asyncio.run(a_service_sweeps_on(config, stage))
+    asyncio.run(check_service_keeps_sweeping(config, stage))
 
     for xid, database in ((first, stage.ledger), (aborted, stage.accounts)):
         database.commit_prepared(str(xid))
 
 
-async def abort_is_recorded(config: Path, transaction: TransactionId) -> None:
+async def record_abort(config: Path, transaction: TransactionId) -> None:
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
     await coordinator.engine().log.propose(Proposal(transaction, ABORT))
     await coordinator.close()
 
 
-async def a_service_sweeps_on(config: Path, stage: DatabaseStage) -> None:
+async def check_service_keeps_sweeping(config: Path, stage: DatabaseEnvironment) -> None:
     """Check that a service's sweep recovers a new crash despite the damaged records."""
     async with Coordinator.from_config(config):
         (xid,) = await asyncio.to_thread(
-            lambda: leave(config, stage.ledger, account=ACCOUNT + 1, commit=True)
+            lambda: leave_prepared(config, stage.ledger, account=ACCOUNT + 1, commit=True)
         )
         async with asyncio.timeout(20):
             while str(xid) in stage.ledger.prepared():

@@ -13,12 +13,12 @@ import pytest
 from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
 from syncpoint._demo.kill import kill_at
 from syncpoint.coordinator.cli import main
-from tests.support.stage import DatabaseStage, service
+from tests.support.stage import DatabaseEnvironment, service
 
 
 @pytest.mark.parametrize("command", [("recover", "--wait"), ("drain", "--timeout")])
-def test_stderr_is_json_and_repeats_nothing(
-    command: tuple[str, str], config: Path, stage: DatabaseStage
+def test_stderr_is_json_without_repeated_warnings(
+    command: tuple[str, str], config: Path, stage: DatabaseEnvironment
 ) -> None:
     """The coordinator is reopened every second, which must not repeat the warnings."""
     kill_at(*service(config, BETWEEN_COMMITS))

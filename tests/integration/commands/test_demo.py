@@ -38,7 +38,7 @@ def run(
 
 
 @pytest.fixture(scope="module")
-def told() -> str:
+def demo_output() -> str:
     """Run the demo and return its output."""
     result = run("-m", "syncpoint", "demo", "--transfers", "40")
     assert result.returncode == 0, result.stdout + result.stderr
@@ -48,16 +48,20 @@ def told() -> str:
 
 
 class TestDemo:
-    def test_the_crash_by_hand_loses_money_and_leaves_a_nameless_lock(self, told: str) -> None:
-        by_hand = told[told.index("hand-written code") : told.index("The same crash")]
+    def test_hand_written_crash_loses_money_and_leaves_lock(self, demo_output: str) -> None:
+        by_hand = demo_output[
+            demo_output.index("hand-written code") : demo_output.index("The same crash")
+        ]
         assert "39,900. 100 are gone" in by_hand
         assert "Consumers of the topic see 40 records, without this one" in by_hand
         assert "the record of the transfer is lost" in by_hand
         assert re.search(r"Left behind in ledger: _sa_[0-9a-f]{32}", by_hand)
         assert "canceling statement due to lock timeout" in by_hand
 
-    def test_the_same_crash_with_syncpoint_is_recovered(self, told: str) -> None:
-        between = told[told.index("The same crash") : told.index("Killed a little earlier")]
+    def test_crash_between_commits_is_recovered(self, demo_output: str) -> None:
+        between = demo_output[
+            demo_output.index("The same crash") : demo_output.index("Killed a little earlier")
+        ]
         assert "39,900. 100 are gone for the moment" in between
         for participant in ("ledger", "events"):
             assert re.search(rf"In doubt in {participant}:\s+sp:[0-9a-f]{{16}}:", between)
@@ -67,23 +71,29 @@ class TestDemo:
             between.split()
         )
 
-    def test_before_the_decision_it_is_rolled_back(self, told: str) -> None:
-        earlier = told[told.index("Killed a little earlier") : told.index("Summary of the crashes")]
+    def test_crash_before_decision_is_rolled_back(self, demo_output: str) -> None:
+        earlier = demo_output[
+            demo_output.index("Killed a little earlier") : demo_output.index(
+                "Summary of the crashes"
+            )
+        ]
         assert len(re.findall(r"In doubt in \w+:\s+sp:", earlier)) == 3
         assert "0 committed, 1 rolled back, 0 still in doubt" in earlier
         assert "Consumers of the topic see 42 records, this one not among" in " ".join(
             earlier.split()
         )
 
-    def test_an_order_is_undone_and_another_one_finished_by_somebody_else(self, told: str) -> None:
-        text = " ".join(told[told.index("An order over three services") :].split())
+    def test_saga_is_compensated_and_another_taken_over(self, demo_output: str) -> None:
+        text = " ".join(demo_output[demo_output.index("An order over three services") :].split())
         assert "got the reason: stock 100, payments 0, deliveries 0" in text
         assert "right after the payment: stock 99, payments 1, deliveries 0" in text
         assert re.search(r"finished it in [0-9.]+ s: stock 99, payments 1, deliveries 1", text)
 
-    def test_the_table_compares_what_was_measured(self, told: str) -> None:
-        table = told[
-            told.index("Summary of the crashes") : told.index("An order over three services")
+    def test_summary_table_compares_crashes(self, demo_output: str) -> None:
+        table = demo_output[
+            demo_output.index("Summary of the crashes") : demo_output.index(
+                "An order over three services"
+            )
         ]
         rows = {cells[0]: cells[1:] for cells in re.findall(r"^  (\w.*?)   +(.*)$", table, re.M)}
         assert rows["branches in doubt"][0].split() == ["1", "0", "0"]
@@ -95,12 +105,12 @@ class TestDemo:
         assert rows["locks still held"][0].split()[1:] == ["0", "0"]
         assert "never by itself" in rows["seconds to recover"][0]
 
-    def test_without_a_terminal_there_is_neither_colour_nor_a_bar(self, told: str) -> None:
-        assert "\x1b" not in told
-        assert all(len(line) <= 100 for line in told.splitlines())
+    def test_output_is_plain_without_terminal(self, demo_output: str) -> None:
+        assert "\x1b" not in demo_output
+        assert all(len(line) <= 100 for line in demo_output.splitlines())
 
 
-def test_where_no_broker_can_be_had_the_story_goes_on_without_the_topic(tmp_path: Path) -> None:
+def test_demo_continues_without_kafka(tmp_path: Path) -> None:
     result = run("-m", "syncpoint", "demo", "--transfers", "5", SYNCPOINT_KAFKA_JARS=str(tmp_path))
     assert (result.returncode, result.stderr) == (0, "")
     text = " ".join(result.stdout.split())
@@ -111,18 +121,18 @@ def test_where_no_broker_can_be_had_the_story_goes_on_without_the_topic(tmp_path
 
 
 @pytest.fixture
-def folders() -> Iterator[Path]:
+def temp_root() -> Iterator[Path]:
     """A temporary directory for the demo. Its path is short because socket paths are limited."""
     with tempfile.TemporaryDirectory() as directory:
         yield Path(directory)
 
 
 @pytest.fixture
-def running_demo(folders: Path) -> Iterator[subprocess.Popen[str]]:
+def running_demo(temp_root: Path) -> Iterator[subprocess.Popen[str]]:
     process = subprocess.Popen(
         [sys.executable, "-m", "syncpoint", "demo", "--transfers", "100000"],
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=REPOSITORY,
-        env=ENVIRONMENT | {"TMPDIR": str(folders)},
+        env=ENVIRONMENT | {"TMPDIR": str(temp_root)},
     )  # fmt: skip
     try:
         yield process
@@ -135,9 +145,9 @@ def running_demo(folders: Path) -> Iterator[subprocess.Popen[str]]:
     ("number", "code", "said"),
     [(signal.SIGINT, 130, "syncpoint: interrupted"), (signal.SIGTERM, 143, "")],
 )
-def test_an_interrupted_demo_stops_its_servers(
+def test_interrupted_demo_stops_its_servers(
     running_demo: subprocess.Popen[str],
-    folders: Path,
+    temp_root: Path,
     number: signal.Signals,
     code: int,
     said: str,
@@ -150,7 +160,7 @@ def test_an_interrupted_demo_stops_its_servers(
             break
     assert len(ports) == 3
     # Python prints a warning if an event loop is interrupted while it is being created.
-    while not list(folders.glob("syncpoint-demo-*/syncpoint.db")):
+    while not list(temp_root.glob("syncpoint-demo-*/syncpoint.db")):
         time.sleep(0.01)
     running_demo.send_signal(number)
     _, errors = running_demo.communicate(timeout=30)
@@ -161,7 +171,7 @@ def test_an_interrupted_demo_stops_its_servers(
             assert client.connect_ex(("127.0.0.1", port)) != 0
 
 
-def test_the_example_of_the_readme_runs(
+def test_readme_example_runs(
     tmp_path: Path, postgres_servers: tuple[EmbeddedServer, EmbeddedServer]
 ) -> None:
     urls = [server.start().create_database("example") for server in postgres_servers]

@@ -16,7 +16,7 @@ from tests.integration.commands.test_demo import ENVIRONMENT, REPOSITORY, run
 pytestmark = pytest.mark.timeout(400)
 
 
-def test_nothing_is_lost_whoever_is_killed() -> None:
+def test_cluster_demo_survives_every_kill() -> None:
     result = run("-m", "syncpoint", "demo", "--cluster")
     assert result.returncode == 0, result.stdout + result.stderr
     text = " ".join(result.stdout.split())
@@ -28,7 +28,7 @@ def test_nothing_is_lost_whoever_is_killed() -> None:
     assert all(len(line) <= 100 for line in result.stdout.splitlines())
 
 
-def test_interrupted_it_leaves_nobody_behind() -> None:
+def test_interrupted_cluster_demo_stops_its_processes() -> None:
     process = subprocess.Popen(
         [sys.executable, "-m", "syncpoint", "demo", "--cluster"],
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT, cwd=REPOSITORY,

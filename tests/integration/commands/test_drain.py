@@ -15,7 +15,7 @@ from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint._demo.kill import kill_at, stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Xid
-from tests.support.stage import ACCOUNT, AMOUNT, DatabaseStage, service
+from tests.support.stage import ACCOUNT, AMOUNT, DatabaseEnvironment, service
 
 
 def drain(config: Path, *options: str) -> int:
@@ -23,7 +23,7 @@ def drain(config: Path, *options: str) -> int:
 
 
 @pytest.mark.usefixtures("made_log")
-def test_with_nothing_left_it_ends_at_once(
+def test_drain_returns_immediately_when_idle(
     config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert drain(config, "--timeout", "0") == 0
@@ -32,8 +32,12 @@ def test_with_nothing_left_it_ends_at_once(
 
 
 @pytest.mark.parametrize(("point", "moved"), [(BETWEEN_COMMITS, AMOUNT), (BEFORE_DECISION, 0)])
-def test_it_ends_what_a_crash_left(
-    point: str, moved: int, config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_drain_recovers_crashed_transaction(
+    point: str,
+    moved: int,
+    config: Path,
+    stage: DatabaseEnvironment,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     before = stage.ledger.balance(ACCOUNT)
     total = stage.total()
@@ -48,8 +52,8 @@ def test_it_ends_what_a_crash_left(
     assert stage.ledger.balance(ACCOUNT) == before + moved
 
 
-def test_what_a_living_service_works_on_is_waited_for_and_named(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_drain_waits_for_transaction_of_live_service(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with stopped_at(*service(config, BEFORE_DECISION)):
         gids = stage.prepared()
@@ -71,8 +75,8 @@ def test_what_a_living_service_works_on_is_waited_for_and_named(
     assert stage.prepared() == []
 
 
-def test_a_server_that_is_down_is_named(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_drain_reports_unreachable_server(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BEFORE_DECISION))
     stage.ledger.server.stop()
@@ -87,7 +91,7 @@ def test_a_server_that_is_down_is_named(
     assert stage.prepared() == []
 
 
-def test_it_waits_until_a_server_is_back(config: Path, stage: DatabaseStage) -> None:
+def test_drain_waits_until_server_is_back(config: Path, stage: DatabaseEnvironment) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     stage.ledger.server.stop()
     waiting = subprocess.Popen(
@@ -105,8 +109,8 @@ def test_it_waits_until_a_server_is_back(config: Path, stage: DatabaseStage) -> 
     assert stage.prepared() == []
 
 
-def test_what_needs_a_person_is_named(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_drain_reports_transaction_needing_attention(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     (gid,) = stage.ledger.prepared()

@@ -9,37 +9,39 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.cli import main
-from tests.support.left import end, leave
-from tests.support.stage import ACCOUNT, DatabaseStage
+from tests.support.left import leave_prepared, resolve_manually
+from tests.support.stage import ACCOUNT, DatabaseEnvironment
 
-WHY = ("--reason", "ticket 17: mended by hand")
+REASON = ("--reason", "ticket 17: mended by hand")
 
 
 def forget(config: Path, transaction: str, *options: str) -> int:
-    return main(["forget", transaction, *WHY, "--config", str(config), *options])
+    return main(["forget", transaction, *REASON, "--config", str(config), *options])
 
 
-def told(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
+def run_json(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
     capsys.readouterr()
     main([*arguments, "--config", str(config), "--json"])
     output: dict[str, Any] = json.loads(capsys.readouterr().out)
     return output
 
 
-def test_a_heuristic_outcome_is_acknowledged(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_forget_acknowledges_heuristic_outcome(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    accounts, ledger = leave(config, *stage.databases, account=ACCOUNT, commit=True)
+    accounts, ledger = leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
     transaction = ledger.transaction
-    end(stage.ledger.url, "ROLLBACK", ledger)
-    recovered = told(config, capsys, "recover")
+    resolve_manually(stage.ledger.url, "ROLLBACK", ledger)
+    recovered = run_json(config, capsys, "recover")
     assert recovered["exit_code"] == 4
     (incident,) = recovered["incidents"]
     assert (incident["branch"], incident["participant"]) == (ledger.branch, "ledger")
     assert incident["kind"] == "heuristic hazard" and incident["transaction"] == transaction
     command = f"syncpoint forget {transaction} --reason TEXT"
     assert (
-        incident["commands"] == told(config, capsys, "show", transaction)["commands"] == [command]
+        incident["commands"]
+        == run_json(config, capsys, "show", transaction)["commands"]
+        == [command]
     )
     assert main(["recover", "--config", str(config)]) == 4
     output, errors = capsys.readouterr()
@@ -51,12 +53,12 @@ def test_a_heuristic_outcome_is_acknowledged(
     assert output == f"acknowledged: branch {ledger.branch} of ledger, heuristic hazard\n"
     assert errors == ""
     assert main(["recover", "--config", str(config)]) == 0
-    assert told(config, capsys, "list")["transactions"] == []
-    (retained,) = told(config, capsys, "list", "--all")["transactions"]
+    assert run_json(config, capsys, "list")["transactions"] == []
+    (retained,) = run_json(config, capsys, "list", "--all")["transactions"]
     assert (retained["transaction"], retained["state"], retained["phase"]) == (
         transaction, "finished", "committed",
     )  # fmt: skip
-    detail = told(config, capsys, "show", transaction)
+    detail = run_json(config, capsys, "show", transaction)
     (decision,) = detail["words"]
     assert "except perhaps in ledger (acknowledged by " in detail["next"]
     recorded = {row["participant"]: row["recorded"] for row in detail["branches"]}
@@ -64,7 +66,7 @@ def test_a_heuristic_outcome_is_acknowledged(
     assert (decision["subject"], decision["verdict"], decision["reason"]) == (
         str(ledger),
         None,
-        WHY[1],
+        REASON[1],
     )
     assert main(["show", transaction, "--config", str(config)]) == 0
     assert f"operator      acknowledge branch {ledger.branch}, by " in capsys.readouterr().out
@@ -74,10 +76,10 @@ def test_a_heuristic_outcome_is_acknowledged(
     assert "there is nothing to acknowledge" in capsys.readouterr().out
 
 
-def test_what_is_still_prepared_is_pointed_to_resolve(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_forget_rejects_prepared_branch_and_suggests_resolve(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (xid,) = leave(config, stage.ledger, account=ACCOUNT, forgotten=True)
+    (xid,) = leave_prepared(config, stage.ledger, account=ACCOUNT, forgotten=True)
     assert main(["recover", "--config", str(config)]) == 4
     capsys.readouterr()
     assert forget(config, xid.transaction) == 4
@@ -90,16 +92,18 @@ def test_what_is_still_prepared_is_pointed_to_resolve(
     finally:
         stage.ledger.server.start()
     assert "may still be prepared" in capsys.readouterr().err
-    assert told(config, capsys, "show", xid.transaction)["words"] == []
-    end(stage.ledger.url, "ROLLBACK", xid)
-    result = told(config, capsys, "forget", xid.transaction, *WHY)
+    assert run_json(config, capsys, "show", xid.transaction)["words"] == []
+    resolve_manually(stage.ledger.url, "ROLLBACK", xid)
+    result = run_json(config, capsys, "forget", xid.transaction, *REASON)
     assert result["exit_code"] == 0 and result["left"] == {}
     assert [row["gid"] for row in result["forgotten"]] == [str(xid)]
     assert main(["recover", "--config", str(config)]) == 0
 
 
 @pytest.mark.usefixtures("made_log")
-def test_no_such_transaction_exits_5(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_forget_unknown_transaction_exits_5(
+    config: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     unknown = "ffffffff-ffff-7fff-bfff-ffffffffffff"
     assert forget(config, unknown) == 5
     output, errors = capsys.readouterr()
@@ -111,12 +115,12 @@ def test_no_such_transaction_exits_5(config: Path, capsys: pytest.CaptureFixture
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["order-1", *WHY], "'order-1' is not a transaction id"),
+        (["order-1", *REASON], "'order-1' is not a transaction id"),
         (["ffffffff-ffff-7fff-bfff-ffffffffffff"], "Missing option '--reason'"),
         (["ffffffff-ffff-7fff-bfff-ffffffffffff", "--reason", " "], "--reason is empty"),
     ],
 )
-def test_what_cannot_be_meant_exits_2(
+def test_forget_invalid_arguments_exit_2(
     arguments: list[str], said: str, config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["forget", *arguments, "--config", str(config)]) == 2

@@ -19,11 +19,13 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import BranchId, Xid, id_floor
 from syncpoint.postgres import PostgreSQL
-from tests.support.left import end, leave
-from tests.support.stage import DatabaseStage, service
+from tests.support.left import leave_prepared, resolve_manually
+from tests.support.stage import DatabaseEnvironment, service
 
 
-def listed(config: Path, capsys: pytest.CaptureFixture[str], *options: str) -> list[dict[str, Any]]:
+def list_transactions(
+    config: Path, capsys: pytest.CaptureFixture[str], *options: str
+) -> list[dict[str, Any]]:
     """Return the transactions of `list --json`, asserting that it prints exactly one line."""
     assert main(["list", "--config", str(config), "--json", *options]) == 0
     output, errors = capsys.readouterr()
@@ -32,39 +34,39 @@ def listed(config: Path, capsys: pytest.CaptureFixture[str], *options: str) -> l
     return views
 
 
-def states(view: dict[str, Any]) -> dict[str, str]:
+def branch_states(view: dict[str, Any]) -> dict[str, str]:
     return {branch["participant"]: branch["state"] for branch in view["branches"]}
 
 
-def recovered(config: Path, capsys: pytest.CaptureFixture[str]) -> bool:
+def run_recover(config: Path, capsys: pytest.CaptureFixture[str]) -> bool:
     succeeded = main(["recover", "--config", str(config)]) == 0
     capsys.readouterr()
     return succeeded
 
 
-def xid_of(gid: str) -> Xid:
+def parse_xid(gid: str) -> Xid:
     xid = Xid.parse(gid)
     assert xid is not None
     return xid
 
 
 @pytest.mark.usefixtures("made_log")
-def test_nothing_to_show(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_list_is_empty(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list", "--config", str(config)]) == 0
     output, errors = capsys.readouterr()
     assert output.startswith("There is no transaction to show") and errors == ""
-    assert listed(config, capsys) == []
+    assert list_transactions(config, capsys) == []
 
 
 @pytest.mark.parametrize("columns", ["40", "80"])
-def test_no_column_is_cut_off(
+def test_list_truncates_no_column(
     columns: str,
     config: Path,
-    stage: DatabaseStage,
+    stage: DatabaseEnvironment,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    xids = leave(config, *stage.databases, account=1, forgotten=True)
+    xids = leave_prepared(config, *stage.databases, account=1, forgotten=True)
     assert main(["recover", "--config", str(config)]) == 4
     capsys.readouterr()
     monkeypatch.setenv("COLUMNS", columns)
@@ -73,61 +75,61 @@ def test_no_column_is_cut_off(
     assert xids[0].transaction in output
     assert output.count("quarantined") == len(stage.databases)
     for database, xid in zip(stage.databases, xids, strict=True):
-        end(database.url, "ROLLBACK", xid)
+        resolve_manually(database.url, "ROLLBACK", xid)
 
 
-def test_after_a_crash_between_the_commits(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_list_after_crash_between_commits(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     (gid,) = stage.ledger.prepared()
-    (view,) = listed(config, capsys)
-    assert view["transaction"] == xid_of(gid).transaction
+    (view,) = list_transactions(config, capsys)
+    assert view["transaction"] == parse_xid(gid).transaction
     assert (view["state"], view["phase"]) == ("in-doubt", "committing")
-    assert states(view) in (
+    assert branch_states(view) in (
         {"accounts": "gone", "ledger": "prepared"},
         {"accounts": "ended", "ledger": "prepared"},
     )
     assert view["ended"] == 1
-    assert (view["owner"], view["owner_alive"]) == (xid_of(gid).member, False)
+    assert (view["owner"], view["owner_alive"]) == (parse_xid(gid).member, False)
     assert stage.ledger.prepared() == [gid], "a list changes nothing"
     assert main(["list", "--config", str(config)]) == 0
     table = capsys.readouterr().out
     for cell in (view["transaction"], f"{view['owner']} dead", "in-doubt", "ledger prepared"):
         assert cell in table
-    assert recovered(config, capsys)
-    assert listed(config, capsys) == []
-    (retained,) = listed(config, capsys, "--all")
+    assert run_recover(config, capsys)
+    assert list_transactions(config, capsys) == []
+    (retained,) = list_transactions(config, capsys, "--all")
     assert (retained["state"], retained["phase"], retained["ended"]) == ("finished", "committed", 2)
-    (same,) = listed(config, capsys, "--state", "committed")
-    assert listed(config, capsys, "--state", "aborted") == []
+    (same,) = list_transactions(config, capsys, "--state", "committed")
+    assert list_transactions(config, capsys, "--state", "aborted") == []
     assert same["transaction"] == retained["transaction"] == view["transaction"]
 
 
-def test_what_nobody_decided_is_prepared_and_its_owner_dead(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_list_shows_undecided_transaction_of_dead_owner(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BEFORE_DECISION))
-    (view,) = listed(config, capsys, "--state", "in-doubt")
+    (view,) = list_transactions(config, capsys, "--state", "in-doubt")
     assert (view["state"], view["phase"], view["ended"]) == ("in-doubt", "prepared", 0)
-    assert states(view) == {"accounts": "prepared", "ledger": "prepared"}
-    assert listed(config, capsys, "--state", "in-flight") == []
+    assert branch_states(view) == {"accounts": "prepared", "ledger": "prepared"}
+    assert list_transactions(config, capsys, "--state", "in-flight") == []
     assert len(stage.prepared()) == 2
-    assert recovered(config, capsys)
+    assert run_recover(config, capsys)
 
 
-def test_what_a_living_service_works_on_is_in_flight(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_list_shows_transaction_of_live_service_in_flight(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with stopped_at(*service(config, BEFORE_DECISION)):
-        (view,) = listed(config, capsys, "--all")
+        (view,) = list_transactions(config, capsys, "--all")
         assert (view["state"], view["owner_alive"]) == ("in-flight", True)
-        assert states(view) == {"accounts": "prepared", "ledger": "prepared"}
+        assert branch_states(view) == {"accounts": "prepared", "ledger": "prepared"}
         assert len(stage.prepared()) == 2
-    assert recovered(config, capsys)
+    assert run_recover(config, capsys)
 
 
-async def listed_beside(config: Path, *options: str) -> list[dict[str, Any]]:
+async def list_in_subprocess(config: Path, *options: str) -> list[dict[str, Any]]:
     """Run `list --json` in another process while this one acts as a service."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "syncpoint", "list", "--config", str(config), "--json"),
@@ -140,8 +142,8 @@ async def listed_beside(config: Path, *options: str) -> list[dict[str, Any]]:
     return views
 
 
-async def test_what_works_for_more_than_a_second_is_shown_before_it_prepares(
-    config: Path, stage: DatabaseStage
+async def test_list_shows_long_running_transaction_before_prepare(
+    config: Path, stage: DatabaseEnvironment
 ) -> None:
     coordinator = Coordinator.from_config(config)
     accounts = coordinator.participants[0]
@@ -149,19 +151,19 @@ async def test_what_works_for_more_than_a_second_is_shown_before_it_prepares(
     async with coordinator, coordinator.transaction(timeout=30) as transaction:
         await accounts.connection()
         async with asyncio.timeout(20):
-            while not (views := await listed_beside(config)):
+            while not (views := await list_in_subprocess(config)):
                 pass
         (view,) = views
         assert view["transaction"] == transaction.id
         assert (view["state"], view["phase"]) == ("in-flight", "active")
-        assert states(view) == {"accounts": "working"} and view["age_seconds"] >= 1
+        assert branch_states(view) == {"accounts": "working"} and view["age_seconds"] >= 1
         assert view["owner"] == coordinator.engine().member and view["owner_alive"]
         assert 0 < view["seconds_left"] < 30
         assert stage.prepared() == []
 
 
-async def test_what_a_living_service_prepared_a_moment_ago_is_shown_with_all_only(
-    config: Path, stage: DatabaseStage
+async def test_list_shows_just_prepared_transaction_only_with_all(
+    config: Path, stage: DatabaseEnvironment
 ) -> None:
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
@@ -173,16 +175,16 @@ async def test_what_a_living_service_prepared_a_moment_ago_is_shown_with_all_onl
         connection.execute("SELECT pg_current_xact_id()")
         connection.execute(sql.SQL("PREPARE TRANSACTION {}").format(str(xid)))
         try:
-            assert await listed_beside(config) == []
-            (view,) = await listed_beside(config, "--all")
+            assert await list_in_subprocess(config) == []
+            (view,) = await list_in_subprocess(config, "--all")
         finally:
             connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(str(xid)))
             await coordinator.close()
-    assert view["transaction"] == in_an_hour and states(view) == {"ledger": "prepared"}
+    assert view["transaction"] == in_an_hour and branch_states(view) == {"ledger": "prepared"}
 
 
-def test_a_participant_that_is_down_is_named_and_stops_nothing(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_list_continues_past_unreachable_participant(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     stage.ledger.server.stop()
@@ -195,13 +197,13 @@ def test_a_participant_that_is_down_is_named_and_stops_nothing(
     assert list(report["unreachable"]) == ["ledger"]
     assert errors.startswith("syncpoint: participant ledger cannot be reached")
     assert errors.count("\n") == 1
-    assert states(report["transactions"][0])["ledger"] == "unreachable"
+    assert branch_states(report["transactions"][0])["ledger"] == "unreachable"
     assert report["transactions"][0]["ended"] == 1
-    assert recovered(config, capsys)
+    assert run_recover(config, capsys)
 
 
-def test_a_branch_ended_against_the_decision_needs_a_person(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_list_shows_heuristic_rollback_as_needing_attention(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     (gid,) = stage.ledger.prepared()
@@ -209,15 +211,15 @@ def test_a_branch_ended_against_the_decision_needs_a_person(
         connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))
     assert main(["recover", "--config", str(config)]) == 4
     capsys.readouterr()
-    (view,) = listed(config, capsys, "--state", "needs-person")
-    assert view["transaction"] == xid_of(gid).transaction
-    assert states(view)["ledger"] == "heuristic rollback"
+    (view,) = list_transactions(config, capsys, "--state", "needs-person")
+    assert view["transaction"] == parse_xid(gid).transaction
+    assert branch_states(view)["ledger"] == "heuristic rollback"
     assert view["ended"] == 1
     assert main(["list", "--config", str(config)]) == 0
     assert "`syncpoint show ID` shows the reason and the command to run." in capsys.readouterr().out
 
 
-def test_a_wrong_state_exits_2_with_those_that_there_are(
+def test_list_unknown_state_exits_2_with_choices(
     config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["list", "--config", str(config), "--state", "lost"]) == 2

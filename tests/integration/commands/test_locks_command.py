@@ -22,19 +22,19 @@ def config(tmp_path: Path) -> Path:
     return path
 
 
-async def said(capsys: pytest.CaptureFixture[str], code: int, *arguments: str) -> str:
+async def run_command(capsys: pytest.CaptureFixture[str], code: int, *arguments: str) -> str:
     assert await asyncio.to_thread(main, list(arguments)) == code
     return capsys.readouterr().out
 
 
-async def test_a_person_sees_the_holder_and_frees_the_lock(
+async def test_locks_command_lists_holder_and_frees_lock(
     config: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syncpoint.coordinator.cli.signal.signal", lambda *_: None)
     monkeypatch.setattr("syncpoint.coordinator.engine.engine.PUBLISH_AFTER_SECONDS", 0.0)
     config_option = ("--config", str(config))
     async with Coordinator.from_config(config) as coordinator:
-        assert "No lock is held" in await said(capsys, 0, "locks", "list", *config_option)
+        assert "No lock is held" in await run_command(capsys, 0, "locks", "list", *config_option)
         with pytest.raises(LockLost):
             async with coordinator.lock("stock/17") as lock:
                 waiting = asyncio.create_task(_hold(coordinator))
@@ -44,25 +44,27 @@ async def test_a_person_sees_the_holder_and_frees_the_lock(
                     coordinator.engine()._build_heartbeat()
                 )
                 (row,) = json.loads(
-                    await said(capsys, 0, "locks", "list", "--json", *config_option)
+                    await run_command(capsys, 0, "locks", "list", "--json", *config_option)
                 )
                 assert (row["name"], row["token"]) == ("stock/17", lock.token)
                 assert len(row["waiting"]) == 1
-                assert "stock/17" in await said(capsys, 0, "locks", "list", *config_option)
+                assert "stock/17" in await run_command(capsys, 0, "locks", "list", *config_option)
                 async with coordinator.transaction() as transaction:
                     await coordinator.engine().members.send_heartbeat(
                         coordinator.engine()._build_heartbeat()
                     )
-                    output = await said(capsys, 0, "show", transaction.id, *config_option)
+                    output = await run_command(capsys, 0, "show", transaction.id, *config_option)
                     assert "under locks   stock/17" in output
                 reason = ("--reason", "its process hangs", *config_option)
-                assert "is free" in await said(capsys, 0, "locks", "free", "stock/17", *reason)
+                assert "is free" in await run_command(
+                    capsys, 0, "locks", "free", "stock/17", *reason
+                )
                 await waiting
                 with pytest.raises(TransactionAborted, match="not held any more"):
                     async with coordinator.transaction():
                         pass
-        await said(capsys, 5, "locks", "free", "stock/17", *reason)
-    audit = await said(capsys, 0, "audit", "list", *config_option)
+        await run_command(capsys, 5, "locks", "free", "stock/17", *reason)
+    audit = await run_command(capsys, 0, "audit", "list", *config_option)
     assert "free-lock stock/17" in audit and "its process hangs" in audit
 
 
@@ -71,7 +73,7 @@ async def _hold(coordinator: Coordinator) -> None:
         pass
 
 
-async def test_the_dashboard_frees_only_what_was_seen() -> None:
+async def test_dashboard_frees_lock_only_at_expected_version() -> None:
     async with Coordinator("memory:", cluster="shop") as coordinator:
         with pytest.raises(HTTPProblem):
             await show_lock(coordinator, "stock/17")

@@ -17,17 +17,17 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Word
 from syncpoint.postgres import PostgreSQL
-from tests.support.left import end, leave
-from tests.support.stage import ACCOUNT, DatabaseStage
+from tests.support.left import leave_prepared, resolve_manually
+from tests.support.stage import ACCOUNT, DatabaseEnvironment
 
-WHY = ("--reason", "the other side says so")
+REASON = ("--reason", "the other side says so")
 
 
 def resolve(config: Path, *arguments: str) -> int:
     return main(["resolve", *arguments, "--config", str(config)])
 
 
-def told(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
+def run_json(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
     """Run a command with --json and return its output, asserting that it is exactly one line."""
     capsys.readouterr()
     main([*arguments, "--config", str(config), "--json"])
@@ -37,7 +37,7 @@ def told(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> d
     return report
 
 
-def words(config: Path) -> list[Word]:
+def operator_decisions(config: Path) -> list[Word]:
     async def read() -> list[Word]:
         coordinator = Coordinator.from_config(config)
         await coordinator.open(sweep=False, tolerate_unreachable=True)
@@ -49,57 +49,57 @@ def words(config: Path) -> list[Word]:
     return asyncio.run(read())
 
 
-def test_abort_of_what_nobody_decided(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_resolve_aborts_undecided_transaction(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     total = stage.total()
-    transaction = leave(config, *stage.databases, account=ACCOUNT)[0].transaction
-    assert resolve(config, transaction, "abort", *WHY, "--dry-run") == 0
+    transaction = leave_prepared(config, *stage.databases, account=ACCOUNT)[0].transaction
+    assert resolve(config, transaction, "abort", *REASON, "--dry-run") == 0
     output = capsys.readouterr().out
     assert output.startswith("dry run, nothing was changed: ")
     assert "abort would be proposed; to be rolled back in accounts, ledger" in output
-    assert len(stage.prepared()) == 2 and words(config) == []
-    resolution = told(config, capsys, "resolve", transaction, "abort", *WHY)
+    assert len(stage.prepared()) == 2 and operator_decisions(config) == []
+    resolution = run_json(config, capsys, "resolve", transaction, "abort", *REASON)
     assert resolution["said"].endswith("abort is recorded; rolled back in accounts, ledger")
     assert (resolution["exit_code"], resolution["refused"], resolution["left"]) == (0, "", "")
     assert stage.prepared() == [] and stage.total() == total
-    (decision,) = words(config)
-    assert (decision.subject, decision.reason) == (transaction, WHY[1])
+    (decision,) = operator_decisions(config)
+    assert (decision.subject, decision.reason) == (transaction, REASON[1])
     assert decision.by.startswith(f"{getpass.getuser()}@")
     assert resolution["word"]["by"] == decision.by
     assert main(["show", transaction, "--config", str(config)]) == 0
     page = capsys.readouterr().out
     assert "decision      abort\n" in page
-    assert f"operator      roll back, by {decision.by}" in page and page.count(WHY[1]) == 1
-    assert resolve(config, transaction, "abort", *WHY) == 0, "repeating it changes nothing"
+    assert f"operator      roll back, by {decision.by}" in page and page.count(REASON[1]) == 1
+    assert resolve(config, transaction, "abort", *REASON) == 0, "repeating it changes nothing"
     assert "abort is recorded; nothing of it is prepared" in capsys.readouterr().out
 
 
-def test_abort_where_a_commit_stands(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_resolve_rejects_abort_of_committed_transaction(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (xid,) = leave(config, stage.ledger, account=ACCOUNT, amount=7, commit=True)
+    (xid,) = leave_prepared(config, stage.ledger, account=ACCOUNT, amount=7, commit=True)
     before = stage.ledger.balance(ACCOUNT)
     for options in ((), ("--dry-run",)):
-        assert resolve(config, xid.transaction, "abort", *WHY, *options) == 4
+        assert resolve(config, xid.transaction, "abort", *REASON, *options) == 4
         output, errors = capsys.readouterr()
         assert output == "" and errors.count("\n") == 1
         assert (
             f"{xid.transaction} is committed, which cannot be undone" in errors
             and "recover` does it" in errors
         )
-    assert stage.prepared() == [str(xid)] and words(config) == []
+    assert stage.prepared() == [str(xid)] and operator_decisions(config) == []
     assert main(["recover", "--config", str(config)]) == 0
     assert stage.ledger.balance(ACCOUNT) == before + 7
 
 
-def test_abort_with_a_server_down_leaves_the_rest_to_the_sweep(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_resolve_abort_leaves_unreachable_branch_to_sweep(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    transaction = leave(config, *stage.databases, account=ACCOUNT)[0].transaction
+    transaction = leave_prepared(config, *stage.databases, account=ACCOUNT)[0].transaction
     stage.ledger.server.stop()
     try:
-        assert resolve(config, transaction, "abort", *WHY) == 3
+        assert resolve(config, transaction, "abort", *REASON) == 3
     finally:
         stage.ledger.server.start()
     output, errors = capsys.readouterr()
@@ -111,22 +111,24 @@ def test_abort_with_a_server_down_leaves_the_rest_to_the_sweep(
     assert stage.prepared() == []
 
 
-def test_below_the_horizon_a_person_ends_each_branch(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_resolve_completes_each_branch_below_horizon(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = [item.balance(ACCOUNT) for item in stage.databases]
-    accounts, ledger = leave(config, *stage.databases, account=ACCOUNT, amount=5, forgotten=True)
+    accounts, ledger = leave_prepared(
+        config, *stage.databases, account=ACCOUNT, amount=5, forgotten=True
+    )
     transaction = accounts.transaction
-    assert resolve(config, transaction, "abort", *WHY) == 4
+    assert resolve(config, transaction, "abort", *REASON) == 4
     errors = capsys.readouterr().err
     assert "the log has purged" in errors and "--branch B" in errors
-    assert words(config) == []
-    assert resolve(config, transaction, "--branch", ledger.branch, "commit", *WHY) == 4
+    assert operator_decisions(config) == []
+    assert resolve(config, transaction, "--branch", ledger.branch, "commit", *REASON) == 4
     assert "is not quarantined" in capsys.readouterr().err, "only after a sweep has looked twice"
 
-    recovered = told(config, capsys, "recover")
+    recovered = run_json(config, capsys, "recover")
     assert recovered["exit_code"] == 4 and recovered["quarantined"] == 2
-    detail = told(config, capsys, "show", transaction)
+    detail = run_json(config, capsys, "show", transaction)
     commands = [f"syncpoint resolve {transaction} --branch {item.branch} {verb} --reason TEXT"
                 for item in (accounts, ledger) for verb in ("commit", "rollback")]  # fmt: skip
     assert detail["commands"] == commands and detail["acts"] == "person"
@@ -135,62 +137,62 @@ def test_below_the_horizon_a_person_ends_each_branch(
 
     assert main([*commands[0].split()[1:-1], "why", "--config", str(config), "--dry-run"]) == 0
     assert "would be resolved by commit" in capsys.readouterr().out
-    assert len(stage.prepared()) == 2 and words(config) == []
+    assert len(stage.prepared()) == 2 and operator_decisions(config) == []
     assert main([*commands[0].split()[1:-1], "why", "--config", str(config)]) == 0
     assert f"branch {accounts.branch} of accounts: resolved by commit" in capsys.readouterr().out
     assert stage.prepared() == [str(ledger)]
     assert stage.accounts.balance(ACCOUNT) == before[0] + 5
-    assert [decision.subject for decision in words(config)] == [str(accounts)]
+    assert [decision.subject for decision in operator_decisions(config)] == [str(accounts)]
 
-    arguments = ("resolve", transaction, "--branch", ledger.branch, "rollback", *WHY)
-    resolution = told(config, capsys, *arguments)
+    arguments = ("resolve", transaction, "--branch", ledger.branch, "rollback", *REASON)
+    resolution = run_json(config, capsys, *arguments)
     assert resolution["exit_code"] == 0 and resolution["ending"]["kind"] == "finished"
     assert "it conflicts with an earlier operator decision: commit" in resolution["said"]
     assert stage.prepared() == [] and stage.ledger.balance(ACCOUNT) == before[1]
     assert main(["recover", "--config", str(config)]) == 0
-    detail = told(config, capsys, "show", transaction)
+    detail = run_json(config, capsys, "show", transaction)
     assert (detail["state"], detail["phase"], detail["acts"]) == ("finished", "forgotten", "nobody")
-    assert [decision["reason"] for decision in detail["words"]] == ["why", WHY[1]]
-    (listed,) = told(config, capsys, "list", "--all")["transactions"]
+    assert [decision["reason"] for decision in detail["words"]] == ["why", REASON[1]]
+    (listed,) = run_json(config, capsys, "list", "--all")["transactions"]
     assert listed["transaction"] == transaction
-    assert told(config, capsys, "list")["transactions"] == []
+    assert run_json(config, capsys, "list")["transactions"] == []
 
 
-def test_a_quarantined_branch_that_is_gone_is_not_resolved(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_resolve_rejects_missing_quarantined_branch(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (xid,) = leave(config, stage.ledger, account=ACCOUNT, forgotten=True)
+    (xid,) = leave_prepared(config, stage.ledger, account=ACCOUNT, forgotten=True)
     assert main(["recover", "--config", str(config)]) == 4
-    end(stage.ledger.url, "ROLLBACK", xid)
+    resolve_manually(stage.ledger.url, "ROLLBACK", xid)
     capsys.readouterr()
-    assert resolve(config, xid.transaction, "--branch", xid.branch, "rollback", *WHY) == 4
+    assert resolve(config, xid.transaction, "--branch", xid.branch, "rollback", *REASON) == 4
     errors = capsys.readouterr().err
     assert "is not prepared in ledger any more" in errors and "syncpoint forget" in errors
-    assert words(config) == []
-    detail = told(config, capsys, "show", xid.transaction)
+    assert operator_decisions(config) == []
+    detail = run_json(config, capsys, "show", xid.transaction)
     assert detail["commands"] == [f"syncpoint forget {xid.transaction} --reason TEXT"]
 
 
-def test_a_branch_whose_server_is_down_is_not_resolved(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_resolve_rejects_branch_on_unreachable_server(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (xid,) = leave(config, stage.ledger, account=ACCOUNT, forgotten=True)
+    (xid,) = leave_prepared(config, stage.ledger, account=ACCOUNT, forgotten=True)
     assert main(["recover", "--config", str(config)]) == 4
     capsys.readouterr()
     stage.ledger.server.stop()
     try:
-        assert resolve(config, xid.transaction, "--branch", xid.branch, "commit", *WHY) == 1
+        assert resolve(config, xid.transaction, "--branch", xid.branch, "commit", *REASON) == 1
     finally:
         stage.ledger.server.start()
     errors = capsys.readouterr().err
     assert errors.startswith("syncpoint: participant ledger cannot be reached: ")
     assert errors.count("\n") == 1 and "nothing was recorded" in errors
-    assert words(config) == []
-    assert resolve(config, xid.transaction, "--branch", xid.branch, "rollback", *WHY) == 0
+    assert operator_decisions(config) == []
+    assert resolve(config, xid.transaction, "--branch", xid.branch, "rollback", *REASON) == 0
     assert stage.prepared() == []
 
 
-async def beside(config: Path, *arguments: str) -> tuple[int, str]:
+async def run_in_subprocess(config: Path, *arguments: str) -> tuple[int, str]:
     """Run a command in another process, and return its exit code and combined output."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "syncpoint", *arguments, "--config", str(config)),
@@ -202,9 +204,9 @@ async def beside(config: Path, *arguments: str) -> tuple[int, str]:
     return process.returncode, output.decode()
 
 
-async def test_beside_a_service_that_sweeps_and_works(config: Path, stage: DatabaseStage) -> None:
+async def test_resolve_works_while_service_runs(config: Path, stage: DatabaseEnvironment) -> None:
     (xid,) = await asyncio.to_thread(
-        lambda: leave(config, stage.ledger, account=ACCOUNT, amount=3, forgotten=True)
+        lambda: leave_prepared(config, stage.ledger, account=ACCOUNT, amount=3, forgotten=True)
     )
     balance = stage.ledger.balance(ACCOUNT)
     coordinator = Coordinator.from_config(config)
@@ -214,27 +216,29 @@ async def test_beside_a_service_that_sweeps_and_works(config: Path, stage: Datab
         async with asyncio.timeout(20):
             while not await coordinator.engine().log.incidents():
                 await asyncio.sleep(0.05)
-        arguments = (xid.transaction, "--branch", xid.branch, "commit", *WHY)
-        code, text = await beside(config, "resolve", *arguments)
+        arguments = (xid.transaction, "--branch", xid.branch, "commit", *REASON)
+        code, text = await run_in_subprocess(config, "resolve", *arguments)
         assert code == 0 and "resolved by commit" in text, text
         assert stage.ledger.balance(ACCOUNT) == balance + 3
         with pytest.raises(TransactionAborted, match="abort"):
             async with coordinator.transaction(timeout=30) as transaction:
                 connection = await accounts.connection()
                 await connection.execute(MOVE, (1, ACCOUNT))
-                code, text = await beside(config, "resolve", transaction.id, "abort", *WHY)
+                code, text = await run_in_subprocess(
+                    config, "resolve", transaction.id, "abort", *REASON
+                )
                 assert code == 0 and "nothing of it is prepared" in text, text
         assert await coordinator.status(transaction.id) is Status.ABORTED
         assert (await coordinator.recover()).incidents == []
 
 
-def test_the_coordinator_of_an_application(
+def test_resolve_accepts_app_option(
     config: Path,
-    stage: DatabaseStage,
+    stage: DatabaseEnvironment,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    (xid,) = leave(config, stage.ledger, account=ACCOUNT)
+    (xid,) = leave_prepared(config, stage.ledger, account=ACCOUNT)
     (config.parent / "resolved_of_test.py").write_text(
         "from syncpoint import Coordinator\n"
         f"coordinator = Coordinator.from_config({str(config)!r})\n"
@@ -243,9 +247,9 @@ def test_the_coordinator_of_an_application(
     monkeypatch.setattr(sys, "path", list(sys.path))
     application = ("--app", "resolved_of_test:coordinator")
     assert main(["show", xid.transaction, *application]) == 0
-    assert main(["resolve", xid.transaction, "abort", *WHY, *application]) == 0
+    assert main(["resolve", xid.transaction, "abort", *REASON, *application]) == 0
     assert "rolled back in ledger" in capsys.readouterr().out and stage.prepared() == []
-    assert main(["forget", xid.transaction, *WHY, *application]) == 0
+    assert main(["forget", xid.transaction, *REASON, *application]) == 0
 
 
 @pytest.mark.parametrize(
@@ -265,7 +269,7 @@ def test_the_coordinator_of_an_application(
         (["ID"], "see `syncpoint resolve --help`"),
     ],
 )
-def test_what_cannot_be_meant_exits_2(
+def test_resolve_invalid_arguments_exit_2(
     arguments: list[str], said: str, config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     replaced = {"ID": "0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11", "B": "0" * 16}

@@ -34,24 +34,24 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from tests.support.told import Records
-from tests.unit.scripted import Scripted
+from tests.support.told import CapturedRecords
+from tests.unit.scripted import ScriptedParticipant
 
 T = TypeVar("T")
 DEAD = MemberId("d" * 16)
 _numbers = itertools.count(1)
 
 
-class Place:
+class ResolveHarness:
     """A log with one scripted participant, whose branches and responses the test controls."""
 
     def __init__(self) -> None:
-        self.stock = Scripted("stock")
+        self.stock = ScriptedParticipant("stock")
         self.log_url = f"memory:resolve-{next(_numbers)}"
-        self.coordinator = self.coordinator_of(self.stock)
+        self.coordinator = self.create_coordinator(self.stock)
         self.log_id, self.newest = self.with_log(self._identity)
 
-    def coordinator_of(self, *participants: Scripted) -> Coordinator:
+    def create_coordinator(self, *participants: ScriptedParticipant) -> Coordinator:
         return Coordinator(self.log_url, cluster="test", participants=participants)
 
     async def _identity(self, log: Log) -> tuple[LogId, TransactionId]:
@@ -99,21 +99,21 @@ class Place:
 
 
 @pytest.fixture
-def place() -> Place:
-    return Place()
+def harness() -> ResolveHarness:
+    return ResolveHarness()
 
 
 @pytest.mark.parametrize("verb", ["commit", "rollback"])
-def test_the_word_is_recorded_before_the_branch_is_touched(place: Place, verb: str) -> None:
-    branch = place.quarantined()
-    place.stock.failures[verb] = 1
+def test_decision_is_recorded_before_branch_is_resolved(harness: ResolveHarness, verb: str) -> None:
+    branch = harness.quarantined()
+    harness.stock.failures[verb] = 1
     with pytest.raises(TransactionError, match="has been recorded; run the same command again"):
-        place.resolve(branch, verb)
-    assert [decision.subject for decision in place.words()] == [str(branch.xid)]
-    assert len(place.incidents()) == 1 and place.stock.prepared
+        harness.resolve(branch, verb)
+    assert [decision.subject for decision in harness.words()] == [str(branch.xid)]
+    assert len(harness.incidents()) == 1 and harness.stock.prepared
 
 
-def test_a_word_is_said_in_the_logs_when_it_is_given(place: Place, records: Records) -> None:
+def test_decision_is_logged_once(harness: ResolveHarness, records: CapturedRecords) -> None:
     me = f"{getpass.getuser()}@{socket.gethostname()}"
 
     def logged_decision() -> tuple[Any, ...]:
@@ -122,60 +122,60 @@ def test_a_word_is_said_in_the_logs_when_it_is_given(place: Place, records: Reco
         assert (record.name, record.levelname) == ("syncpoint.commands", "WARNING")
         return record.transaction, record.branch, record.verdict, record.by, record.reason
 
-    branch = place.quarantined()
-    assert place.resolve(branch, "commit", dry_run=True) == 0
-    place.stock.failures["commit"] = 1
+    branch = harness.quarantined()
+    assert harness.resolve(branch, "commit", dry_run=True) == 0
+    harness.stock.failures["commit"] = 1
     with pytest.raises(TransactionError):
-        place.resolve(branch, "commit")
+        harness.resolve(branch, "commit")
     assert f"operator decision: commit branch {branch.id}, by {me}: why" in records.texts()
     assert logged_decision() == (branch.xid.transaction, branch.id, Verdict.COMMIT, me, "why")
-    assert place.resolve(branch, "commit") == 0
-    assert place.resolve(branch, "rollback") == 4
+    assert harness.resolve(branch, "commit") == 0
+    assert harness.resolve(branch, "rollback") == 4
     assert "word" not in records.whats(branch.xid.transaction), "it was given before"
 
-    young = place.branch()
-    place.stock.prepared[str(young.xid)] = young
-    assert place.resolve(young, "abort") == 0
+    young = harness.branch()
+    harness.stock.prepared[str(young.xid)] = young
+    assert harness.resolve(young, "abort") == 0
     assert logged_decision() == (young.xid.transaction, None, Verdict.ABORT, me, "why")
-    assert place.resolve(young, "abort") == 0
+    assert harness.resolve(young, "abort") == 0
     assert "word" not in records.whats(young.xid.transaction), "abort stood already"
 
-    hazard = place.quarantined(kind=BranchOutcomeKind.HEURISTIC_HAZARD, held=False)
-    assert place.forget(hazard) == 0
+    hazard = harness.quarantined(kind=BranchOutcomeKind.HEURISTIC_HAZARD, held=False)
+    assert harness.forget(hazard) == 0
     assert logged_decision() == (hazard.xid.transaction, hazard.id, None, me, "mended")
 
 
-def test_the_same_word_may_be_given_again_and_no_other(
-    place: Place, capsys: pytest.CaptureFixture[str]
+def test_decision_can_be_repeated_but_not_changed(
+    harness: ResolveHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    branch = place.quarantined()
-    place.stock.failures["commit"] = 1
+    branch = harness.quarantined()
+    harness.stock.failures["commit"] = 1
     with pytest.raises(TransactionError):
-        place.resolve(branch, "commit")
+        harness.resolve(branch, "commit")
     for dry_run in (True, False):
-        assert place.resolve(branch, "rollback", dry_run=dry_run) == 4
+        assert harness.resolve(branch, "rollback", dry_run=dry_run) == 4
         errors = capsys.readouterr().err
         assert "a different decision is already recorded" in errors and ": why; " in errors
-    assert "rollback" not in place.stock.calls
-    assert place.resolve(branch, "commit") == 0
-    assert place.incidents() == [] and not place.stock.prepared
-    assert [decision.verdict for decision in place.words()] == [Verdict.COMMIT]
+    assert "rollback" not in harness.stock.calls
+    assert harness.resolve(branch, "commit") == 0
+    assert harness.incidents() == [] and not harness.stock.prepared
+    assert [decision.verdict for decision in harness.words()] == [Verdict.COMMIT]
 
 
-def test_a_word_that_others_give_at_the_same_moment_is_obeyed(
-    place: Place, monkeypatch: pytest.MonkeyPatch, records: Records
+def test_concurrent_operator_decision_wins(
+    harness: ResolveHarness, monkeypatch: pytest.MonkeyPatch, records: CapturedRecords
 ) -> None:
     """The other decision is recorded between our check and our write."""
-    branch = place.quarantined()
+    branch = harness.quarantined()
     other = Word(str(branch.xid), Verdict.ABORT, "other", "bob@host", now_ms())
 
     async def not_yet(*_: Any) -> str:
-        await place.coordinator.engine().log.give_word(other)
+        await harness.coordinator.engine().log.give_word(other)
         return ""
 
     monkeypatch.setattr(resolving, "_check_earlier_decisions", not_yet)
-    assert place.resolve(branch, "commit") == 4
-    assert place.words() == [other] and "commit" not in place.stock.calls
+    assert harness.resolve(branch, "commit") == 4
+    assert harness.words() == [other] and "commit" not in harness.stock.calls
     assert "word" not in records.whats(branch.xid.transaction), "nobody here has given it"
 
 
@@ -192,90 +192,90 @@ def test_a_word_that_others_give_at_the_same_moment_is_obeyed(
         (None, "commit", 4),
     ],
 )
-def test_a_record_is_never_contradicted(
-    place: Place, stands: Verdict | None, verb: str, code: int
+def test_resolve_never_contradicts_log_record(
+    harness: ResolveHarness, stands: Verdict | None, verb: str, code: int
 ) -> None:
     """None means that a commit is recorded which does not name the branch."""
-    branch = place.branch()
-    place.stock.prepared[str(branch.xid)] = branch
+    branch = harness.branch()
+    harness.stock.prepared[str(branch.xid)] = branch
     decision = {
         Verdict.COMMIT: Decision(Verdict.COMMIT, (branch,)),
         Verdict.ABORT: ABORT,
-        Verdict.DELEGATED: Decision(Verdict.DELEGATED, (branch,), place.branch()),
-        None: Decision(Verdict.COMMIT, (place.branch(),)),
+        Verdict.DELEGATED: Decision(Verdict.DELEGATED, (branch,), harness.branch()),
+        None: Decision(Verdict.COMMIT, (harness.branch(),)),
     }[stands]
-    place.record(branch, decision)
+    harness.record(branch, decision)
     incident = Incident(str(branch.xid), "stock", None, "before the log was restored", now_ms())
-    place.with_log(lambda log: log.report(incident))
-    place.stock.calls.clear()
-    assert place.resolve(branch, verb) == code
-    assert (verb in place.stock.calls) == (code == 0) == bool(place.words())
+    harness.with_log(lambda log: log.report(incident))
+    harness.stock.calls.clear()
+    assert harness.resolve(branch, verb) == code
+    assert (verb in harness.stock.calls) == (code == 0) == bool(harness.words())
 
 
-def test_only_a_quarantined_branch_is_ended_by_a_word(
-    place: Place, capsys: pytest.CaptureFixture[str]
+def test_resolve_requires_quarantined_branch(
+    harness: ResolveHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    prepared = place.branch(old=True)
-    place.stock.prepared[str(prepared.xid)] = prepared
-    hazard = place.quarantined(kind=BranchOutcomeKind.HEURISTIC_HAZARD)
+    prepared = harness.branch(old=True)
+    harness.stock.prepared[str(prepared.xid)] = prepared
+    hazard = harness.quarantined(kind=BranchOutcomeKind.HEURISTIC_HAZARD)
     for branch, expected in ((prepared, "is not quarantined"), (hazard, "syncpoint forget")):
-        assert place.resolve(branch, "rollback") == 4
+        assert harness.resolve(branch, "rollback") == 4
         assert expected in capsys.readouterr().err
-    assert "rollback" not in place.stock.calls and place.words() == []
+    assert "rollback" not in harness.stock.calls and harness.words() == []
 
 
-def test_how_it_ended_is_told_with_its_evidence(
-    place: Place, capsys: pytest.CaptureFixture[str]
+def test_resolve_reports_heuristic_outcome_with_evidence(
+    harness: ResolveHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    branch = place.quarantined()
-    place.stock.endings["commit"] = BranchOutcome(
+    branch = harness.quarantined()
+    harness.stock.endings["commit"] = BranchOutcome(
         BranchOutcomeKind.HEURISTIC_ROLLBACK, "somebody was faster"
     )
-    assert place.resolve(branch, "commit") == 0
+    assert harness.resolve(branch, "commit") == 0
     assert "ended otherwise: heuristic rollback (somebody was faster)" in capsys.readouterr().out
-    assert place.incidents() == []
+    assert harness.incidents() == []
 
 
-def test_a_participant_that_is_not_configured_is_named(place: Place) -> None:
-    branch = place.quarantined()
-    place.coordinator = place.coordinator_of()
+def test_resolve_reports_unconfigured_participant(harness: ResolveHarness) -> None:
+    branch = harness.quarantined()
+    harness.coordinator = harness.create_coordinator()
     with pytest.raises(TransactionError, match="stock is not configured here; nothing was rec"):
-        place.resolve(branch, "commit")
-    assert place.words() == []
-    assert place.forget(branch) == 4, "it may still be prepared there"
-    assert place.words() == [] and len(place.incidents()) == 1
+        harness.resolve(branch, "commit")
+    assert harness.words() == []
+    assert harness.forget(branch) == 4, "it may still be prepared there"
+    assert harness.words() == [] and len(harness.incidents()) == 1
 
 
-def test_abort_of_what_is_delegated_says_so(
-    place: Place, capsys: pytest.CaptureFixture[str]
+def test_resolve_rejects_abort_of_delegated_transaction(
+    harness: ResolveHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    branch, last = place.branch(), place.branch()
-    place.record(branch, Decision(Verdict.DELEGATED, (branch,), last))
-    assert place.resolve(branch, "abort") == 4
+    branch, last = harness.branch(), harness.branch()
+    harness.record(branch, Decision(Verdict.DELEGATED, (branch,), last))
+    assert harness.resolve(branch, "abort") == 4
     assert "delegated to its last resource, stock" in capsys.readouterr().err
     transaction = branch.xid.transaction
-    place.with_log(lambda log: log.record_answer(transaction, Verdict.ABORT))
-    place.stock.prepared[str(branch.xid)] = branch
-    assert place.resolve(branch, "abort") == 0
-    assert not place.stock.prepared and place.words() == []
+    harness.with_log(lambda log: log.record_answer(transaction, Verdict.ABORT))
+    harness.stock.prepared[str(branch.xid)] = branch
+    assert harness.resolve(branch, "abort") == 0
+    assert not harness.stock.prepared and harness.words() == []
 
 
-def test_a_branch_that_cannot_be_rolled_back_now_is_left_to_the_sweep(
-    place: Place, capsys: pytest.CaptureFixture[str]
+def test_resolve_leaves_failed_rollback_to_sweep(
+    harness: ResolveHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    branch = place.branch()
-    place.stock.prepared[str(branch.xid)] = branch
-    place.stock.failures["rollback"] = 1
-    assert place.resolve(branch, "abort") == 3
+    branch = harness.branch()
+    harness.stock.prepared[str(branch.xid)] = branch
+    harness.stock.failures["rollback"] = 1
+    assert harness.resolve(branch, "abort") == 3
     output, errors = capsys.readouterr()
     assert "abort is recorded; to be rolled back in stock" in output
     assert "the sweep of a service tries again" in errors and errors.count("\n") == 1
 
 
-def test_a_commit_that_comes_before_the_abort_is_obeyed(
-    place: Place, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_concurrent_commit_wins_over_abort(
+    harness: ResolveHarness, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    branch = place.branch()
+    branch = harness.branch()
     commit = Proposal(branch.xid.transaction, Decision(Verdict.COMMIT, (branch,)))
     propose = resolving._propose_abort
 
@@ -284,15 +284,17 @@ def test_a_commit_that_comes_before_the_abort_is_obeyed(
         return await propose(log, transaction)
 
     monkeypatch.setattr(resolving, "_propose_abort", too_late)
-    assert place.resolve(branch, "abort") == 4
+    assert harness.resolve(branch, "abort") == 4
     assert "is committed, which cannot be undone" in capsys.readouterr().err
-    assert "rollback" not in place.stock.calls
+    assert "rollback" not in harness.stock.calls
 
 
-def test_json_tells_a_refusal_too(place: Place, capsys: pytest.CaptureFixture[str]) -> None:
-    branch = place.quarantined(held=False)
+def test_resolve_json_reports_rejection(
+    harness: ResolveHarness, capsys: pytest.CaptureFixture[str]
+) -> None:
+    branch = harness.quarantined(held=False)
     order = parse_order(branch.xid.transaction, "commit", branch.id, "why", by="me")
-    assert resolve.run(place.coordinator, order, as_json=True) == 4
+    assert resolve.run(harness.coordinator, order, as_json=True) == 4
     report = json.loads(capsys.readouterr().out)
     assert (report["exit_code"], report["asked"], report["said"]) == (4, "commit", "")
     assert "is not prepared in stock any more" in report["refused"]

@@ -19,19 +19,19 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import Xid
 from syncpoint.postgres import PostgreSQL
-from tests.support.stage import ACCOUNT, DatabaseStage, service
+from tests.support.stage import ACCOUNT, DatabaseEnvironment, service
 
 YOUNGEST = "ffffffff-ffff-7fff-bfff-ffffffffffff"
 OLDEST = "00000000-0000-7000-8000-000000000000"
 
 
-def xid_of(gid: str) -> Xid:
+def parse_xid(gid: str) -> Xid:
     xid = Xid.parse(gid)
     assert xid is not None
     return xid
 
 
-def shown(config: Path, transaction: str, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
+def show_json(config: Path, transaction: str, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
     """Return the output of `show --json`, asserting that it is exactly one line."""
     capsys.readouterr()
     assert main(["show", transaction, "--config", str(config), "--json"]) == 0
@@ -49,13 +49,13 @@ def branches(detail: dict[str, Any]) -> dict[str, tuple[str, str]]:
     }
 
 
-def test_a_commit_that_is_half_done(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_show_half_committed_transaction(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     (gid,) = stage.ledger.prepared()
-    transaction = xid_of(gid).transaction
-    detail = shown(config, transaction, capsys)
+    transaction = parse_xid(gid).transaction
+    detail = show_json(config, transaction, capsys)
     assert (detail["decision"], detail["attachment_bytes"]) == ("commit", 0)
     assert branches(detail)["ledger"] == ("to be ended", "prepared")
     assert branches(detail)["accounts"][1] == "nothing prepared"
@@ -68,18 +68,18 @@ def test_a_commit_that_is_half_done(
     for line in (*lines, "command       syncpoint recover\n"):
         assert line in page
     assert stage.prepared() == [gid], "showing changes nothing"
-    with Running(config):
-        detail = shown(config, transaction, capsys)
+    with IdleMember(config):
+        detail = show_json(config, transaction, capsys)
     assert detail["next"] == "with a sweep of a service, every 1 s, it is committed"
     assert (detail["acts"], detail["within_seconds"], detail["commands"]) == ("sweep", 1.0, [])
     assert main(["recover", "--config", str(config)]) == 0
-    detail = shown(config, transaction, capsys)
+    detail = show_json(config, transaction, capsys)
     assert (detail["state"], detail["phase"], detail["ended"]) == ("finished", "committed", 2)
     assert branches(detail)["ledger"] == ("ended", "nothing prepared")
     assert detail["next"].startswith("nothing: it has committed everywhere")
 
 
-class Running:
+class IdleMember:
     """A member that does nothing while the block runs."""
 
     def __init__(self, config: Path) -> None:
@@ -94,17 +94,17 @@ class Running:
         self._runner.close()
 
 
-def test_what_nobody_decided(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_show_undecided_transaction(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with stopped_at(*service(config, BEFORE_DECISION)):
-        transaction = xid_of(stage.prepared()[0]).transaction
-        detail = shown(config, transaction, capsys)
+        transaction = parse_xid(stage.prepared()[0]).transaction
+        detail = show_json(config, transaction, capsys)
         assert (detail["state"], detail["owner_alive"]) == ("in-flight", True)
         assert detail["next"].startswith("its owner continues it")
         assert detail["acts"] == "owner" and 0 < detail["within_seconds"] <= 10
         assert detail["commands"] == [f"syncpoint resolve {transaction} abort --reason TEXT"]
-    detail = shown(config, transaction, capsys)
+    detail = show_json(config, transaction, capsys)
     assert (detail["state"], detail["owner_alive"]) == ("in-doubt", False)
     assert detail["decision"] == "nothing"
     assert set(branches(detail).values()) == {("nothing", "prepared")}
@@ -113,14 +113,14 @@ def test_what_nobody_decided(
     assert main(["recover", "--config", str(config)]) == 0
 
 
-def test_a_server_that_is_down_is_what_it_waits_for(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_show_transaction_waiting_for_unreachable_server(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     (gid,) = stage.ledger.prepared()
     stage.ledger.server.stop()
     try:
-        detail = shown(config, xid_of(gid).transaction, capsys)
+        detail = show_json(config, parse_xid(gid).transaction, capsys)
     finally:
         stage.ledger.server.start()
     assert branches(detail)["ledger"] == ("to be ended", "unknown: unreachable")
@@ -130,15 +130,15 @@ def test_a_server_that_is_down_is_what_it_waits_for(
     assert main(["recover", "--config", str(config)]) == 0
 
 
-def test_a_branch_ended_against_the_decision(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_show_heuristic_rollback(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     (gid,) = stage.ledger.prepared()
     with psycopg.connect(stage.ledger.url, autocommit=True) as connection:
         connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))
     assert main(["recover", "--config", str(config)]) == 4
-    detail = shown(config, xid_of(gid).transaction, capsys)
+    detail = show_json(config, parse_xid(gid).transaction, capsys)
     assert detail["state"] == "needs-person"
     evidence = {branch["participant"]: branch["evidence"] for branch in detail["branches"]}
     assert evidence["accounts"] == "" and "another client rolled it back" in evidence["ledger"]
@@ -146,18 +146,18 @@ def test_a_branch_ended_against_the_decision(
     assert detail["commands"] == [f"syncpoint forget {detail['transaction']} --reason TEXT"]
 
 
-def test_a_record_that_cannot_be_read(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_show_unreadable_record(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill_at(*service(config, BETWEEN_COMMITS))
     (gid,) = stage.ledger.prepared()
-    transaction = xid_of(gid).transaction
+    transaction = parse_xid(gid).transaction
     (log,) = config.parent.glob("*.db")
     with closing(sqlite3.connect(log)) as database:
         (original,) = database.execute("SELECT decision FROM record").fetchone()
         database.execute("UPDATE record SET decision = x'02ff'")
         database.commit()
-        detail = shown(config, transaction, capsys)
+        detail = show_json(config, transaction, capsys)
         assert (detail["state"], detail["phase"]) == ("needs-person", "unreadable")
         assert branches(detail) == {"ledger": ("unreadable", "prepared")}
         assert detail["next"].startswith("nothing: its record cannot be read (")
@@ -168,8 +168,8 @@ def test_a_record_that_cannot_be_read(
     assert main(["drain", "--config", str(config)]) == 0
 
 
-def test_the_attachment_of_a_key_is_measured(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_show_attachment_size(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def keep_result() -> str:
         coordinator = Coordinator.from_config(config)
@@ -188,7 +188,7 @@ def test_the_attachment_of_a_key_is_measured(
     assert len(asyncio.run(keep_result())) == 1000
     assert main(["list", "--all", "--config", str(config), "--json"]) == 0
     (view,) = json.loads(capsys.readouterr().out)["transactions"]
-    detail = shown(config, view["transaction"], capsys)
+    detail = show_json(config, view["transaction"], capsys)
     assert detail["decision"] == "commit" and 1000 <= detail["attachment_bytes"] < 1100
 
 
@@ -197,7 +197,7 @@ def test_the_attachment_of_a_key_is_measured(
     ("transaction", "said"),
     [(YOUNGEST, "nothing is recorded and nothing prepared"), (OLDEST, "older than what the log")],
 )
-def test_no_such_transaction_exits_5(
+def test_show_unknown_transaction_exits_5(
     transaction: str, said: str, config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["show", transaction, "--config", str(config), "--json"]) == 5
@@ -210,7 +210,7 @@ def test_no_such_transaction_exits_5(
 
 
 @pytest.mark.usefixtures("made_log")
-def test_what_is_no_id_exits_2(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_show_invalid_id_exits_2(config: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["show", "order-1", "--config", str(config)]) == 2
     output, errors = capsys.readouterr()
     assert output == "" and errors.count("\n") == 1

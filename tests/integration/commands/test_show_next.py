@@ -45,7 +45,7 @@ ABORT_NOW = f"syncpoint resolve {ID} abort --reason TEXT"
 FORGET = f"syncpoint forget {ID} --reason TEXT"
 
 
-def picture(**changed: Any) -> ClusterSnapshot:
+def make_snapshot(**changed: Any) -> ClusterSnapshot:
     """Return a snapshot with one reachable participant holding the branch, and one live service."""
     fields: dict[str, Any] = {
         "views": [],
@@ -60,7 +60,9 @@ def picture(**changed: Any) -> ClusterSnapshot:
     return ClusterSnapshot(**fields | changed)
 
 
-def view(state: TransactionViewState, branch: str = "prepared", **changed: Any) -> TransactionView:
+def make_view(
+    state: TransactionViewState, branch: str = "prepared", **changed: Any
+) -> TransactionView:
     branches = (BranchView("ledger", branch, XID.branch),)
     base = TransactionView(
         ID, state, "", branches, XID.member, state is TransactionViewState.IN_FLIGHT
@@ -76,40 +78,42 @@ def record(verdict: Verdict) -> DecisionRecord:
     )
 
 
-def step(
+def predict(
     transaction: TransactionView,
     verdict: Verdict | None = None,
     around: ClusterSnapshot | None = None,
 ) -> NextTransactionAction:
     stored = None if verdict is None else record(verdict)
-    return predict_next_action(transaction, stored, around or picture(), SETTINGS)
+    return predict_next_action(transaction, stored, around or make_snapshot(), SETTINGS)
 
 
-def test_a_live_one_with_its_seconds_left() -> None:
-    action = step(view(TransactionViewState.IN_FLIGHT, seconds_left=12.4))
+def test_next_action_of_running_transaction_with_deadline() -> None:
+    action = predict(make_view(TransactionViewState.IN_FLIGHT, seconds_left=12.4))
     assert "its owner continues it for at most 12 s; then it is rolled back" in action.text
     assert (action.actor, action.within_seconds) == (NextActor.OWNER, 12.4)
     assert list(action.commands) == [ABORT_NOW]
 
 
-def test_one_that_its_owner_does_not_list() -> None:
+def test_next_action_of_young_unreported_transaction() -> None:
     young = id_floor(now_ms())
-    action = step(view(TransactionViewState.IN_FLIGHT, transaction=young))
+    action = predict(make_view(TransactionViewState.IN_FLIGHT, transaction=young))
     assert "if it was abandoned, it is rolled back" in action.text
     assert action.within_seconds == 3 * 0.5 + 2 * 2.0
     assert list(action.commands) == [ABORT_NOW.replace(ID, young)]
 
 
-def test_one_whose_owner_hangs() -> None:
+def test_next_action_when_owner_hangs() -> None:
     owner = Heartbeat(0, 1, host="db1", process=4711)
-    action = step(view(TransactionViewState.IN_FLIGHT), around=picture(members={XID.member: owner}))
+    action = predict(
+        make_view(TransactionViewState.IN_FLIGHT), around=make_snapshot(members={XID.member: owner})
+    )
     assert "process 4711 of db1, is alive but does not report it as running" in action.text
     assert "300 s after a sweep has first seen it, it is rolled back" in action.text
     assert action.within_seconds is None and list(action.commands) == [ABORT_NOW]
 
 
-def test_one_that_its_owner_tries_again() -> None:
-    action = step(view(TransactionViewState.IN_FLIGHT), Verdict.COMMIT)
+def test_next_action_when_owner_retries() -> None:
+    action = predict(make_view(TransactionViewState.IN_FLIGHT), Verdict.COMMIT)
     assert "retries with a backoff of up to 5 s" in action.text and "is committed" in action.text
     assert (action.actor, list(action.commands)) == (NextActor.OWNER, [])
 
@@ -123,33 +127,37 @@ def test_one_that_its_owner_tries_again() -> None:
         (Verdict.DELEGATED, "follows the outcome of its last resource"),
     ],
 )
-def test_one_for_the_next_sweep(verdict: Verdict | None, end: str) -> None:
-    action = step(view(TransactionViewState.IN_DOUBT), verdict)
+def test_next_action_is_sweep(verdict: Verdict | None, end: str) -> None:
+    action = predict(make_view(TransactionViewState.IN_DOUBT), verdict)
     assert action.text == f"with a sweep of a service, every 2 s, it {end}"
     assert (action.actor, action.within_seconds) == (NextActor.SWEEP, 2.0)
 
 
-def test_one_that_is_retried_until_a_server_is_back() -> None:
-    unreachable = picture(unreachable={"ledger": "down"}, held={})
-    action = step(view(TransactionViewState.IN_DOUBT, "unreachable"), Verdict.COMMIT, unreachable)
+def test_next_action_with_unreachable_participant() -> None:
+    unreachable = make_snapshot(unreachable={"ledger": "down"}, held={})
+    action = predict(
+        make_view(TransactionViewState.IN_DOUBT, "unreachable"), Verdict.COMMIT, unreachable
+    )
     assert action.text.startswith("it is tried again by the sweep of a service, every 2 s: ")
     assert action.text.endswith(", once ledger can be reached") and action.within_seconds is None
-    alone = picture(unreachable={"ledger": "down"}, held={}, services=0)
-    action = step(view(TransactionViewState.IN_DOUBT, "unreachable"), Verdict.COMMIT, alone)
+    alone = make_snapshot(unreachable={"ledger": "down"}, held={}, services=0)
+    action = predict(make_view(TransactionViewState.IN_DOUBT, "unreachable"), Verdict.COMMIT, alone)
     assert action.actor is NextActor.PERSON and list(action.commands) == [
         "syncpoint recover --wait 60"
     ]
 
 
-def test_one_whose_participant_is_not_configured() -> None:
-    removed = picture(configured=set(), held={})
-    action = step(view(TransactionViewState.IN_DOUBT, "not configured"), Verdict.COMMIT, removed)
+def test_next_action_with_unconfigured_participant() -> None:
+    removed = make_snapshot(configured=set(), held={})
+    action = predict(
+        make_view(TransactionViewState.IN_DOUBT, "not configured"), Verdict.COMMIT, removed
+    )
     assert "by a process that has ledger, which is not configured here" in action.text
     assert list(action.commands) == ["syncpoint recover"]
 
 
-def test_one_that_cannot_be_read() -> None:
-    action = step(view(TransactionViewState.NEEDS_PERSON, why_unreadable="version 9"))
+def test_next_action_of_unreadable_record() -> None:
+    action = predict(make_view(TransactionViewState.NEEDS_PERSON, why_unreadable="version 9"))
     assert "cannot be read (version 9)" in action.text and action.actor is NextActor.PERSON
     assert action.commands == ()
 
@@ -171,24 +179,28 @@ def test_one_that_cannot_be_read() -> None:
          [FORGET]),
     ],
 )  # fmt: skip
-def test_one_that_needs_a_person(
+def test_next_action_needs_operator(
     kind: BranchOutcomeKind | None, around: dict[str, Any], said: str, commands: list[str]
 ) -> None:
     incident = Incident(str(XID), "ledger", kind, "seen", 0)
-    action = step(
-        view(TransactionViewState.NEEDS_PERSON), None, picture(incidents={ID: [incident]}, **around)
+    action = predict(
+        make_view(TransactionViewState.NEEDS_PERSON),
+        None,
+        make_snapshot(incidents={ID: [incident]}, **around),
     )
     assert action.text.startswith("nothing automatically: ") and said in action.text
     assert (action.actor, list(action.commands)) == (NextActor.PERSON, commands)
     assert "its other branches" not in action.text
 
 
-def test_the_other_branches_of_one_that_needs_a_person_are_ended() -> None:
+def test_next_action_mentions_sweep_of_other_branches() -> None:
     incident = Incident(
         f"{XID}"[:-1] + "c", "ledger", BranchOutcomeKind.HEURISTIC_COMMIT, "seen", 0
     )
-    action = step(
-        view(TransactionViewState.NEEDS_PERSON), None, picture(incidents={ID: [incident]})
+    action = predict(
+        make_view(TransactionViewState.NEEDS_PERSON),
+        None,
+        make_snapshot(incidents={ID: [incident]}),
     )
     assert action.text.endswith("; its other branches are resolved by the sweep")
 
@@ -201,15 +213,17 @@ def test_the_other_branches_of_one_that_needs_a_person_are_ended() -> None:
         (None, "only the operator's decision is retained"),
     ],
 )
-def test_one_that_has_ended(verdict: Verdict | None, said: str) -> None:
-    action = step(view(TransactionViewState.FINISHED), verdict)
+def test_next_action_of_finished_transaction(verdict: Verdict | None, said: str) -> None:
+    action = predict(make_view(TransactionViewState.FINISHED), verdict)
     assert said in action.text and action.actor is NextActor.NOBODY and action.commands == ()
 
 
-def test_one_that_has_ended_otherwise_in_one_place() -> None:
+def test_next_action_mentions_acknowledged_branch() -> None:
     decision = Word(str(XID), None, "refunded", "ann", 0)
-    action = step(
-        view(TransactionViewState.FINISHED), Verdict.COMMIT, picture(decisions={ID: [decision]})
+    action = predict(
+        make_view(TransactionViewState.FINISHED),
+        Verdict.COMMIT,
+        make_snapshot(decisions={ID: [decision]}),
     )
     expected = "it has committed, except perhaps in ledger (acknowledged by ann: refunded), and its"
     assert expected in action.text

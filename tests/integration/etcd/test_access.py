@@ -25,7 +25,7 @@ from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.testing import QUICK as QUICKLY
 from syncpoint.testing import Memory
-from tests.support.etcd import administer, connected, refusal_to_open
+from tests.support.etcd import administer, connected, get_open_error
 
 
 class Files(NamedTuple):
@@ -85,14 +85,14 @@ class TestTLS:
             f"{url}?ca=/nowhere": "ca in the URL of etcd names /nowhere, which cannot be used",
             f"{url}?cert={files.ca}": f"names {files.ca}, which cannot be used",
         }.items():
-            error = refusal_to_open(wrong)
+            error = get_open_error(wrong)
             assert error.startswith("ConfigurationError: ") and expected in error
         plain = url.replace("etcds://", "etcd://")
-        assert "as a server with TLS (etcds://) does" in refusal_to_open(plain)
+        assert "as a server with TLS (etcds://) does" in get_open_error(plain)
 
 
-def test_tls_with_a_server_that_has_none(etcd: EmbeddedEtcd) -> None:
-    error = refusal_to_open(etcd.url("shop").replace("etcd://", "etcds://"))
+def test_tls_with_plaintext_server_fails(etcd: EmbeddedEtcd) -> None:
+    error = get_open_error(etcd.url("shop").replace("etcd://", "etcds://"))
     assert "TLS" in error
 
 
@@ -174,7 +174,7 @@ class TestUsers:
             as_user(guarded, "app:p%40ss%2Fword", "shopping"): "--prefix=true readwrite shopping/",
             as_user(guarded, "reader:p%40ss%2Fword"): "--prefix=true readwrite shop/",
         }.items():
-            error = refusal_to_open(wrong)
+            error = get_open_error(wrong)
             assert error.startswith("ConfigurationError: ") and expected in error
             assert "secret" not in error
 
@@ -196,7 +196,7 @@ def no_status(monkeypatch: pytest.MonkeyPatch) -> None:
     hide_status(monkeypatch)
 
 
-async def look(url: str) -> dict[str, Finding]:
+async def run_check(url: str) -> dict[str, Finding]:
     findings = (await EtcdLog(EtcdURL.parse(url)).check(Settings())).findings
     return {finding.subject: finding for finding in findings}
 
@@ -231,7 +231,7 @@ class TestWithoutRoot:
                 for member in coordinator._log._client._members:
                     member.close()
         assert a.committed == b.committed == {"x": 1}
-        findings = await look(url)
+        findings = await run_check(url)
         assert "only to root" in findings["status"].message
         assert all(finding.level is not Level.MUST_CHANGE for finding in findings.values())
 
@@ -252,13 +252,13 @@ class TestWithoutRoot:
             await log.open()
             await log.close()
         assert caplog.text.count("may not notice that etcd was restored") == 2
-        findings = await look(url)
+        findings = await run_check(url)
         assert findings["status"].level is findings["space"].level is Level.NOTE
         assert "upgrade it" in findings["status"].fix
         monkeypatch.undo()  # etcd is upgraded, and the log is the same
         await log.open()
         await log.close()
-        assert "restored from a snapshot" not in (await look(url))["log"].message
+        assert "restored from a snapshot" not in (await run_check(url))["log"].message
 
     async def test_denied_compaction_is_reported(
         self,
@@ -278,4 +278,4 @@ class TestWithoutRoot:
         await log.close()
         may_compact = guarded.version == OLD
         assert ("--auto-compaction-retention" in caplog.text) is not may_compact
-        assert ("former values" in await look(url)) is not may_compact
+        assert ("former values" in await run_check(url)) is not may_compact

@@ -20,13 +20,13 @@ from syncpoint.coordinator.stores.etcd import client
 from syncpoint.coordinator.stores.etcd.status import EtcdMemberStatus
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from tests.conformance.log_suite import Place
-from tests.support.etcd import connected, new_prefix, running
+from tests.conformance.log_suite import LogHarness
+from tests.support.etcd import connected, ensure_running, new_prefix
 
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
 
 
-async def look(url: str) -> dict[str, Finding]:
+async def run_check(url: str) -> dict[str, Finding]:
     findings = (await EtcdLog(EtcdURL.parse(url)).check(Settings())).findings
     assert len({finding.subject for finding in findings}) == len(findings)
     assert all(finding.fix or finding.level is OK for finding in findings)
@@ -46,36 +46,36 @@ async def write(url: str, name: str, value: bytes) -> None:
         await client.perform(KVTransaction(then=(Put(key, value),)))
 
 
-async def test_a_cluster_in_order(etcd_three: EmbeddedEtcd) -> None:
+async def test_check_healthy_etcd_cluster(etcd_three: EmbeddedEtcd) -> None:
     url = etcd_three.url(new_prefix())
-    findings = await look(url)
+    findings = await run_check(url)
     assert levels(findings) == {}
     assert "all 3 members answer" in findings["place"].message
     assert "the first process that opens it creates the log" in findings["log"].message
     assert "syncs to its disk" in findings["durability"].message
     async with connected(url) as client:
         assert (await client.get(Get(*Keyspace(client.url.prefix).everything))).count == 0
-    harness = Place(lambda: EtcdLog(EtcdURL.parse(url)))
+    harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(url)))
     log = await harness.open()
     checked = await log.check(Settings())  # type: ignore[attr-defined]
     assert harness.identity is not None and checked.log == harness.identity.id
     await harness.close()
 
 
-async def test_what_is_unfinished_is_counted(etcd: EmbeddedEtcd) -> None:
+async def test_check_counts_unfinished_decisions(etcd: EmbeddedEtcd) -> None:
     url = etcd.url(new_prefix())
-    harness = Place(lambda: EtcdLog(EtcdURL.parse(url)))
+    harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(url)))
     log = await harness.open()
     for _ in range(3):
         transaction = harness.draw()
         await log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
     await log.report(Incident("sp:foreign", "stock", None, "below the horizon", 1_000))
-    findings = await look(url)
+    findings = await run_check(url)
     assert findings["unfinished"].message.startswith("3 decisions")
     assert levels(findings) == {"place": NOTE, "incidents": NOTE}
     assert "is a single member" in findings["place"].message
     await log.raise_horizon(id_floor(int(time.time() * 1000) + 3_600_000))
-    assert "behind the log's horizon" in (await look(url))["clock"].message
+    assert "behind the log's horizon" in (await run_check(url))["clock"].message
     await harness.close()
 
 
@@ -87,39 +87,39 @@ async def test_what_is_unfinished_is_counted(etcd: EmbeddedEtcd) -> None:
         ("log", b'{"syncpoint": "decision log", "format": 9}', "made by a newer version"),
     ],
 )
-async def test_what_is_no_log_of_ours(
+async def test_check_reports_foreign_or_newer_log(
     name: str, value: bytes, message: str, etcd: EmbeddedEtcd
 ) -> None:
     url = etcd.url(new_prefix())
     await write(url, name, value)
-    wrong = [finding for finding in (await look(url)).values() if finding.level is MUST]
+    wrong = [finding for finding in (await run_check(url)).values() if finding.level is MUST]
     assert len(wrong) == 1 and message in wrong[0].message
 
 
-async def test_nobody_there(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_check_reports_unreachable_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "REQUEST_SECONDS", 0.1)
-    findings = await look("etcd://127.0.0.1:1/shop")
+    findings = await run_check("etcd://127.0.0.1:1/shop")
     assert levels(findings) == {"place": MUST}
 
 
-async def test_one_that_is_away(etcd_three: EmbeddedEtcd) -> None:
+async def test_check_reports_unreachable_member(etcd_three: EmbeddedEtcd) -> None:
     etcd_three[1].kill()
-    findings = await look(etcd_three.url(new_prefix()))
+    findings = await run_check(etcd_three.url(new_prefix()))
     assert levels(findings) == {"place": NOTE}
     assert etcd_three[1].address in findings["place"].message
 
 
-async def test_a_member_that_does_not_sync_and_has_no_room() -> None:
+async def test_check_reports_no_fsync_and_full_quota() -> None:
     settings = {**QUICK, "unsafe-no-fsync": "true", "quota-backend-bytes": str(1 << 20)}
     with EmbeddedEtcd(1, settings) as etcd:
-        findings = await look(etcd.url())
+        findings = await run_check(etcd.url())
         assert levels(findings) == {"place": NOTE, "durability": MUST}
         assert "--unsafe-no-fsync" in findings["durability"].fix
         assert findings["space"].message.endswith("of a quota of 1 MB")
         with pytest.raises(LogFull):
             for number in range(100):
                 await write(etcd.url(), f"{number}", bytes(100_000))
-        findings = await look(etcd.url())
+        findings = await run_check(etcd.url())
         assert findings["space"].level is MUST and "alarm disarm" in findings["space"].fix
 
 
@@ -139,13 +139,15 @@ async def test_a_member_that_does_not_sync_and_has_no_room() -> None:
         (("",), 1, ""),
     ],
 )
-def test_versions_that_lose_data(members: tuple[str, ...], voters: int, fix: str) -> None:
+def test_check_reports_versions_that_lose_data(
+    members: tuple[str, ...], voters: int, fix: str
+) -> None:
     finding = check_version([EtcdMemberStatus("a:2379", member) for member in members], voters)
     assert finding.level is (MUST if fix else OK)
     assert finding.fix == (f"upgrade etcd to {fix} or later, one member at a time" if fix else "")
 
 
-async def test_an_old_member_that_is_alone_is_warned_of_at_opening(
+async def test_open_warns_of_affected_single_member(
     etcd_servers: dict[str, EmbeddedEtcd],
     etcd_three: EmbeddedEtcd,
     monkeypatch: pytest.MonkeyPatch,
@@ -155,20 +157,20 @@ async def test_an_old_member_that_is_alone_is_warned_of_at_opening(
 
     async def open_one(servers: EmbeddedEtcd) -> Finding:
         url = f"etcd://{servers[0].address}/{new_prefix()}"
-        harness = Place(lambda: EtcdLog(EtcdURL.parse(url)))
+        harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(url)))
         await harness.open()
         await harness.close()
-        return (await look(url))["version"]
+        return (await run_check(url))["version"]
 
-    old = running(etcd_servers["old"])
-    assert (await open_one(old)).level is OK and "old-etcd" not in told(caplog)
+    old = ensure_running(etcd_servers["old"])
+    assert (await open_one(old)).level is OK and "old-etcd" not in logged_events(caplog)
     alone = msgspec.structs.replace(versions.DATA_LOSS_BUGS[1], fixed_in=(99,))
     monkeypatch.setattr(versions, "DATA_LOSS_BUGS", (alone,))
-    assert (await open_one(old)).level is MUST and told(caplog).count("old-etcd") == 1
+    assert (await open_one(old)).level is MUST and logged_events(caplog).count("old-etcd") == 1
     assert "single member that is killed" in caplog.text and "upgrade etcd to 99" in caplog.text
     # The url names one of three.
-    assert (await open_one(etcd_three)).level is OK and told(caplog).count("old-etcd") == 1
+    assert (await open_one(etcd_three)).level is OK and logged_events(caplog).count("old-etcd") == 1
 
 
-def told(caplog: pytest.LogCaptureFixture) -> list[str]:
+def logged_events(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [getattr(record, "what", "") for record in caplog.records]

@@ -23,14 +23,14 @@ from syncpoint.coordinator.stores.operations import (
     Put,
     PutResult,
 )
-from tests.support.etcd import connected, new_prefix, running
+from tests.support.etcd import connected, ensure_running, new_prefix
 
 
 @pytest.fixture(params=["one", "old"])
 async def client(
     request: pytest.FixtureRequest, etcd_servers: dict[str, EmbeddedEtcd]
 ) -> AsyncIterator[EtcdStore]:
-    async with connected(running(etcd_servers[request.param]).url(new_prefix())) as client:
+    async with connected(ensure_running(etcd_servers[request.param]).url(new_prefix())) as client:
         yield client
 
 
@@ -48,7 +48,7 @@ def create(at: bytes, value: bytes) -> KVTransaction:
     return KVTransaction((absent,), then=(Put(at, value),), otherwise=(Get(at),))
 
 
-async def test_a_step_creates_a_key_once(client: EtcdStore) -> None:
+async def test_etcd_transaction_creates_key_once(client: EtcdStore) -> None:
     at = key(client, "decision")
     first = await client.perform(create(at, b"commit"))
     assert first == KVTransactionResult(True, (PutResult(),), first.revision)
@@ -57,7 +57,7 @@ async def test_a_step_creates_a_key_once(client: EtcdStore) -> None:
     assert second == KVTransactionResult(False, (GetResult((stored,), 1, False),), first.revision)
 
 
-async def test_each_step_inside_another_decides_for_itself(client: EtcdStore) -> None:
+async def test_etcd_nested_transactions_are_independent(client: EtcdStore) -> None:
     names = [key(client, f"{number:03}") for number in range(127)]
     for name in names[::2]:
         await client.perform(create(name, b"before"))
@@ -67,7 +67,7 @@ async def test_each_step_inside_another_decides_for_itself(client: EtcdStore) ->
     assert values == [b"now" if n % 2 else b"before" for n in range(127)]
 
 
-async def test_one_operation_too_many_is_refused(client: EtcdStore) -> None:
+async def test_etcd_operation_limit_is_reported(client: EtcdStore) -> None:
     names = [key(client, f"{number}") for number in range(129)]
     with pytest.raises(ConfigurationError, match="a transaction may have at most 128"):
         await client.perform(KVTransaction(then=tuple(Put(name, b"") for name in names)))
@@ -78,13 +78,13 @@ async def test_one_operation_too_many_is_refused(client: EtcdStore) -> None:
     assert not (await client.get(everything(client))).count
 
 
-async def test_a_key_is_written_once_in_a_step(client: EtcdStore) -> None:
+async def test_etcd_duplicate_key_in_transaction_is_reported(client: EtcdStore) -> None:
     at = key(client)
     with pytest.raises(ConfigurationError, match="a transaction may write a key only once"):
         await client.perform(KVTransaction(then=(create(at, b"commit"), create(at, b"abort"))))
 
 
-async def test_keys_are_read_in_order_and_deleted(client: EtcdStore) -> None:
+async def test_etcd_range_read_and_delete(client: EtcdStore) -> None:
     names = [key(client, f"a{number}") for number in range(3)]
     await client.perform(KVTransaction(then=tuple(Put(name, b"value") for name in names)))
     result = await client.get(everything(client, limit=2))
@@ -99,7 +99,7 @@ async def test_keys_are_read_in_order_and_deleted(client: EtcdStore) -> None:
     assert await client.get(Get(names[0])) == GetResult((), 0, False)
 
 
-async def test_everything_of_a_key_can_be_compared(client: EtcdStore) -> None:
+async def test_etcd_compare_targets(client: EtcdStore) -> None:
     at = key(client, "b")
     created = (await client.perform(create(at, b"m"))).revision
     modified = (await client.perform(KVTransaction(then=(Put(at, b"m"),)))).revision
@@ -133,21 +133,21 @@ async def test_everything_of_a_key_can_be_compared(client: EtcdStore) -> None:
     )
 
 
-async def test_an_answer_of_many_megabytes_is_read_whole(client: EtcdStore) -> None:
+async def test_etcd_large_response_is_read_completely(client: EtcdStore) -> None:
     for number in range(6):
         await client.perform(create(key(client, f"{number}"), bytes([number]) * 1_400_000))
     result = await client.get(everything(client))
     assert [pair.value for pair in result.pairs] == [bytes([n]) * 1_400_000 for n in range(6)]
 
 
-async def test_a_request_that_is_too_large_is_refused(client: EtcdStore) -> None:
+async def test_etcd_oversized_request_is_reported(client: EtcdStore) -> None:
     for size in (1_600_000, 3_000_000):
         with pytest.raises(ConfigurationError, match="--max-request-bytes"):
             await client.perform(create(key(client), bytes(size)))
     assert not (await client.get(everything(client))).count
 
 
-async def test_compaction_may_be_asked_for_again(client: EtcdStore) -> None:
+async def test_etcd_compaction_is_idempotent(client: EtcdStore) -> None:
     at = key(client)
     revision = (await client.perform(create(at, b"one"))).revision
     await client.compact(revision)
@@ -155,7 +155,7 @@ async def test_compaction_may_be_asked_for_again(client: EtcdStore) -> None:
     assert (await client.get(Get(at))).pairs[0].value == b"one"
 
 
-async def test_a_member_tells_its_state(client: EtcdStore) -> None:
+async def test_etcd_member_status(client: EtcdStore) -> None:
     (status,) = await client.status()
     assert status.version.startswith(("3.7.", "3.4."))
     assert status.leader == status.member != 0

@@ -20,7 +20,7 @@ from syncpoint.coordinator.stores.etcd.grpc import GrpcConnection
 METHOD = b"/etcdserverpb.KV/Txn"
 
 
-class Server(asyncio.Protocol):
+class FakeGrpcServer(asyncio.Protocol):
     """Handles each complete request with `answer`, which echoes it by default."""
 
     def __init__(self, settings: dict[SettingCodes | int, int]) -> None:
@@ -67,9 +67,9 @@ class Server(asyncio.Protocol):
 
 
 @asynccontextmanager
-async def connected(**settings: int) -> AsyncIterator[tuple[GrpcConnection, Server]]:
+async def connected(**settings: int) -> AsyncIterator[tuple[GrpcConnection, FakeGrpcServer]]:
     """Connect to a fake server with the given HTTP/2 settings."""
-    server = Server({SettingCodes[name]: value for name, value in settings.items()})
+    server = FakeGrpcServer({SettingCodes[name]: value for name, value in settings.items()})
     listener = await asyncio.get_running_loop().create_server(lambda: server, "127.0.0.1", 0)
     host, port = listener.sockets[0].getsockname()
     async with listener:
@@ -81,70 +81,70 @@ async def connected(**settings: int) -> AsyncIterator[tuple[GrpcConnection, Serv
             server.transport.close()
 
 
-def soon(seconds: float = 30.0) -> float:
+def deadline_in(seconds: float = 30.0) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 
 @pytest.mark.parametrize("window", [100, 65535, 1 << 20])
-async def test_every_answer_is_the_one_to_its_request(window: int) -> None:
+async def test_grpc_responses_match_requests(window: int) -> None:
     messages = [bytes([number]) * size for number, size in enumerate((0, 5, 16_379, 70_000, 9))]
     async with connected(INITIAL_WINDOW_SIZE=window) as (connection, server):
-        calls = (connection.call(METHOD, message, soon(), "a token") for message in messages)
+        calls = (connection.call(METHOD, message, deadline_in(), "a token") for message in messages)
         assert await asyncio.gather(*calls) == messages
         assert server.headers[b":path"] == METHOD
         assert server.headers[b"token"] == b"a token"
 
 
-async def test_one_that_is_ending_is_left() -> None:
+async def test_grpc_goaway_closes_connection() -> None:
     async with connected() as (connection, server):
         server.answer = lambda stream: server.h2.close_connection(additional_data=b"restarting")
         with pytest.raises(
             LogUnavailable, match="the server is closing the connection: restarting"
         ):
-            await connection.call(METHOD, b"any", soon())
+            await connection.call(METHOD, b"any", deadline_in())
         assert not connection.is_open
 
 
-async def test_a_reset_ends_one_call_alone() -> None:
+async def test_grpc_stream_reset_fails_only_its_call() -> None:
     async with connected() as (connection, server):
         server.answer = server.keep_silent
-        first = asyncio.create_task(connection.call(METHOD, b"first", soon()))
+        first = asyncio.create_task(connection.call(METHOD, b"first", deadline_in()))
         await asyncio.sleep(0)
         server.answer = lambda stream: server.h2.reset_stream(stream, ErrorCodes.REFUSED_STREAM)
         with pytest.raises(LogUnavailable, match="reset the stream"):
-            await connection.call(METHOD, b"second", soon())
+            await connection.call(METHOD, b"second", deadline_in())
         server.answer = server.echo
-        assert await connection.call(METHOD, b"third", soon()) == b"third"
+        assert await connection.call(METHOD, b"third", deadline_in()) == b"third"
         first.cancel()
 
 
-async def test_more_calls_than_it_takes() -> None:
+async def test_grpc_stream_limit_is_reported() -> None:
     async with connected(MAX_CONCURRENT_STREAMS=1) as (connection, server):
         server.answer = server.keep_silent
-        first = asyncio.create_task(connection.call(METHOD, b"first", soon()))
+        first = asyncio.create_task(connection.call(METHOD, b"first", deadline_in()))
         await asyncio.sleep(0)
         with pytest.raises(LogUnavailable, match="accepts no more requests"):
-            await connection.call(METHOD, b"second", soon())
+            await connection.call(METHOD, b"second", deadline_in())
         first.cancel()
         await asyncio.gather(first, return_exceptions=True)
         server.answer = server.echo
-        assert await connection.call(METHOD, b"third", soon()) == b"third"
+        assert await connection.call(METHOD, b"third", deadline_in()) == b"third"
         assert server.cancelled == [1]
 
 
-async def test_a_silent_one_is_left_and_a_slow_one_is_not() -> None:
+async def test_grpc_timeout_closes_only_silent_connection() -> None:
     async with connected() as (connection, server):
         server.answer = lambda stream: server.h2.ping(b"any data")
         with pytest.raises(LogUnavailable, match="in time"):
-            await connection.call(METHOD, b"slow", soon(0.1))
+            await connection.call(METHOD, b"slow", deadline_in(0.1))
         assert connection.is_open
         server.answer = server.keep_silent
         with pytest.raises(LogUnavailable, match="in time"):
-            await connection.call(METHOD, b"silent", soon(0.1))
+            await connection.call(METHOD, b"silent", deadline_in(0.1))
         assert not connection.is_open
 
 
-async def test_an_error_of_grpc() -> None:
+async def test_grpc_error_status_is_raised() -> None:
     def refuse(stream: int) -> None:
         headers = [
             (b":status", b"200"),
@@ -156,5 +156,5 @@ async def test_an_error_of_grpc() -> None:
     async with connected() as (connection, server):
         server.answer = refuse
         with pytest.raises(EtcdError, match="permission denied") as caught:
-            await connection.call(METHOD, b"any", soon())
+            await connection.call(METHOD, b"any", deadline_in())
         assert caught.value.kind is EtcdErrorKind.PERMISSION_DENIED

@@ -14,7 +14,7 @@ from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.support.etcd import connected, new_prefix
 
 
-async def test_what_was_acknowledged_survives_a_crash_of_all(etcd_three: EmbeddedEtcd) -> None:
+async def test_acknowledged_write_survives_cluster_crash(etcd_three: EmbeddedEtcd) -> None:
     url = etcd_three.url(new_prefix())
     async with connected(url) as client:
         at = f"{client.url.prefix}/key".encode()
@@ -27,7 +27,7 @@ async def test_what_was_acknowledged_survives_a_crash_of_all(etcd_three: Embedde
         assert (await client.get(Get(at))).pairs[0].value == b"value"
 
 
-def test_another_node_leads_when_the_leader_is_gone(etcd_three: EmbeddedEtcd) -> None:
+def test_new_leader_is_elected_after_kill(etcd_three: EmbeddedEtcd) -> None:
     first = etcd_three.leader()
     first.kill()
     second = etcd_three.leader()

@@ -17,8 +17,8 @@ from syncpoint.coordinator.stores.etcd import grpc
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.http import read_alarm
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
-from tests.support.etcd import administer, connected, new_prefix, refusal_to_open
-from tests.support.proxy import Fault, Proxy, is_probed
+from tests.support.etcd import administer, connected, get_open_error, new_prefix
+from tests.support.proxy import Fault, Proxy, has_keepalive
 
 WRITERS = 16
 
@@ -34,7 +34,7 @@ async def versions(client: EtcdStore) -> dict[str, int]:
     return {pair.key.decode().removeprefix(f"{prefix}/"): pair.version for pair in result.pairs}
 
 
-class Claims:
+class WriteTracker:
     """Records the reported outcome of single-key writes, and verifies it."""
 
     def __init__(self, client: EtcdStore) -> None:
@@ -57,9 +57,9 @@ class Claims:
         assert not written.keys() - self.done - self.unknown
 
 
-async def under_load(client: EtcdStore, disturb: Callable[[], Awaitable[object]]) -> Claims:
+async def under_load(client: EtcdStore, disturb: Callable[[], Awaitable[object]]) -> WriteTracker:
     """Inject a fault under concurrent writes; return once every writer has succeeded again."""
-    tracker = Claims(client)
+    tracker = WriteTracker(client)
     is_disturbed = False
 
     async def writer(number: int) -> None:
@@ -79,13 +79,13 @@ async def under_load(client: EtcdStore, disturb: Callable[[], Awaitable[object]]
     return tracker
 
 
-async def test_a_killed_leader_costs_no_acknowledged_step(etcd_three: EmbeddedEtcd) -> None:
+async def test_leader_kill_loses_no_acknowledged_write(etcd_three: EmbeddedEtcd) -> None:
     async with connected(etcd_three.url(new_prefix())) as client:
         tracker = await under_load(client, lambda: asyncio.to_thread(etcd_three.leader().kill))
         await tracker.check()
 
 
-async def test_a_member_that_is_stopped_answers_what_it_has_begun(
+async def test_graceful_member_restart_fails_no_write(
     etcd_three: EmbeddedEtcd,
 ) -> None:
     leader = etcd_three.leader()
@@ -101,7 +101,7 @@ async def test_a_member_that_is_stopped_answers_what_it_has_begun(
         assert not tracker.unknown
 
 
-async def test_a_client_outlives_its_servers(etcd_three: EmbeddedEtcd) -> None:
+async def test_client_recovers_after_cluster_restart(etcd_three: EmbeddedEtcd) -> None:
     async with connected(etcd_three.url(new_prefix()), request_seconds=0.5) as client:
         await client.perform(write(client, "before"))
         await asyncio.to_thread(etcd_three.kill)
@@ -116,7 +116,7 @@ async def test_a_client_outlives_its_servers(etcd_three: EmbeddedEtcd) -> None:
         assert {"before": 1, "after": 1}.items() <= (await versions(client)).items()
 
 
-async def test_without_a_majority_nothing_is_written(etcd_three: EmbeddedEtcd) -> None:
+async def test_nothing_is_written_without_majority(etcd_three: EmbeddedEtcd) -> None:
     async with connected(etcd_three.url(new_prefix()), request_seconds=0.5) as client:
         for node in etcd_three.each[:2]:
             node.kill()
@@ -129,8 +129,8 @@ async def test_without_a_majority_nothing_is_written(etcd_three: EmbeddedEtcd) -
         assert await versions(client) == {}
 
 
-async def test_what_was_not_answered_is_asked_again(etcd: EmbeddedEtcd) -> None:
-    async with Proxy(etcd[0].port) as proxy, connected(through(proxy)) as client:
+async def test_lost_request_or_response_is_retried(etcd: EmbeddedEtcd) -> None:
+    async with Proxy(etcd[0].port) as proxy, connected(proxied_url(proxy)) as client:
         proxy.on(b"/answered", Fault.LOSE_ANSWER)
         proxy.on(b"/unheard", Fault.LOSE_REQUEST)
         for name in ("answered", "unheard"):
@@ -139,21 +139,21 @@ async def test_what_was_not_answered_is_asked_again(etcd: EmbeddedEtcd) -> None:
         assert proxy.fired == [Fault.LOSE_ANSWER, Fault.LOSE_REQUEST]
 
 
-async def test_a_single_attempt_is_no_more_than_that(etcd: EmbeddedEtcd) -> None:
-    async with Proxy(etcd[0].port) as proxy, connected(through(proxy)) as client:
+async def test_perform_once_does_not_retry(etcd: EmbeddedEtcd) -> None:
+    async with Proxy(etcd[0].port) as proxy, connected(proxied_url(proxy)) as client:
         proxy.on(b"/once", Fault.LOSE_ANSWER)
         with pytest.raises(LogUnavailable):
             await client.perform_once(write(client, "once"))
         assert await versions(client) == {"once": 1}
 
 
-async def test_a_black_hole_is_left_behind(etcd: EmbeddedEtcd) -> None:
+async def test_black_holed_endpoint_is_avoided(etcd: EmbeddedEtcd) -> None:
     """The member is listed twice, once behind a proxy that drops all traffic."""
     async with Proxy(etcd[0].port) as proxy:
-        url = through(proxy).replace("etcd://", f"etcd://{etcd[0].address},")
+        url = proxied_url(proxy).replace("etcd://", f"etcd://{etcd[0].address},")
         async with connected(url, request_seconds=1.0) as client:
             proxy.black_hole()
-            tracker = Claims(client)
+            tracker = WriteTracker(client)
             await tracker.write("first")  # perhaps sent into it
             assert await tracker.write("second")
             assert (await client.get(Get(b"any"))).count == 0
@@ -162,29 +162,29 @@ async def test_a_black_hole_is_left_behind(etcd: EmbeddedEtcd) -> None:
             await tracker.check()
 
 
-async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
+async def test_idle_connection_dropped_by_network_is_replaced(
     etcd: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with Proxy(etcd[0].port) as proxy, connected(through(proxy)) as client:
-        assert is_probed(client._members[0]._connection)
+    async with Proxy(etcd[0].port) as proxy, connected(proxied_url(proxy)) as client:
+        assert has_keepalive(client._members[0]._connection)
         proxy.forget_links()
         monkeypatch.setattr(grpc, "MAX_IDLE_SECONDS", 0.0)
         await client.perform_once(write(client, "after a while"))
 
 
-async def test_a_paused_member_is_passed_over(etcd_three: EmbeddedEtcd) -> None:
+async def test_paused_member_is_skipped(etcd_three: EmbeddedEtcd) -> None:
     leader = etcd_three.leader()
     paused = next(node for node in etcd_three.each if node is not leader)
     paused.pause()
     async with connected(etcd_three.url(new_prefix()), request_seconds=1.0) as client:
-        assert await Claims(client).write("without it")
+        assert await WriteTracker(client).write("without it")
 
 
-async def test_a_full_etcd_says_so_and_still_reads() -> None:
+async def test_full_etcd_raises_log_full_and_still_reads() -> None:
     settings = {**QUICK, "quota-backend-bytes": str(1 << 20)}
     with EmbeddedEtcd(1, settings) as etcd:
         async with connected(etcd.url("any")) as client:
-            tracker = Claims(client)
+            tracker = WriteTracker(client)
             async with asyncio.timeout(30):
                 while not tracker.unknown:
                     await tracker.write(f"{len(tracker.done)}", bytes(100_000))
@@ -202,25 +202,25 @@ async def test_a_full_etcd_says_so_and_still_reads() -> None:
             alarm = {"memberID": str(status.member), "alarm": "NOSPACE"}
             done = await client.perform(KVTransaction(then=(Delete(b"any/", b"any0"),)))
             await client.compact(done.revision)
-            tracker = Claims(client)
+            tracker = WriteTracker(client)
             async with asyncio.timeout(30):
                 while not await tracker.write(f"again-{len(tracker.unknown)}"):
                     administer(etcd[0], "maintenance/defragment")
                     administer(etcd[0], "maintenance/alarm", action="DEACTIVATE", **alarm)
 
 
-def test_endpoints_of_two_clusters_are_refused(
+def test_endpoints_of_two_clusters_are_rejected(
     etcd: EmbeddedEtcd, etcd_three: EmbeddedEtcd
 ) -> None:
-    error = refusal_to_open(f"etcd://{etcd[0].address},{etcd_three[0].address}/any")
+    error = get_open_error(f"etcd://{etcd[0].address},{etcd_three[0].address}/any")
     assert error.startswith("ConfigurationError: ") and "name members of one cluster" in error
 
 
-def test_another_port_is_told(etcd: EmbeddedEtcd) -> None:
-    assert "is not etcd" in refusal_to_open(f"etcd://127.0.0.1:{etcd[0].health_port}/any")
-    assert "Connect call failed" in refusal_to_open("etcd://127.0.0.1:1/any")
+def test_wrong_port_is_reported(etcd: EmbeddedEtcd) -> None:
+    assert "is not etcd" in get_open_error(f"etcd://127.0.0.1:{etcd[0].health_port}/any")
+    assert "Connect call failed" in get_open_error("etcd://127.0.0.1:1/any")
 
 
-def through(proxy: Proxy) -> str:
+def proxied_url(proxy: Proxy) -> str:
     """Return a log URL that goes through the proxy."""
     return f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}"

@@ -49,7 +49,7 @@ from syncpoint.coordinator.stores.operations import (
 )
 from tests.conformance import test_journal_agreement as journals
 from tests.conformance import test_log_agreement as decisions
-from tests.conformance.log_suite import KEY, Place, finish_all, stands
+from tests.conformance.log_suite import KEY, LogHarness, assert_recorded, finish_all
 from tests.support.etcd import administer, connected, new_prefix
 from tests.support.proxy import Fault, Proxy
 
@@ -60,14 +60,14 @@ def url(etcd: EmbeddedEtcd) -> str:
 
 
 @pytest.fixture
-async def place(url: str) -> AsyncIterator[Place]:
-    place = at(url)
+async def harness(url: str) -> AsyncIterator[LogHarness]:
+    place = harness_for(url)
     yield place
     await place.close()
 
 
-def at(url: str) -> Place:
-    return Place(lambda: EtcdLog(EtcdURL.parse(url)))
+def harness_for(url: str) -> LogHarness:
+    return LogHarness(lambda: EtcdLog(EtcdURL.parse(url)))
 
 
 def layout(url: str) -> Keyspace:
@@ -81,7 +81,7 @@ async def put(url: str, key: bytes, value: bytes) -> None:
 
 
 @pytest.fixture
-def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make proposals fail after the first attempt that gets no response."""
     monkeypatch.setattr(proposals, "REQUEST_SECONDS", 0.1)
 
@@ -91,13 +91,13 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("about", [decisions, journals], ids=["decisions", "journals"])
-async def test_it_answers_the_same_when_answers_and_requests_are_lost(
+async def test_log_matches_reference_despite_lost_messages(
     about: Any, seed: int, etcd: EmbeddedEtcd
 ) -> None:
     rng = Random(seed)
     async with Proxy(etcd[0].port) as proxy:
         prefix = new_prefix()
-        harness = at(f"etcd://127.0.0.1:{proxy.port}/{prefix}")
+        harness = harness_for(f"etcd://127.0.0.1:{proxy.port}/{prefix}")
         log = await harness.open()
         assert harness.identity is not None
         reference = MemoryLog(LogState(harness.identity))
@@ -122,23 +122,23 @@ async def test_it_answers_the_same_when_answers_and_requests_are_lost(
         await harness.close()
 
 
-async def test_a_proposal_knows_its_own_record_again(etcd: EmbeddedEtcd) -> None:
+async def test_retried_proposal_recognizes_own_record(etcd: EmbeddedEtcd) -> None:
     async with Proxy(etcd[0].port) as proxy:
-        harness = at(f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}")
+        harness = harness_for(f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}")
         log = await harness.open()
         transaction = harness.draw()
         proxy.on(b"record/", Fault.LOSE_ANSWER)
         proposal = Proposal(transaction, harness.commit(transaction, "orders"), (KEY,))
-        assert stands(await log.propose(proposal)).created
+        assert assert_recorded(await log.propose(proposal)).created
         assert proxy.fired == [Fault.LOSE_ANSWER]
-        assert not stands(await log.propose(proposal)).created
+        assert not assert_recorded(await log.propose(proposal)).created
         await harness.close()
 
 
-async def test_who_did_not_fit_into_a_step_waits_for_no_company(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+async def test_batch_overflow_skips_commit_delay(
+    harness: LogHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    log = await place.open()
+    log = await harness.open()
     wait = CommitDelay.wait
     siblings: list[int] = []
 
@@ -148,14 +148,14 @@ async def test_who_did_not_fit_into_a_step_waits_for_no_company(
 
     monkeypatch.setattr(CommitDelay, "wait", watched)
     for number in (300, 1):
-        await asyncio.gather(*(log.propose(Proposal(place.draw(), ABORT)) for _ in range(number)))
+        await asyncio.gather(*(log.propose(Proposal(harness.draw(), ABORT)) for _ in range(number)))
     assert siblings[:3] == [0, 0, 0] and siblings[3] > 10
 
 
-@pytest.mark.usefixtures("hurried")
-async def test_a_silent_etcd_is_told_in_time_and_nothing_is_presumed(etcd: EmbeddedEtcd) -> None:
+@pytest.mark.usefixtures("short_timeout")
+async def test_silent_etcd_times_out_proposals(etcd: EmbeddedEtcd) -> None:
     async with Proxy(etcd[0].port) as proxy:
-        harness = at(f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}")
+        harness = harness_for(f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}")
         log = await harness.open()
         ids = [harness.draw() for _ in range(300)]
         proxy.black_hole()
@@ -167,12 +167,15 @@ async def test_a_silent_etcd_is_told_in_time_and_nothing_is_presumed(etcd: Embed
         assert {type(answer) for answer in answers} == {LogUnavailable}
         proxy.heal()
         for transaction in ids[::100]:
-            assert stands(await log.propose(Proposal(transaction, ABORT))).record.decision == ABORT
+            assert (
+                assert_recorded(await log.propose(Proposal(transaction, ABORT))).record.decision
+                == ABORT
+            )
         await harness.close()
 
 
-async def test_a_fallen_leader_changes_no_decision(etcd_three: EmbeddedEtcd) -> None:
-    harness = at(etcd_three.url(new_prefix()))
+async def test_leader_failover_changes_no_decision(etcd_three: EmbeddedEtcd) -> None:
+    harness = harness_for(etcd_three.url(new_prefix()))
     logs = [await harness.open() for _ in range(3)]
     answers: dict[str, list[Recorded]] = {}
 
@@ -186,7 +189,7 @@ async def test_a_fallen_leader_changes_no_decision(etcd_three: EmbeddedEtcd) -> 
                     for log, decision in zip(logs, decisions, strict=True)
                 )
             )
-            answers[transaction] = [stands(answer) for answer in responses]
+            answers[transaction] = [assert_recorded(answer) for answer in responses]
 
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         for number in range(8):
@@ -204,14 +207,14 @@ async def test_a_fallen_leader_changes_no_decision(etcd_three: EmbeddedEtcd) -> 
 # Concurrent purges.
 
 
-async def test_two_may_forget_at_a_time(place: Place) -> None:
-    logs = [await place.open() for _ in range(2)]
-    ids = [place.draw() for _ in range(300)]
+async def test_concurrent_purges_delete_each_record_once(harness: LogHarness) -> None:
+    logs = [await harness.open() for _ in range(2)]
+    ids = [harness.draw() for _ in range(300)]
     kept = set(ids[::7])
-    decisions = {transaction: place.commit(transaction, "orders") for transaction in kept}
+    decisions = {transaction: harness.commit(transaction, "orders") for transaction in kept}
     for transaction in ids:
         await logs[0].propose(Proposal(transaction, decisions.get(transaction, ABORT)))
-    await logs[0].raise_horizon(place.draw())
+    await logs[0].raise_horizon(harness.draw())
     deleted = await asyncio.gather(*(log.forget(100, claims_before_ms=0) for log in logs * 4))
     assert sum(deleted) == len(ids) - len(kept)
     left = [record.transaction for record in (await logs[1].scan(None, 1_000)).records]
@@ -224,15 +227,15 @@ def is_always_true(key: bytes) -> Compare:
 
 
 @pytest.mark.parametrize("careless", [False, True])
-async def test_who_forgets_late_spares_a_key_that_was_taken_again(
-    careless: bool, place: Place, monkeypatch: pytest.MonkeyPatch
+async def test_late_purge_spares_reclaimed_key(
+    careless: bool, harness: LogHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With `careless` the deletion compares nothing, and the check has to notice it."""
     if careless:
         monkeypatch.setattr(claims, "is_present", is_always_true)
-    slow, quick = await place.open(), await place.open()
-    old, later = place.draw(), place.draw()
-    decision = place.commit(old, "orders")
+    slow, quick = await harness.open(), await harness.open()
+    old, later = harness.draw(), harness.draw()
+    decision = harness.commit(old, "orders")
     await quick.propose(Proposal(old, decision, (KEY,)))
     await finish_all(quick, decision)
     await quick.raise_horizon(later)
@@ -251,19 +254,19 @@ async def test_who_forgets_late_spares_a_key_that_was_taken_again(
     forgetting = asyncio.ensure_future(slow.forget(10, claims_before_ms=expired_ms))
     await has_read.wait()
     await quick.forget(10, claims_before_ms=expired_ms)
-    assert stands(
-        await quick.propose(Proposal(later, place.commit(later, "orders"), (KEY,)))
+    assert assert_recorded(
+        await quick.propose(Proposal(later, harness.commit(later, "orders"), (KEY,)))
     ).created
     may_delete.set()
     await forgetting
     assert (await quick.read_key(KEY) == KeyState(later, True)) is not careless
 
 
-async def test_former_values_go_when_they_are_old(
-    place: Place, etcd: EmbeddedEtcd, url: str, monkeypatch: pytest.MonkeyPatch
+async def test_old_revisions_are_compacted(
+    harness: LogHarness, etcd: EmbeddedEtcd, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Watchers of other keys in the cluster get `HISTORY_SECONDS` to catch up."""
-    logs = [await place.open() for _ in range(2)]
+    logs = [await harness.open() for _ in range(2)]
     key = b64encode(layout(url).horizon).decode()
 
     async def horizon_at(revision: int) -> object:
@@ -272,12 +275,12 @@ async def test_former_values_go_when_they_are_old(
     async with connected(url) as client:
         revision = (await client.perform(KVTransaction(then=(Get(b"any"),)))).revision
     for log in logs * 3:
-        await log.raise_horizon(place.draw())
+        await log.raise_horizon(harness.draw())
         await log.forget(10, claims_before_ms=0)
     assert await horizon_at(revision)
     monkeypatch.setattr(compaction, "HISTORY_SECONDS", 0.0)
     for log in logs * 3:
-        await log.raise_horizon(place.draw())
+        await log.raise_horizon(harness.draw())
         await log.forget(10, claims_before_ms=0)
     with pytest.raises(AssertionError, match="has been compacted"):
         await horizon_at(revision)
@@ -286,10 +289,10 @@ async def test_former_values_go_when_they_are_old(
 # Foreign and damaged keys.
 
 
-async def test_a_prefix_with_other_keys_is_refused_and_left_alone(url: str) -> None:
+async def test_prefix_with_foreign_keys_is_rejected_unchanged(url: str) -> None:
     await put(url, layout(url).everything.key(b"settings/colour"), b"blue")
     with pytest.raises(ConfigurationError, match=r"something else, such as t\w+/settings/colour"):
-        await at(url).open()
+        await harness_for(url).open()
     async with connected(url) as client:
         result = await client.get(Get(*layout(url).everything))
     assert [pair.value for pair in result.pairs] == [b"blue"]
@@ -303,17 +306,15 @@ async def test_a_prefix_with_other_keys_is_refused_and_left_alone(url: str) -> N
         (b'{"syncpoint": "decision log", "format": 2}', "format 2.*upgrade Syncpoint here as well"),
     ],
 )
-async def test_a_log_that_is_none_or_newer_is_refused(url: str, value: bytes, message: str) -> None:
+async def test_foreign_or_newer_log_is_rejected(url: str, value: bytes, message: str) -> None:
     await put(url, layout(url).identity, value)
     with pytest.raises(ConfigurationError, match=message):
-        await at(url).open()
+        await harness_for(url).open()
 
 
-async def test_a_record_that_cannot_be_read_parks_its_own_transaction_only(
-    place: Place, url: str
-) -> None:
-    log = await place.open()
-    damaged, later, sound = (place.draw() for _ in range(3))
+async def test_unreadable_record_parks_only_its_transaction(harness: LogHarness, url: str) -> None:
+    log = await harness.open()
+    damaged, later, sound = (harness.draw() for _ in range(3))
     for transaction in (damaged, later, sound):
         await log.propose(Proposal(transaction, ABORT))
     records, by_id = layout(url).records, bytes.fromhex
@@ -324,8 +325,8 @@ async def test_a_record_that_cannot_be_read_parks_its_own_transaction_only(
             await log.propose(Proposal(transaction, ABORT))
         with pytest.raises(RecordUnreadable):
             await log.read(transaction)
-    assert stands(await log.propose(Proposal(sound, ABORT))).record.decision == ABORT
-    await log.raise_horizon(place.draw())
+    assert assert_recorded(await log.propose(Proposal(sound, ABORT))).record.decision == ABORT
+    await log.raise_horizon(harness.draw())
     assert await log.forget(10, claims_before_ms=0) == 1
     unfinished = (await log.scan(None, 10)).records
     assert [(type(record), record.transaction) for record in unfinished] == [
@@ -337,11 +338,11 @@ async def test_a_record_that_cannot_be_read_parks_its_own_transaction_only(
     )
 
 
-async def test_a_branch_whose_id_begins_like_an_open_answer(place: Place) -> None:
+async def test_branch_id_starting_with_unresolved_marker(harness: LogHarness) -> None:
     """The pending list of a delegated commit starts with "?", and so may a branch id."""
-    log = await place.open()
-    transaction = place.draw()
-    delegated = place.delegated(transaction, "orders")
+    log = await harness.open()
+    transaction = harness.draw()
+    delegated = harness.delegated(transaction, "orders")
     xid = msgspec.structs.replace(delegated.branches[0].xid, branch=BranchId("3f" * 8))
     decision = Decision(Verdict.DELEGATED, (Branch(xid, "orders"),), delegated.last_resource)
     await log.propose(Proposal(transaction, decision, (KEY,), b"result"))
@@ -364,14 +365,14 @@ async def copy(source: str, target: str) -> None:
             await other.perform(KVTransaction(then=(Put(pair.key, pair.value),)))
 
 
-@pytest.mark.usefixtures("hurried")
-async def test_after_a_restore_the_horizon_is_raised_before_anything_is_decided(
+@pytest.mark.usefixtures("short_timeout")
+async def test_restore_raises_horizon_before_any_decision(
     etcd: EmbeddedEtcd, etcd_three: EmbeddedEtcd
 ) -> None:
     async with Proxy(etcd[0].port) as proxy:
         prefix = new_prefix()
         url = f"etcd://127.0.0.1:{proxy.port}/{prefix}"
-        harness = at(url)
+        harness = harness_for(url)
         log = await harness.open()
         kept, lost = harness.draw(), harness.draw()
         await log.propose(Proposal(kept, ABORT))
@@ -386,7 +387,10 @@ async def test_after_a_restore_the_horizon_is_raised_before_anything_is_decided(
         assert identity is not None and harness.identity is not None
         assert harness.identity.id == identity.id
         assert harness.identity.created_ms > identity.created_ms
-        assert stands(await restored.propose(Proposal(kept, ABORT))).record.transaction == kept
+        assert (
+            assert_recorded(await restored.propose(Proposal(kept, ABORT))).record.transaction
+            == kept
+        )
         answer = await restored.propose(Proposal(lost, harness.commit(lost, "orders")))
         assert answer == BelowHorizon(id_floor(harness.identity.created_ms))
         again = await harness.open()
@@ -394,14 +398,12 @@ async def test_after_a_restore_the_horizon_is_raised_before_anything_is_decided(
         await harness.close()
 
 
-async def test_who_had_a_log_open_that_was_made_anew_writes_nothing_into_it(
-    place: Place, url: str
-) -> None:
-    old = await place.open()
-    transaction = place.draw()
+async def test_open_handle_cannot_write_to_recreated_log(harness: LogHarness, url: str) -> None:
+    old = await harness.open()
+    transaction = harness.draw()
     async with connected(url) as client:
         await client.perform(KVTransaction(then=(Delete(*layout(url).everything),)))
-    new = at(url)
+    new = harness_for(url)
     log = await new.open()
     with pytest.raises(LogUnavailable, match="replaced or restored while it was open"):
         await old.propose(Proposal(transaction, ABORT))

@@ -81,7 +81,7 @@ async def until_it_sees(members: Membership, expected: set[MemberId]) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_a_killed_process_is_missed_and_its_key_goes(
+async def test_killed_member_is_detected_and_its_key_deleted(
     process: subprocess.Popen[str], watcher: Membership, url: str
 ) -> None:
     await until_it_sees(watcher, {ONE, OTHER})
@@ -95,9 +95,7 @@ async def test_a_killed_process_is_missed_and_its_key_goes(
             await asyncio.sleep(0.01)
 
 
-async def test_a_paused_process_comes_back(
-    process: subprocess.Popen[str], watcher: Membership
-) -> None:
+async def test_paused_member_rejoins(process: subprocess.Popen[str], watcher: Membership) -> None:
     await until_it_sees(watcher, {ONE, OTHER})
     process.send_signal(signal.SIGSTOP)
     await until_it_sees(watcher, {ONE})
@@ -106,7 +104,7 @@ async def test_a_paused_process_comes_back(
 
 
 @pytest.mark.parametrize("etcd_is", ["paused", "killed"])
-async def test_nobody_dies_of_an_etcd_that_is_away(
+async def test_etcd_outage_declares_no_member_dead(
     etcd_is: str, process: subprocess.Popen[str], watcher: Membership, etcd: EmbeddedEtcd
 ) -> None:
     await until_it_sees(watcher, {ONE, OTHER})

@@ -24,15 +24,15 @@ from syncpoint.coordinator.log.kv.keyspace import Keyspace
 from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from tests.conformance.log_suite import Place
+from tests.conformance.log_suite import LogHarness
 from tests.support.etcd import connected, new_prefix
-from tests.support.stage import ACCOUNT, AMOUNT, DatabaseStage, service
-from tests.support.told import Records
+from tests.support.stage import ACCOUNT, AMOUNT, DatabaseEnvironment, service
+from tests.support.told import CapturedRecords
 
-OF_SAGAS = "run/xyz", "going/xyz"
+SAGA_KEYS = "run/xyz", "going/xyz"
 FOREIGN = (
     "incident/x", "resource/abc", "word/x", "record/AB", "left/AB", "record/sixteen letters.",
-    *OF_SAGAS,
+    *SAGA_KEYS,
 )  # fmt: skip
 
 
@@ -42,8 +42,8 @@ def url(etcd: EmbeddedEtcd) -> str:
 
 
 @pytest.fixture
-async def place(url: str) -> AsyncIterator[Place]:
-    place = Place(lambda: EtcdLog(EtcdURL.parse(url)))
+async def harness(url: str) -> AsyncIterator[LogHarness]:
+    place = LogHarness(lambda: EtcdLog(EtcdURL.parse(url)))
     yield place
     await place.close()
 
@@ -62,13 +62,13 @@ async def values(url: str) -> dict[str, bytes]:
     return {pair.key[start:].decode(errors="replace"): pair.value for pair in result.pairs}
 
 
-async def test_the_log_passes_over_them_and_says_so_once(
-    place: Place, url: str, records: Records
+async def test_foreign_keys_are_skipped_and_logged_once(
+    harness: LogHarness, url: str, records: CapturedRecords
 ) -> None:
-    log = await place.open()
-    ids = [place.draw() for _ in range(3)]
+    log = await harness.open()
+    ids = [harness.draw() for _ in range(3)]
     for transaction in ids:
-        await log.propose(Proposal(transaction, place.commit(transaction, "orders")))
+        await log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
     await write(url, *FOREIGN)
     for _ in range(2):
         for unfinished_only in (True, False):
@@ -80,15 +80,15 @@ async def test_the_log_passes_over_them_and_says_so_once(
     ]
     prefix = EtcdURL.parse(url).prefix
     assert sorted(fields["key"] for fields in skipped) == sorted(
-        f"{prefix}/{name}" for name in FOREIGN if name not in OF_SAGAS
+        f"{prefix}/{name}" for name in FOREIGN if name not in SAGA_KEYS
     )
 
 
-async def test_a_scan_goes_on_behind_them(place: Place, url: str) -> None:
+async def test_scan_continues_past_foreign_keys(harness: LogHarness, url: str) -> None:
     """Also where a whole page is foreign, and where they lie before ours."""
-    log = await place.open()
+    log = await harness.open()
     await write(url, "record/\0A", "record/\0B", "record/AB", "record/CD")
-    ids = [place.draw() for _ in range(2)]
+    ids = [harness.draw() for _ in range(2)]
     for transaction in ids:
         await log.propose(Proposal(transaction, ABORT))
     first = await log.scan(None, 1, unfinished_only=False)
@@ -96,33 +96,33 @@ async def test_a_scan_goes_on_behind_them(place: Place, url: str) -> None:
     second = await log.scan(first.after, 1, unfinished_only=False)
     assert [record.transaction for record in (*first.records, *second.records)] == ids
     assert await log.scan(ids[1], 1, unfinished_only=False) == RecordPage((), None)
-    await log.raise_horizon(place.draw())
+    await log.raise_horizon(harness.draw())
     assert await log.forget(1, claims_before_ms=0) + await log.forget(5, claims_before_ms=0) == 2
     left = {name for name in await values(url) if name.startswith(("record/", "left/"))}
     assert left == {"record/\0A", "record/\0B", "record/AB", "record/CD"}
 
 
-async def test_sagas_go_on_beside_them(place: Place, url: str) -> None:
-    log = await place.open()
+async def test_saga_scans_skip_foreign_keys(harness: LogHarness, url: str) -> None:
+    log = await harness.open()
     assert isinstance(log, EtcdLog)
-    await write(url, *OF_SAGAS)
+    await write(url, *SAGA_KEYS)
     assert await log.oldest_run() is None
     for unended_only in (True, False):
         assert await log.sagas(None, 10, unended_only=unended_only) == SagaPage((), None)
 
 
-async def test_a_damaged_incident_is_reported_anew(place: Place, url: str) -> None:
-    log = await place.open()
-    transaction = place.draw()
-    incident = Incident(str(place.branch(transaction, "orders").xid), "orders", None, "seen", 1)
+async def test_damaged_incident_can_be_reported_again(harness: LogHarness, url: str) -> None:
+    log = await harness.open()
+    transaction = harness.draw()
+    incident = Incident(str(harness.branch(transaction, "orders").xid), "orders", None, "seen", 1)
     await write(url, f"incident/{incident.gid}")
     assert await log.incidents() == []
     await log.report(incident)
     assert await log.incidents() == [incident]
 
 
-def test_recovery_goes_on_and_check_names_them(
-    url: str, stage: DatabaseStage, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_recovery_ignores_foreign_keys_and_check_names_them(
+    url: str, stage: DatabaseEnvironment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = stage.write_config(tmp_path, url)
     before = stage.ledger.balance(ACCOUNT)

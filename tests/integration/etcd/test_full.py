@@ -20,24 +20,24 @@ from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Delete, KVTransaction, Put
 from syncpoint.participants.memory import Memory
-from tests.conformance.journal_suite import ended, opened
-from tests.conformance.journal_suite_commits import keep
-from tests.conformance.log_suite import Place, finish_all, stands
+from tests.conformance.journal_suite import create_finished_saga, open_with_journal
+from tests.conformance.journal_suite_commits import make_tombstone
+from tests.conformance.log_suite import LogHarness, assert_recorded, finish_all
 from tests.support.etcd import administer, connected, new_prefix
-from tests.unit.scripted import QUICK as QUICK_SETTINGS
+from tests.unit.scripted import FAST_SETTINGS
 
 QUOTA = 2 << 20
 LARGE = bytes(60_000)
 
 
 @pytest.fixture(scope="module")
-def small() -> Iterator[EmbeddedEtcd]:
+def small_etcd() -> Iterator[EmbeddedEtcd]:
     settings = {**QUICK, "quota-backend-bytes": str(QUOTA)}
     with EmbeddedEtcd(1, settings, version=OLD) as etcd:
         yield etcd
 
 
-async def make_room(small: EmbeddedEtcd, client: EtcdStore) -> None:
+async def free_space(small: EmbeddedEtcd, client: EtcdStore) -> None:
     """Compact, defragment and disarm the alarm, as an operator does after deleting keys."""
     done = await client.perform(KVTransaction(then=(Delete(b"no such key"),)))
     await client.compact(done.revision)
@@ -47,7 +47,7 @@ async def make_room(small: EmbeddedEtcd, client: EtcdStore) -> None:
     await asyncio.to_thread(administer, small[0], "maintenance/alarm", action="DEACTIVATE", **alarm)
 
 
-async def fill(log: Log, harness: Place) -> bool:
+async def fill(log: Log, harness: LogHarness) -> bool:
     """Propose large commits until far over the quota; return whether one raised `LogFull`.
 
     etcd notices its size a tenth of a second late.
@@ -62,17 +62,17 @@ async def fill(log: Log, harness: Place) -> bool:
         results = await asyncio.gather(*map(log.propose, proposals), return_exceptions=True)
         if any(isinstance(result, LogFull) for result in results):
             return True
-        assert all(stands(result).created for result in results)
+        assert all(assert_recorded(result).created for result in results)
         taken += len(ids) * len(LARGE)
     return False
 
 
 @pytest.mark.parametrize("uncounted", [False, True])
-async def test_decisions_that_share_a_step_count_for_the_quota(
-    uncounted: bool, small: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
+async def test_batched_decisions_count_against_quota(
+    uncounted: bool, small_etcd: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This etcd version ignores nested transactions for the quota, so the log must compensate."""
-    harness = Place(lambda: EtcdLog(EtcdURL.parse(small.url("shop"))))
+    harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(small_etcd.url("shop"))))
     log = await harness.open()
     write = LogStore._write
 
@@ -84,15 +84,15 @@ async def test_decisions_that_share_a_step_count_for_the_quota(
     assert await fill(log, harness) is not uncounted
     monkeypatch.undo()
     await harness.close()
-    async with connected(small.url("shop")) as client:
+    async with connected(small_etcd.url("shop")) as client:
         await client.perform(KVTransaction(then=(Delete(b"shop/", b"shop0"),)))
-        await make_room(small, client)
+        await free_space(small_etcd, client)
 
 
-async def test_a_full_log_forgets_what_is_below_its_horizon(small: EmbeddedEtcd) -> None:
-    harness = Place(lambda: EtcdLog(EtcdURL.parse(small.url("shop"))))
-    log = await opened(harness)
-    await ended(harness, log, "order-42", 10)
+async def test_full_log_purges_below_horizon(small_etcd: EmbeddedEtcd) -> None:
+    harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(small_etcd.url("shop"))))
+    log = await open_with_journal(harness)
+    await create_finished_saga(harness, log, "order-42", 10)
     transaction = harness.draw()
     decision = harness.commit(transaction, "orders")
     await log.propose(Proposal(transaction, decision, attachment=LARGE))
@@ -105,38 +105,42 @@ async def test_a_full_log_forgets_what_is_below_its_horizon(small: EmbeddedEtcd)
     await log.swept("orders", harness.draw(), 1)
     assert await log.raise_horizon(harness.draw()) == horizon
     assert await log.forget(10, claims_before_ms=0) == 1
-    assert await log.forget_sagas(10, ended_before_ms=11, keep=keep) == 1
+    assert await log.forget_sagas(10, ended_before_ms=11, keep=make_tombstone) == 1
     assert await log.forgotten_saga("order-42") is None, "its tombstone would need space"
     full = harness.draw()
     with pytest.raises(LogFull):
         await log.propose(Proposal(full, harness.commit(full, "orders")))
-    async with connected(small.url("shop")) as client:
+    async with connected(small_etcd.url("shop")) as client:
         await client.perform(KVTransaction(then=(Delete(b"shop/record/", b"shop/record0"),)))
-        await make_room(small, client)
-    assert stands(await log.propose(Proposal(full, harness.commit(full, "orders")))).created
+        await free_space(small_etcd, client)
+    assert assert_recorded(
+        await log.propose(Proposal(full, harness.commit(full, "orders")))
+    ).created
     await harness.close()
 
 
-async def test_the_first_ids_of_sagas_go_where_there_are_too_many(
-    small: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
+async def test_oldest_tombstones_are_purged_over_limit(
+    small_etcd: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 2)
-    harness = Place(lambda: EtcdLog(EtcdURL.parse(small.url(new_prefix()))))
-    log = await opened(harness)
+    harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(small_etcd.url(new_prefix()))))
+    log = await open_with_journal(harness)
     for number in range(5):
-        await ended(harness, log, f"{number}", number)
-    assert await log.forget_sagas(10, ended_before_ms=5, keep=keep) == 5
+        await create_finished_saga(harness, log, f"{number}", number)
+    assert await log.forget_sagas(10, ended_before_ms=5, keep=make_tombstone) == 5
     assert [await log.forget_ids(2, ended_before_ms=1) for _ in range(3)] == [2, 1, 0]
     kept = [number for number in range(5) if await log.forgotten_saga(f"{number}")]
     assert kept == [3, 4]
     await harness.close()
 
 
-async def test_what_is_in_flight_waits_and_nothing_else_begins(small: EmbeddedEtcd) -> None:
+async def test_full_log_delays_running_transactions_and_rejects_new_ones(
+    small_etcd: EmbeddedEtcd,
+) -> None:
     a, b = Memory("a"), Memory("b")
-    url = small.url(new_prefix())
-    coordinator = Coordinator(url, cluster="shop", participants=[a, b], settings=QUICK_SETTINGS)
-    async with connected(small.url("others")) as client, coordinator:
+    url = small_etcd.url(new_prefix())
+    coordinator = Coordinator(url, cluster="shop", participants=[a, b], settings=FAST_SETTINGS)
+    async with connected(small_etcd.url("others")) as client, coordinator:
         may_commit = asyncio.Event()
 
         async def transfer() -> None:
@@ -163,6 +167,6 @@ async def test_what_is_in_flight_waits_and_nothing_else_begins(small: EmbeddedEt
             await asyncio.sleep(0)
         assert not transferring.done()
         await client.perform(KVTransaction(then=(Delete(b"others/", b"others0"),)))
-        await make_room(small, client)
+        await free_space(small_etcd, client)
         await transferring
         assert (a.committed, b.committed) == ({"alice": 1}, {"bob": 1})

@@ -21,7 +21,7 @@ from tests.support.etcd import connected, new_prefix
 STEP = KVTransaction(then=(Put(b"processes", b"value"), Get(b"processes")))
 
 
-def test_it_can_be_opened_again_on_another_loop(etcd: EmbeddedEtcd) -> None:
+def test_client_reopens_on_another_loop(etcd: EmbeddedEtcd) -> None:
     client = EtcdStore(EtcdURL.parse(etcd.url(new_prefix())))
 
     async def use() -> None:
@@ -36,7 +36,7 @@ def test_it_can_be_opened_again_on_another_loop(etcd: EmbeddedEtcd) -> None:
     asyncio.run(use())
 
 
-async def test_a_forked_child_is_told_to_open_its_own(etcd: EmbeddedEtcd) -> None:
+async def test_forked_child_must_open_own_client(etcd: EmbeddedEtcd) -> None:
     async with connected(etcd.url(new_prefix())) as client:
         child = os.fork()
         if child == 0:
@@ -66,7 +66,7 @@ def _in_child(client: EtcdStore) -> None:
     os._exit(0)
 
 
-async def test_closing_ends_what_is_under_way(etcd: EmbeddedEtcd) -> None:
+async def test_close_fails_pending_requests(etcd: EmbeddedEtcd) -> None:
     async with connected(etcd.url(new_prefix())) as client:
         etcd[0].pause()
         waiting = asyncio.create_task(client.perform(STEP))
@@ -77,7 +77,7 @@ async def test_closing_ends_what_is_under_way(etcd: EmbeddedEtcd) -> None:
     etcd[0].resume()
 
 
-async def test_a_cancelled_request_leaves_the_client_usable(etcd: EmbeddedEtcd) -> None:
+async def test_client_survives_cancelled_request(etcd: EmbeddedEtcd) -> None:
     async with connected(etcd.url(new_prefix())) as client:
         etcd[0].pause()
         waiting = asyncio.create_task(client.perform(STEP))
@@ -89,7 +89,7 @@ async def test_a_cancelled_request_leaves_the_client_usable(etcd: EmbeddedEtcd) 
         assert (await client.perform(STEP, seconds=10)).succeeded
 
 
-async def test_a_missing_package_is_named(
+async def test_missing_package_names_install_command(
     etcd: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)

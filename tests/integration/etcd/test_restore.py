@@ -20,7 +20,7 @@ from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.stores.etcd import status
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
-from tests.conformance.log_suite import Place, stands
+from tests.conformance.log_suite import LogHarness, assert_recorded
 from tests.support.etcd import connected
 
 
@@ -37,8 +37,8 @@ def etcd(data: Path) -> Iterator[EmbeddedEtcd]:
 
 
 @pytest.fixture
-async def place(etcd: EmbeddedEtcd) -> AsyncIterator[Place]:
-    place = Place(lambda: EtcdLog(EtcdURL.parse(etcd.url("shop"))))
+async def harness(etcd: EmbeddedEtcd) -> AsyncIterator[LogHarness]:
+    place = LogHarness(lambda: EtcdLog(EtcdURL.parse(etcd.url("shop"))))
     yield place
     await place.close()
 
@@ -64,9 +64,9 @@ def restore(node: EtcdNode, snapshot: Path, data: Path) -> None:
 
 
 @pytest.mark.parametrize("careless", [False, True])
-async def test_nothing_that_was_decided_after_the_snapshot_is_decided_again(
+async def test_decision_lost_in_restore_is_not_made_again(
     careless: bool,
-    place: Place,
+    harness: LogHarness,
     etcd: EmbeddedEtcd,
     data: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -75,7 +75,7 @@ async def test_nothing_that_was_decided_after_the_snapshot_is_decided_again(
     monkeypatch.setattr(proposals, "REQUEST_SECONDS", 0.1)
     if careless:
         monkeypatch.setattr(status, "SURPLUS_SLACK", 1 << 60)
-    log = await place.open()
+    log = await harness.open()
     async with connected(etcd.url("others")) as client:
         # Each write adds a revision; detection needs more than SURPLUS_SLACK of them.
         writes = 1 if careless else status.SURPLUS_SLACK + 100
@@ -86,20 +86,20 @@ async def test_nothing_that_was_decided_after_the_snapshot_is_decided_again(
     await asyncio.to_thread(
         etcdctl, "--endpoints", etcd[0].address, "snapshot", "save", f"{snapshot}"
     )
-    lost = place.draw()
-    assert stands(await log.propose(Proposal(lost, ABORT))).created
+    lost = harness.draw()
+    assert assert_recorded(await log.propose(Proposal(lost, ABORT))).created
     await asyncio.to_thread(restore, etcd[0], snapshot, data)
     async with connected(etcd.url("others")) as client:
         (after,) = await client.status()
     assert after.cluster == before.cluster
 
-    commit = Proposal(lost, place.commit(lost, "orders"))
+    commit = Proposal(lost, harness.commit(lost, "orders"))
     if careless:
-        assert stands(await log.propose(commit)).created, "it is decided twice"
+        assert assert_recorded(await log.propose(commit)).created, "it is decided twice"
         return
     with pytest.raises(LogUnavailable, match="restored from a snapshot"):
         await log.propose(commit)
-    restored = await place.open()
+    restored = await harness.open()
     assert isinstance(await restored.propose(commit), BelowHorizon)
     (incident,) = await restored.incidents()
     assert "restored from a snapshot" in incident.evidence

@@ -13,7 +13,7 @@ from syncpoint.testing import QUICK, Memory
 from tests.support.etcd import administer, new_prefix
 
 
-async def until_nothing_begins(coordinator: Coordinator) -> str:
+async def wait_for_begin_error(coordinator: Coordinator) -> str:
     """Wait until transactions cannot begin, and return the error message."""
     async with asyncio.timeout(30):
         while True:
@@ -24,13 +24,13 @@ async def until_nothing_begins(coordinator: Coordinator) -> str:
             await asyncio.sleep(0.01)
 
 
-async def test_without_a_majority_nothing_begins_until_it_is_back(etcd_three: EmbeddedEtcd) -> None:
+async def test_no_transaction_begins_without_majority(etcd_three: EmbeddedEtcd) -> None:
     a, b = Memory("a"), Memory("b")
     url = etcd_three.url(new_prefix())
     async with Coordinator(url, cluster="shop", participants=[a, b], settings=QUICK) as coordinator:
         for node in etcd_three.each[:2]:
             await asyncio.to_thread(node.kill)
-        assert "no transaction can begin" in await until_nothing_begins(coordinator)
+        assert "no transaction can begin" in await wait_for_begin_error(coordinator)
         with pytest.raises(LogUnavailable):
             async with coordinator.transaction():
                 pytest.fail("it has begun")
@@ -47,7 +47,7 @@ async def test_without_a_majority_nothing_begins_until_it_is_back(etcd_three: Em
     assert a.committed == b.committed == {"x": 1}
 
 
-async def test_who_is_let_in_no_more_closes_all_the_same() -> None:
+async def test_coordinator_closes_after_password_change() -> None:
     with EmbeddedEtcd(1) as etcd:
         for user in ("root", "app"):
             administer(etcd[0], "auth/user/add", name=user, password="first")
@@ -59,5 +59,5 @@ async def test_who_is_let_in_no_more_closes_all_the_same() -> None:
         async with coordinator:
             token = administer(etcd[0], "auth/authenticate", name="root", password="first")["token"]
             administer(etcd[0], "auth/user/changepw", token=token, name="app", password="second")
-            assert "user:password@" in await until_nothing_begins(coordinator)
+            assert "user:password@" in await wait_for_begin_error(coordinator)
         assert coordinator._log is None, "nothing is left open"

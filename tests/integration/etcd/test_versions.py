@@ -45,7 +45,7 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from tests.conformance.log_suite import KEY, MEMBER, stands
+from tests.conformance.log_suite import KEY, MEMBER, assert_recorded
 from tests.support.etcd import connected, new_prefix
 
 SAMPLE = Path(__file__).parent / "testdata" / "log_format_1.json"
@@ -57,7 +57,7 @@ SAGA = SagaStart("order-17", RunId(id_floor(CREATED_MS + 9)), "place_order", b"a
 ENTRIES = (b"first step", b"second step")
 ATTEMPT = KeyAttempt(COMMITTED, 10_000, MEMBER)
 INCIDENT = Incident("sp:x", "stock", None, "seen", CREATED_MS)
-WORD = Word("sp:gone", Verdict.ABORT, "no such order", "ann", CREATED_MS)
+OPERATOR_DECISION = Word("sp:gone", Verdict.ABORT, "no such order", "ann", CREATED_MS)
 
 
 def branch(transaction: TransactionId, identity: BranchId, participant: str) -> Branch:
@@ -75,13 +75,13 @@ COMMIT = Decision(
 
 
 @pytest.fixture
-async def place(etcd: EmbeddedEtcd) -> EtcdURL:
+async def url(etcd: EmbeddedEtcd) -> EtcdURL:
     return EtcdURL.parse(etcd.url(new_prefix()))
 
 
 @pytest.fixture
-async def client(place: EtcdURL) -> AsyncIterator[EtcdStore]:
-    async with connected(str(place)) as client:
+async def client(url: EtcdURL) -> AsyncIterator[EtcdStore]:
+    async with connected(str(url)) as client:
         yield client
 
 
@@ -94,7 +94,7 @@ async def label(client: EtcdStore, url: EtcdURL, written: bytes) -> bytes:
     )
 
 
-async def leave(client: EtcdStore, url: EtcdURL, keys: dict[str, str]) -> EtcdLog:
+async def load_log(client: EtcdStore, url: EtcdURL, keys: dict[str, str]) -> EtcdLog:
     """Write the keys below the prefix unchanged, and open the resulting log."""
     prefix = Keyspace(url.prefix).everything
     values = {name.encode("latin-1"): value.encode("latin-1") for name, value in keys.items()}
@@ -106,10 +106,8 @@ async def leave(client: EtcdStore, url: EtcdURL, keys: dict[str, str]) -> EtcdLo
     return log
 
 
-async def test_a_log_of_the_first_format_is_read_and_used(
-    client: EtcdStore, place: EtcdURL
-) -> None:
-    log = await leave(client, place, json.loads(SAMPLE.read_text()))
+async def test_format_1_log_is_read_and_used(client: EtcdStore, url: EtcdURL) -> None:
+    log = await load_log(client, url, json.loads(SAMPLE.read_text()))
     try:
         assert (await log.read(COMMITTED)).horizon == id_floor(CREATED_MS)
         assert (await log.scan(None, 10, unfinished_only=False)).records == (
@@ -122,11 +120,11 @@ async def test_a_log_of_the_first_format_is_read_and_used(
         orders = RegisteredResource("orders", "system 7", COMMITTED, CREATED_MS)
         assert list(await log.resources()) == [orders]
         assert list(await log.incidents()) == [INCIDENT]
-        assert list(await log.words()) == [WORD]
+        assert list(await log.words()) == [OPERATOR_DECISION]
         assert await log.find_saga(SAGA.saga) == SagaRun(SAGA, len(ENTRIES))
         assert tuple(await log.entries(SAGA.run, 0, 10)) == ENTRIES
 
-        assert not stands(await log.propose(Proposal(COMMITTED, ABORT))).created
+        assert not assert_recorded(await log.propose(Proposal(COMMITTED, ABORT))).created
         await log.finish([CompletionMark(COMMITTED, OTHER), CompletionMark(RESOLVED, ONE)])
         assert await log.record_answer(DELEGATED, Verdict.ABORT) is Verdict.ABORT
         assert (await log.scan(None, 10)).records == ()
@@ -134,12 +132,10 @@ async def test_a_log_of_the_first_format_is_read_and_used(
         await log.close()
 
 
-async def test_what_is_written_today_is_read_by_the_first_release(
-    client: EtcdStore, place: EtcdURL
-) -> None:
+async def test_current_writes_match_format_1(client: EtcdStore, url: EtcdURL) -> None:
     """The bytes are identical, so that both releases can share a log."""
     sample = json.loads(SAMPLE.read_text())
-    log = await leave(client, place, {name: sample[name] for name in ("log", "horizon")})
+    log = await load_log(client, url, {name: sample[name] for name in ("log", "horizon")})
     try:
         await log.name_attempt(KEY, ATTEMPT, None)
         for proposal in (
@@ -148,7 +144,7 @@ async def test_what_is_written_today_is_read_by_the_first_release(
             Proposal(ABORTED, ABORT),
             Proposal(RESOLVED, delegated(RESOLVED)),
         ):
-            assert stands(await log.propose(proposal)).created
+            assert assert_recorded(await log.propose(proposal)).created
         await log.finish([CompletionMark(COMMITTED, ONE)])
         await log.record_answer(RESOLVED, Verdict.COMMIT)
         for number, entry in enumerate(ENTRIES):
@@ -156,10 +152,10 @@ async def test_what_is_written_today_is_read_by_the_first_release(
         await log.register("orders", "system 7", CREATED_MS)
         await log.swept("orders", COMMITTED, CREATED_MS)
         await log.report(INCIDENT)
-        await log.give_word(WORD)
+        await log.give_word(OPERATOR_DECISION)
     finally:
         await log.close()
-    prefix = Keyspace(place.prefix).everything
+    prefix = Keyspace(url.prefix).everything
     stored = {
         prefix.name(pair.key).decode("latin-1"): pair.value.decode("latin-1")
         for pair in (await client.get(Get(*prefix))).pairs

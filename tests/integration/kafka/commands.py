@@ -28,21 +28,21 @@ _OPERATIONS = {
 }  # fmt: skip
 _ALLOW = 3
 _SET = 0
-SETTLE_SECONDS_MAX = 60.0
+SETTLE_TIMEOUT = 60.0
 
 
-async def until(
+async def wait_for_findings(
     run_check: Callable[[], Awaitable[dict[str, Finding]]],
     predicate: Callable[[dict[str, Finding]], bool],
 ) -> dict[str, Finding]:
     """Poll until the findings satisfy `predicate`; brokers lag behind the controller."""
-    async with asyncio.timeout(SETTLE_SECONDS_MAX):
+    async with asyncio.timeout(SETTLE_TIMEOUT):
         while not predicate(findings := await run_check()):
             await asyncio.sleep(0.05)
     return findings
 
 
-async def type_commands(servers: str, text: str) -> int:
+async def run_admin_commands(servers: str, text: str) -> int:
     """Run every admin command in `text`, and return their number.
 
     Fails if a command names other servers or is rejected.
@@ -55,7 +55,7 @@ async def type_commands(servers: str, text: str) -> int:
             if tool == "transactions":
                 await _abort(cluster, servers, shlex.split(arguments))
                 continue
-            request = _READ[tool](servers, shlex.split(arguments))
+            request = _PARSERS[tool](servers, shlex.split(arguments))
             (response, *_) = await cluster.request_all_brokers(lambda request=request: request)
             for code, message, *_ in response.responses if tool == "configs" else response.results:
                 assert code == 0, f"{arguments}: {message}"
@@ -89,7 +89,7 @@ async def _abort(cluster: KafkaCluster, servers: str, arguments: list[str]) -> N
     assert code == 0, code
 
 
-def _read_configs(servers: str, arguments: list[str]) -> KafkaRequest:
+def _parse_configs(servers: str, arguments: list[str]) -> KafkaRequest:
     parser = _parser()
     parser.add_argument("--alter", action="store_true", required=True)
     parser.add_argument("--entity-type", choices=_KINDS, required=True)
@@ -104,7 +104,7 @@ def _read_configs(servers: str, arguments: list[str]) -> KafkaRequest:
     return KafkaRequest("IncrementalAlterConfigs", ALTER_CONFIGS, [resource], False)
 
 
-def _read_acls(servers: str, arguments: list[str]) -> KafkaRequest:
+def _parse_acls(servers: str, arguments: list[str]) -> KafkaRequest:
     parser = _parser()
     parser.add_argument("--add", action="store_true", required=True)
     parser.add_argument("--allow-principal", required=True)
@@ -133,4 +133,4 @@ def _parser() -> argparse.ArgumentParser:
     return parser
 
 
-_READ: dict[str, Any] = {"configs": _read_configs, "acls": _read_acls}
+_PARSERS: dict[str, Any] = {"configs": _parse_configs, "acls": _parse_acls}

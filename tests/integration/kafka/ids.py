@@ -34,13 +34,13 @@ from syncpoint.participants.kafka.twophase.completion import (
     WrittenRange,
 )
 from syncpoint.participants.kafka.twophase.responses import FENCE_TIMEOUT_MS
-from tests.support.pausing import stands_still
+from tests.support.pausing import is_process_stopped
 
 NAME = "events"
-FOR_EVER_MS = 2_147_483_647
-A_STRANGERS_MS = 60_000
-PATIENT_SECONDS = 60.0
-LATE_SECONDS_MAX = 8.0
+INFINITE_TIMEOUT_MS = 2_147_483_647
+FOREIGN_TIMEOUT_MS = 60_000
+GENEROUS_TIMEOUT = 60.0
+MAX_LATENESS = 8.0
 """Seconds by which a timeout may be exceeded on a busy machine."""
 
 _T = TypeVar("_T")
@@ -59,19 +59,19 @@ def new_xid(log: LogId) -> Xid:
 @asynccontextmanager
 async def connected(brokers: Brokers | str, **options: Any) -> AsyncIterator[KafkaCluster]:
     servers = brokers if isinstance(brokers, str) else brokers.bootstrap_servers
-    config = {"request_timeout": PATIENT_SECONDS, **options}
+    config = {"request_timeout": GENEROUS_TIMEOUT, **options}
     cluster = KafkaCluster(NAME, KafkaConnectionConfig.from_options(NAME, servers, **config))
     try:
-        await answered(cluster.open)
-        await cluster.describe("sp:", PATIENT_SECONDS)  # the first id of all takes a while
+        await retry_unavailable(cluster.open)
+        await cluster.describe("sp:", GENEROUS_TIMEOUT)  # the first id of all takes a while
         yield cluster
     finally:
         await cluster.close()
 
 
-async def answered(call: Callable[[], Awaitable[_T]]) -> _T:
+async def retry_unavailable(call: Callable[[], Awaitable[_T]]) -> _T:
     """Retry `call` while the broker, which may just be busy, does not respond in time."""
-    async with asyncio.timeout(PATIENT_SECONDS):
+    async with asyncio.timeout(GENEROUS_TIMEOUT):
         while True:
             with suppress(KafkaUnavailable):
                 return await call()
@@ -81,12 +81,12 @@ async def pause(brokers: Brokers | Broker) -> None:
     """Pause the brokers and wait until the signal has stopped all their threads."""
     brokers.pause()
     for broker in [brokers] if isinstance(brokers, Broker) else brokers.each:
-        async with asyncio.timeout(PATIENT_SECONDS):
-            while not stands_still(broker.process_id):
+        async with asyncio.timeout(GENEROUS_TIMEOUT):
+            while not is_process_stopped(broker.process_id):
                 await asyncio.sleep(0.005)
 
 
-async def must_fail(servers: str, seconds: float = 10, **options: Any) -> TransactionError:
+async def assert_open_fails(servers: str, seconds: float = 10, **options: Any) -> TransactionError:
     """Return the error from opening, checking its timing, fix, secrecy and cleanup."""
     location = KafkaConnectionConfig.from_options(NAME, servers, request_timeout=seconds, **options)
     cluster = KafkaCluster(NAME, location)
@@ -96,7 +96,7 @@ async def must_fail(servers: str, seconds: float = 10, **options: Any) -> Transa
             await cluster.open()
     finally:
         await cluster.close()
-    assert time.monotonic() - started < seconds + LATE_SECONDS_MAX
+    assert time.monotonic() - started < seconds + MAX_LATENESS
     assert not [task for task in asyncio.all_tasks() if "aiokafka" in repr(task)]
     text = str(caught.value)
     assert f"participant {NAME!r}" in text or text.startswith(f"{NAME}: "), text
@@ -105,7 +105,7 @@ async def must_fail(servers: str, seconds: float = 10, **options: Any) -> Transa
     return caught.value
 
 
-class Place:
+class BranchFactory:
     """Creates and manipulates branches in one topic of a cluster."""
 
     def __init__(self, cluster: KafkaCluster, topic: str, log: LogId | None = None) -> None:
@@ -115,7 +115,7 @@ class Place:
         self.log = log or new_log()
 
     async def begun(
-        self, timeout_ms: int = FOR_EVER_MS, xid: Xid | None = None
+        self, timeout_ms: int = INFINITE_TIMEOUT_MS, xid: Xid | None = None
     ) -> tuple[Xid, ProducerIdAndEpoch]:
         """Initialize a producer that writes nothing."""
         xid = xid or new_xid(self.log)
@@ -124,7 +124,7 @@ class Place:
     async def written(
         self,
         *values: bytes,
-        timeout_ms: int = FOR_EVER_MS,
+        timeout_ms: int = INFINITE_TIMEOUT_MS,
         partition: int = 0,
         xid: Xid | None = None,
     ) -> Branch:
@@ -160,7 +160,7 @@ class Place:
         for number, value in enumerate(values):
             builder.append(number, None, key=None, value=value, headers=[])
         batch = {self.topic: [(partition, bytes(builder.build()))]}
-        async with asyncio.timeout(PATIENT_SECONDS):
+        async with asyncio.timeout(GENEROUS_TIMEOUT):
             while True:
                 await self.cluster.get_partitions(self.topic)
                 leader = self.cluster.leader(self.topic, partition)
@@ -178,7 +178,7 @@ class Place:
 
     async def end(self, branch: Branch, *, commit: bool, version: int = 0) -> int:
         """Send EndTxn with the branch's saved producer id and epoch; return the error code."""
-        arguments = str(branch.xid), *pair_of(branch), commit
+        arguments = str(branch.xid), *get_id_and_epoch(branch), commit
         if version == 0:
             request = requests.end_transaction(*arguments[:3], commit=commit)
         else:
@@ -193,7 +193,7 @@ class Place:
 
     async def settled(self, branch: Branch) -> TransactionDescription | None:
         """Describe the transaction once its markers have been written."""
-        async with asyncio.timeout(PATIENT_SECONDS):
+        async with asyncio.timeout(GENEROUS_TIMEOUT):
             while True:
                 description = await self.cluster.describe(str(branch.xid))
                 if description is None or not description.state.startswith("Prepare"):
@@ -202,25 +202,25 @@ class Place:
 
     async def strange_producer(self, branch: Branch) -> ProducerIdAndEpoch:
         """Initialize another client's producer with the branch's id."""
-        return await self.cluster.init_producer_id(str(branch.xid), A_STRANGERS_MS)
+        return await self.cluster.init_producer_id(str(branch.xid), FOREIGN_TIMEOUT_MS)
 
 
-def pair_of(branch: Branch) -> tuple[int, int]:
+def get_id_and_epoch(branch: Branch) -> tuple[int, int]:
     token = KafkaBranchToken.decode(branch.token)
     assert token is not None
     return token.producer_id, token.epoch
 
 
-def producer_of(branch: Branch) -> ProducerIdAndEpoch:
-    return ProducerIdAndEpoch(*pair_of(branch))
+def get_producer(branch: Branch) -> ProducerIdAndEpoch:
+    return ProducerIdAndEpoch(*get_id_and_epoch(branch))
 
 
-async def open_(factory: Place) -> Branch:
+async def open_(factory: BranchFactory) -> Branch:
     return await factory.written()
 
 
-def ended(*, commit: bool, version: int = 0) -> Callable[[Place], Awaitable[Branch]]:
-    async def make(factory: Place) -> Branch:
+def ended(*, commit: bool, version: int = 0) -> Callable[[BranchFactory], Awaitable[Branch]]:
+    async def make(factory: BranchFactory) -> Branch:
         branch = await factory.written()
         assert await factory.end(branch, commit=commit, version=version) == 0
         await factory.settled(branch)
@@ -229,9 +229,9 @@ def ended(*, commit: bool, version: int = 0) -> Callable[[Place], Awaitable[Bran
     return make
 
 
-async def timed_out(factory: Place) -> Branch:
+async def timed_out(factory: BranchFactory) -> Branch:
     branch = await factory.written(timeout_ms=300)
-    async with asyncio.timeout(PATIENT_SECONDS):
+    async with asyncio.timeout(GENEROUS_TIMEOUT):
         while True:
             description = await factory.settled(branch)
             assert description is not None
@@ -240,13 +240,13 @@ async def timed_out(factory: Place) -> Branch:
             await asyncio.sleep(0.02)
 
 
-async def taken_by_a_stranger(factory: Place) -> Branch:
+async def taken_by_other_client(factory: BranchFactory) -> Branch:
     branch = await factory.written()
     await factory.strange_producer(branch)
     return branch
 
 
-async def strangers_own(factory: Place) -> Branch:
+async def foreign_transaction(factory: BranchFactory) -> Branch:
     """Return a branch whose id another client has used to start a transaction."""
     branch = await factory.written()
     other_producer = await factory.strange_producer(branch)
@@ -254,7 +254,7 @@ async def strangers_own(factory: Place) -> Branch:
     return branch
 
 
-async def strangers_own_committed(factory: Place) -> Branch:
+async def foreign_commit(factory: BranchFactory) -> Branch:
     branch = await factory.written()
     other_producer = await factory.strange_producer(branch)
     assert await factory.add(branch.xid, other_producer) == 0
@@ -264,32 +264,32 @@ async def strangers_own_committed(factory: Place) -> Branch:
     return branch
 
 
-async def fenced_while_open(factory: Place) -> Branch:
+async def fenced_while_open(factory: BranchFactory) -> Branch:
     branch = await factory.written()
     await factory.cluster.init_producer_id(str(branch.xid), FENCE_TIMEOUT_MS)
     return branch
 
 
-async def fenced_after_abort(factory: Place) -> Branch:
+async def fenced_after_abort(factory: BranchFactory) -> Branch:
     branch = await ended(commit=False)(factory)
     await factory.cluster.init_producer_id(str(branch.xid), FENCE_TIMEOUT_MS)
     return branch
 
 
-async def never_seen(factory: Place) -> Branch:
+async def never_seen(factory: BranchFactory) -> Branch:
     token = KafkaBranchToken(1, 0, (WrittenRange(factory.topic, 0, 0, 1),))
     return Branch(new_xid(factory.log), NAME, token.encode())
 
 
-async def of_another_producer(factory: Place) -> Branch:
+async def committed_by_other_producer(factory: BranchFactory) -> Branch:
     """Return a branch whose id committed under a producer id other than the vote's."""
     branch = await ended(commit=True)(factory)
-    producer_id, epoch = pair_of(branch)
+    producer_id, epoch = get_id_and_epoch(branch)
     return msgspec.structs.replace(
         branch, token=KafkaBranchToken(producer_id + 100_000, epoch).encode()
     )
 
 
-async def nothing_added(factory: Place) -> Branch:
+async def nothing_added(factory: BranchFactory) -> Branch:
     xid, producer = await factory.begun()
     return Branch(xid, NAME, KafkaBranchToken(producer.producer_id, producer.epoch).encode())

@@ -18,11 +18,11 @@ from syncpoint.participants.kafka.twophase.responses import (
     TransactionDescription,
 )
 
-READ_END = "syncpoint.participants.kafka.twophase.completion.classify_end_txn"
-READ_STATE = "syncpoint.participants.kafka.twophase.completion.transaction_status"
+CLASSIFY_END_TXN = "syncpoint.participants.kafka.twophase.completion.classify_end_txn"
+TRANSACTION_STATUS = "syncpoint.participants.kafka.twophase.completion.transaction_status"
 
 
-class Misreading(msgspec.Struct, frozen=True):
+class PlantedBug(msgspec.Struct, frozen=True):
     """A faulty replacement for a function, and the table cell that must then fail."""
 
     function: str
@@ -65,7 +65,7 @@ def _producer_id_ignored(
 _commit, _roll_back = KafkaBranchCompleter.commit, KafkaBranchCompleter.rollback
 
 
-async def _begun_before_commit(
+async def _init_producer_before_commit(
     self: KafkaBranchCompleter, branch: Branch, *, recent: bool
 ) -> BranchOutcome:
     """Commit like a recovery that first initializes a new producer."""
@@ -87,82 +87,82 @@ async def _no_fence(self: KafkaBranchCompleter, *arguments: object) -> None:
     """Skip the fence."""
 
 
-MISREADINGS = {
-    "47 is a success": Misreading(
-        READ_END, _end_as(EndTxnResult.DONE, 47), ("timed out", "commit")
+PLANTED_BUGS = {
+    "47 is a success": PlantedBug(
+        CLASSIFY_END_TXN, _end_as(EndTxnResult.DONE, 47), ("timed out", "commit")
     ),
-    "47 is a success of the last resource": Misreading(
-        READ_END, _end_as(EndTxnResult.DONE, 47), ("timed out", "ask to commit")
+    "47 is a success of the last resource": PlantedBug(
+        CLASSIFY_END_TXN, _end_as(EndTxnResult.DONE, 47), ("timed out", "ask to commit")
     ),
-    "47 is retried indefinitely": Misreading(
-        READ_END, _end_as(EndTxnResult.RETRY, 47), ("committed by EndTxn v5", "commit")
+    "47 is retried indefinitely": PlantedBug(
+        CLASSIFY_END_TXN, _end_as(EndTxnResult.RETRY, 47), ("committed by EndTxn v5", "commit")
     ),
-    "48 to a commit is a success": Misreading(
-        READ_END, _end_as(EndTxnResult.DONE, 48), ("aborted", "commit")
+    "48 to a commit is a success": PlantedBug(
+        CLASSIFY_END_TXN, _end_as(EndTxnResult.DONE, 48), ("aborted", "commit")
     ),
-    "48 to an abort is a success": Misreading(
-        READ_END, _end_as(EndTxnResult.DONE, 48), ("committed", "ask to abort")
+    "48 to an abort is a success": PlantedBug(
+        CLASSIFY_END_TXN, _end_as(EndTxnResult.DONE, 48), ("committed", "ask to abort")
     ),
-    "49 is a success": Misreading(
-        READ_END, _end_as(EndTxnResult.DONE, 49), ("never seen, or forgotten", "commit")
+    "49 is a success": PlantedBug(
+        CLASSIFY_END_TXN, _end_as(EndTxnResult.DONE, 49), ("never seen, or forgotten", "commit")
     ),
-    "an id that is unknown was committed": Misreading(
-        READ_STATE,
+    "an id that is unknown was committed": PlantedBug(
+        TRANSACTION_STATUS,
         _state_as(KafkaTransactionStatus.COMMITTED, None),
         ("never seen, or forgotten", "commit"),
     ),
-    "an id that is unknown was aborted": Misreading(
-        READ_STATE,
+    "an id that is unknown was aborted": PlantedBug(
+        TRANSACTION_STATUS,
         _state_as(KafkaTransactionStatus.ABORTED, None),
         ("never seen, or forgotten", "ask to commit"),
     ),
-    "Empty is aborted": Misreading(
-        READ_STATE,
+    "Empty is aborted": PlantedBug(
+        TRANSACTION_STATUS,
         _state_as(KafkaTransactionStatus.ABORTED, "Empty"),
         ("another client initialized a producer", "commit"),
     ),
-    "Empty is aborted, also for the last resource": Misreading(
-        READ_STATE,
+    "Empty is aborted, also for the last resource": PlantedBug(
+        TRANSACTION_STATUS,
         _state_as(KafkaTransactionStatus.FENCED, "Empty"),
         ("another client initialized a producer", "ask to commit"),
     ),
-    "our own fence is another client's producer": Misreading(
-        READ_STATE,
+    "our own fence is another client's producer": PlantedBug(
+        TRANSACTION_STATUS,
         _state_as(KafkaTransactionStatus.UNKNOWN, "Empty"),
         ("fenced by us while it was open", "ask to commit"),
     ),
-    "CompleteAbort is committed": Misreading(
-        READ_STATE,
+    "CompleteAbort is committed": PlantedBug(
+        TRANSACTION_STATUS,
         _state_as(KafkaTransactionStatus.COMMITTED, "CompleteAbort"),
         ("aborted", "commit"),
     ),
-    "CompleteCommit is aborted": Misreading(
-        READ_STATE,
+    "CompleteCommit is aborted": PlantedBug(
+        TRANSACTION_STATUS,
         _state_as(KafkaTransactionStatus.ABORTED, "CompleteCommit"),
         ("committed", "roll back"),
     ),
-    "the epoch is not compared": Misreading(
-        READ_STATE, _epoch_ignored, ("another client's commit", "commit")
+    "the epoch is not compared": PlantedBug(
+        TRANSACTION_STATUS, _epoch_ignored, ("another client's commit", "commit")
     ),
-    "the producer id is not compared": Misreading(
-        READ_STATE, _producer_id_ignored, ("another producer's commit", "commit")
+    "the producer id is not compared": PlantedBug(
+        TRANSACTION_STATUS, _producer_id_ignored, ("another producer's commit", "commit")
     ),
-    "InitProducerId on a branch that may commit": Misreading(
+    "InitProducerId on a branch that may commit": PlantedBug(
         "syncpoint.participants.kafka.twophase.completion.KafkaBranchCompleter.commit",
-        _begun_before_commit,
+        _init_producer_before_commit,
         ("open", "commit"),
     ),
-    "an abort is not followed by a fence": Misreading(
+    "an abort is not followed by a fence": PlantedBug(
         "syncpoint.participants.kafka.twophase.completion.KafkaBranchCompleter._fence",
         _no_fence,
         ("open", "ask to abort"),
     ),
-    "a rollback is EndTxn alone": Misreading(
+    "a rollback is EndTxn alone": PlantedBug(
         "syncpoint.participants.kafka.twophase.completion.KafkaBranchCompleter.rollback",
         _aborted_without_a_fence,
         ("open", "roll back"),
     ),
-    "a producer that may still write is not fenced": Misreading(
+    "a producer that may still write is not fenced": PlantedBug(
         "syncpoint.participants.kafka.twophase.completion.may_still_write",
         lambda described, saved: False,
         ("aborted", "roll back"),

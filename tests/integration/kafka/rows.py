@@ -11,13 +11,13 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import Branch, BranchOutcomeKind, Verdict
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
 from tests.integration.kafka import ids
-from tests.integration.kafka.ids import Place, ended, producer_of
+from tests.integration.kafka.ids import BranchFactory, ended, get_producer
 
 FINISHED = BranchOutcomeKind.FINISHED
 HEURISTIC_COMMIT = BranchOutcomeKind.HEURISTIC_COMMIT
 HEURISTIC_ROLLBACK = BranchOutcomeKind.HEURISTIC_ROLLBACK
 HAZARD = BranchOutcomeKind.HEURISTIC_HAZARD
-CANNOT_TELL = None
+UNKNOWN = None
 
 
 class Row(msgspec.Struct, frozen=True):
@@ -27,7 +27,7 @@ class Row(msgspec.Struct, frozen=True):
     and abort; the outcomes of a commit and a rollback; the verdicts as a last resource.
     """
 
-    make: Callable[[Place], Awaitable[Branch]]
+    make: Callable[[BranchFactory], Awaitable[Branch]]
     state: tuple[str, int] | None
     codes: tuple[int, int]
     commit: BranchOutcomeKind
@@ -37,7 +37,7 @@ class Row(msgspec.Struct, frozen=True):
 
 COMMITTED = (Verdict.COMMIT, Verdict.COMMIT)
 ABORTED = (Verdict.ABORT, Verdict.ABORT)
-NOBODY_KNOWS = (CANNOT_TELL, CANNOT_TELL)
+ALWAYS_UNKNOWN = (UNKNOWN, UNKNOWN)
 
 ROWS = {
     "open": Row(
@@ -74,27 +74,27 @@ ROWS = {
     ),
     "another client initialized a producer": Row(
         ids.taken_by_a_stranger,
-        ("Empty", 2), (47, 47), HAZARD, FINISHED, NOBODY_KNOWS,
+        ("Empty", 2), (47, 47), HAZARD, FINISHED, ALWAYS_UNKNOWN,
     ),
     "another client's transaction": Row(
         ids.strangers_own,
-        ("Ongoing", 2), (47, 47), HAZARD, FINISHED, NOBODY_KNOWS,
+        ("Ongoing", 2), (47, 47), HAZARD, FINISHED, ALWAYS_UNKNOWN,
     ),
     "another client's commit": Row(
         ids.strangers_own_committed,
-        ("CompleteCommit", 2), (47, 47), HAZARD, FINISHED, NOBODY_KNOWS,
+        ("CompleteCommit", 2), (47, 47), HAZARD, FINISHED, ALWAYS_UNKNOWN,
     ),
     "never seen, or forgotten": Row(
         ids.never_seen,
-        None, (49, 49), HAZARD, FINISHED, NOBODY_KNOWS,
+        None, (49, 49), HAZARD, FINISHED, ALWAYS_UNKNOWN,
     ),
     "another producer's commit": Row(
         ids.of_another_producer,
-        ("CompleteCommit", 0), (49, 49), HAZARD, FINISHED, NOBODY_KNOWS,
+        ("CompleteCommit", 0), (49, 49), HAZARD, FINISHED, ALWAYS_UNKNOWN,
     ),
     "nothing was added": Row(
         ids.nothing_added,
-        ("Empty", 0), (48, 48), HAZARD, FINISHED, NOBODY_KNOWS,
+        ("Empty", 0), (48, 48), HAZARD, FINISHED, ALWAYS_UNKNOWN,
     ),
 }  # fmt: skip
 
@@ -103,7 +103,7 @@ ACTIONS = (
 )  # fmt: skip
 
 
-async def check(factory: Place, name: str, action: str) -> None:
+async def check(factory: BranchFactory, name: str, action: str) -> None:
     """Bring a new id into the state, perform the action and compare; repeat to test idempotence."""
     row = ROWS[name]
     branch = await row.make(factory)
@@ -126,16 +126,16 @@ async def check(factory: Place, name: str, action: str) -> None:
                 await _check_fenced(factory, branch)
         case "ask to commit" | "ask to abort":
             commit = action == "ask to commit"
-            await _check_answers(factory, branch, row.ask[not commit], commit)
+            await _check_last_resource(factory, branch, row.ask[not commit], commit)
 
 
-async def _check_state(factory: Place, branch: Branch, row: Row) -> None:
+async def _check_state(factory: BranchFactory, branch: Branch, row: Row) -> None:
     description = await factory.cluster.describe(str(branch.xid))
     if row.state is None:
         assert description is None
     else:
         assert description is not None
-        raised = description.producer.epoch - producer_of(branch).epoch
+        raised = description.producer.epoch - get_producer(branch).epoch
         assert (description.state, raised) == row.state
 
 
@@ -147,11 +147,11 @@ def _check_evidence(branch: Branch, kind: BranchOutcomeKind, evidence: str) -> N
         assert f"producer id {token.producer_id}, epoch {token.epoch}" in evidence
 
 
-async def _check_answers(
-    factory: Place, branch: Branch, expected: Verdict | None, commit: bool
+async def _check_last_resource(
+    factory: BranchFactory, branch: Branch, expected: Verdict | None, commit: bool
 ) -> None:
     """Check that the first verdict is final, whichever outcome is requested later."""
-    if expected is CANNOT_TELL:
+    if expected is UNKNOWN:
         with pytest.raises(ConfigurationError, match="can no longer be determined") as caught:
             await factory.finisher.resolve_last_resource(branch, commit=commit)
         assert str(branch.xid) in str(caught.value)
@@ -162,10 +162,10 @@ async def _check_answers(
         await _check_fenced(factory, branch)
 
 
-async def _check_fenced(factory: Place, branch: Branch) -> None:
+async def _check_fenced(factory: BranchFactory, branch: Branch) -> None:
     """Check that the branch's producer, which may only be paused, cannot start again."""
     description = await factory.settled(branch)
     assert description is not None and description.state != "Ongoing"
-    producer = producer_of(branch)
+    producer = get_producer(branch)
     if producer.producer_id == description.producer.producer_id:
         assert await factory.add(branch.xid, producer) == 47

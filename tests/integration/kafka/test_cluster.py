@@ -24,12 +24,12 @@ from syncpoint.participants.kafka.client.schema_types import define_message
 from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.integration.kafka.ids import (
-    LATE_SECONDS_MAX,
-    PATIENT_SECONDS,
-    answered,
+    GENEROUS_TIMEOUT,
+    MAX_LATENESS,
+    assert_open_fails,
     connected,
-    must_fail,
     pause,
+    retry_unavailable,
 )
 from tests.support.kafka_secured import PASSWORD
 
@@ -46,35 +46,37 @@ async def cluster(broker: Brokers) -> AsyncIterator[KafkaCluster]:
         yield cluster
 
 
-async def test_one_cluster_has_one_identity_and_tells_its_versions(cluster: KafkaCluster) -> None:
+async def test_cluster_reports_identity_and_api_versions(cluster: KafkaCluster) -> None:
     assert cluster.identity.startswith("kafka:") and len(cluster.identity) > 20
     lowest, highest = (await cluster.api_versions())[LIST_TRANSACTIONS_KEY]
     assert lowest == 0 and highest >= 2
 
 
-async def test_closing_leaves_nothing(broker: Brokers) -> None:
-    before = _sockets()
+async def test_cluster_close_leaks_no_sockets_or_tasks(broker: Brokers) -> None:
+    before = _count_sockets()
     async with connected(broker) as cluster:
         await asyncio.gather(*(cluster.describe(f"sp:{number}") for number in range(20)))
-        assert _sockets() > before
+        assert _count_sockets() > before
     assert asyncio.all_tasks() == {asyncio.current_task()}
-    assert _sockets() == before
+    assert _count_sockets() == before
     with pytest.raises(KafkaUnavailable, match="is closed") as caught:
         await cluster.refresh()
     assert not caught.value.sent
 
 
-async def test_many_requests_share_few_connections(cluster: KafkaCluster) -> None:
-    before = _sockets()
+async def test_cluster_requests_share_few_connections(cluster: KafkaCluster) -> None:
+    before = _count_sockets()
     ids = [f"sp:{number}" for number in range(200)]
     producers = await asyncio.gather(
         *(cluster.init_producer_id(transaction, 60_000) for transaction in ids)
     )
     assert len({producer.producer_id for producer in producers}) == len(ids)
-    assert _sockets() - before <= MAX_CONNECTIONS
+    assert _count_sockets() - before <= MAX_CONNECTIONS
 
 
-async def test_requests_go_where_the_fewest_wait(cluster: KafkaCluster, broker: Brokers) -> None:
+async def test_cluster_picks_least_loaded_connection(
+    cluster: KafkaCluster, broker: Brokers
+) -> None:
     address = ("127.0.0.1", broker[0].port)
     used = []
     for _ in range(3 * MAX_CONNECTIONS):
@@ -85,7 +87,7 @@ async def test_requests_go_where_the_fewest_wait(cluster: KafkaCluster, broker: 
     assert len(set(used)) == MAX_CONNECTIONS
 
 
-async def test_a_cancelled_request_harms_nobody(cluster: KafkaCluster) -> None:
+async def test_cancelled_request_does_not_affect_others(cluster: KafkaCluster) -> None:
     others = [asyncio.create_task(cluster.describe(f"sp:other:{number}")) for number in range(10)]
     victims = [asyncio.create_task(cluster.describe(f"sp:victim:{n}")) for n in range(10)]
     await asyncio.sleep(0)
@@ -99,9 +101,9 @@ async def test_a_cancelled_request_harms_nobody(cluster: KafkaCluster) -> None:
     assert await cluster.describe("sp:x") is None
 
 
-async def test_a_broker_that_hangs_does_not_hang_us(broker: Brokers) -> None:
+async def test_requests_to_hung_broker_time_out_concurrently(broker: Brokers) -> None:
     async with connected(broker, request_timeout=0.5) as cluster:
-        await cluster.init_producer_id("sp:waits", 60_000, PATIENT_SECONDS)
+        await cluster.init_producer_id("sp:waits", 60_000, GENEROUS_TIMEOUT)
         await pause(broker)
         try:
             started = time.monotonic()
@@ -113,18 +115,18 @@ async def test_a_broker_that_hangs_does_not_hang_us(broker: Brokers) -> None:
                 *(cluster.describe(f"sp:waits:{number}") for number in range(30)),
                 return_exceptions=True,
             )
-            assert time.monotonic() - started < LATE_SECONDS_MAX  # not one after the other
+            assert time.monotonic() - started < MAX_LATENESS  # not one after the other
         finally:
             broker.resume()
         assert {type(finding) for finding in results} == {KafkaUnavailable}
         # A broker that was stopped is busy with itself for a while.
-        assert await answered(lambda: cluster.describe("sp:waits")) is not None
+        assert await retry_unavailable(lambda: cluster.describe("sp:waits")) is not None
 
 
-async def test_what_would_be_done_twice_is_not_asked_twice(broker: Brokers) -> None:
+async def test_init_producer_id_is_not_retried(broker: Brokers) -> None:
     """A late duplicate of InitProducerId would abort a transaction started meanwhile."""
     async with connected(broker, request_timeout=0.5) as cluster:
-        first = await cluster.init_producer_id("sp:once", 60_000, PATIENT_SECONDS)
+        first = await cluster.init_producer_id("sp:once", 60_000, GENEROUS_TIMEOUT)
         await pause(broker)
         try:
             with pytest.raises(KafkaUnavailable, match="InitProducerId") as caught:
@@ -137,7 +139,7 @@ async def test_what_would_be_done_twice_is_not_asked_twice(broker: Brokers) -> N
         assert description is not None and description.producer.epoch - first.epoch in (0, 1)
 
 
-async def test_a_request_that_the_broker_does_not_know(cluster: KafkaCluster) -> None:
+async def test_unsupported_request_and_unknown_broker_are_reported(cluster: KafkaCluster) -> None:
     request = KafkaRequest("OfTomorrow", define_message(4711, 0, {}, {}))
     with pytest.raises(ConfigurationError, match=r"OfTomorrow v0: Kafka 3\.0 or newer is needed"):
         await cluster.request(1, request)
@@ -145,7 +147,7 @@ async def test_a_request_that_the_broker_does_not_know(cluster: KafkaCluster) ->
         await cluster.request(4711, request)
 
 
-async def test_a_topic_that_is_missing_and_then_made(
+async def test_missing_topic_is_found_after_creation(
     cluster: KafkaCluster, broker: Brokers
 ) -> None:
     name = f"late-{time.monotonic_ns()}"
@@ -153,7 +155,7 @@ async def test_a_topic_that_is_missing_and_then_made(
     with pytest.raises(RequestRefused, match=f"topic '{name}'.*Fix: create it first") as caught:
         await cluster.get_partitions(name)
     assert caught.value.name == "UNKNOWN_TOPIC_OR_PARTITION"
-    assert time.monotonic() - started < LATE_SECONDS_MAX
+    assert time.monotonic() - started < MAX_LATENESS
     await asyncio.to_thread(broker.create_topic, name, 3)
     assert list(await cluster.get_partitions(name)) == [0, 1, 2]
     assert cluster.leader(name, 2) == 1 and cluster.leader(name, 3) is None
@@ -164,44 +166,44 @@ async def test_a_topic_that_is_missing_and_then_made(
 # Unreachable brokers.
 
 
-async def test_nobody_listens() -> None:
+async def test_open_fails_on_closed_port() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]
-        error = await must_fail(f"127.0.0.1:{port}")
+        error = await assert_open_fails(f"127.0.0.1:{port}")
     assert type(error) is KafkaUnavailable and f"127.0.0.1:{port}" in str(error)
     assert "bootstrap_servers" in str(error)
 
 
 @pytest.mark.parametrize("says", [b"", b"HTTP/1.1 400 Bad Request\r\n\r\n", None])
-async def test_somebody_else_listens(says: bytes | None) -> None:
-    async with _impostor(says) as address:
-        error = await must_fail(address, 1)
+async def test_open_fails_on_non_kafka_server(says: bytes | None) -> None:
+    async with _fake_server(says) as address:
+        error = await assert_open_fails(address, 1)
     assert type(error) is KafkaUnavailable and address in str(error)
 
 
-async def test_a_name_that_is_unknown() -> None:
-    error = await must_fail("no-such-broker.invalid:9092")
+async def test_open_fails_on_unknown_host() -> None:
+    error = await assert_open_fails("no-such-broker.invalid:9092")
     if "Temporary failure" not in str(error):  # as where there is no resolver
         assert type(error) is ConfigurationError and "no-such-broker.invalid" in str(error)
 
 
-async def test_the_first_of_several_addresses_that_answers_is_enough(broker: Brokers) -> None:
+async def test_open_needs_only_one_reachable_bootstrap_server(broker: Brokers) -> None:
     async with connected(f"127.0.0.1:1,{broker.bootstrap_servers}") as cluster:
         assert await cluster.describe("sp:x") is None
 
 
-async def test_tls_where_plain_text_is_spoken(broker: Brokers) -> None:
-    error = await must_fail(broker.bootstrap_servers, security_protocol="SSL")
+async def test_open_fails_with_tls_on_plaintext_listener(broker: Brokers) -> None:
+    error = await assert_open_fails(broker.bootstrap_servers, security_protocol="SSL")
     assert "security_protocol" in str(error)
 
 
-async def test_sasl_where_none_is_wanted(broker: Brokers) -> None:
-    error = await must_fail(broker.bootstrap_servers, **SASL)
+async def test_open_fails_with_sasl_on_plaintext_listener(broker: Brokers) -> None:
+    error = await assert_open_fails(broker.bootstrap_servers, **SASL)
     assert type(error) is ConfigurationError and "the sasl_ options" in str(error)
 
 
-def _sockets() -> int:
+def _count_sockets() -> int:
     """Count the open sockets of this process."""
     return sum("socket:" in link for link in _descriptors())
 
@@ -215,7 +217,7 @@ def _descriptors() -> Iterator[str]:
 
 
 @asynccontextmanager
-async def _impostor(says: bytes | None) -> AsyncIterator[str]:
+async def _fake_server(says: bytes | None) -> AsyncIterator[str]:
     """Run a server that sends `reply` to any request, or disconnects if it is None."""
     transports: list[asyncio.Transport] = []
 

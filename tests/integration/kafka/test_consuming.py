@@ -100,7 +100,7 @@ def notes(first: int, last: int) -> list[str]:
     return [f"{number:03}" for number in range(first, last)]
 
 
-async def test_a_record_that_failed_is_the_first_of_the_next_run(
+async def test_consumer_resumes_at_failed_record(
     broker: Brokers, topic: str, billing: Billing
 ) -> None:
     await publish(broker.bootstrap_servers, topic, notes(0, 8))
@@ -119,7 +119,7 @@ async def test_a_record_that_failed_is_the_first_of_the_next_run(
     assert rows == notes(0, 8)
 
 
-async def test_an_abort_that_may_pass_is_run_again(
+async def test_consumer_retries_retryable_abort(
     broker: Brokers, topic: str, billing: Billing
 ) -> None:
     await publish(broker.bootstrap_servers, topic, notes(0, 3))
@@ -136,7 +136,7 @@ async def test_an_abort_that_may_pass_is_run_again(
     assert failed == [b"000"] and rows == notes(0, 3)
 
 
-async def test_partitions_that_change_hands_are_neither_doubled_nor_left_out(
+async def test_rebalance_neither_duplicates_nor_skips_records(
     broker: Brokers, billing: Billing
 ) -> None:
     topic = new_topic(broker, 4)
@@ -160,7 +160,7 @@ async def test_partitions_that_change_hands_are_neither_doubled_nor_left_out(
     assert await billing.entered() == notes(0, 120)
 
 
-async def test_a_member_that_lost_its_partition_meanwhile_commits_nothing(
+async def test_consumer_that_lost_its_partition_commits_nothing(
     broker: Brokers, topic: str, billing: Billing
 ) -> None:
     """The assignment goes by the members' names: the second one takes the only partition."""
@@ -183,7 +183,7 @@ async def test_a_member_that_lost_its_partition_meanwhile_commits_nothing(
     assert await billing.entered() == notes(0, 3)
 
 
-async def test_who_comes_next_waits_for_an_offset_that_is_in_doubt(
+async def test_consumer_waits_for_in_doubt_offset(
     broker: Brokers, topic: str, billing: Billing, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Another process has handled two records, and voted; its decision is not here yet."""
@@ -216,7 +216,7 @@ async def test_who_comes_next_waits_for_an_offset_that_is_in_doubt(
         await events.close()
 
 
-async def test_the_offset_of_a_member_that_is_none_any_more_is_refused(
+async def test_offset_of_former_group_member_is_rejected(
     broker: Brokers, topic: str, billing: Billing
 ) -> None:
     await publish(broker.bootstrap_servers, topic, notes(0, 2))
@@ -235,7 +235,7 @@ async def test_the_offset_of_a_member_that_is_none_any_more_is_refused(
             await billing.events.send_offsets({TopicPartition(topic, 0): 9}, memberships[0])
 
 
-async def test_what_cannot_consume_is_refused(broker: Brokers, billing: Billing) -> None:
+async def test_consumer_rejects_invalid_arguments(broker: Brokers, billing: Billing) -> None:
     unregistered = Kafka("other", broker.bootstrap_servers)
     with pytest.raises(ConfigurationError, match="not a participant of this coordinator"):
         Consumer(billing.coordinator, unregistered, "orders", "billing")
@@ -259,7 +259,7 @@ async def test_what_cannot_consume_is_refused(broker: Brokers, billing: Billing)
         Consumer(shop, outbox, "orders", "billing")
 
 
-async def test_a_run_that_cannot_work_is_refused(
+async def test_consumer_run_rejects_invalid_use(
     broker: Brokers, topic: str, billing: Billing
 ) -> None:
     await publish(broker.bootstrap_servers, topic, ["000"])
@@ -275,7 +275,7 @@ async def test_a_run_that_cannot_work_is_refused(
         await Consumer(closed, billing.events, topic, "billing").run(billing.enter)
 
 
-async def test_the_example_enters_orders_and_passes_on_what_is_none(
+async def test_consume_example_stores_orders_and_forwards_invalid_ones(
     broker: Brokers, database: str, tmp_path: Path
 ) -> None:
     servers = broker.bootstrap_servers

@@ -14,7 +14,7 @@ from syncpoint.participants.kafka.client import aiokafka_compat, requests
 from syncpoint.participants.kafka.client.codec import frame_request
 from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.integration.kafka.ids import PATIENT_SECONDS
+from tests.integration.kafka.ids import GENEROUS_TIMEOUT
 
 PLAIN = {"security_protocol": "PLAINTEXT"}
 
@@ -23,13 +23,13 @@ async def connection_to(broker: Brokers) -> object:
     return await aiokafka_compat.connect("127.0.0.1", broker[0].port, PLAIN)
 
 
-def test_the_version_is_pinned_to_those_that_were_read() -> None:
+def test_aiokafka_is_pinned_to_reviewed_versions() -> None:
     assert version("aiokafka").rpartition(".")[0] in ("0.14", "0.15")
     pins = [pin for pin in requires("syncpoint") or [] if pin.startswith("aiokafka")]
     assert pins and all(">=0.14" in pin and "<0.16" in pin for pin in pins), pins
 
 
-def test_a_connection_takes_the_options_that_it_is_given() -> None:
+def test_aiokafka_connection_accepts_our_options() -> None:
     parameters = inspect.signature(aiokafka_compat.SessionTrackingConnection).parameters
     for option in (
         "client_id", "request_timeout_ms", "max_idle_ms", "security_protocol", "ssl_context",
@@ -39,7 +39,7 @@ def test_a_connection_takes_the_options_that_it_is_given() -> None:
         assert option in parameters, option
 
 
-def test_errors_carry_the_brokers_code() -> None:
+def test_aiokafka_errors_carry_broker_code() -> None:
     from aiokafka import errors
 
     assert aiokafka_compat.code_of(errors.SaslAuthenticationFailed("no")) == 58
@@ -49,7 +49,7 @@ def test_errors_carry_the_brokers_code() -> None:
     assert aiokafka_compat.code_of(OSError(111, "refused")) is None
 
 
-def test_batches_carry_the_producer() -> None:
+def test_record_batch_carries_producer_state() -> None:
     """At the offsets of the format of record batches: see KIP-98."""
     builder = aiokafka_compat.DefaultRecordBatchBuilder(2, 0, 1, -1, -1, 0, 1000)
     assert builder.append(0, 1, key=b"k", value=b"v", headers=[]) is not None
@@ -63,14 +63,14 @@ def test_batches_carry_the_producer() -> None:
     assert batch[22] & 0x10, "the batch is transactional"
 
 
-def test_keys_go_where_other_clients_put_them() -> None:
+def test_partitioner_matches_java_client() -> None:
     """murmur2 as the Java client has it: `Utils.murmur2("21".getBytes())` is -973932308."""
     partitions = list(range(1000))
     expected = (-973932308 & 0x7FFFFFFF) % 1000
     assert aiokafka_compat.DefaultPartitioner()(b"21", partitions, partitions) == expected
 
 
-async def test_a_connection_knows_what_the_broker_understands(broker: Brokers) -> None:
+async def test_aiokafka_connection_exposes_api_versions(broker: Brokers) -> None:
     connection = await connection_to(broker)
     try:
         versions = aiokafka_compat.versions(connection)
@@ -80,24 +80,24 @@ async def test_a_connection_knows_what_the_broker_understands(broker: Brokers) -
         await aiokafka_compat.hang_up(connection)
 
 
-async def test_a_connection_can_be_taken_over_and_is_closed_as_before(broker: Brokers) -> None:
+async def test_aiokafka_connection_closes_cleanly_after_takeover(broker: Brokers) -> None:
     connection = await connection_to(broker)
-    protocol = Arrives()
+    protocol = RecordingProtocol()
     transport, before = aiokafka_compat.take_over(connection, protocol)
     assert transport.get_protocol() is protocol
     request = requests.metadata([], create=False)
     transport.write(frame_request(request.codec, 4711, request.content))
-    async with asyncio.timeout(PATIENT_SECONDS):
+    async with asyncio.timeout(GENEROUS_TIMEOUT):
         assert (await protocol.first)[4:8] == (4711).to_bytes(4)
     closed = aiokafka_compat.hang_up(connection)
-    async with asyncio.timeout(PATIENT_SECONDS):
+    async with asyncio.timeout(GENEROUS_TIMEOUT):
         before.connection_lost(await protocol.lost)
         await closed
     await asyncio.sleep(0)
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
-class Arrives(asyncio.Protocol):
+class RecordingProtocol(asyncio.Protocol):
     def __init__(self) -> None:
         self.first = asyncio.get_running_loop().create_future()
         self.lost = asyncio.get_running_loop().create_future()

@@ -28,23 +28,23 @@ from syncpoint.participants.kafka.embedded import Broker, Brokers
 from syncpoint.participants.kafka.embedded.admin import CREATE_TOPICS
 from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
-from tests.integration.kafka.commands import type_commands
+from tests.integration.kafka.commands import run_admin_commands
 from tests.integration.kafka.ids import (
     NAME,
-    Place,
-    answered,
+    BranchFactory,
     connected,
+    get_id_and_epoch,
+    get_producer,
     new_xid,
-    pair_of,
     pause,
-    producer_of,
+    retry_unavailable,
 )
 from tests.support.branches import until
-from tests.support.kafka import new_topic, read_committed, stalled
-from tests.support.kafka_sending import Store
+from tests.support.kafka import new_topic, read_committed, stable_offset_lag
+from tests.support.kafka_sending import SendingService
 
 BROKERS = 3
-SURVIVES_SECONDS = 90.0
+FAILOVER_TIMEOUT = 90.0
 
 
 @pytest.fixture(scope="module")
@@ -62,19 +62,19 @@ def three(three_brokers: Brokers) -> Brokers:
 
 
 @pytest.fixture
-async def place(three: Brokers) -> AsyncIterator[Place]:
+async def factory(three: Brokers) -> AsyncIterator[BranchFactory]:
     topic = await asyncio.to_thread(new_topic, three)
-    async with connected(three, request_timeout=SURVIVES_SECONDS) as cluster:
-        yield Place(cluster, topic)
+    async with connected(three, request_timeout=FAILOVER_TIMEOUT) as cluster:
+        yield BranchFactory(cluster, topic)
 
 
-async def coordinator_of(factory: Place, branch: Branch) -> int:
-    return await _coordinator_of(factory, str(branch.xid))
+async def find_branch_coordinator(factory: BranchFactory, branch: Branch) -> int:
+    return await _find_coordinator(factory, str(branch.xid))
 
 
-async def _coordinator_of(factory: Place, name: str) -> int:
+async def _find_coordinator(factory: BranchFactory, name: str) -> int:
     request = requests.find_coordinator(name, is_group=False)
-    async with asyncio.timeout(SURVIVES_SECONDS):
+    async with asyncio.timeout(FAILOVER_TIMEOUT):
         while True:
             (response, *_) = await factory.cluster.request_all_brokers(lambda: request)
             if not response.error_code:
@@ -82,50 +82,50 @@ async def _coordinator_of(factory: Place, name: str) -> int:
             assert response.error_code in requests.COORDINATOR_ERRORS
 
 
-async def test_the_coordinator_of_a_fresh_id_is_known_beforehand(place: Place) -> None:
+async def test_coordinator_of_new_id_needs_no_lookup(factory: BranchFactory) -> None:
     """It follows from the id's transaction state partition; each broker leads some of the four."""
 
     async def describe_many() -> None:
         for _ in range(50):
-            assert await place.cluster.describe(str(new_xid(place.log))) is None
+            assert await factory.cluster.describe(str(new_xid(factory.log))) is None
 
     await describe_many()  # a new coordinator first responds with NOT_COORDINATOR
     looked_up: list[str] = []
-    find = place.cluster._find_coordinator
+    find = factory.cluster._find_coordinator
 
     async def find_and_note(of_group: bool, key: str, seconds: float) -> int:
         looked_up.append(key)
         return await find(of_group, key, seconds)
 
-    place.cluster._find_coordinator = find_and_note  # type: ignore[method-assign]
+    factory.cluster._find_coordinator = find_and_note  # type: ignore[method-assign]
     await describe_many()
     assert looked_up == []
 
 
-async def test_a_broker_that_is_not_the_coordinator_says_so(place: Place) -> None:
-    branch = await place.written()
-    coordinator = await coordinator_of(place, branch)
+async def test_stale_coordinator_cache_is_refreshed(factory: BranchFactory) -> None:
+    branch = await factory.written()
+    coordinator = await find_branch_coordinator(factory, branch)
     other = coordinator % BROKERS + 1
-    request = requests.end_transaction(str(branch.xid), *pair_of(branch), commit=True)
-    response = await place.cluster.request(other, request)
+    request = requests.end_transaction(str(branch.xid), *get_id_and_epoch(branch), commit=True)
+    response = await factory.cluster.request(other, request)
     assert response.error_code == KafkaErrorCode.NOT_COORDINATOR
-    for partition in place.cluster._coordinators:
-        place.cluster._coordinators[partition] = other  # simulate a stale cache
-    assert await place.finisher.commit(branch, recent=True) == FINISHED
-    assert coordinator in place.cluster._coordinators.values()
+    for partition in factory.cluster._coordinators:
+        factory.cluster._coordinators[partition] = other  # simulate a stale cache
+    assert await factory.finisher.commit(branch, recent=True) == FINISHED
+    assert coordinator in factory.cluster._coordinators.values()
 
 
-async def test_the_list_is_that_of_all_brokers(place: Place) -> None:
-    branches = [await place.written() for _ in range(12)]
-    assert len({await coordinator_of(place, branch) for branch in branches}) > 1
-    recovered = await place.finisher.recover(place.log)
+async def test_recover_lists_branches_of_all_brokers(factory: BranchFactory) -> None:
+    branches = [await factory.written() for _ in range(12)]
+    assert len({await find_branch_coordinator(factory, branch) for branch in branches}) > 1
+    recovered = await factory.finisher.recover(factory.log)
     assert {branch.xid for branch in recovered} == {branch.xid for branch in branches}
     for branch in branches:
-        assert await place.finisher.rollback(branch) == FINISHED
+        assert await factory.finisher.rollback(branch) == FINISHED
 
 
-async def test_nothing_is_ended_while_a_partition_has_no_leader(
-    three: Brokers, place: Place
+async def test_completion_waits_while_partition_has_no_leader(
+    three: Brokers, factory: BranchFactory
 ) -> None:
     """Completion waits for the broker with the only replica, so that readers get everything.
 
@@ -133,15 +133,15 @@ async def test_nothing_is_ended_while_a_partition_has_no_leader(
     When that part of the test fails, Kafka has been fixed, and `KafkaBranchCompleter` no longer
     needs to check for leaders.
     """
-    kept, dropped = await _written_where_another_leads(place, 2, b"kept", b"dropped")
-    leader = place.cluster.leader(place.topic, 0)
+    kept, dropped = await _write_off_coordinator(factory, 2, b"kept", b"dropped")
+    leader = factory.cluster.leader(factory.topic, 0)
     assert leader is not None
-    manual = Place(place.cluster, place.topic)
-    (lost,) = await _written_where_another_leads(manual, 1, b"never read", leader=leader)
-    moved, group = await _offset_kept_at(place, leader)
+    manual = BranchFactory(factory.cluster, factory.topic)
+    (lost,) = await _write_off_coordinator(manual, 1, b"never read", leader=leader)
+    moved, group = await _write_offset_on(factory, leader)
     await asyncio.to_thread(three[leader - 1].kill)
-    await _until_leaderless(place)
-    async with connected(three, request_timeout=SURVIVES_SECONDS) as cluster:
+    await _until_leaderless(factory)
+    async with connected(three, request_timeout=FAILOVER_TIMEOUT) as cluster:
         other_completer = KafkaBranchCompleter(NAME, cluster)
         for call in (
             other_completer.commit(kept, recent=False),
@@ -150,7 +150,9 @@ async def test_nothing_is_ended_while_a_partition_has_no_leader(
             other_completer.resolve_last_resource(kept, commit=False),
             other_completer.rollback(dropped),
         ):
-            with pytest.raises(KafkaUnavailable, match=f"{place.topic}/0 currently has no leader"):
+            with pytest.raises(
+                KafkaUnavailable, match=f"{factory.topic}/0 currently has no leader"
+            ):
                 await call
         for recent in (False, True):
             with pytest.raises(
@@ -158,46 +160,46 @@ async def test_nothing_is_ended_while_a_partition_has_no_leader(
             ):
                 await other_completer.commit(moved, recent=recent)
         for branch in (kept, dropped, moved):
-            assert await place.state(branch) == "Ongoing"
+            assert await factory.state(branch) == "Ongoing"
         assert await manual.end(lost, commit=True) == 0
         description = await manual.settled(lost)
         assert description is not None and description.state == "CompleteCommit"
         await asyncio.to_thread(three.start)
-        await _until_led(place, leader)
+        await _until_leader_is(factory, leader)
         assert await other_completer.commit(kept, recent=False) == FINISHED
         assert await other_completer.rollback(dropped) == FINISHED
         assert await other_completer.commit(moved, recent=False) == FINISHED
-        where = AIOPartition(place.topic, 0)
-        assert await answered(lambda: fetch_stable_offsets(cluster, group, [where])) == {where: 7}
-    records = await read_committed(three.bootstrap_servers, place.topic)
+        where = AIOPartition(factory.topic, 0)
+        assert await retry_unavailable(lambda: fetch_stable_offsets(cluster, group, [where])) == {
+            where: 7
+        }
+    records = await read_committed(three.bootstrap_servers, factory.topic)
     assert [record.value for record in records] == [b"kept"]
-    await _readers_wait_until_check_is_obeyed(three[0].address, manual.topic, lost)
+    await _assert_check_fix_unblocks_readers(three[0].address, manual.topic, lost)
 
 
-async def _readers_wait_until_check_is_obeyed(servers: str, topic: str, branch: Branch) -> None:
+async def _assert_check_fix_unblocks_readers(servers: str, topic: str, branch: Branch) -> None:
     """Assert that `syncpoint check` detects a lost marker and that its fix unblocks readers."""
-    assert await stalled(servers, topic) > 0
+    assert await stable_offset_lag(servers, topic) > 0
     (finding,) = await _lost_markers(servers)
     assert finding.level is Level.MUST_CHANGE
     assert f"{topic} 0 at offset 0 ({branch.xid}, CompleteCommit)" in finding.message
-    assert await type_commands(servers, finding.fix) == 1
+    assert await run_admin_commands(servers, finding.fix) == 1
     assert await read_committed(servers, topic) == []
     assert await _lost_markers(servers) == []
 
 
 async def _lost_markers(servers: str) -> list[Finding]:
-    location = KafkaConnectionConfig.from_options(NAME, servers, request_timeout=SURVIVES_SECONDS)
+    location = KafkaConnectionConfig.from_options(NAME, servers, request_timeout=FAILOVER_TIMEOUT)
     findings = await check_cluster(NAME, location, KafkaMode.PREPARED, None, Settings())
     return [finding for finding in findings if finding.subject == "lost markers"]
 
 
-async def test_a_leader_that_is_killed_is_replaced_by_another(
-    three: Brokers, database: str
-) -> None:
+async def test_transaction_survives_leader_failover(three: Brokers, database: str) -> None:
     topic = await asyncio.to_thread(new_topic, three, 3)
-    store = Store(three.bootstrap_servers, topic, (database,))
+    store = SendingService(three.bootstrap_servers, topic, (database,))
     async with store.coordinator:
-        async with store.coordinator.transaction(timeout=SURVIVES_SECONDS):
+        async with store.coordinator.transaction(timeout=FAILOVER_TIMEOUT):
             await store.sell("before")
             opened = store.events._manager
             assert opened is not None
@@ -216,9 +218,9 @@ async def test_a_leader_that_is_killed_is_replaced_by_another(
     ("mode", "point"),
     [(KafkaMode.PREPARED, "decide:after"), (KafkaMode.LAST_RESOURCE, "ask:before")],
 )
-async def test_another_coordinator_takes_over_and_all_is_committed(
+async def test_transaction_commits_after_coordinator_failover(
     three: Brokers,
-    place: Place,
+    factory: BranchFactory,
     database: str,
     second_database: str,
     request: pytest.FixtureRequest,
@@ -228,21 +230,21 @@ async def test_another_coordinator_takes_over_and_all_is_committed(
     """The coordinator is killed for good after the votes; all its transactions still complete."""
     urls = (database, second_database)
     topic = await asyncio.to_thread(new_topic, three)
-    store = Store(three.bootstrap_servers, topic, urls, mode=str(mode))
+    store = SendingService(three.bootstrap_servers, topic, urls, mode=str(mode))
     killed: list[Broker] = []
     request.addfinalizer(lambda: failpoint.install(None))
     async with store.coordinator:
-        async with store.coordinator.transaction(timeout=SURVIVES_SECONDS) as transaction:
+        async with store.coordinator.transaction(timeout=FAILOVER_TIMEOUT) as transaction:
             await store.sell("one")
             (xid,) = (
                 branch.xid
                 for branch in transaction._driver.core.branches
                 if branch.participant == "events"
             )
-            node = await _coordinator_of(place, str(xid))
+            node = await _find_coordinator(factory, str(xid))
             coordinator = three[node - 1]
             kept, dropped, asked = [
-                await place.written(value, xid=await _xid_at(place, node))
+                await factory.written(value, xid=await _xid_at(factory, node))
                 for value in (b"kept", b"dropped", b"asked")
             ]
 
@@ -256,40 +258,40 @@ async def test_another_coordinator_takes_over_and_all_is_committed(
         assert not coordinator.is_running, "the others have done it"
         assert await store.sold() == [{"one"}] * 3
         assert store.nothing_is_prepared()
-    assert await place.finisher.commit(kept, recent=False) == FINISHED
-    assert await place.finisher.rollback(dropped) == FINISHED
-    assert await place.finisher.resolve_last_resource(asked, commit=True) is Verdict.COMMIT
-    records = await read_committed(three.bootstrap_servers, place.topic)
+    assert await factory.finisher.commit(kept, recent=False) == FINISHED
+    assert await factory.finisher.rollback(dropped) == FINISHED
+    assert await factory.finisher.resolve_last_resource(asked, commit=True) is Verdict.COMMIT
+    records = await read_committed(three.bootstrap_servers, factory.topic)
     assert [record.value for record in records] == [b"kept", b"asked"]
 
 
-async def _xid_at(factory: Place, node: int) -> Xid:
+async def _xid_at(factory: BranchFactory, node: int) -> Xid:
     """Return a new xid that broker `node` coordinates."""
-    while await _coordinator_of(factory, str(xid := new_xid(factory.log))) != node:
+    while await _find_coordinator(factory, str(xid := new_xid(factory.log))) != node:
         pass
     return xid
 
 
 @pytest.fixture
-async def stuck() -> AsyncIterator[tuple[Brokers, Place, int]]:
+async def stuck() -> AsyncIterator[tuple[Brokers, BranchFactory, int]]:
     """Two brokers without spare replicas; markers do not get to the second while it is paused."""
     with await asyncio.to_thread(lambda: Brokers(2).start()) as brokers:
         async with connected(brokers) as cluster:
-            yield brokers, Place(cluster, "stuck"), 2
+            yield brokers, BranchFactory(cluster, "stuck"), 2
 
 
-class Patient:
+class RetryingProxy:
     """Retries method calls while the broker, which may just be busy, does not respond in time.
 
     CONCURRENT_TRANSACTIONS counts as a response, and is raised.
     """
 
-    def __init__(self, asked: Place | KafkaBranchCompleter) -> None:
+    def __init__(self, asked: BranchFactory | KafkaBranchCompleter) -> None:
         self._asked = asked
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         async def ask(*arguments: Any, **options: Any) -> Any:
-            async with asyncio.timeout(SURVIVES_SECONDS):
+            async with asyncio.timeout(FAILOVER_TIMEOUT):
                 while True:
                     try:
                         return await getattr(self._asked, name)(*arguments, **options)
@@ -300,14 +302,14 @@ class Patient:
         return ask
 
 
-async def test_ends_that_are_written_but_not_carried_out(
-    stuck: tuple[Brokers, Place, int],
+async def test_outcomes_while_markers_are_pending(
+    stuck: tuple[Brokers, BranchFactory, int],
 ) -> None:
     brokers, factory, leader = stuck
-    committed, aborted, fenced = await _written_where_another_leads(factory, 3, leader=leader)
+    committed, aborted, fenced = await _write_off_coordinator(factory, 3, leader=leader)
     async with connected(brokers, request_timeout=1) as cluster:
-        impatient = Place(cluster, factory.topic, factory.log)
-        finisher, ids = Patient(impatient.finisher), Patient(impatient)
+        impatient = BranchFactory(cluster, factory.topic, factory.log)
+        finisher, ids = RetryingProxy(impatient.finisher), RetryingProxy(impatient)
         await pause(brokers[leader - 1])
         assert await finisher.commit(committed, recent=True) == FINISHED
         assert await ids.end(aborted, commit=False) in (0, 51)  # 51 if the first answer was lost
@@ -341,34 +343,34 @@ async def test_ends_that_are_written_but_not_carried_out(
         assert await finisher.resolve_last_resource(fenced, commit=True) is Verdict.ABORT
 
     brokers.resume()
-    finisher = Patient(factory.finisher)  # partitions may have no leader for a moment
+    finisher = RetryingProxy(factory.finisher)  # partitions may have no leader for a moment
     assert await finisher.rollback(aborted) == FINISHED
     assert await finisher.resolve_last_resource(aborted, commit=True) is Verdict.ABORT
     for branch in (aborted, fenced):
         await factory.settled(branch)
-        assert await factory.add(branch.xid, producer_of(branch)) == 47
+        assert await factory.add(branch.xid, get_producer(branch)) == 47
 
 
-async def _written_where_another_leads(
-    factory: Place, count: int, *values: bytes, leader: int | None = None
+async def _write_off_coordinator(
+    factory: BranchFactory, count: int, *values: bytes, leader: int | None = None
 ) -> list[Branch]:
     """Write branches to a single-replica topic on a broker that coordinates none of them.
 
     That broker is `leader`, if given.
     """
     probe = new_xid(factory.log)
-    node = leader or await _coordinator_of(factory, str(probe)) % BROKERS + 1
+    node = leader or await _find_coordinator(factory, str(probe)) % BROKERS + 1
     factory.topic = await _topic_on(factory, node)
     branches: list[Branch] = []
     while len(branches) < count:
         xid = new_xid(factory.log)
-        if await _coordinator_of(factory, str(xid)) != node:
+        if await _find_coordinator(factory, str(xid)) != node:
             value = values[len(branches)] if values else b"any"
             branches.append(await factory.written(value, xid=xid))
     return branches
 
 
-async def _offset_kept_at(factory: Place, node: int) -> tuple[Branch, str]:
+async def _write_offset_on(factory: BranchFactory, node: int) -> tuple[Branch, str]:
     """Return a branch that sets offset 7 for a group coordinated by `node`, and the group."""
     coordinator, number = 0, 0
     while coordinator != node:
@@ -378,7 +380,7 @@ async def _offset_kept_at(factory: Place, node: int) -> tuple[Branch, str]:
         (response, *_) = await factory.cluster.request_all_brokers(lambda: request)  # noqa: B023
         coordinator = response.coordinator_id
     xid = new_xid(factory.log)
-    while await _coordinator_of(factory, str(xid)) == node:
+    while await _find_coordinator(factory, str(xid)) == node:
         xid = new_xid(factory.log)
     _, producer = await factory.begun(xid=xid)
     arguments = str(xid), producer.producer_id, producer.epoch
@@ -391,27 +393,27 @@ async def _offset_kept_at(factory: Place, node: int) -> tuple[Branch, str]:
     return Branch(xid, NAME, token.encode()), group
 
 
-async def _until_leaderless(factory: Place) -> None:
-    async with asyncio.timeout(SURVIVES_SECONDS):
+async def _until_leaderless(factory: BranchFactory) -> None:
+    async with asyncio.timeout(FAILOVER_TIMEOUT):
         while (await factory.cluster.topic(factory.topic)).leaders:
             await asyncio.sleep(0.05)
 
 
-async def _until_led(factory: Place, node: int) -> None:
-    async with asyncio.timeout(SURVIVES_SECONDS):
+async def _until_leader_is(factory: BranchFactory, node: int) -> None:
+    async with asyncio.timeout(FAILOVER_TIMEOUT):
         while factory.cluster.leader(factory.topic, 0) != node:
             await factory.cluster.refresh()
             await asyncio.sleep(0.05)
 
 
-async def _topic_on(factory: Place, node: int) -> str:
+async def _topic_on(factory: BranchFactory, node: int) -> str:
     """Create a topic with one replica, on broker `node`."""
     name = f"{factory.topic}-{node}-{time.monotonic_ns()}"
     topics = [(name, -1, -1, [(0, [node])], [])]
     request = KafkaRequest("CreateTopics", CREATE_TOPICS, topics, 10_000, False)
     responses = await factory.cluster.request_all_brokers(lambda: request)
     assert any(not code for response in responses for _, code, *_ in response.topics)
-    async with asyncio.timeout(SURVIVES_SECONDS):
+    async with asyncio.timeout(FAILOVER_TIMEOUT):
         while True:
             await factory.cluster.get_partitions(name)
             if factory.cluster.leader(name, 0) == node:

@@ -21,7 +21,7 @@ from tests.support.kafka import (
     read_committed,
     read_visible,
     read_written,
-    stalled,
+    stable_offset_lag,
 )
 
 REPOSITORY = Path(__file__).parents[3]
@@ -73,7 +73,7 @@ class TestOneBroker:
                 await producer.send_and_wait(name, b"kept", partition=0)
             await producer.begin_transaction()
             await producer.send_and_wait(name, b"dropped", partition=1)
-            assert await stalled(servers, name)
+            assert await stable_offset_lag(servers, name)
             assert [record.value for record in await read_visible(servers, name)] == [b"kept"]
             await producer.abort_transaction()
         finally:
@@ -104,7 +104,7 @@ class TestFailures:
             Brokers()[0].start()
 
 
-def test_brokers_end_with_the_process_that_started_them() -> None:
+def test_brokers_exit_with_parent_process() -> None:
     program = (
         "from syncpoint.participants.kafka.embedded import Brokers\n"
         "brokers = Brokers().start()\n"

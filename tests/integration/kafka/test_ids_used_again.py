@@ -23,11 +23,11 @@ from syncpoint.participants.kafka.client.features import TRANSACTION_VERSION
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import is_pooled_id
 from syncpoint.participants.kafka.twophase.transactional_ids import MAX_EPOCH
-from tests.integration.kafka.ids import PATIENT_SECONDS, connected, new_log
+from tests.integration.kafka.ids import GENEROUS_TIMEOUT, connected, new_log
 from tests.support import kafka_ids
 from tests.support.kafka import NewBrokers, new_topic
 from tests.support.kafka_forms import UPDATE_FEATURES
-from tests.support.kafka_sending import Store, ids_in
+from tests.support.kafka_sending import SendingService, ids_in_states
 
 UPGRADE, SAFE_DOWNGRADE = 1, 2
 STATES = ("Empty", "Ongoing", "CompleteCommit", "CompleteAbort")
@@ -35,7 +35,7 @@ STATES = ("Empty", "Ongoing", "CompleteCommit", "CompleteAbort")
 
 async def sell(servers: str, topic: str, log: str, notes: range) -> set[str]:
     """Commit some sales and roll back others, two at a time; return the log's transactional ids."""
-    store = Store(servers, topic, log=log)
+    store = SendingService(servers, topic, log=log)
 
     async def one(note: int) -> None:
         try:
@@ -51,34 +51,34 @@ async def sell(servers: str, topic: str, log: str, notes: range) -> set[str]:
             await asyncio.gather(one(note), one(note + 1))
         prefix = Xid.prefix(store.coordinator.engine().identity.id)
     assert await store.sold() == [{str(number) for number in range(notes.stop) if number % 3}]
-    return {name for name in await ids_in(servers) if name.startswith(prefix)}
+    return {name for name in await ids_in_states(servers) if name.startswith(prefix)}
 
 
-def notes_in(log: Path) -> dict[str, str]:
+def read_assignments(log: Path) -> dict[str, str]:
     """Return the branch that last used each id."""
     with closing(sqlite3.connect(log)) as database:
         return dict(database.execute("SELECT name, past FROM past WHERE name LIKE 'events/%'"))
 
 
-async def test_processes_use_the_ids_of_those_before_them(
+async def test_ids_of_exited_process_are_reused(
     broker: Brokers, topic: str, tmp_path: Path
 ) -> None:
     log = f"sqlite:///{tmp_path}/log.db"
     servers = broker.bootstrap_servers
     first = await sell(servers, topic, log, range(0, 12))
     assert len(first) <= 6, "two in use, two idle, and the probe"
-    before = notes_in(tmp_path / "log.db")
+    before = read_assignments(tmp_path / "log.db")
     await sell(servers, topic, log, range(12, 24))
-    after = notes_in(tmp_path / "log.db")
+    after = read_assignments(tmp_path / "log.db")
     assert [name for name, note in before.items() if after[name] != note], "none was taken over"
 
 
-async def test_an_id_is_used_again_though_another_process_has_ended_its_branch(
+async def test_id_is_reused_after_other_process_completes_branch(
     broker: Brokers, topic: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A load balancer may route the commit request to another process of the service."""
     log = f"sqlite:///{tmp_path}/log.db"
-    here, there = (Store(broker.bootstrap_servers, topic, log=log) for _ in range(2))
+    here, there = (SendingService(broker.bootstrap_servers, topic, log=log) for _ in range(2))
     async with here.coordinator, there.coordinator:
         monkeypatch.setattr(here.events, "commit", there.events.commit)
         monkeypatch.setattr(here.events, "commit_at_once", lambda branch: None)
@@ -89,11 +89,13 @@ async def test_an_id_is_used_again_though_another_process_has_ended_its_branch(
             for _ in range(2):
                 await here.events.recover()
         prefix = Xid.prefix(here.coordinator.engine().identity.id)
-    used = {name for name in await ids_in(broker.bootstrap_servers) if name.startswith(prefix)}
+    used = {
+        name for name in await ids_in_states(broker.bootstrap_servers) if name.startswith(prefix)
+    }
     assert len(used - {f"{prefix}probe"}) <= 2
 
 
-async def test_while_an_earlier_release_shares_the_log_ids_are_new(
+async def test_ids_are_not_reused_while_earlier_release_is_member(
     broker: Brokers, topic: str, tmp_path: Path
 ) -> None:
     """Processes of that release also recover branches, and look them up by branch name."""
@@ -108,7 +110,9 @@ async def test_while_an_earlier_release_shares_the_log_ids_are_new(
     assert len(await sell(servers, topic, log, range(6, 24)) - existing) <= 5
 
 
-async def bring(cluster: KafkaCluster, name: str, topic: str, state: str) -> ProducerIdAndEpoch:
+async def bring_to_state(
+    cluster: KafkaCluster, name: str, topic: str, state: str
+) -> ProducerIdAndEpoch:
     """Bring an id into `state` after two transactions, and return its producer."""
     producer = await cluster.init_producer_id(name, kafka_ids.FOR_EVER_MS)
     for commit in (True, False, state == "CompleteCommit"):
@@ -135,7 +139,7 @@ async def bring(cluster: KafkaCluster, name: str, topic: str, state: str) -> Pro
 
 
 @pytest.mark.parametrize("state", STATES)
-async def test_the_coordinator_of_the_simulation_answers_as_a_real_one(
+async def test_simulated_coordinator_matches_real_broker(
     broker: Brokers, topic: str, state: str
 ) -> None:
     """A late EndTxn has no effect, whatever state the id is in by then."""
@@ -144,7 +148,7 @@ async def test_the_coordinator_of_the_simulation_answers_as_a_real_one(
         for behind in range(3):
             for commit in (True, False):
                 name = f"{Xid.prefix(log)}{state}{behind}{commit}"
-                producer = await bring(cluster, name, topic, state)
+                producer = await bring_to_state(cluster, name, topic, state)
                 epoch = producer.epoch - behind
                 if epoch < 0:
                     continue
@@ -170,12 +174,12 @@ async def set_transaction_version(cluster: KafkaCluster, level: int, kind: int) 
     request = requests.KafkaRequest("UpdateFeatures", UPDATE_FEATURES, 10_000, updates, False)
     (response,) = await cluster.request_all_brokers(lambda: request)
     assert not response.error_code, response
-    async with asyncio.timeout(PATIENT_SECONDS):
+    async with asyncio.timeout(GENEROUS_TIMEOUT):
         while (await cluster.features()).get(TRANSACTION_VERSION, 0) != level:
             await asyncio.sleep(0.02)
 
 
-async def test_below_transaction_version_2_every_branch_has_a_new_id(
+async def test_ids_are_not_reused_below_transaction_version_2(
     new_brokers: NewBrokers, tmp_path: Path
 ) -> None:
     """EndTxn v5 would make such a broker reject the id permanently; `check` names the fix."""
@@ -186,7 +190,7 @@ async def test_below_transaction_version_2_every_branch_has_a_new_id(
         await set_transaction_version(cluster, 1, SAFE_DOWNGRADE)
         before = await sell(servers, topic, log, range(0, 6))
         assert sum(Xid.parse(name) is not None for name in before) >= 4
-        assert not any(is_pooled_id(name, log_of(before)) for name in before)
+        assert not any(is_pooled_id(name, get_log_id(before)) for name in before)
         findings = {
             finding.subject: finding
             for finding in await Kafka("events", servers).check(None, Settings())
@@ -195,10 +199,10 @@ async def test_below_transaction_version_2_every_branch_has_a_new_id(
         assert "upgrade --feature transaction.version=2" in findings["transactional ids"].fix
         await set_transaction_version(cluster, 2, UPGRADE)
         after = await sell(servers, topic, log, range(6, 18)) - before
-        assert 1 <= len(after) <= 5 and all(is_pooled_id(name, log_of(after)) for name in after)
+        assert 1 <= len(after) <= 5 and all(is_pooled_id(name, get_log_id(after)) for name in after)
 
 
-def log_of(names: set[str]) -> LogId:
+def get_log_id(names: set[str]) -> LogId:
     """Return the log id that all the transactional ids share."""
     (log,) = {name.split(":")[1] for name in names}
     return LogId(log)

@@ -18,14 +18,14 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.producer.state import ProducerState
 from tests.support.kafka import new_topic, read_committed
-from tests.support.kafka_sending import Store, values
+from tests.support.kafka_sending import SendingService, values
 
-Send = Callable[[Store], Awaitable[Any]]
+Send = Callable[[SendingService], Awaitable[Any]]
 
 
 @pytest.fixture
-async def store(broker: Brokers) -> AsyncIterator[Store]:
-    store = Store(broker.bootstrap_servers, new_topic(broker))
+async def store(broker: Brokers) -> AsyncIterator[SendingService]:
+    store = SendingService(broker.bootstrap_servers, new_topic(broker))
     async with store.coordinator:
         yield store
 
@@ -46,7 +46,7 @@ async def store(broker: Brokers) -> AsyncIterator[Store]:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_a_wrong_option_is_named(options: dict[str, Any], part: str) -> None:
+def test_invalid_option_is_named(options: dict[str, Any], part: str) -> None:
     with pytest.raises(ConfigurationError) as raised:
         Kafka("events", "broker:9092", **options)
     assert part in str(raised.value) and "'events'" in str(raised.value)
@@ -60,14 +60,14 @@ def offsets(by_partition: Any, group: Any = "group") -> Send:
     return lambda store: store.events.send_offsets(by_partition, group)
 
 
-async def a_batch_again(store: Store) -> None:
+async def send_batch_twice(store: SendingService) -> None:
     batch = store.events.create_batch()
     batch.append(value=b"once")
     await store.events.send_batch(batch, store.topic, partition=0)
     await store.events.send_batch(batch, store.topic, partition=0)
 
 
-WRONG: list[tuple[Send, str]] = [
+INVALID_SENDS: list[tuple[Send, str]] = [
     (sending(b"topic", b"x"), "topic must be a str, not a bytes"),
     (sending("no such/topic", b"x"), "topic is 'no such/topic': a name has"),
     (sending("t", "text"), "value must be bytes or None, not a str: encode it first"),
@@ -86,7 +86,7 @@ WRONG: list[tuple[Send, str]] = [
     (lambda store: store.events.send(store.topic, b"x", partition=7), "has no partition 7"),
     (sending("missing", b"x"), "topic 'missing': UNKNOWN_TOPIC_OR_PARTITION"),
     (lambda store: store.events.send_batch(b"batch", "t", partition=0), "create_batch()"),
-    (a_batch_again, "the batch was sent before"),
+    (send_batch_twice, "the batch was sent before"),
     (offsets([("t", 0)]), "offsets must be a dict keyed by TopicPartition"),
     (offsets({"t": 1}), "the keys of offsets must be TopicPartition(topic, partition)"),
     (offsets({TopicPartition("t", 0): "1"}), "the offset of t[0] must be a non-negative int"),
@@ -96,9 +96,9 @@ WRONG: list[tuple[Send, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("send", "part"), WRONG, ids=[part for _, part in WRONG])
-async def test_a_send_that_is_refused_and_swallowed_commits_nothing(
-    store: Store, send: Send, part: str
+@pytest.mark.parametrize(("send", "part"), INVALID_SENDS, ids=[part for _, part in INVALID_SENDS])
+async def test_swallowed_send_error_aborts_transaction(
+    store: SendingService, send: Send, part: str
 ) -> None:
     with pytest.raises(TransactionAborted) as raised:
         async with store.coordinator.transaction(timeout=20):
@@ -110,7 +110,7 @@ async def test_a_send_that_is_refused_and_swallowed_commits_nothing(
     assert await read_committed(store.servers, store.topic) == []
 
 
-async def large_among_good(store: Store) -> None:
+async def send_one_oversized_record(store: SendingService) -> None:
     """Send three records, one too large for the topic, and ignore their futures."""
     with suppress(TransactionAborted):
         async with store.coordinator.transaction(timeout=20):
@@ -120,19 +120,19 @@ async def large_among_good(store: Store) -> None:
                 await store.events.send_batch(batch, store.topic, partition=0)
 
 
-async def assert_all_or_none(store: Store) -> None:
+async def assert_all_or_none(store: SendingService) -> None:
     assert len(await read_committed(store.servers, store.topic)) in (0, 3), "a part is visible"
 
 
 @pytest.fixture
-async def small(broker: Brokers) -> AsyncIterator[Store]:
+async def small(broker: Brokers) -> AsyncIterator[SendingService]:
     """A store whose topic takes no batch of more than 50,000 bytes."""
-    store = Store(broker.bootstrap_servers, new_topic(broker, max_message_bytes=50_000))
+    store = SendingService(broker.bootstrap_servers, new_topic(broker, max_message_bytes=50_000))
     async with store.coordinator:
         yield store
 
 
-async def test_what_the_broker_refuses_votes_no(small: Store) -> None:
+async def test_broker_rejection_votes_no(small: SendingService) -> None:
     with pytest.raises(TransactionAborted, match=r"max\.message\.bytes") as raised:
         async with small.coordinator.transaction(timeout=20):
             good = await small.events.send(small.topic, b"good")
@@ -143,20 +143,20 @@ async def test_what_the_broker_refuses_votes_no(small: Store) -> None:
             with pytest.raises(TransactionAborted, match="MESSAGE_TOO_LARGE"):
                 await small.events.send(small.topic, b"more")
     assert not raised.value.retryable
-    await large_among_good(small)
+    await send_one_oversized_record(small)
     await assert_all_or_none(small)
 
 
-async def test_a_vote_without_a_look_at_the_futures_would_be_found(
-    small: Store, monkeypatch: pytest.MonkeyPatch
+async def test_planted_bug_vote_ignores_failed_records(
+    small: SendingService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ProducerState, "fail", lambda course, failure: course.fail_records(failure))
-    await large_among_good(small)
+    await send_one_oversized_record(small)
     with pytest.raises(AssertionError, match="a part is visible"):
         await assert_all_or_none(small)
 
 
-async def test_outside_a_transaction_nothing_is_sent(store: Store) -> None:
+async def test_send_outside_transaction_is_rejected(store: SendingService) -> None:
     batch = Kafka("other", "broker:9092")
     for call in (
         lambda: store.events.send(store.topic, b"x"),
@@ -170,7 +170,7 @@ async def test_outside_a_transaction_nothing_is_sent(store: Store) -> None:
     assert await read_committed(store.servers, store.topic) == []
 
 
-async def test_after_the_commit_began_nothing_is_taken(store: Store) -> None:
+async def test_send_after_commit_started_is_rejected(store: SendingService) -> None:
     may_continue = asyncio.Event()
 
     async def stray() -> None:
@@ -186,7 +186,7 @@ async def test_after_the_commit_began_nothing_is_taken(store: Store) -> None:
     assert values(await read_committed(store.servers, store.topic)) == {"good"}
 
 
-async def test_a_send_that_still_runs_at_the_commit_votes_no(store: Store) -> None:
+async def test_send_still_running_at_commit_votes_no(store: SendingService) -> None:
     with pytest.raises(TransactionAborted, match="a send was still running"):
         async with store.coordinator.transaction(timeout=20):
             await store.events.send(store.topic, b"good")
@@ -197,7 +197,7 @@ async def test_a_send_that_still_runs_at_the_commit_votes_no(store: Store) -> No
     assert await read_committed(store.servers, store.topic) == []
 
 
-async def test_a_participant_that_is_not_open_says_so(broker: Brokers, topic: str) -> None:
+async def test_send_on_unopened_participant_is_rejected(broker: Brokers, topic: str) -> None:
     unopened = Kafka("stranger", broker.bootstrap_servers)
     coordinator = Coordinator("memory:", cluster="store", participants=[])
     async with coordinator, coordinator.transaction():
@@ -205,19 +205,19 @@ async def test_a_participant_that_is_not_open_says_so(broker: Brokers, topic: st
             await unopened.send(topic, b"x")
 
 
-async def test_a_participant_of_another_coordinator_is_refused(store: Store) -> None:
+async def test_participant_of_other_coordinator_is_rejected(store: SendingService) -> None:
     other = Coordinator("memory:", cluster="other", participants=[])
     async with other, other.transaction():
         with pytest.raises(ConfigurationError, match="another coordinator"):
             await store.events.send(store.topic, b"x")
 
 
-async def test_it_is_opened_once_at_a_time(store: Store) -> None:
+async def test_participant_cannot_be_opened_twice(store: SendingService) -> None:
     with pytest.raises(ConfigurationError, match="is open already"):
         await store.events.open(binding())
 
 
-async def test_brokers_that_are_down_are_named_at_opening() -> None:
+async def test_open_names_unreachable_brokers() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         port = taken.getsockname()[1]

@@ -17,29 +17,29 @@ from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.blocking import BlockingKafka
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.kafka import new_topic, read_committed
-from tests.support.kafka_sending import ENTER, Store, values
+from tests.support.kafka_sending import ENTER, SendingService, values
 from tests.support.postgres import query
 
 
 @pytest.fixture
-def store(broker: Brokers, topic: str, database: str) -> Iterator[Store]:
-    store = Store(broker.bootstrap_servers, topic, (database,))
+def store(broker: Brokers, topic: str, database: str) -> Iterator[SendingService]:
+    store = SendingService(broker.bootstrap_servers, topic, (database,))
     try:
         yield store
     finally:
         store.coordinator.blocking.close()
 
 
-def sell(store: Store, note: str) -> None:
+def sell(store: SendingService, note: str) -> None:
     store.databases[0].blocking.connection().execute(ENTER.encode(), (note,))
     store.events.blocking.send(store.topic, note.encode())
 
 
-def sold(store: Store) -> list[set[str]]:
+def sold(store: SendingService) -> list[set[str]]:
     return asyncio.run(store.sold())
 
 
-def test_a_database_and_a_topic_commit_together(store: Store) -> None:
+def test_blocking_database_and_topic_commit_together(store: SendingService) -> None:
     with store.coordinator.blocking.transaction(timeout=20):
         sell(store, "one")
         sent = store.events.blocking.send(store.topic, b"two", headers=[("a", b"b")])
@@ -48,7 +48,7 @@ def test_a_database_and_a_topic_commit_together(store: Store) -> None:
     assert sold(store) == [{"one"}, {"one", "two"}]
 
 
-def test_an_exception_aborts_both_and_is_raised_unchanged(store: Store) -> None:
+def test_blocking_exception_aborts_both_and_propagates(store: SendingService) -> None:
     @store.coordinator.transactional
     def failing() -> None:
         sell(store, "one")
@@ -59,7 +59,7 @@ def test_an_exception_aborts_both_and_is_raised_unchanged(store: Store) -> None:
     assert sold(store) == [set(), set()]
 
 
-def test_threads_of_a_transaction_send_side_by_side(store: Store) -> None:
+def test_blocking_threads_send_concurrently(store: SendingService) -> None:
     with store.coordinator.blocking.transaction(timeout=20), ThreadPoolExecutor(8) as threads:
         sending = [
             threads.submit(
@@ -73,7 +73,7 @@ def test_threads_of_a_transaction_send_side_by_side(store: Store) -> None:
     assert values(records) == {str(number) for number in range(100)}
 
 
-def test_batches_and_offsets_have_their_verbs_too(store: Store) -> None:
+def test_blocking_send_batch_and_send_offsets(store: SendingService) -> None:
     group = f"group {store.topic}"
     with store.coordinator.blocking.transaction(timeout=20):
         batch = store.events.blocking.create_batch()
@@ -86,7 +86,7 @@ def test_batches_and_offsets_have_their_verbs_too(store: Store) -> None:
     assert values(records) == {"one", "two"}
 
 
-def test_a_record_that_is_refused_and_swallowed_votes_no(store: Store) -> None:
+def test_blocking_swallowed_send_error_votes_no(store: SendingService) -> None:
     with (
         pytest.raises(TransactionAborted, match="key must be bytes"),
         store.coordinator.blocking.transaction(timeout=20),
@@ -97,7 +97,7 @@ def test_a_record_that_is_refused_and_swallowed_votes_no(store: Store) -> None:
     assert sold(store) == [set(), set()]
 
 
-def test_a_record_that_fails_later_fails_its_future(broker: Brokers, store: Store) -> None:
+def test_blocking_late_record_failure_fails_future(broker: Brokers, store: SendingService) -> None:
     topic = new_topic(broker, max_message_bytes=1000)
     with (
         pytest.raises(TransactionAborted, match="MESSAGE_TOO_LARGE"),
@@ -108,13 +108,13 @@ def test_a_record_that_fails_later_fails_its_future(broker: Brokers, store: Stor
             sent.result(20)
 
 
-def test_both_faces_have_the_same_verbs() -> None:
+def test_blocking_and_async_apis_have_same_methods() -> None:
     methods = {name for name in dir(BlockingKafka) if not name.startswith("_")}
     assert methods == {"send", "send_batch", "send_offsets", "create_batch"}
     assert methods < {name for name in dir(Kafka) if not name.startswith("_")}
 
 
-def test_the_wrong_face_is_refused_at_once(store: Store) -> None:
+def test_mixing_blocking_and_async_apis_is_rejected(store: SendingService) -> None:
     async def send_from_coroutine() -> None:
         with pytest.raises(TransactionError, match="begun by a synchronous function"):
             await store.events.send(store.topic, b"x")
@@ -137,7 +137,7 @@ def test_the_wrong_face_is_refused_at_once(store: Store) -> None:
     assert sold(store) == [set(), set()]
 
 
-def test_at_the_deadline_a_thread_can_send_no_more(store: Store) -> None:
+def test_blocking_send_after_deadline_is_rejected(store: SendingService) -> None:
     with (
         pytest.raises(TransactionAborted, match="the deadline of 1 s passed"),
         store.coordinator.blocking.transaction(timeout=1) as transaction,
@@ -150,7 +150,7 @@ def test_at_the_deadline_a_thread_can_send_no_more(store: Store) -> None:
     assert asyncio.run(read_committed(store.servers, store.topic)) == []
 
 
-def test_a_forked_child_is_told_to_open_its_own(store: Store) -> None:
+def test_forked_child_must_open_own_participant(store: SendingService) -> None:
     with store.coordinator.blocking.transaction(timeout=20):
         sell(store, "one")
         child = os.fork()

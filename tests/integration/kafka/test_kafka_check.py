@@ -26,15 +26,15 @@ from syncpoint.participants.kafka.diagnostics import check
 from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
-from tests.integration.kafka.commands import type_commands, until
-from tests.integration.kafka.ids import PATIENT_SECONDS
+from tests.integration.kafka.commands import run_admin_commands, wait_for_findings
+from tests.integration.kafka.ids import GENEROUS_TIMEOUT
 from tests.support.kafka import NewBrokers, new_topic, read_committed
-from tests.support.kafka_sending import cluster_of, id_in_use
+from tests.support.kafka_sending import id_in_use, open_cluster
 
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
 
-CARELESS = {
+UNSAFE_SETTINGS = {
     "transaction.max.timeout.ms": "900000",
     "transactional.id.expiration.ms": "60000",
     "offsets.retention.minutes": "60",
@@ -57,12 +57,12 @@ def broker(own_broker: Brokers) -> Brokers:
 
 
 @pytest.fixture(scope="module")
-def careless() -> Iterator[Brokers]:
-    with Brokers(settings=CARELESS) as brokers:
+def misconfigured() -> Iterator[Brokers]:
+    with Brokers(settings=UNSAFE_SETTINGS) as brokers:
         yield brokers
 
 
-async def look(
+async def run_check(
     servers: str,
     *,
     mode: KafkaMode = KafkaMode.PREPARED,
@@ -72,7 +72,7 @@ async def look(
 ) -> dict[str, Finding]:
     """Return the findings by subject, asserting that every problem comes with a fix."""
     location = KafkaConnectionConfig.from_options(
-        "events", servers, **{"request_timeout": PATIENT_SECONDS, **options}
+        "events", servers, **{"request_timeout": GENEROUS_TIMEOUT, **options}
     )
     findings = await check_cluster("events", location, mode, log, settings or Settings())
     assert len({finding.subject for finding in findings}) == len(findings)
@@ -81,11 +81,11 @@ async def look(
     return {finding.subject: finding for finding in findings}
 
 
-def wrong(findings: dict[str, Finding]) -> set[str]:
+def must_change(findings: dict[str, Finding]) -> set[str]:
     return {finding.subject for finding in findings.values() if finding.level is MUST}
 
 
-def fixes_of(findings: dict[str, Finding], *subjects: str) -> str:
+def join_fixes(findings: dict[str, Finding], *subjects: str) -> str:
     return "\n".join(findings[subject].fix for subject in subjects or findings)
 
 
@@ -111,9 +111,9 @@ def silent_port() -> Iterator[int]:
         yield server.getsockname()[1]
 
 
-async def test_one_broker_is_enough_to_run_and_too_few_to_lose(broker: Brokers, topic: str) -> None:
-    findings = await look(broker.bootstrap_servers)
-    assert wrong(findings) == set()
+async def test_check_notes_single_broker(broker: Brokers, topic: str) -> None:
+    findings = await run_check(broker.bootstrap_servers)
+    assert must_change(findings) == set()
     assert findings["version"].message == "every broker is Kafka 4.1 or newer"
     for subject in ("transaction log", "replicas"):
         assert (
@@ -123,45 +123,47 @@ async def test_one_broker_is_enough_to_run_and_too_few_to_lose(broker: Brokers, 
     assert "rights" not in findings and "settings" not in findings
 
 
-async def test_every_wrong_setting_is_named_and_its_fix_mends_it(
-    careless: Brokers, new_brokers: NewBrokers
+async def test_check_names_unsafe_settings_with_working_fixes(
+    misconfigured: Brokers, new_brokers: NewBrokers
 ) -> None:
-    findings = await look(careless.bootstrap_servers)
-    assert wrong(findings) == {
+    findings = await run_check(misconfigured.bootstrap_servers)
+    assert must_change(findings) == {
         "transaction.max.timeout.ms",
         "transactional.id.expiration.ms",
         "unclean.leader.election.enable",
     }
     assert findings["offsets.retention.minutes"].level is NOTE
     assert "15 min (900000 ms) on broker 1" in findings["transaction.max.timeout.ms"].message
-    without = await look(careless.bootstrap_servers, mode=KafkaMode.LAST_RESOURCE)
+    without = await run_check(misconfigured.bootstrap_servers, mode=KafkaMode.LAST_RESOURCE)
     assert without["transaction.max.timeout.ms"].level is OK
-    await asyncio.to_thread(careless.create_topic, "orders")
-    findings = await look(careless.bootstrap_servers)
+    await asyncio.to_thread(misconfigured.create_topic, "orders")
+    findings = await run_check(misconfigured.bootstrap_servers)
     assert "orders 60 min (3600000 ms)" in findings["retention"].message
-    fixes = fixes_of(findings, "unclean.leader.election.enable", "retention")
-    assert await type_commands(careless.bootstrap_servers, fixes) == 2
-    await until(
-        lambda: look(careless.bootstrap_servers),
+    fixes = join_fixes(findings, "unclean.leader.election.enable", "retention")
+    assert await run_admin_commands(misconfigured.bootstrap_servers, fixes) == 2
+    await wait_for_findings(
+        lambda: run_check(misconfigured.bootstrap_servers),
         lambda fixed: (
             fixed["unclean.leader.election.enable"].level is OK and fixed["retention"].level is OK
         ),
     )
 
-    lines = dict(re.findall(r"([a-z.]+)=(\S+) in server\.properties of every", fixes_of(findings)))
-    kept = {name: value for name, value in CARELESS.items() if name not in lines}
+    lines = dict(
+        re.findall(r"([a-z.]+)=(\S+) in server\.properties of every", join_fixes(findings))
+    )
+    kept = {name: value for name, value in UNSAFE_SETTINGS.items() if name not in lines}
     restarted = await asyncio.to_thread(new_brokers, settings=kept | lines)
-    findings = await look(restarted.bootstrap_servers)
-    assert wrong(findings) == {"unclean.leader.election.enable"}, "which was set by a command"
+    findings = await run_check(restarted.bootstrap_servers)
+    assert must_change(findings) == {"unclean.leader.election.enable"}, "which was set by a command"
     assert findings["offsets.retention.minutes"].level is OK
 
 
-async def test_stock_settings_are_enough_for_one_last_resource(
-    broker: Brokers, topic: str, careless: Brokers
+async def test_default_settings_suffice_for_one_last_resource(
+    broker: Brokers, topic: str, misconfigured: Brokers
 ) -> None:
     """Not for two, of which each would decide alone, and not for mode `prepared`."""
-    servers = careless.bootstrap_servers
-    theirs = await asyncio.to_thread(new_topic, careless, retention_ms=-1)
+    servers = misconfigured.bootstrap_servers
+    theirs = await asyncio.to_thread(new_topic, misconfigured, retention_ms=-1)
     events = Kafka("events", broker.bootstrap_servers, mode="last_resource")
     other = Kafka("other", servers, mode="last_resource")
     async with Coordinator("memory:", cluster="two", participants=[other, events]) as coordinator:
@@ -172,7 +174,7 @@ async def test_stock_settings_are_enough_for_one_last_resource(
         async with coordinator.transaction(timeout=20) as transaction:
             await (await other.send(theirs, b"x"))
             (branch,) = transaction._driver.core.branches
-            async with cluster_of(servers) as cluster:
+            async with open_cluster(servers) as cluster:
                 described = await cluster.describe(await id_in_use(other, branch))
     assert described is not None and described.timeout_ms <= 64_000
     assert await read_committed(broker.bootstrap_servers, topic) == []
@@ -188,29 +190,29 @@ async def test_stock_settings_are_enough_for_one_last_resource(
         assert part in str(raised.value)
 
 
-async def test_topics_that_lose_records(broker: Brokers) -> None:
+async def test_check_finds_topics_that_lose_records(broker: Brokers) -> None:
     short = new_topic(broker, retention_ms=1)
     small = new_topic(broker, retention_bytes=1_000_000)
     unclean = new_topic(broker, unclean_leader_election_enable="true")
-    findings = await look(broker.bootstrap_servers)
+    findings = await run_check(broker.bootstrap_servers)
     assert f"{short} 1 ms" in findings["retention"].message
     assert small in findings["retention by size"].message
-    assert wrong(findings) == {"unclean.leader.election.enable"}
+    assert must_change(findings) == {"unclean.leader.election.enable"}
     assert unclean in findings["unclean.leader.election.enable"].message
     # Not the fixes that want three brokers: with one nothing could be written any more.
-    fixes = fixes_of(findings, "unclean.leader.election.enable", "retention", "retention by size")
-    assert await type_commands(broker.bootstrap_servers, fixes) == 3
-    await until(
-        lambda: look(broker.bootstrap_servers),
+    fixes = join_fixes(findings, "unclean.leader.election.enable", "retention", "retention by size")
+    assert await run_admin_commands(broker.bootstrap_servers, fixes) == 3
+    await wait_for_findings(
+        lambda: run_check(broker.bootstrap_servers),
         lambda findings: (
-            not wrong(findings)
+            not must_change(findings)
             and "retention by size" not in findings
             and short not in findings["retention"].message
         ),
     )
 
 
-async def test_what_is_open_and_whose(broker: Brokers, topic: str) -> None:
+async def test_check_counts_open_transactions_by_owner(broker: Brokers, topic: str) -> None:
     ids = [gid(LOG, 1), gid(OTHER_LOG, 1), f"stream-{topic}"]
     producers = [
         AIOKafkaProducer(bootstrap_servers=broker.bootstrap_servers, transactional_id=transaction)
@@ -221,31 +223,31 @@ async def test_what_is_open_and_whose(broker: Brokers, topic: str) -> None:
         await producer.begin_transaction()
         await producer.send_and_wait(topic, b"open")
     try:
-        findings = await look(broker.bootstrap_servers)
+        findings = await run_check(broker.bootstrap_servers)
         message = findings["open transactions"].message
         for count in ("1 ours", "1 of other decision logs", "1 of others"):
             assert count in message
         assert "lost markers" not in findings, "they are open on both sides"
         impatient = Settings(timeout=1e-3, timeout_max=1e-3)
-        findings = await look(broker.bootstrap_servers, settings=impatient)
+        findings = await run_check(broker.bootstrap_servers, settings=impatient)
         assert findings["old transactions"].message.startswith("1 of ours")
         assert findings["foreign transactions"].message.startswith("2 that are not ours")
     finally:
         for producer in producers:
             await producer.abort_transaction()
             await producer.stop()
-    assert (await look(broker.bootstrap_servers))["open transactions"].level is OK
+    assert (await run_check(broker.bootstrap_servers))["open transactions"].level is OK
 
 
-async def test_a_broker_that_is_down_or_elsewhere(unused_port: int, silent_port: int) -> None:
-    findings = await look(f"127.0.0.1:{unused_port}")
+async def test_check_reports_unreachable_broker(unused_port: int, silent_port: int) -> None:
+    findings = await run_check(f"127.0.0.1:{unused_port}")
     assert findings.keys() == {"connection"}
     assert f"cannot reach broker 127.0.0.1:{unused_port}" in findings["connection"].message
     assert "start the brokers, or correct bootstrap_servers" in findings["connection"].fix
-    findings = await look(f"127.0.0.1:{silent_port}", request_timeout=2)
+    findings = await run_check(f"127.0.0.1:{silent_port}", request_timeout=2)
     assert findings.keys() == {"connection"} and findings["connection"].level is MUST
     assert f"127.0.0.1:{silent_port}" in findings["connection"].message
-    findings = await look("no-such-host.invalid")
+    findings = await run_check("no-such-host.invalid")
     assert findings["connection"].level is MUST and "no-such-host" in findings["connection"].message
 
 
@@ -256,12 +258,12 @@ def unused_port() -> int:
     return port
 
 
-async def test_one_of_several_addresses_is_enough(broker: Brokers, unused_port: int) -> None:
-    findings = await look(f"127.0.0.1:{unused_port},{broker.bootstrap_servers}")
+async def test_check_needs_only_one_reachable_address(broker: Brokers, unused_port: int) -> None:
+    findings = await run_check(f"127.0.0.1:{unused_port},{broker.bootstrap_servers}")
     assert findings["connection"].level is OK and "brokers" not in findings
 
 
-async def test_users_and_encryption_where_there_are_none(broker: Brokers) -> None:
+async def test_check_reports_security_mismatch(broker: Brokers) -> None:
     for security in (
         {"security_protocol": "SSL"},
         {
@@ -270,25 +272,25 @@ async def test_users_and_encryption_where_there_are_none(broker: Brokers) -> Non
             "sasl_plain_password": "hidden",
         },
     ):
-        findings = await look(broker.bootstrap_servers, **security)
+        findings = await run_check(broker.bootstrap_servers, **security)
         assert findings.keys() == {"connection"} and findings["connection"].level is MUST
         assert re.search("security_protocol|sasl_", findings["connection"].fix)
         assert "hidden" not in findings["connection"].message + findings["connection"].fix
 
 
-async def test_a_broker_that_hangs_is_not_waited_for_for_ever(
+async def test_check_times_out_on_hung_broker(
     broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(check, "CHECK_TIMEOUT", 0.5)
     broker.pause()
     try:
-        findings = await look(broker.bootstrap_servers)
+        findings = await run_check(broker.bootstrap_servers)
     finally:
         broker.resume()
     assert findings["connection"].message.endswith("does not answer within 0.5 s")
 
 
-def test_the_command_tells_it_and_exits_by_it(
+def test_check_command_output_and_exit_code(
     broker: Brokers, config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["check", "--config", str(config), "--json"]) == 0
@@ -305,8 +307,12 @@ def test_the_command_tells_it_and_exits_by_it(
     assert main(["check", "--config", str(config), "--json"]) == 2
     (checked,) = json.loads(capsys.readouterr().out)["participants"]
     fixes = [finding["fix"] for finding in checked["findings"] if finding["level"] == "must-change"]
-    assert asyncio.run(type_commands(broker.bootstrap_servers, "\n".join(fixes))) == 1
-    asyncio.run(until(lambda: look(broker.bootstrap_servers), lambda found: not wrong(found)))
+    assert asyncio.run(run_admin_commands(broker.bootstrap_servers, "\n".join(fixes))) == 1
+    asyncio.run(
+        wait_for_findings(
+            lambda: run_check(broker.bootstrap_servers), lambda found: not must_change(found)
+        )
+    )
     assert main(["check", "--config", str(config)]) == 0
 
 

@@ -20,10 +20,10 @@ from syncpoint.participants.kafka.client.pool import BrokerConnectionPool, Kafka
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.integration.kafka.ids import NAME, PATIENT_SECONDS, connected
+from tests.integration.kafka.ids import GENEROUS_TIMEOUT, NAME, connected
 from tests.support.kafka import read_committed
 from tests.support.kafka_forms import ALTER_CLIENT_QUOTAS
-from tests.support.proxy import Proxy, is_probed
+from tests.support.proxy import Proxy, has_keepalive
 
 METADATA = requests.metadata([], create=False)
 SIZE = 500_000
@@ -48,53 +48,51 @@ async def quota(brokers: Brokers, bytes_a_second: float) -> AsyncIterator[None]:
         await set_quota(remove=True)
 
 
-def silenced(cluster: KafkaCluster) -> list[BrokerConnection]:
+def throttled_connections(cluster: KafkaCluster) -> list[BrokerConnection]:
     connections = chain.from_iterable(cluster._connections._open.values())
     return [connection for connection in connections if connection.is_throttled]
 
 
-async def test_a_transaction_ends_while_its_records_are_over_the_quota(
+async def test_transaction_commits_while_connection_is_throttled(
     broker: Brokers, topic: str
 ) -> None:
     """The broker reads nothing for minutes from the connection that exceeded the quota."""
-    events = Kafka(NAME, broker.bootstrap_servers, request_timeout=5 * PATIENT_SECONDS)
+    events = Kafka(NAME, broker.bootstrap_servers, request_timeout=5 * GENEROUS_TIMEOUT)
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     count = 0
     async with quota(broker, 100.0), coordinator:
         cluster = await events.cluster()
-        async with asyncio.timeout(PATIENT_SECONDS):
-            while not silenced(cluster):
-                async with coordinator.transaction(timeout=5 * PATIENT_SECONDS):
+        async with asyncio.timeout(GENEROUS_TIMEOUT):
+            while not throttled_connections(cluster):
+                async with coordinator.transaction(timeout=5 * GENEROUS_TIMEOUT):
                     await events.send(topic, bytes(SIZE))
                 count += 1
-        (connection,) = silenced(cluster)
-        assert connection.throttle_seconds > PATIENT_SECONDS
+        (connection,) = throttled_connections(cluster)
+        assert connection.throttle_seconds > GENEROUS_TIMEOUT
         # Further records do not bypass the quota, and the sender gets an error.
         with pytest.raises(TransactionAborted, match="producer_byte_rate"):
             async with coordinator.transaction(timeout=0.5):
                 await events.send(topic, b"one more")
-        assert silenced(cluster) == [connection]
+        assert throttled_connections(cluster) == [connection]
     assert len(await read_committed(broker.bootstrap_servers, topic)) == count
 
 
-async def test_a_deadline_before_the_end_of_the_silence_names_the_quota(
-    broker: Brokers, topic: str
-) -> None:
+async def test_deadline_during_throttling_names_quota(broker: Brokers, topic: str) -> None:
     """The throttle time is below the request timeout, so the records are in flight."""
     events = Kafka(NAME, broker.bootstrap_servers, request_timeout=600)
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     async with quota(broker, 5000.0), coordinator:
         cluster = await events.cluster()
-        async with asyncio.timeout(PATIENT_SECONDS):
-            while not silenced(cluster):
-                async with coordinator.transaction(timeout=5 * PATIENT_SECONDS):
+        async with asyncio.timeout(GENEROUS_TIMEOUT):
+            while not throttled_connections(cluster):
+                async with coordinator.transaction(timeout=5 * GENEROUS_TIMEOUT):
                     await events.send(topic, bytes(SIZE))
         with pytest.raises(TransactionAborted, match=r"not written 1 .+producer_byte_rate"):
             async with coordinator.transaction(timeout=1):
                 await events.send(topic, b"one more")
 
 
-async def test_a_broker_that_hangs_up_as_soon_as_it_has_let_somebody_in(
+async def test_disconnect_after_handshake_is_reported(
     broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A broker that is shutting down does this."""
@@ -109,11 +107,11 @@ async def test_a_broker_that_hangs_up_as_soon_as_it_has_let_somebody_in(
         NAME, KafkaConnectionConfig.from_options(NAME, broker.bootstrap_servers)
     )
     with pytest.raises(KafkaUnavailable, match="closed the connection after the handshake"):
-        await connections.request(("127.0.0.1", broker[0].port), METADATA, PATIENT_SECONDS)
+        await connections.request(("127.0.0.1", broker[0].port), METADATA, GENEROUS_TIMEOUT)
     await connections.close()
 
 
-def test_a_connection_that_was_closed_just_now_is_not_probed() -> None:
+def test_keepalive_skips_closed_connection() -> None:
     class Closed(asyncio.BaseTransport):  # by TLS, which has no socket then
         def is_closing(self) -> bool:
             return True
@@ -121,7 +119,7 @@ def test_a_connection_that_was_closed_just_now_is_not_probed() -> None:
     enable_keepalive(Closed())
 
 
-async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
+async def test_idle_connection_dropped_by_network_is_replaced(
     broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Proxy(broker[0].port) as proxy:
@@ -129,9 +127,9 @@ async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
         location = KafkaConnectionConfig.from_options(NAME, f"127.0.0.1:{proxy.port}")
         connections = BrokerConnectionPool(NAME, location)
         try:
-            await connections.request(address, METADATA, PATIENT_SECONDS)
+            await connections.request(address, METADATA, GENEROUS_TIMEOUT)
             (first,) = connections._open[address]
-            assert is_probed(first)
+            assert has_keepalive(first)
             proxy.forget_links()
             monkeypatch.setattr(channel, "MAX_IDLE_SECONDS", 0.0)
             await connections.request(address, METADATA, location.request_timeout)

@@ -24,25 +24,31 @@ from syncpoint.kafka import KafkaUnavailable
 from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client.connection import BrokerConnection
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.support.kafka import new_topic, read_committed, stalled
-from tests.support.kafka_sending import SECONDS_MAX, Store, settled, tell_early, values
+from tests.support.kafka import new_topic, read_committed, stable_offset_lag
+from tests.support.kafka_sending import (
+    WAIT_TIMEOUT,
+    SendingService,
+    time_out_waits_early,
+    values,
+    wait_for_markers,
+)
 from tests.support.postgres import gids, query
 
 ROOT = Path(__file__).parents[3]
-PATIENT = 90.0
+RESTART_TIMEOUT = 90.0
 
 
 @pytest.fixture
-async def store(broker: Brokers, topic: str) -> AsyncIterator[Store]:
-    store = Store(broker.bootstrap_servers, topic)
+async def store(broker: Brokers, topic: str) -> AsyncIterator[SendingService]:
+    store = SendingService(broker.bootstrap_servers, topic)
     async with store.coordinator:
         yield store
 
 
-class Losing:
+class MessageDropper:
     """Drops the first request with the given name, or its response."""
 
-    def __init__(self, store: Store, name: str, *, answer: bool) -> None:
+    def __init__(self, store: SendingService, name: str, *, answer: bool) -> None:
         opened = store.events._manager
         assert opened is not None
         self._ask = opened.cluster.request
@@ -67,10 +73,10 @@ class Losing:
 @pytest.mark.parametrize(
     "name", ["AddPartitionsToTxn", "Produce", "AddOffsetsToTxn", "TxnOffsetCommit", "EndTxn"]
 )
-async def test_what_is_lost_is_sent_again_and_counts_once(
-    store: Store, name: str, answer: bool
+async def test_lost_message_is_retried_without_duplicates(
+    store: SendingService, name: str, answer: bool
 ) -> None:
-    dropper = Losing(store, name, answer=answer)
+    dropper = MessageDropper(store, name, answer=answer)
     async with store.coordinator.transaction(timeout=20):
         sent = await store.events.send(store.topic, b"one")
         await sent
@@ -86,11 +92,11 @@ async def test_what_is_lost_is_sent_again_and_counts_once(
 
 
 @pytest.mark.parametrize("is_silent", [False, True], ids=["lost", "silent"])
-async def test_a_commit_whose_connection_fails_is_sent_over_another(
+async def test_commit_is_retried_on_another_connection(
     broker: Brokers, topic: str, is_silent: bool
 ) -> None:
     """The first attempt takes the fast path, over an existing connection."""
-    store = Store(broker.bootstrap_servers, topic, request_timeout=2)
+    store = SendingService(broker.bootstrap_servers, topic, request_timeout=2)
     used: list[BrokerConnection] = []
     async with store.coordinator:
         opened = store.events._manager
@@ -113,9 +119,9 @@ async def test_a_commit_whose_connection_fails_is_sent_over_another(
     assert values(await read_committed(store.servers, store.topic)) == {"one"}
 
 
-async def test_a_producer_id_whose_answer_was_lost_is_never_asked_for_again(store: Store) -> None:
+async def test_init_producer_id_is_not_retried_after_lost_response(store: SendingService) -> None:
     """The first request might come late, and would abort what the second one began."""
-    dropper = Losing(store, "InitProducerId", answer=True)
+    dropper = MessageDropper(store, "InitProducerId", answer=True)
     with pytest.raises(TransactionAborted, match="InitProducerId was lost") as raised:
         async with store.coordinator.transaction(timeout=20):
             await store.events.send(store.topic, b"one")
@@ -123,23 +129,23 @@ async def test_a_producer_id_whose_answer_was_lost_is_never_asked_for_again(stor
     assert await read_committed(store.servers, store.topic) == []
 
 
-async def test_a_producer_id_that_was_not_asked_for_yet_may_be(store: Store) -> None:
-    dropper = Losing(store, "InitProducerId", answer=False)
+async def test_init_producer_id_is_retried_if_never_sent(store: SendingService) -> None:
+    dropper = MessageDropper(store, "InitProducerId", answer=False)
     async with store.coordinator.transaction(timeout=20):
         await store.events.send(store.topic, b"one")
     assert dropper.count == 2
     assert values(await read_committed(store.servers, store.topic)) == {"one"}
 
 
-async def test_a_broker_that_is_killed_while_it_is_sent_to(
-    store: Store, broker: Brokers, monkeypatch: pytest.MonkeyPatch
+async def test_broker_killed_during_send(
+    store: SendingService, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A transaction with enough time waits for the restart; others fail near their deadline."""
-    async with store.coordinator.transaction(timeout=PATIENT):
+    async with store.coordinator.transaction(timeout=RESTART_TIMEOUT):
         await (await store.events.send(store.topic, b"before"))
         await asyncio.to_thread(broker.kill)
         waiting = await store.events.send(store.topic, b"while")
-        tell_early(monkeypatch)
+        time_out_waits_early(monkeypatch)
         with pytest.raises(TransactionAborted, match=r"deadline was near|cannot reach") as raised:
             async with store.coordinator.transaction(timeout=3, propagation="requires_new"):
                 await store.events.send(store.topic, b"never", partition=0)
@@ -157,14 +163,14 @@ async def _delete(servers: str, topic: str) -> None:
     await administrator.start()
     try:
         await administrator.delete_topics([topic])
-        async with asyncio.timeout(SECONDS_MAX):
+        async with asyncio.timeout(WAIT_TIMEOUT):
             while topic in await administrator.list_topics():
                 await asyncio.sleep(0.01)
     finally:
         await administrator.close()
 
 
-async def test_a_topic_that_vanishes_votes_no(store: Store, broker: Brokers) -> None:
+async def test_deleted_topic_votes_no(store: SendingService, broker: Brokers) -> None:
     other = new_topic(broker)
     with pytest.raises(TransactionAborted, match=f"topic '{store.topic}'") as raised:
         async with store.coordinator.transaction(timeout=20):
@@ -177,7 +183,7 @@ async def test_a_topic_that_vanishes_votes_no(store: Store, broker: Brokers) -> 
     assert await read_committed(store.servers, other) == []
 
 
-async def test_a_topic_that_was_made_anew_votes_no(store: Store) -> None:
+async def test_recreated_topic_votes_no(store: SendingService) -> None:
     """What was written to the old one is lost: the rest must not be committed without it."""
     with pytest.raises(TransactionAborted, match="was recreated") as raised:
         async with store.coordinator.transaction(timeout=20):
@@ -195,7 +201,7 @@ async def test_a_topic_that_was_made_anew_votes_no(store: Store) -> None:
 SELL = """
 import asyncio, os, signal, sys
 from syncpoint.coordinator.runtime import failpoint
-from tests.support.kafka_sending import Store
+from tests.support.kafka_sending import SendingService
 
 log, servers, topic, database, mode, point = sys.argv[1:]
 
@@ -204,7 +210,7 @@ def die(reached):
         os.kill(os.getpid(), signal.SIGKILL)
 
 async def main():
-    store = Store(servers, topic, (database,), log, mode=mode)
+    store = SendingService(servers, topic, (database,), log, mode=mode)
     await store.coordinator.open(sweep=False)
     failpoint.install(die)
     async with store.coordinator.transaction(timeout=60):
@@ -226,7 +232,7 @@ asyncio.run(main())
         ("last_resource", "body", set()),
     ],
 )
-async def test_another_process_ends_what_a_killed_one_has_left(
+async def test_sweep_completes_branches_of_killed_process(
     broker: Brokers,
     topic: str,
     database: str,
@@ -239,11 +245,11 @@ async def test_another_process_ends_what_a_killed_one_has_left(
     log = f"sqlite:///{tmp_path / 'log.db'}"
     arguments = (log, broker.bootstrap_servers, topic, database, mode, point)
     assert await asyncio.to_thread(_run, *arguments) == -signal.SIGKILL
-    store = Store(broker.bootstrap_servers, topic, (database,), log, mode=mode)
-    async with store.coordinator, asyncio.timeout(SECONDS_MAX):
-        while gids(database) or await stalled(store.servers, topic):
+    store = SendingService(broker.bootstrap_servers, topic, (database,), log, mode=mode)
+    async with store.coordinator, asyncio.timeout(WAIT_TIMEOUT):
+        while gids(database) or await stable_offset_lag(store.servers, topic):
             await asyncio.sleep(0.05)
-    await settled(store.servers)
+    await wait_for_markers(store.servers)
     assert await store.sold() == [notes, notes]
     assert query(database, "SELECT count(*) FROM entry") == [(len(notes),)]
 

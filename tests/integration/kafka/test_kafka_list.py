@@ -17,7 +17,7 @@ from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
-from tests.support.kafka import stalled
+from tests.support.kafka import stable_offset_lag
 
 DEAD = MemberId("d" * 16)
 
@@ -33,7 +33,7 @@ def config(broker: Brokers, tmp_path: Path) -> Path:
     return path
 
 
-async def leave(config: Path, servers: str, topic: str, *, delegated: bool) -> Xid:
+async def leave_open_branch(config: Path, servers: str, topic: str, *, delegated: bool) -> Xid:
     """Leave an open branch, and optionally the delegated decision, as a dead service would."""
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
@@ -70,19 +70,19 @@ def listed(config: Path, capsys: pytest.CaptureFixture[str]) -> tuple[str, str, 
     return transaction["state"], transaction["phase"], branch["state"]
 
 
-def test_a_branch_of_which_nobody_knows_a_vote_is_open(
+def test_list_shows_branch_without_known_vote_as_open(
     config: Path, broker: Brokers, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    asyncio.run(leave(config, broker.bootstrap_servers, topic, delegated=False))
+    asyncio.run(leave_open_branch(config, broker.bootstrap_servers, topic, delegated=False))
     assert listed(config, capsys) == ("in-doubt", "open", "open")
     assert main(["drain", "--config", str(config)]) == 0
     assert "nothing is unfinished" in capsys.readouterr().out
-    assert asyncio.run(stalled(broker.bootstrap_servers, topic)) == 0
+    assert asyncio.run(stable_offset_lag(broker.bootstrap_servers, topic)) == 0
 
 
-def test_a_last_resource_without_an_answer_is_undecided(
+def test_list_shows_unresolved_last_resource_as_undecided(
     config: Path, broker: Brokers, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    asyncio.run(leave(config, broker.bootstrap_servers, topic, delegated=True))
+    asyncio.run(leave_open_branch(config, broker.bootstrap_servers, topic, delegated=True))
     assert listed(config, capsys) == ("in-doubt", "delegated", "undecided")
     assert main(["recover", "--config", str(config)]) == 0

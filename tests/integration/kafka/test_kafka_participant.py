@@ -18,20 +18,25 @@ from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.producer.offsets import GroupMembership
 from tests.integration.kafka.ids import pause
-from tests.support.kafka import new_topic, read_committed, stalled
-from tests.support.kafka_sending import SECONDS_MAX, Requests, Store, settled
+from tests.support.kafka import new_topic, read_committed, stable_offset_lag
+from tests.support.kafka_sending import (
+    WAIT_TIMEOUT,
+    RequestRecorder,
+    SendingService,
+    wait_for_markers,
+)
 
 
 @pytest.fixture
 async def store(
     broker: Brokers, topic: str, database: str, second_database: str
-) -> AsyncIterator[Store]:
-    store = Store(broker.bootstrap_servers, topic, (database, second_database))
+) -> AsyncIterator[SendingService]:
+    store = SendingService(broker.bootstrap_servers, topic, (database, second_database))
     async with store.coordinator:
         yield store
 
 
-async def test_two_databases_and_a_topic_commit_together(store: Store) -> None:
+async def test_two_databases_and_a_topic_commit_together(store: SendingService) -> None:
     async with store.coordinator.transaction(timeout=20):
         await store.sell("one")
     async with store.coordinator.transaction(timeout=20):
@@ -43,14 +48,14 @@ async def test_two_databases_and_a_topic_commit_together(store: Store) -> None:
 async def test_one_database_and_a_topic_commit_together(
     broker: Brokers, topic: str, database: str
 ) -> None:
-    store = Store(broker.bootstrap_servers, topic, (database,))
+    store = SendingService(broker.bootstrap_servers, topic, (database,))
     async with store.coordinator:
         async with store.coordinator.transaction(timeout=20):
             await store.sell("one")
         assert await store.sold() == [{"one"}] * 2
 
 
-async def test_what_the_body_raises_is_raised_and_nothing_stays(store: Store) -> None:
+async def test_body_exception_propagates_and_aborts_all(store: SendingService) -> None:
     with pytest.raises(ZeroDivisionError, match="mine"):
         async with store.coordinator.transaction(timeout=20):
             await store.sell("one")
@@ -58,7 +63,7 @@ async def test_what_the_body_raises_is_raised_and_nothing_stays(store: Store) ->
     assert await store.sold() == [set()] * 3
 
 
-async def test_a_database_that_votes_no_takes_the_records_along(store: Store) -> None:
+async def test_database_no_vote_aborts_records(store: SendingService) -> None:
     with pytest.raises(TransactionAborted, match="duplicate key"):
         async with store.coordinator.transaction(timeout=20):
             await store.sell("one")
@@ -68,7 +73,7 @@ async def test_a_database_that_votes_no_takes_the_records_along(store: Store) ->
     assert await store.sold() == [set()] * 3
 
 
-async def test_a_topic_that_votes_no_takes_the_databases_along(store: Store) -> None:
+async def test_kafka_no_vote_aborts_databases(store: SendingService) -> None:
     with pytest.raises(TransactionAborted, match="value must be bytes"):
         async with store.coordinator.transaction(timeout=20):
             await store.sell("one")
@@ -78,18 +83,20 @@ async def test_a_topic_that_votes_no_takes_the_databases_along(store: Store) -> 
     assert store.nothing_is_prepared()
 
 
-async def test_the_deadline_ends_the_records_too(store: Store) -> None:
+async def test_deadline_aborts_records(store: SendingService) -> None:
     async with store.coordinator.transaction(timeout=20):
         await store.sell("with open connections the second is enough")
     with pytest.raises(TransactionAborted, match="the deadline of 1 s passed") as raised:
         async with store.coordinator.transaction(timeout=1):
             await store.sell("one")
-            await asyncio.sleep(SECONDS_MAX)
+            await asyncio.sleep(WAIT_TIMEOUT)
     assert raised.value.retryable
     assert await store.sold() == [{"with open connections the second is enough"}] * 3
 
 
-async def test_records_that_no_broker_takes_are_named(store: Store, broker: Brokers) -> None:
+async def test_deadline_error_names_unwritten_records(
+    store: SendingService, broker: Brokers
+) -> None:
     async with store.coordinator.transaction(timeout=20):
         await store.events.send(store.topic, b"with open connections the second is enough")
     with pytest.raises(TransactionAborted) as raised:
@@ -104,14 +111,14 @@ async def test_records_that_no_broker_takes_are_named(store: Store, broker: Brok
     assert expected in str(raised.value)
 
 
-async def test_a_cancelled_caller_leaves_nothing(store: Store) -> None:
+async def test_cancellation_aborts_all(store: SendingService) -> None:
     working = asyncio.Event()
 
     async def work() -> None:
         async with store.coordinator.transaction(timeout=20):
             await store.sell("one")
             working.set()
-            await asyncio.sleep(SECONDS_MAX)
+            await asyncio.sleep(WAIT_TIMEOUT)
 
     task = asyncio.create_task(work())
     await working.wait()
@@ -121,7 +128,7 @@ async def test_a_cancelled_caller_leaves_nothing(store: Store) -> None:
     assert await store.sold() == [set()] * 3
 
 
-async def test_a_doomed_transaction_sends_nothing(store: Store) -> None:
+async def test_rollback_only_transaction_publishes_nothing(store: SendingService) -> None:
     with pytest.raises(TransactionAborted, match="my reason"):
         async with store.coordinator.transaction(timeout=20) as transaction:
             await store.sell("one")
@@ -129,18 +136,18 @@ async def test_a_doomed_transaction_sends_nothing(store: Store) -> None:
     assert await store.sold() == [set()] * 3
 
 
-async def test_who_only_looks_takes_part_and_ends_without_a_request(store: Store) -> None:
+async def test_empty_branch_commits_without_request(store: SendingService) -> None:
     async with store.coordinator.transaction(timeout=20):
         await store.events.send_batch(store.events.create_batch(), store.topic, partition=0)
-        requests = Requests()
+        requests = RequestRecorder()
         requests.watch(store.events)
     assert not {"EndTxn", "AddPartitionsToTxn", "Produce"} & set(requests.names)
     assert store.events._manager is not None
     assert store.events._manager.open_branches == {}
 
 
-async def test_a_transaction_that_sent_nothing_is_aborted_without_a_request(store: Store) -> None:
-    requests = Requests()
+async def test_empty_branch_aborts_without_request(store: SendingService) -> None:
+    requests = RequestRecorder()
     with pytest.raises(ZeroDivisionError):
         async with store.coordinator.transaction(timeout=20):
             requests.watch(store.events)
@@ -149,7 +156,7 @@ async def test_a_transaction_that_sent_nothing_is_aborted_without_a_request(stor
     assert requests.names.count("InitProducerId") <= 1
 
 
-async def test_nothing_is_kept_of_what_has_ended(store: Store) -> None:
+async def test_completed_branches_are_not_retained(store: SendingService) -> None:
     for number in range(24):
         with suppress(ZeroDivisionError):
             async with store.coordinator.transaction(timeout=20):
@@ -182,11 +189,11 @@ async def assert_a_late_commit_touches_no_other_branch(servers: str, topic: str)
     assert [record.value for record in await read_committed(servers, topic)] == [b"first"]
 
 
-async def test_every_branch_has_an_id_of_its_own(broker: Brokers, topic: str) -> None:
+async def test_late_commit_does_not_affect_next_branch(broker: Brokers, topic: str) -> None:
     await assert_a_late_commit_touches_no_other_branch(broker.bootstrap_servers, topic)
 
 
-async def test_ids_that_are_used_again_would_be_found(
+async def test_planted_bug_branches_share_transactional_id(
     broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Xid, "__str__", lambda xid: f"sp:{xid.log}:{xid.member}")
@@ -194,7 +201,7 @@ async def test_ids_that_are_used_again_would_be_found(
         await assert_a_late_commit_touches_no_other_branch(broker.bootstrap_servers, topic)
 
 
-async def test_the_sweep_leaves_running_transactions_alone(store: Store) -> None:
+async def test_sweep_leaves_running_transactions_alone(store: SendingService) -> None:
     """Brokers cannot distinguish open from prepared, so recovery lists running branches too."""
     async with store.coordinator.transaction(timeout=20) as transaction:
         await (await store.events.send(store.topic, b"one"))
@@ -206,7 +213,7 @@ async def test_the_sweep_leaves_running_transactions_alone(store: Store) -> None
     assert len(await read_committed(store.servers, store.topic)) == 1
 
 
-async def test_a_close_ends_what_is_open_and_keeps_what_is_prepared(
+async def test_close_aborts_open_branches_and_keeps_prepared_ones(
     broker: Brokers, topic: str
 ) -> None:
     bound, servers = binding(), broker.bootstrap_servers
@@ -222,7 +229,7 @@ async def test_a_close_ends_what_is_open_and_keeps_what_is_prepared(
         await left
     await events.close()
     assert await read_committed(servers, other) == []
-    assert await stalled(servers, topic) == 1
+    assert await stable_offset_lag(servers, topic) == 1
     await events.open(binding(bound.log))
     branch = Branch(prepared.branch.xid, "events", vote.token)
     assert [branch.xid for branch in await events.recover()] == [branch.xid]
@@ -242,24 +249,24 @@ async def committed_offset(servers: str, group: str, where: TopicPartition) -> i
         await consumer.stop()
 
 
-async def test_offsets_are_committed_with_the_transaction_or_not_at_all(store: Store) -> None:
+async def test_offsets_commit_atomically_with_transaction(store: SendingService) -> None:
     group, where = f"group {store.topic}", TopicPartition(store.topic, 0)
     with pytest.raises(ZeroDivisionError):
         async with store.coordinator.transaction(timeout=20):
             await store.events.send_offsets({where: 1}, group)
             raise ZeroDivisionError
-    await settled(store.servers)
+    await wait_for_markers(store.servers)
     assert await committed_offset(store.servers, group, where) is None
     async with store.coordinator.transaction(timeout=20):
         await store.sell("one")
         await store.events.send_offsets({where: OffsetAndMetadata(7, "note")}, group)
         await store.events.send_offsets({TopicPartition(store.topic, 0): 8}, group)
-    await settled(store.servers)
+    await wait_for_markers(store.servers)
     assert await committed_offset(store.servers, group, where) == 8
     assert await store.sold() == [{"one"}] * 3
 
 
-async def test_offsets_of_a_consumer_that_lost_its_partitions_are_refused(store: Store) -> None:
+async def test_offsets_of_zombie_consumer_are_rejected(store: SendingService) -> None:
     group, where = f"group {store.topic}", TopicPartition(store.topic, 0)
 
     def member() -> AIOKafkaConsumer:
@@ -287,13 +294,13 @@ async def test_offsets_of_a_consumer_that_lost_its_partitions_are_refused(store:
                     await store.sell("two")
                     with pytest.raises(TransactionAborted, match="no longer a member of its group"):
                         await store.events.send_offsets({where: 2}, zombie)
-    await settled(store.servers)
+    await wait_for_markers(store.servers)
     assert await committed_offset(store.servers, group, where) == 1
     assert await store.sold() == [set()] * 3
 
 
-async def test_it_may_be_opened_again_on_another_loop(broker: Brokers, topic: str) -> None:
-    store = Store(broker.bootstrap_servers, topic)
+async def test_participant_reopens_on_another_loop(broker: Brokers, topic: str) -> None:
+    store = SendingService(broker.bootstrap_servers, topic)
 
     async def sell(note: bytes) -> None:
         async with store.coordinator, store.coordinator.transaction(timeout=20):
@@ -304,7 +311,7 @@ async def test_it_may_be_opened_again_on_another_loop(broker: Brokers, topic: st
     assert len(await read_committed(store.servers, topic)) == 2
 
 
-async def test_a_participant_that_the_coordinator_lacks_is_refused(store: Store) -> None:
+async def test_unregistered_participant_is_rejected(store: SendingService) -> None:
     unregistered = Kafka("stranger", store.servers)
     await unregistered.open(binding(store.coordinator.engine().identity.id))
     try:

@@ -29,8 +29,14 @@ from syncpoint.participants.kafka.config import KafkaConnectionConfig, KafkaMode
 from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
-from tests.integration.kafka.commands import type_commands, until
-from tests.integration.kafka.ids import NAME, PATIENT_SECONDS, Place, connected, must_fail
+from tests.integration.kafka.commands import run_admin_commands, wait_for_findings
+from tests.integration.kafka.ids import (
+    GENEROUS_TIMEOUT,
+    NAME,
+    BranchFactory,
+    assert_open_fails,
+    connected,
+)
 from tests.support.kafka import read_committed, read_visible
 from tests.support.kafka_secured import (
     DESCRIBE,
@@ -38,7 +44,7 @@ from tests.support.kafka_secured import (
     TOPIC,
     TRANSACTIONAL_ID,
     WRITE,
-    Secured,
+    SecuredBroker,
     allow,
     secured_broker,
 )
@@ -54,22 +60,22 @@ _T = TypeVar("_T")
 
 
 @pytest.fixture(scope="module")
-def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
+def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecuredBroker]:
     with secured_broker(tmp_path_factory.mktemp("certificates")) as secured:
         yield secured
 
 
-async def test_plain_text_where_tls_is_spoken(secured: Secured) -> None:
-    error = await must_fail(secured.tls)
+async def test_plaintext_on_tls_listener_fails(secured: SecuredBroker) -> None:
+    error = await assert_open_fails(secured.tls)
     assert type(error) is KafkaUnavailable and "security_protocol" in str(error)
 
 
-async def test_a_certificate_that_nobody_vouches_for(secured: Secured) -> None:
-    error = await must_fail(secured.tls, security_protocol="SSL")
+async def test_tls_with_untrusted_certificate_fails(secured: SecuredBroker) -> None:
+    error = await assert_open_fails(secured.tls, security_protocol="SSL")
     assert type(error) is ConfigurationError and "set ssl_cafile to the CA" in str(error)
 
 
-async def test_tls(secured: Secured) -> None:
+async def test_tls(secured: SecuredBroker) -> None:
     options = {"security_protocol": "SSL", "ssl_cafile": str(secured.certificate)}
     async with connected(secured.tls, **options) as cluster:
         assert cluster.identity.startswith("kafka:")
@@ -78,22 +84,22 @@ async def test_tls(secured: Secured) -> None:
         assert cluster.identity.startswith("kafka:")
 
 
-async def test_no_sasl_where_it_is_wanted(secured: Secured) -> None:
-    error = await must_fail(secured.sasl)
+async def test_plaintext_on_sasl_listener_fails(secured: SecuredBroker) -> None:
+    error = await assert_open_fails(secured.sasl)
     assert type(error) is KafkaUnavailable and "security_protocol" in str(error)
 
 
-async def test_sasl_with_a_wrong_password(secured: Secured) -> None:
-    error = await must_fail(secured.sasl, **{**SASL, "sasl_plain_password": "guessed"})
+async def test_sasl_with_a_wrong_password(secured: SecuredBroker) -> None:
+    error = await assert_open_fails(secured.sasl, **{**SASL, "sasl_plain_password": "guessed"})
     assert type(error) is ConfigurationError and "the sasl_ options" in str(error)
 
 
-async def test_sasl_with_a_mechanism_that_the_broker_lacks(secured: Secured) -> None:
-    error = await must_fail(secured.sasl, **SASL, sasl_mechanism="SCRAM-SHA-256")
+async def test_sasl_with_unsupported_mechanism_fails(secured: SecuredBroker) -> None:
+    error = await assert_open_fails(secured.sasl, **SASL, sasl_mechanism="SCRAM-SHA-256")
     assert type(error) is ConfigurationError and "this sasl_mechanism" in str(error)
 
 
-async def test_sasl(secured: Secured) -> None:
+async def test_sasl(secured: SecuredBroker) -> None:
     cluster = KafkaCluster(NAME, KafkaConnectionConfig.from_options(NAME, secured.sasl, **SASL))
     try:
         await cluster.open()
@@ -102,30 +108,30 @@ async def test_sasl(secured: Secured) -> None:
         await cluster.close()
 
 
-async def test_a_connection_is_replaced_before_its_session_ends(secured: Secured) -> None:
+async def test_connection_is_replaced_before_sasl_session_expires(secured: SecuredBroker) -> None:
     """The broker would close it at the first request after the expiry."""
     location = KafkaConnectionConfig.from_options(NAME, secured.sasl, **SASL)
     (address,), metadata = location.servers, requests.metadata([], create=False)
     connections = BrokerConnectionPool(NAME, location)
     try:
-        await connections.request(address, metadata, PATIENT_SECONDS)
+        await connections.request(address, metadata, GENEROUS_TIMEOUT)
         (first,) = connections._open[address]
         while first.is_connected:
-            await connections.request(address, metadata, PATIENT_SECONDS)
+            await connections.request(address, metadata, GENEROUS_TIMEOUT)
             await asyncio.sleep(0.01)
     finally:
         await connections.close()
 
 
-async def test_a_topic_that_the_broker_makes_when_it_is_used(secured: Secured) -> None:
+async def test_auto_created_topic_is_usable(secured: SecuredBroker) -> None:
     async with connected(secured.plain) as cluster:
         assert list(await cluster.get_partitions(f"made-{time.monotonic_ns()}")) == [0]
 
 
-async def test_a_broker_that_sends_its_clients_elsewhere(secured: Secured) -> None:
+async def test_check_reports_unreachable_advertised_listener(secured: SecuredBroker) -> None:
     """The broker advertises an address that only other machines can reach."""
     location = KafkaConnectionConfig.from_options(
-        NAME, secured.astray, request_timeout=PATIENT_SECONDS
+        NAME, secured.astray, request_timeout=GENEROUS_TIMEOUT
     )
     results = await check_cluster(NAME, location, KafkaMode.PREPARED, None, Settings())
     findings = {finding.subject: finding for finding in results}
@@ -138,8 +144,8 @@ async def test_a_broker_that_sends_its_clients_elsewhere(secured: Secured) -> No
     assert "advertised.listeners" in findings["brokers"].fix
 
 
-async def test_another_cluster_under_the_same_address_is_refused(
-    broker: Brokers, secured: Secured
+async def test_different_cluster_at_same_address_is_rejected(
+    broker: Brokers, secured: SecuredBroker
 ) -> None:
     host, port = secured.plain.split(":")
     async with connected(broker) as cluster:
@@ -148,17 +154,17 @@ async def test_another_cluster_under_the_same_address_is_refused(
             await cluster.refresh()
 
 
-async def test_without_rights_nothing_is_passed_over_in_silence(secured: Secured) -> None:
+async def test_missing_acls_are_never_ignored(secured: SecuredBroker) -> None:
     """Brokers omit unauthorized items from listings, so an empty response would be misleading.
 
     The ACLs are then granted one by one, as by an administrator who follows the errors.
     """
     topic = await asyncio.to_thread(secured.brokers.create_topic, "transfers")
     async with connected(secured.plain) as administrator:
-        theirs = Place(administrator, topic)
+        theirs = BranchFactory(administrator, topic)
         branch, other = await theirs.written(b"kept"), await theirs.written(b"dropped")
         location = KafkaConnectionConfig.from_options(
-            NAME, secured.sasl, request_timeout=PATIENT_SECONDS, **SASL
+            NAME, secured.sasl, request_timeout=GENEROUS_TIMEOUT, **SASL
         )
         cluster = KafkaCluster(NAME, location)
         await cluster.open()
@@ -197,7 +203,7 @@ async def test_without_rights_nothing_is_passed_over_in_silence(secured: Secured
 
 async def _until_allowed(call: Callable[[], Awaitable[_T]]) -> _T:
     """Return the result of `call` once a new ACL has reached the broker."""
-    async with asyncio.timeout(PATIENT_SECONDS):
+    async with asyncio.timeout(GENEROUS_TIMEOUT):
         while True:
             try:
                 return await call()
@@ -205,7 +211,7 @@ async def _until_allowed(call: Callable[[], Awaitable[_T]]) -> _T:
                 await asyncio.sleep(0.02)
 
 
-async def test_the_rights_that_are_proposed_are_enough(secured: Secured, tmp_path: Path) -> None:
+async def test_suggested_acls_are_sufficient(secured: SecuredBroker, tmp_path: Path) -> None:
     """The ACLs from `syncpoint check --role-sql` allow transactions and recovery."""
     await asyncio.to_thread(secured.brokers.create_topic, "orders")
     log, superuser = f"sqlite:///{tmp_path}/syncpoint.db", Kafka("events", secured.plain)
@@ -227,8 +233,8 @@ async def test_the_rights_that_are_proposed_are_enough(secured: Secured, tmp_pat
 
     proposed = kafka.role_sql().replace("--topic TOPIC", "--topic orders").replace("GROUP", GROUP)
     as_administrator = proposed.replace(secured.sasl, secured.plain)
-    assert await type_commands(secured.plain, as_administrator) == 10
-    await until(
+    assert await run_admin_commands(secured.plain, as_administrator) == 10
+    await wait_for_findings(
         lambda: check(kafka, identity),
         lambda findings: not findings.keys() & {"rights", "settings"},
     )

@@ -27,7 +27,7 @@ from syncpoint.participants.kafka.diagnostics import blocked_consumers
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
-from tests.integration.kafka.ids import PATIENT_SECONDS
+from tests.integration.kafka.ids import GENEROUS_TIMEOUT
 from tests.support.kafka import new_topic, read_committed
 
 DEAD = MemberId("d" * 16)
@@ -43,7 +43,7 @@ def config(broker: Brokers, tmp_path: Path) -> Path:
     return path
 
 
-async def leave(
+async def leave_open_branch(
     config: Path,
     servers: str,
     *partitions: tuple[str, int],
@@ -63,7 +63,7 @@ async def leave(
             transaction_timeout_ms=timeout_ms,
         )
         await producer.start()
-        token = await token_of(servers, xid)
+        token = await fetch_token(servers, xid)
         await producer.begin_transaction()
         with suppress(ProducerFenced):  # a short timeout may be over before all is written
             for topic, partition in partitions:
@@ -78,7 +78,7 @@ async def leave(
         await coordinator.close()
 
 
-async def token_of(servers: str, xid: Xid) -> KafkaBranchToken:
+async def fetch_token(servers: str, xid: Xid) -> KafkaBranchToken:
     cluster = KafkaCluster("events", KafkaConnectionConfig.from_options("events", servers))
     await cluster.open()
     try:
@@ -109,7 +109,7 @@ async def commit_offset(servers: str, group: str, topic: str, offset: int) -> No
         await reader.stop()
 
 
-def shown(config: Path, xid: Xid, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
+def run_show(config: Path, xid: Xid, capsys: pytest.CaptureFixture[str]) -> dict[str, Any]:
     """Return the output of `show --json`, asserting that it is a single line."""
     capsys.readouterr()
     assert main(["show", xid.transaction, "--config", str(config), "--json"]) == 0
@@ -119,14 +119,14 @@ def shown(config: Path, xid: Xid, capsys: pytest.CaptureFixture[str]) -> dict[st
     return report
 
 
-def branch_of(report: dict[str, Any]) -> dict[str, Any]:
+def get_branch(report: dict[str, Any]) -> dict[str, Any]:
     (branch,) = report["branches"]
     assert branch["participant"] == "events"
     typed: dict[str, Any] = branch
     return typed
 
 
-def test_a_commit_that_was_never_sent(
+def test_show_decided_commit_that_was_never_sent(
     config: Path,
     broker: Brokers,
     topic: str,
@@ -135,17 +135,17 @@ def test_a_commit_that_was_never_sent(
 ) -> None:
     servers = broker.bootstrap_servers
     asyncio.run(publish(servers, topic, b"before", b"before"))
-    xid = asyncio.run(leave(config, servers, (topic, 0), commit=True))
+    xid = asyncio.run(leave_open_branch(config, servers, (topic, 0), commit=True))
     asyncio.run(publish(servers, topic, b"behind"))
     for group, offset in (("billing", 1), ("audit", 2), ("ahead", 3)):
         asyncio.run(commit_offset(servers, f"{group}-{topic}", topic, offset))
     monkeypatch.setattr(
         blocked_consumers, "MAX_GROUPS", 10_000
     )  # those of earlier tests are there too
-    report = shown(config, xid, capsys)
+    report = run_show(config, xid, capsys)
     assert (report["decision"], report["waiters"]) == ("commit", [])
     assert report["waiters_unknown"] == report["details_unknown"] == {}
-    branch = branch_of(report)
+    branch = get_branch(report)
     assert (branch["recorded"], branch["holds"]) == ("to be ended", "Ongoing")
     details = branch["details"]
     assert details["that means"] == "it is prepared, and waits for its end"
@@ -165,15 +165,15 @@ def test_a_commit_that_was_never_sent(
             assert f"  {heading:{max(map(len, details))}}  {value}\n" in page
     assert "No session is blocked" not in page and "its blocked sessions" not in page
     monkeypatch.setattr(blocked_consumers, "MAX_GROUPS", 2)
-    details = branch_of(shown(config, xid, capsys))["details"]
+    details = get_branch(run_show(config, xid, capsys))["details"]
     assert details[f"readers of {topic} 0"] == "they stop at offset 2, 2 before the end"
     assert details["consumer groups"].startswith("not queried: there are ")
 
     assert main(["recover", "--config", str(config)]) == 0
     records = asyncio.run(read_committed(servers, topic))
     assert [record.value for record in records] == [b"before", b"before", b"in doubt", b"behind"]
-    report = shown(config, xid, capsys)
-    branch = branch_of(report)
+    report = run_show(config, xid, capsys)
+    branch = get_branch(report)
     assert (report["state"], branch["recorded"]) == ("finished", "ended")
     assert (branch["holds"], branch["details"]["that means"]) == (
         "CompleteCommit",
@@ -182,15 +182,15 @@ def test_a_commit_that_was_never_sent(
     assert not any(heading.startswith("readers of") for heading in branch["details"])
 
 
-def test_what_nobody_decided_is_not_called_prepared(
+def test_show_does_not_call_undecided_branch_prepared(
     config: Path, broker: Brokers, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The service may have died before its vote, and Kafka cannot distinguish the two."""
     servers = broker.bootstrap_servers
     second = new_topic(broker, 2, retention_ms=-1)
-    xid = asyncio.run(leave(config, servers, (topic, 0), (second, 0), (second, 1)))
-    report = shown(config, xid, capsys)
-    branch = branch_of(report)
+    xid = asyncio.run(leave_open_branch(config, servers, (topic, 0), (second, 0), (second, 1)))
+    report = run_show(config, xid, capsys)
+    branch = get_branch(report)
     assert (branch["recorded"], branch["holds"]) == ("nothing", "Ongoing")
     details = branch["details"]
     assert details["that means"] == "it is open: prepared, or its service still works on it"
@@ -203,18 +203,20 @@ def test_what_nobody_decided_is_not_called_prepared(
     assert asyncio.run(read_committed(servers, topic)) == []
 
 
-def test_records_near_their_deletion(
+def test_show_warns_of_records_near_retention(
     config: Path, broker: Brokers, capsys: pytest.CaptureFixture[str]
 ) -> None:
     short, kept = new_topic(broker, retention_ms=1), new_topic(broker, retention_ms=-1)
     compacted = new_topic(broker, cleanup_policy="compact", retention_ms=1)
-    xid = asyncio.run(leave(config, broker.bootstrap_servers, (short, 0), (kept, 0)))
-    retention = branch_of(shown(config, xid, capsys))["details"]["retention"]
+    xid = asyncio.run(leave_open_branch(config, broker.bootstrap_servers, (short, 0), (kept, 0)))
+    retention = get_branch(run_show(config, xid, capsys))["details"]["retention"]
     assert retention.startswith(f"1 ms for {short}, of which ")
     assert "records may be deleted already, end it now or: kafka-configs.sh" in retention
     assert f"--entity-name {short} --add-config retention.ms=-1" in retention
-    other = asyncio.run(leave(config, broker.bootstrap_servers, (kept, 0), (compacted, 0)))
-    details = branch_of(shown(config, other, capsys))["details"]
+    other = asyncio.run(
+        leave_open_branch(config, broker.bootstrap_servers, (kept, 0), (compacted, 0))
+    )
+    details = get_branch(run_show(config, other, capsys))["details"]
     assert details["retention"] == "its topics delete nothing by age"
     assert details[f"readers of {kept} 0"].startswith(
         "they stop at offset 0, 2 before the end, behind an older transaction; this one begins at 1"
@@ -223,30 +225,30 @@ def test_records_near_their_deletion(
     assert main(["recover", "--config", str(config)]) == 0
 
 
-def test_one_that_kafka_has_aborted_by_its_timeout(
+def test_show_branch_aborted_by_kafka_timeout(
     config: Path, broker: Brokers, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     servers = broker.bootstrap_servers
-    xid = asyncio.run(leave(config, servers, (topic, 0), commit=True, timeout_ms=1500))
-    timeout = branch_of(shown(config, xid, capsys))["details"].get("timeout", "1500 ms: ")
+    xid = asyncio.run(leave_open_branch(config, servers, (topic, 0), commit=True, timeout_ms=1500))
+    timeout = get_branch(run_show(config, xid, capsys))["details"].get("timeout", "1500 ms: ")
     assert timeout.startswith("1500 ms: Kafka aborts it in ") or timeout == "1500 ms: "
     assert asyncio.run(read_committed(servers, topic)) == []  # returns once nothing is open
-    branch = branch_of(shown(config, xid, capsys))
+    branch = get_branch(run_show(config, xid, capsys))
     assert branch["holds"] == "CompleteAbort"
     assert branch["details"]["that means"] == "it was aborted"
     assert ", epoch 1; recorded is producer id " in branch["details"]["producer"]
     assert "Kafka's timeout or another program has ended it" in branch["details"]["producer"]
     assert main(["recover", "--config", str(config)]) == 4
-    report = shown(config, xid, capsys)
+    report = run_show(config, xid, capsys)
     assert report["state"] == "needs-person" and report["acts"] == "person"
-    assert branch_of(report)["holds"] == "CompleteAbort"
+    assert get_branch(report)["holds"] == "CompleteAbort"
 
 
-def test_one_whose_id_a_stranger_took(
+def test_show_branch_whose_id_another_client_took(
     config: Path, broker: Brokers, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     servers = broker.bootstrap_servers
-    xid = asyncio.run(leave(config, servers, (topic, 0), commit=True))
+    xid = asyncio.run(leave_open_branch(config, servers, (topic, 0), commit=True))
 
     async def begin() -> None:
         other_client = AIOKafkaProducer(bootstrap_servers=servers, transactional_id=str(xid))
@@ -254,18 +256,18 @@ def test_one_whose_id_a_stranger_took(
         await other_client.stop()
 
     asyncio.run(begin())
-    branch = branch_of(shown(config, xid, capsys))
+    branch = get_branch(run_show(config, xid, capsys))
     assert branch["holds"] == "Empty"
     assert "another producer has used the id" in branch["details"]["that means"]
     assert ", epoch 2; recorded is producer id " in branch["details"]["producer"]
 
 
 async def _send(kafka: Kafka, topic: str) -> None:
-    async with asyncio.timeout(PATIENT_SECONDS):
+    async with asyncio.timeout(GENEROUS_TIMEOUT):
         await (await kafka.send(topic, b"one", b"key"))
 
 
-def test_a_branch_that_its_service_still_works_on(
+def test_show_running_branch(
     config: Path, broker: Brokers, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     coordinator = Coordinator.from_config(config)
@@ -277,10 +279,10 @@ def test_a_branch_that_its_service_still_works_on(
         transaction = runner.run(block.__aenter__())
         runner.run(_send(kafka, topic))
         (branch,) = runner.run(kafka.recover())
-        report = shown(config, branch.xid, capsys)
+        report = run_show(config, branch.xid, capsys)
         assert (report["state"], report["owner_alive"]) == ("in-flight", True)
-        assert branch_of(report)["holds"] == "Ongoing"
-        assert branch_of(report)["details"]["that means"].startswith("it is open: ")
+        assert get_branch(report)["holds"] == "Ongoing"
+        assert get_branch(report)["details"]["that means"].startswith("it is open: ")
         del transaction
         runner.run(block.__aexit__(None, None, None))
         runner.run(coordinator.close())
@@ -288,14 +290,14 @@ def test_a_branch_that_its_service_still_works_on(
     assert [record.value for record in records] == [b"one"]
 
 
-def test_brokers_that_are_down_say_nothing(
+def test_show_with_unreachable_brokers(
     config: Path, broker: Brokers, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    xid = asyncio.run(leave(config, broker.bootstrap_servers, (topic, 0), commit=True))
+    xid = asyncio.run(leave_open_branch(config, broker.bootstrap_servers, (topic, 0), commit=True))
     unreachable = config.with_name("away.toml")
     unreachable.write_text(config.read_text().replace(broker.bootstrap_servers, "127.0.0.1:1"))
-    report = shown(unreachable, xid, capsys)
-    branch = branch_of(report)
+    report = run_show(unreachable, xid, capsys)
+    branch = get_branch(report)
     assert (branch["holds"], branch["details"]) == ("unknown: unreachable", {})
     assert list(report["unreachable"]) == ["events"]
     assert report["next"].endswith(", once events can be reached")

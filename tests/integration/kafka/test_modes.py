@@ -18,21 +18,27 @@ from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from tests.support.kafka import read_committed
-from tests.support.kafka_sending import SECONDS_MAX, Store, cluster_of, id_in_use, settled
+from tests.support.kafka_sending import (
+    WAIT_TIMEOUT,
+    SendingService,
+    id_in_use,
+    open_cluster,
+    wait_for_markers,
+)
 
 
 @pytest.fixture
 async def store(
     broker: Brokers, topic: str, database: str, second_database: str
-) -> AsyncIterator[Store]:
+) -> AsyncIterator[SendingService]:
     """Return a store whose topic is the last resource."""
     urls = (database, second_database)
-    store = Store(broker.bootstrap_servers, topic, urls, mode="last_resource")
+    store = SendingService(broker.bootstrap_servers, topic, urls, mode="last_resource")
     async with store.coordinator:
         yield store
 
 
-async def test_a_last_resource_decides_for_the_databases(store: Store) -> None:
+async def test_last_resource_decides_for_databases(store: SendingService) -> None:
     async with store.coordinator.transaction(timeout=20) as transaction:
         await store.sell("one")
     assert await store.sold() == [{"one"}] * 3
@@ -40,14 +46,14 @@ async def test_a_last_resource_decides_for_the_databases(store: Store) -> None:
     assert status == "committed" and store.nothing_is_prepared()
 
 
-async def test_a_topic_alone_may_be_the_last_resource(broker: Brokers, topic: str) -> None:
-    store = Store(broker.bootstrap_servers, topic, mode="last_resource")
+async def test_last_resource_as_only_participant(broker: Brokers, topic: str) -> None:
+    store = SendingService(broker.bootstrap_servers, topic, mode="last_resource")
     async with store.coordinator, store.coordinator.transaction(timeout=20):
         await store.sell("one")
     assert await store.sold() == [{"one"}]
 
 
-async def test_a_last_resource_is_aborted_with_the_rest(store: Store) -> None:
+async def test_last_resource_aborts_with_other_branches(store: SendingService) -> None:
     with pytest.raises(ZeroDivisionError):
         async with store.coordinator.transaction(timeout=20):
             await store.sell("one")
@@ -62,23 +68,23 @@ async def test_a_last_resource_is_aborted_with_the_rest(store: Store) -> None:
     assert store.nothing_is_prepared()
 
 
-async def test_a_transaction_that_the_broker_has_aborted_is_aborted_everywhere(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+async def test_last_resource_timeout_aborts_databases(
+    store: SendingService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The broker's timeout expires before the decision; the prepared databases roll back."""
     with monkeypatch.context() as patched:
         patched.setattr(
-            "syncpoint.participants.kafka.resource_manager.DECISION_GRACE_SECONDS", 1 - SECONDS_MAX
+            "syncpoint.participants.kafka.resource_manager.DECISION_GRACE_SECONDS", 1 - WAIT_TIMEOUT
         )
         with pytest.raises(TransactionAborted):
-            async with store.coordinator.transaction(timeout=SECONDS_MAX) as transaction:
+            async with store.coordinator.transaction(timeout=WAIT_TIMEOUT) as transaction:
                 await store.sell("one")
                 (branch,) = (
                     branch
                     for branch in transaction._driver.core.branches
                     if branch.participant == "events"
                 )
-                async with cluster_of(store.servers) as cluster:
+                async with open_cluster(store.servers) as cluster:
                     while not await _has_ended(cluster, await id_in_use(store.events, branch)):
                         await asyncio.sleep(0.05)
     assert await store.sold() == [set()] * 3
@@ -90,24 +96,24 @@ async def _has_ended(cluster: KafkaCluster, transactional_id: str) -> bool:
     return described is not None and described.state == "CompleteAbort"
 
 
-async def test_its_timeout_is_that_of_the_transaction_and_a_while(store: Store) -> None:
+async def test_last_resource_timeout_is_deadline_plus_grace(store: SendingService) -> None:
     started = time.monotonic()
     async with store.coordinator.transaction(timeout=20) as transaction:
         await (await store.events.send(store.topic, b"x"))
         (branch,) = transaction._driver.core.branches
-        async with cluster_of(store.servers) as cluster:
+        async with open_cluster(store.servers) as cluster:
             described = await cluster.describe(await id_in_use(store.events, branch))
     assert described is not None
     late_ms = int(1000 * (time.monotonic() - started)) + 1
     assert 50_000 - late_ms <= described.timeout_ms <= 64_000
 
 
-async def test_a_prepared_branch_never_times_out(broker: Brokers, topic: str) -> None:
-    store = Store(broker.bootstrap_servers, topic)
+async def test_prepared_branch_never_times_out(broker: Brokers, topic: str) -> None:
+    store = SendingService(broker.bootstrap_servers, topic)
     async with store.coordinator, store.coordinator.transaction(timeout=20) as transaction:
         await (await store.events.send(store.topic, b"x"))
         (branch,) = transaction._driver.core.branches
-        async with cluster_of(store.servers) as cluster:
+        async with open_cluster(store.servers) as cluster:
             described = await cluster.describe(await id_in_use(store.events, branch))
     assert described is not None and described.timeout_ms == NO_TIMEOUT_MS
 
@@ -121,7 +127,7 @@ async def test_a_prepared_branch_never_times_out(broker: Brokers, topic: str) ->
         ({66: (0, 1)}, "last_resource", ""),
     ],
 )
-async def test_an_older_broker_is_refused_with_the_ways_out(
+async def test_old_broker_is_rejected_per_mode(
     broker: Brokers,
     monkeypatch: pytest.MonkeyPatch,
     versions: Mapping[int, Any],
@@ -144,7 +150,7 @@ async def test_an_older_broker_is_refused_with_the_ways_out(
 
 
 @pytest.mark.parametrize("commit", [True, False])
-async def test_who_asks_a_last_resource_first_decides(
+async def test_last_resource_first_request_decides(
     broker: Brokers, topic: str, commit: bool
 ) -> None:
     bound = binding()
@@ -167,9 +173,7 @@ async def test_who_asks_a_last_resource_first_decides(
     assert len(await read_committed(broker.bootstrap_servers, topic)) == commit
 
 
-async def test_an_abort_that_is_asked_for_while_it_still_sends_stands(
-    broker: Brokers, topic: str
-) -> None:
+async def test_last_resource_abort_during_send_is_final(broker: Brokers, topic: str) -> None:
     bound = binding()
     events = Kafka("events", broker.bootstrap_servers, mode="last_resource")
     await events.open(bound)
@@ -181,20 +185,20 @@ async def test_an_abort_that_is_asked_for_while_it_still_sends_stands(
     vote = await events.prepare(transaction.branch.xid)
     assert vote.kind is VoteKind.ABORTED
     await events.close()
-    await settled(broker.bootstrap_servers)
+    await wait_for_markers(broker.bootstrap_servers)
     assert await read_committed(broker.bootstrap_servers, topic) == []
 
 
-async def test_records_that_a_stranger_aborted_are_never_called_committed(
+async def test_branch_aborted_by_other_client_is_heuristic(
     broker: Brokers, topic: str, database: str
 ) -> None:
     """Another client initializes a producer with the branch's id between vote and commit."""
-    store = Store(broker.bootstrap_servers, topic, (database,))
+    store = SendingService(broker.bootstrap_servers, topic, (database,))
     async with store.coordinator:
         commit = store.events.commit
 
         async def late(branch: Branch) -> Any:
-            async with cluster_of(store.servers) as cluster:
+            async with open_cluster(store.servers) as cluster:
                 await cluster.init_producer_id(await id_in_use(store.events, branch), 60_000)
             store.events.commit = commit  # type: ignore[method-assign]
             return await commit(branch)
@@ -209,12 +213,12 @@ async def test_records_that_a_stranger_aborted_are_never_called_committed(
     assert await store.sold() == [{"one"}, set()]
 
 
-async def test_the_probe_never_shows_as_a_branch(broker: Brokers) -> None:
+async def test_probe_id_is_not_listed_as_branch(broker: Brokers) -> None:
     bound = binding()
     events = Kafka("events", broker.bootstrap_servers)
     await events.open(bound)
     assert list(await events.recover()) == []
-    async with cluster_of(broker.bootstrap_servers) as cluster:
+    async with open_cluster(broker.bootstrap_servers) as cluster:
         probe = f"{Xid.prefix(bound.log)}probe"
         described = await cluster.describe(probe)
     await events.close()

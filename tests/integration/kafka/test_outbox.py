@@ -23,13 +23,13 @@ from syncpoint.participants.kafka.outbox import Outbox
 from syncpoint.participants.kafka.outbox_table import MAX_ROWS_PER_INSERT
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
-from tests.support.outbox import NOBODY, TABLE, Shop, make_table, rows
+from tests.support.outbox import TABLE, UNREACHABLE_BROKER, Shop, create_outbox_table, rows
 from tests.support.postgres import query
 
 
 @pytest.fixture
 async def shop(database: str) -> AsyncIterator[Shop]:
-    shop = Shop(make_table(database))
+    shop = Shop(create_outbox_table(database))
     async with shop.coordinator:
         yield shop
 
@@ -38,7 +38,7 @@ def columns(database: str, *names: str) -> list[tuple[object, ...]]:
     return query(database, f"SELECT {', '.join(names)} FROM {TABLE} ORDER BY id")
 
 
-async def test_a_row_is_there_if_and_only_if_the_transaction_commits(shop: Shop) -> None:
+async def test_outbox_row_exists_only_if_transaction_commits(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         connection = await shop.ledger.connection()
         await connection.execute("INSERT INTO entry (note) VALUES ('with it')")
@@ -54,7 +54,7 @@ async def test_a_row_is_there_if_and_only_if_the_transaction_commits(shop: Shop)
     assert query(shop.database, "SELECT note FROM entry") == [("with it",)]
 
 
-async def test_a_row_has_all_that_was_given_and_nothing_else(shop: Shop) -> None:
+async def test_outbox_row_stores_exactly_the_given_fields(shop: Shop) -> None:
     headers = [("a", b"1"), ("b", None), ("a", b"\0")]
     async with shop.coordinator.transaction():
         await shop.events.send("t", b"v", b"k", 3, 1_700_000_000_000, headers)
@@ -68,7 +68,7 @@ async def test_a_row_has_all_that_was_given_and_nothing_else(shop: Shop) -> None
     ]  # fmt: skip
 
 
-async def test_a_batch_is_rows_in_its_order(shop: Shop) -> None:
+async def test_outbox_batch_keeps_order(shop: Shop) -> None:
     count = MAX_ROWS_PER_INSERT + 1
     async with shop.coordinator.transaction():
         batch = shop.events.create_batch()
@@ -80,7 +80,7 @@ async def test_a_batch_is_rows_in_its_order(shop: Shop) -> None:
     assert columns(shop.database, "partition", "value") == [(1, b"%d" % n) for n in range(count)]
 
 
-async def test_the_synchronous_face_writes_the_same_rows(shop: Shop) -> None:
+async def test_outbox_blocking_api_writes_same_rows(shop: Shop) -> None:
     def work() -> None:
         blocking = shop.events.blocking
         with shop.coordinator.blocking.transaction():
@@ -100,7 +100,7 @@ async def test_the_synchronous_face_writes_the_same_rows(shop: Shop) -> None:
     assert columns(shop.database, "value", "header_keys") == [(b"1", ["h"]), (b"3", None)]
 
 
-async def test_a_savepoint_takes_its_rows_with_it(shop: Shop) -> None:
+async def test_outbox_rows_roll_back_with_savepoint(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         connection = await shop.ledger.connection()
         await shop.events.send("t", b"stays")
@@ -111,7 +111,7 @@ async def test_a_savepoint_takes_its_rows_with_it(shop: Shop) -> None:
     assert columns(shop.database, "value") == [(b"stays",)]
 
 
-WRONG: dict[str, Callable[[Any], Any]] = {
+INVALID_SENDS: dict[str, Callable[[Any], Any]] = {
     "topic must be a str, not None": lambda events: events.send(None, b"1"),
     "topic is 'a b'": lambda events: events.send("a b", b"1"),
     "value must be bytes or None, not a str": lambda events: events.send("t", "1"),
@@ -128,17 +128,17 @@ WRONG: dict[str, Callable[[Any], Any]] = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize("said", WRONG)
-async def test_a_swallowed_refusal_dooms_the_transaction(shop: Shop, said: str) -> None:
+@pytest.mark.parametrize("said", INVALID_SENDS)
+async def test_outbox_swallowed_send_error_aborts_transaction(shop: Shop, said: str) -> None:
     with pytest.raises(TransactionAborted, match=said):
         async with shop.coordinator.transaction():
             await shop.events.send("t", b"a good one")
             with pytest.raises(TransactionError, match=said):
-                await WRONG[said](shop.events)
+                await INVALID_SENDS[said](shop.events)
     assert rows(shop.database) == []
 
 
-async def test_what_the_driver_refuses_dooms_the_transaction_too(shop: Shop) -> None:
+async def test_outbox_driver_error_aborts_transaction(shop: Shop) -> None:
     with pytest.raises(TransactionAborted, match="NUL"):
         async with shop.coordinator.transaction():
             await shop.events.send("t", b"a good one")
@@ -147,7 +147,7 @@ async def test_what_the_driver_refuses_dooms_the_transaction_too(shop: Shop) -> 
     assert rows(shop.database) == []
 
 
-async def test_a_missing_table_is_told_with_the_command_and_dooms(shop: Shop) -> None:
+async def test_outbox_missing_table_names_command_and_aborts(shop: Shop) -> None:
     query(shop.database, f"DROP TABLE {TABLE}")
     with pytest.raises(TransactionAborted):
         async with shop.coordinator.transaction():
@@ -156,17 +156,17 @@ async def test_a_missing_table_is_told_with_the_command_and_dooms(shop: Shop) ->
     assert query(shop.database, f"SELECT to_regclass('{TABLE}')") == [(None,)]
 
 
-async def test_outside_a_transaction_it_is_refused(shop: Shop) -> None:
+async def test_outbox_send_outside_transaction_is_rejected(shop: Shop) -> None:
     with pytest.raises(TransactionError, match=r"events\.send\(\) was called outside a transac"):
         await shop.events.send("t", b"1")
 
 
-async def test_rows_of_the_users_own_kind_are_no_trouble(database: str) -> None:
+async def test_outbox_works_with_custom_row_factory(database: str) -> None:
     async def configure(connection: psycopg.AsyncConnection[Any]) -> None:
         connection.row_factory = dict_row
 
-    ledger = PostgreSQL("ledger", make_table(database), configure=configure)
-    events = Kafka("events", NOBODY, mode="outbox", outbox=ledger)
+    ledger = PostgreSQL("ledger", create_outbox_table(database), configure=configure)
+    events = Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox=ledger)
     coordinator = Coordinator("memory:", cluster="shop", participants=[ledger, events])
     async with coordinator, coordinator.transaction():
         await events.send("t", b"1")
@@ -178,11 +178,11 @@ async def test_rows_of_the_users_own_kind_are_no_trouble(database: str) -> None:
     assert (topic, count) == ("t", 1) and 0 <= age < 30
 
 
-def test_the_database_is_found_by_its_name_in_a_file(database: str, tmp_path: Path) -> None:
+def test_outbox_database_is_resolved_by_name_from_config(database: str, tmp_path: Path) -> None:
     path = tmp_path / "syncpoint.toml"
     path.write_text(
         f'cluster = "shop"\nlog = "memory:"\n[participants.events]\nkind = "kafka"\n'
-        f'bootstrap_servers = "{NOBODY}"\nmode = "outbox"\noutbox = "ledger"\n'
+        f'bootstrap_servers = "{UNREACHABLE_BROKER}"\nmode = "outbox"\noutbox = "ledger"\n'
         f'[participants.ledger]\nkind = "postgresql"\nurl = "{database}"\n'
     )
     coordinator = Coordinator.from_config(path)
@@ -191,11 +191,11 @@ def test_the_database_is_found_by_its_name_in_a_file(database: str, tmp_path: Pa
     assert events.outbox.database is ledger
 
 
-def made(*participants: Any) -> None:
+def create_coordinator(*participants: Any) -> None:
     Coordinator("memory:", cluster="shop", participants=participants)
 
 
-def test_what_cannot_be_an_outbox_is_refused() -> None:
+def test_outbox_rejects_invalid_database() -> None:
     ledger = PostgreSQL("ledger", "postgresql://nobody@127.0.0.1:1/none")
     for outbox, others, expected in (
         ("ledger", [], "'ledger' is not a participant of this coordinator, which has no others"),
@@ -204,35 +204,35 @@ def test_what_cannot_be_an_outbox_is_refused() -> None:
         (ledger, [PostgreSQL("ledger", "dbname=other")], "'ledger' is not a participant"),
         ("stock", [Memory("stock")], "'stock' is a Memory, which cannot hold rows"),
     ):
-        events = Kafka("events", NOBODY, mode="outbox", outbox=outbox)
+        events = Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox=outbox)
         with pytest.raises(ConfigurationError, match=expected):
-            made(events, *others)
+            create_coordinator(events, *others)
     for outbox, expected in (
         (None, "name a PostgreSQL participant"),
         (5, "outbox is 5: give a Post"),
     ):
         with pytest.raises(ConfigurationError, match=expected):
-            Kafka("events", NOBODY, mode="outbox", outbox=outbox)
+            Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox=outbox)
     with pytest.raises(ConfigurationError, match="has no effect in mode prepared"):
-        Kafka("events", NOBODY, outbox=ledger)
+        Kafka("events", UNREACHABLE_BROKER, outbox=ledger)
 
 
-def test_a_cluster_has_one_name_beside_an_outbox() -> None:
+def test_outbox_rejects_second_participant_for_same_cluster() -> None:
     ledger = PostgreSQL("ledger", "postgresql://nobody@127.0.0.1:1/none")
     events = Kafka("events", "a:9092,b:9092", mode="outbox", outbox=ledger)
     with pytest.raises(ConfigurationError, match="are one Kafka cluster"):
-        made(ledger, events, Kafka("audit", "b:9092"))
-    made(ledger, events, Kafka("audit", "c:9092"))
+        create_coordinator(ledger, events, Kafka("audit", "b:9092"))
+    create_coordinator(ledger, events, Kafka("audit", "c:9092"))
 
 
-async def test_an_outbox_that_no_coordinator_has_met_says_so() -> None:
-    events = Kafka("events", NOBODY, mode="outbox", outbox="ledger")
+async def test_outbox_without_coordinator_is_reported() -> None:
+    events = Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox="ledger")
     assert events.outbox is not None
     with pytest.raises(ConfigurationError, match="once both are in Coordinator"):
         await events.outbox.backlog()
 
 
-async def test_check_tells_of_the_table_and_of_rows_that_wait_for_long(database: str) -> None:
+async def test_outbox_check_reports_missing_table_and_old_rows(database: str) -> None:
     query(database, f"DROP TABLE IF EXISTS {TABLE}")
     ledger = PostgreSQL("ledger", database)
     events = Kafka("events", "a:1", mode="outbox", outbox=ledger).outbox
@@ -246,7 +246,7 @@ async def test_check_tells_of_the_table_and_of_rows_that_wait_for_long(database:
     level, message, fix = await check_outbox(events)
     assert level is Level.MUST_CHANGE and "there is no table" in message
     assert "`syncpoint outbox create events`" in fix and "Fix" not in message
-    make_table(database)
+    create_outbox_table(database)
     insert = f"INSERT INTO {TABLE} (participant, topic, created_at) VALUES"
     query(
         database, f"{insert} ('events', 't', now() - interval '2 minutes'), ('audit', 't', now())"

@@ -16,11 +16,11 @@ import pytest
 from syncpoint.coordinator.cli import main
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.outbox import (
-    NOBODY,
     TABLE,
+    UNREACHABLE_BROKER,
     Shop,
     check_exactly_once,
-    make_table,
+    create_outbox_table,
     rows,
     until_published,
 )
@@ -29,7 +29,7 @@ from tests.support.postgres import query
 SENT = [("key", 1), ("key", 2)]
 
 
-def write_config(folder: Path, database: str, servers: str = NOBODY) -> Path:
+def write_config(folder: Path, database: str, servers: str = UNREACHABLE_BROKER) -> Path:
     path = folder / "syncpoint.toml"
     path.write_text(
         f'cluster = "shop"\nlog = "sqlite:///{folder}/log.db"\n'
@@ -49,7 +49,7 @@ def outbox(config: Path, *arguments: str) -> int:
     return main(["outbox", *arguments, "--config", str(config)])
 
 
-def test_create_makes_the_table_once_and_without_brokers(
+def test_outbox_create_is_idempotent_and_needs_no_broker(
     database: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     query(database, f"DROP TABLE IF EXISTS {TABLE}")
@@ -64,7 +64,7 @@ def test_create_makes_the_table_once_and_without_brokers(
     assert not (tmp_path / "log.db").exists()
 
 
-def test_print_shows_sql_that_an_administrator_can_run(
+def test_outbox_create_prints_runnable_sql(
     database: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     query(database, f"DROP TABLE IF EXISTS {TABLE}")
@@ -76,10 +76,10 @@ def test_print_shows_sql_that_an_administrator_can_run(
     assert rows(database) == []
 
 
-def test_status_counts_what_waits_by_topic(
+def test_outbox_status_counts_pending_rows_by_topic(
     database: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    config = write_config(tmp_path, make_table(database))
+    config = write_config(tmp_path, create_outbox_table(database))
     assert outbox(config, "status", "events") == 0
     assert capsys.readouterr().out == "No rows are pending in the outbox of events.\n"
     query(
@@ -105,7 +105,7 @@ def test_status_counts_what_waits_by_topic(
         (("status", "events"), "there is no table syncpoint_outbox in ledger. Fix: create it with"),
     ],
 )
-def test_what_cannot_be_done_is_told_in_a_line(
+def test_outbox_command_errors_are_one_line(
     arguments: tuple[str, ...],
     said: str,
     database: str,
@@ -118,10 +118,10 @@ def test_what_cannot_be_done_is_told_in_a_line(
     assert output == "" and said in errors and errors.count("\n") == 1
 
 
-def test_relay_once_publishes_and_names_what_was_left(
+def test_outbox_relay_once_names_unpublished_row(
     database: str, broker: Brokers, topic: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    config = write_config(tmp_path, make_table(database), broker.bootstrap_servers)
+    config = write_config(tmp_path, create_outbox_table(database), broker.bootstrap_servers)
     query(
         database,
         f"INSERT INTO {TABLE} (participant, topic, value) VALUES ('events', '{topic}', '1'), "
@@ -138,10 +138,10 @@ def test_relay_once_publishes_and_names_what_was_left(
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_relay_goes_on_until_it_is_told_to_stop(
+def test_outbox_relay_runs_until_signal(
     number: signal.Signals, database: str, broker: Brokers, topic: str, tmp_path: Path
 ) -> None:
-    config = write_config(tmp_path, make_table(database), broker.bootstrap_servers)
+    config = write_config(tmp_path, create_outbox_table(database), broker.bootstrap_servers)
     process = subprocess.Popen(
         [sys.executable, "-m", "syncpoint", "outbox", "relay", "events", "--config", str(config)],
         stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,

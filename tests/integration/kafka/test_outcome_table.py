@@ -11,12 +11,12 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import BranchOutcomeKind
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
-from tests.integration.kafka.ids import NAME, Place, connected, ended, producer_of
-from tests.integration.kafka.misreadings import MISREADINGS
+from tests.integration.kafka.ids import NAME, BranchFactory, connected, ended, get_producer
+from tests.integration.kafka.misreadings import PLANTED_BUGS
 from tests.integration.kafka.rows import ACTIONS, ROWS, check
 from tests.support.kafka import new_topic
 
-QUICK_SECONDS = 2.0
+SHORT_TIMEOUT = 2.0
 """Request timeout for planted bugs that would retry indefinitely."""
 
 
@@ -27,51 +27,53 @@ def shared_topic(kafka_brokers: Brokers) -> str:
 
 
 @pytest.fixture
-async def place(broker: Brokers, shared_topic: str) -> AsyncIterator[Place]:
+async def factory(broker: Brokers, shared_topic: str) -> AsyncIterator[BranchFactory]:
     async with connected(broker) as cluster:
-        yield Place(cluster, shared_topic)
+        yield BranchFactory(cluster, shared_topic)
 
 
 @pytest.mark.parametrize("action", ACTIONS)
 @pytest.mark.parametrize("name", list(ROWS))
-async def test_the_row(place: Place, name: str, action: str) -> None:
-    await check(place, name, action)
+async def test_outcome_table_cell(factory: BranchFactory, name: str, action: str) -> None:
+    await check(factory, name, action)
 
 
-@pytest.mark.parametrize("name", list(MISREADINGS))
-async def test_the_table_finds(
-    broker: Brokers, place: Place, name: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("name", list(PLANTED_BUGS))
+async def test_outcome_table_detects_planted_bug(
+    broker: Brokers, factory: BranchFactory, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    planted = MISREADINGS[name]
+    planted = PLANTED_BUGS[name]
     monkeypatch.setattr(planted.function, planted.wrong)
-    async with connected(broker, request_timeout=QUICK_SECONDS) as cluster:
-        place.finisher = KafkaBranchCompleter(NAME, cluster)
+    async with connected(broker, request_timeout=SHORT_TIMEOUT) as cluster:
+        factory.finisher = KafkaBranchCompleter(NAME, cluster)
         with pytest.raises((AssertionError, TransactionError, pytest.fail.Exception)):
-            await check(place, *planted.row)
+            await check(factory, *planted.row)
 
 
-async def test_an_id_that_is_used_twice_commits_the_wrong_transaction(place: Place) -> None:
+async def test_id_reused_in_same_epoch_commits_wrong_transaction(factory: BranchFactory) -> None:
     """Why every branch has a fresh id: the broker cannot tell a late commit from a new one."""
-    branch = await ended(commit=True)(place)
-    assert await place.add(branch.xid, producer_of(branch)) == 0
-    assert await place.state(branch) == "Ongoing"
-    assert await place.end(branch, commit=True) == 0
+    branch = await ended(commit=True)(factory)
+    assert await factory.add(branch.xid, get_producer(branch)) == 0
+    assert await factory.state(branch) == "Ongoing"
+    assert await factory.end(branch, commit=True) == 0
 
 
-async def test_an_abort_alone_does_not_stop_a_paused_producer(place: Place) -> None:
+async def test_abort_without_fence_does_not_stop_producer(factory: BranchFactory) -> None:
     """Why an abort is followed by a fence: EndTxn v0 leaves the epoch as it is."""
-    branch = await ended(commit=False)(place)
-    assert await place.add(branch.xid, producer_of(branch)) == 0
-    assert (await place.finisher.rollback(branch)).kind is BranchOutcomeKind.FINISHED
-    assert await place.add(branch.xid, producer_of(branch)) == 47
+    branch = await ended(commit=False)(factory)
+    assert await factory.add(branch.xid, get_producer(branch)) == 0
+    assert (await factory.finisher.rollback(branch)).kind is BranchOutcomeKind.FINISHED
+    assert await factory.add(branch.xid, get_producer(branch)) == 47
 
 
 @pytest.mark.parametrize("name", ["open", "committed", "aborted", "timed out"])
-async def test_without_a_token_the_described_producer_is_taken(place: Place, name: str) -> None:
+async def test_completion_without_token_uses_described_producer(
+    factory: BranchFactory, name: str
+) -> None:
     """A branch that was found by recovery; the id is used once, so its state is the branch's."""
     for method in ("commit", "roll_back"):
-        branch = msgspec.structs.replace(await ROWS[name].make(place), token=b"")
-        finisher: KafkaBranchCompleter = place.finisher
+        branch = msgspec.structs.replace(await ROWS[name].make(factory), token=b"")
+        finisher: KafkaBranchCompleter = factory.finisher
         if method == "commit":
             outcome = await finisher.commit(branch, recent=False)
         else:
@@ -79,11 +81,13 @@ async def test_without_a_token_the_described_producer_is_taken(place: Place, nam
         assert outcome.kind is getattr(ROWS[name], method), outcome
 
 
-async def test_without_a_token_an_unknown_id_is_a_hazard_to_commit(place: Place) -> None:
-    branch = msgspec.structs.replace(await ROWS["never seen, or forgotten"].make(place), token=b"")
-    outcome = await place.finisher.commit(branch, recent=False)
+async def test_commit_of_unknown_id_without_token_is_hazard(factory: BranchFactory) -> None:
+    branch = msgspec.structs.replace(
+        await ROWS["never seen, or forgotten"].make(factory), token=b""
+    )
+    outcome = await factory.finisher.commit(branch, recent=False)
     assert (
         outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
         and "no producer saved" in outcome.evidence
     )
-    assert (await place.finisher.rollback(branch)).kind is BranchOutcomeKind.FINISHED
+    assert (await factory.finisher.rollback(branch)).kind is BranchOutcomeKind.FINISHED

@@ -12,7 +12,7 @@ from syncpoint.participants.kafka.client.cluster import KafkaUnavailable, TopicM
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
 from tests.integration.kafka.ids import (
-    Place,
+    BranchFactory,
     connected,
     ended,
     new_log,
@@ -22,49 +22,53 @@ from tests.support.kafka import read_committed
 
 
 @pytest.fixture
-async def place(broker: Brokers, topic: str) -> AsyncIterator[Place]:
+async def factory(broker: Brokers, topic: str) -> AsyncIterator[BranchFactory]:
     async with connected(broker) as cluster:
-        yield Place(cluster, topic)
+        yield BranchFactory(cluster, topic)
 
 
-async def test_what_is_open_and_no_more(broker: Brokers, place: Place) -> None:
-    expected = [await place.written() for _ in range(3)]
-    await ended(commit=True)(place)
-    await ended(commit=False)(place)
-    await nothing_added(place)
-    another_log = Place(place.cluster, place.topic)
+async def test_recover_lists_only_open_branches_of_log(
+    broker: Brokers, factory: BranchFactory
+) -> None:
+    expected = [await factory.written() for _ in range(3)]
+    await ended(commit=True)(factory)
+    await ended(commit=False)(factory)
+    await nothing_added(factory)
+    another_log = BranchFactory(factory.cluster, factory.topic)
     await another_log.written()
-    for name in (f"sp:{place.log}", f"sp:{place.log}:orders", f"x:{expected[0].xid}", "orders"):
-        await _open(place, name)
+    for name in (f"sp:{factory.log}", f"sp:{factory.log}:orders", f"x:{expected[0].xid}", "orders"):
+        await _open(factory, name)
     async with connected(broker) as cluster:
-        recovered = await KafkaBranchCompleter("here", cluster).recover(place.log)
+        recovered = await KafkaBranchCompleter("here", cluster).recover(factory.log)
     assert {branch.xid for branch in recovered} == {branch.xid for branch in expected}
     assert {(branch.participant, branch.token) for branch in recovered} == {("here", b"")}
     assert len(recovered) == len(expected)
     assert len(await another_log.finisher.recover(another_log.log)) == 1
-    assert await place.finisher.recover(new_log()) == []
+    assert await factory.finisher.recover(new_log()) == []
 
 
-async def test_what_is_found_can_be_ended_without_a_token(broker: Brokers, place: Place) -> None:
+async def test_recovered_branches_complete_without_token(
+    broker: Brokers, factory: BranchFactory
+) -> None:
     """An orphan that never voted, and one whose record has the token, both after a crash."""
-    orphan, voted = await place.written(b"orphan"), await place.written(b"voted")
-    recovered = await place.finisher.recover(place.log)
+    orphan, voted = await factory.written(b"orphan"), await factory.written(b"voted")
+    recovered = await factory.finisher.recover(factory.log)
     assert {branch.xid for branch in recovered} == {orphan.xid, voted.xid}
     for branch in recovered:
         if branch.xid == orphan.xid:
-            assert await place.finisher.rollback(branch) == FINISHED
+            assert await factory.finisher.rollback(branch) == FINISHED
         else:
-            assert await place.finisher.commit(branch, recent=False) == FINISHED
-    assert await place.finisher.recover(place.log) == []
-    records = await read_committed(broker.bootstrap_servers, place.topic)
+            assert await factory.finisher.commit(branch, recent=False) == FINISHED
+    assert await factory.finisher.recover(factory.log) == []
+    records = await read_committed(broker.bootstrap_servers, factory.topic)
     assert [record.value for record in records] == [b"voted"]
 
 
-async def test_a_partition_without_a_leader_is_an_error(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+async def test_recover_fails_on_leaderless_state_partition(
+    factory: BranchFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """No broker would list that partition's transactions, and no response would reveal it."""
-    real = place.cluster.topic
+    real = factory.cluster.topic
 
     async def doctored(name: str) -> TopicMetadata:
         metadata = await real(name)
@@ -72,15 +76,15 @@ async def test_a_partition_without_a_leader_is_an_error(
             leaders={n: node for n, node in metadata.leaders.items() if n != 2}
         )
 
-    monkeypatch.setattr(place.cluster, "topic", doctored)
+    monkeypatch.setattr(factory.cluster, "topic", doctored)
     with pytest.raises(KafkaUnavailable, match=r"partitions \[2\] of __transaction_state"):
-        await place.finisher.recover(place.log)
+        await factory.finisher.recover(factory.log)
 
 
-async def test_coordinators_that_move_meanwhile_are_an_error(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+async def test_recover_fails_if_coordinators_move(
+    factory: BranchFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = place.cluster.topic
+    real = factory.cluster.topic
     calls = 0
 
     async def moving(name: str) -> TopicMetadata:
@@ -89,12 +93,12 @@ async def test_coordinators_that_move_meanwhile_are_an_error(
         metadata = await real(name)
         return metadata._replace(leaders={n: node + calls for n, node in metadata.leaders.items()})
 
-    monkeypatch.setattr(place.cluster, "topic", moving)
+    monkeypatch.setattr(factory.cluster, "topic", moving)
     with pytest.raises(KafkaUnavailable, match="coordinators moved"):
-        await place.finisher.recover(place.log)
+        await factory.finisher.recover(factory.log)
 
 
-async def _open(factory: Place, name: str) -> None:
+async def _open(factory: BranchFactory, name: str) -> None:
     """Open a transaction under an id that only resembles a Syncpoint id."""
     producer = await factory.cluster.init_producer_id(name, 60_000)
     request = requests.add_partitions(

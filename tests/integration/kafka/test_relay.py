@@ -15,29 +15,29 @@ from syncpoint.participants.kafka import relay
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.outbox_table import LOCK, TAKE
 from tests.support.kafka import new_topic, read_committed
-from tests.support.kafka_sending import settled, tell_early
+from tests.support.kafka_sending import time_out_waits_early, wait_for_markers
 from tests.support.outbox import (
     QUICK,
-    SECONDS_MAX,
     TABLE,
+    WAIT_TIMEOUT,
     Shop,
     check_exactly_once,
-    make_table,
+    create_outbox_table,
     rows,
+    running_relay,
     until_published,
-    working,
 )
 from tests.support.postgres import query
 
 
 @pytest.fixture
 async def shop(database: str, broker: Brokers) -> AsyncIterator[Shop]:
-    shop = Shop(make_table(database), broker.bootstrap_servers)
+    shop = Shop(create_outbox_table(database), broker.bootstrap_servers)
     async with shop.coordinator:
         yield shop
 
 
-async def test_readers_get_what_was_committed_as_it_was_sent(shop: Shop, broker: Brokers) -> None:
+async def test_relay_publishes_committed_rows_unchanged(shop: Shop, broker: Brokers) -> None:
     topic = new_topic(broker, 3)
     headers = [("a", b"1"), ("b", None), ("a", b"\0")]
     async with shop.coordinator.transaction():
@@ -56,7 +56,7 @@ async def test_readers_get_what_was_committed_as_it_was_sent(shop: Shop, broker:
     assert await shop.relay().once() == 0
 
 
-async def test_the_order_of_a_key_is_that_of_its_sends(shop: Shop, broker: Brokers) -> None:
+async def test_relay_keeps_order_per_key(shop: Shop, broker: Brokers) -> None:
     topic = new_topic(broker, 3)
     sent = [(f"key-{number % 5}", number) for number in range(60)]
     for start in range(0, len(sent), 4):
@@ -65,7 +65,7 @@ async def test_the_order_of_a_key_is_that_of_its_sends(shop: Shop, broker: Broke
     await check_exactly_once(shop.servers, topic, sent)
 
 
-async def test_a_round_is_bounded_by_bytes_too(
+async def test_relay_round_is_limited_by_bytes(
     shop: Shop, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay, "MAX_BYTES", 10)
@@ -77,10 +77,10 @@ async def test_a_round_is_bounded_by_bytes_too(
     assert sizes == [1, 3, 1]  # the oversized row is sent alone
 
 
-async def test_relays_beside_each_other_double_nothing_and_lose_nothing(
+async def test_concurrent_relays_publish_exactly_once(
     database: str, broker: Brokers, tmp_path: object
 ) -> None:
-    make_table(database)
+    create_outbox_table(database)
     topic, log = new_topic(broker, 3), f"sqlite:///{tmp_path}/log.db"
     shops = [Shop(database, broker.bootstrap_servers, log=log) for _ in range(2)]
     sent: list[tuple[str, int]] = []
@@ -93,8 +93,8 @@ async def test_relays_beside_each_other_double_nothing_and_lose_nothing(
     async with (
         shops[0].coordinator,
         shops[1].coordinator,
-        working(shops[0].relay(5)) as first,
-        working(shops[1].relay(5)),
+        running_relay(shops[0].relay(5)) as first,
+        running_relay(shops[1].relay(5)),
     ):
         selling = [asyncio.create_task(sell(shops[n % 2], f"key-{n}")) for n in range(4)]
         while len(sent) < 30:
@@ -105,7 +105,7 @@ async def test_relays_beside_each_other_double_nothing_and_lose_nothing(
     await check_exactly_once(broker.bootstrap_servers, topic, sent)
 
 
-async def test_one_at_a_time_publishes_and_the_next_takes_over(shop: Shop, topic: str) -> None:
+async def test_relay_lock_admits_one_relay_at_a_time(shop: Shop, topic: str) -> None:
     await shop.send(topic, [("key", 1)])
     parameters = {"participant": "events"}
     with psycopg.connect(shop.database) as other:
@@ -120,22 +120,22 @@ async def test_one_at_a_time_publishes_and_the_next_takes_over(shop: Shop, topic
         assert await shop.relay().once() == 1
 
 
-async def test_brokers_that_are_away_are_waited_for(
+async def test_relay_waits_for_unreachable_brokers(
     database: str, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tell_early(monkeypatch)
+    time_out_waits_early(monkeypatch)
     settings = msgspec.structs.replace(QUICK, timeout=3.0)  # for a round without brokers
-    shop = Shop(make_table(database), broker.bootstrap_servers, settings=settings)
+    shop = Shop(create_outbox_table(database), broker.bootstrap_servers, settings=settings)
     topic = new_topic(broker)
     sent = [("key", number) for number in range(6)]
-    async with shop.coordinator, working(shop.relay()):
+    async with shop.coordinator, running_relay(shop.relay()):
         await shop.send(topic, sent[:2])
         await until_published(shop.database)
-        await settled(shop.servers)
+        await wait_for_markers(shop.servers)
         await asyncio.to_thread(broker.stop)
         await shop.send(topic, sent[2:4])  # senders are not blocked
         with pytest.raises(TransactionError, match="events"):
-            async with asyncio.timeout(SECONDS_MAX):
+            async with asyncio.timeout(WAIT_TIMEOUT):
                 while True:  # until this relay gets the lock
                     assert await shop.relay().once() == 0
         await asyncio.to_thread(broker.start)
@@ -144,7 +144,7 @@ async def test_brokers_that_are_away_are_waited_for(
     await check_exactly_once(shop.servers, topic, sent)
 
 
-async def test_a_row_that_cannot_go_holds_its_topic_and_no_other(
+async def test_unpublishable_row_blocks_only_its_topic(
     shop: Shop, topic: str, broker: Brokers, monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:  # fmt: skip
@@ -158,7 +158,7 @@ async def test_a_row_that_cannot_go_holds_its_topic_and_no_other(
         await shop.events.send(narrow, b"1", b"key")
         await shop.events.send(topic, b"2", b"key")
     worker = shop.relay()
-    async with asyncio.timeout(SECONDS_MAX):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         assert await worker.once() == 4
     first = query(shop.database, f"SELECT min(id) FROM {TABLE}")[0][0]
     ((held, reason),) = worker.held.items()
@@ -172,7 +172,7 @@ async def test_a_row_that_cannot_go_holds_its_topic_and_no_other(
     await check_exactly_once(shop.servers, narrow, [("key", 0), ("key", 1)])
 
 
-async def test_a_held_row_is_tried_again_until_the_cause_is_mended(
+async def test_blocked_row_is_retried_until_fixed(
     shop: Shop, topic: str, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay, "INITIAL_ROW_BACKOFF", 0.05)
@@ -180,7 +180,7 @@ async def test_a_held_row_is_tried_again_until_the_cause_is_mended(
     missing = f"{topic}-too"
     await shop.send(missing, [("key", 1), ("key", 2)])
     worker = shop.relay()
-    async with working(worker), asyncio.timeout(SECONDS_MAX):
+    async with running_relay(worker), asyncio.timeout(WAIT_TIMEOUT):
         while not worker.held:
             await asyncio.sleep(0.01)
         assert "UNKNOWN_TOPIC_OR_PARTITION" in "".join(worker.held.values())
@@ -195,7 +195,7 @@ async def test_a_held_row_is_tried_again_until_the_cause_is_mended(
     await check_exactly_once(shop.servers, missing, [("key", 1), ("key", 2), ("key", 3)])
 
 
-async def test_a_partition_that_is_not_there_names_its_row(shop: Shop, topic: str) -> None:
+async def test_relay_names_row_with_missing_partition(shop: Shop, topic: str) -> None:
     async with shop.coordinator.transaction():
         await shop.events.send(topic, b"1", partition=7)
     worker = shop.relay()
@@ -203,14 +203,14 @@ async def test_a_partition_that_is_not_there_names_its_row(shop: Shop, topic: st
     assert ["no partition 7" in reason for reason in worker.held.values()] == [True]
 
 
-async def test_rows_of_another_participant_are_left_alone(shop: Shop, topic: str) -> None:
+async def test_relay_ignores_rows_of_other_participants(shop: Shop, topic: str) -> None:
     await shop.send(topic, [("key", 1), ("key", 2)])
     query(shop.database, f"UPDATE {TABLE} SET participant = 'other' WHERE id = 1")
     assert await shop.relay(rows_max=1).once() == 1  # nor are they in the way
     assert rows(shop.database) == [1]
 
 
-async def test_a_transaction_that_commits_late_is_not_passed_over(shop: Shop, topic: str) -> None:
+async def test_relay_does_not_skip_late_commit(shop: Shop, topic: str) -> None:
     started, may_continue = asyncio.Event(), asyncio.Event()
 
     async def slow() -> None:
@@ -230,8 +230,8 @@ async def test_a_transaction_that_commits_late_is_not_passed_over(shop: Shop, to
     await check_exactly_once(shop.servers, topic, [("slow", 1), ("quick", 2)])
 
 
-def test_the_first_rows_are_found_by_the_index(database: str) -> None:
-    make_table(database)
+def test_relay_query_uses_index(database: str) -> None:
+    create_outbox_table(database)
     query(
         database,
         f"INSERT INTO {TABLE} (participant, topic) SELECT 'events', 't' "
@@ -245,7 +245,7 @@ def test_the_first_rows_are_found_by_the_index(database: str) -> None:
     assert "Seq Scan" not in plan, plan
 
 
-async def test_what_cannot_be_relayed_is_refused(shop: Shop) -> None:
+async def test_relay_rejects_invalid_use(shop: Shop) -> None:
     prepared = Kafka("events", shop.servers)
     with pytest.raises(ConfigurationError, match="is in mode prepared: a relay is for mode outb"):
         Relay(shop.coordinator, prepared)

@@ -15,13 +15,13 @@ from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.outbox import (
     Shop,
     check_exactly_once,
-    make_table,
+    create_outbox_table,
     rows,
+    running_relay,
     until_published,
-    working,
 )
 from tests.support.postgres import gids, query
-from tests.support.relay_process import ROWS_MAX, Plan, Relays
+from tests.support.relay_process import ROWS_MAX, RelayCrashPlan, RelayForkServer
 
 POINTS = [
     ("sent", 1),
@@ -42,21 +42,21 @@ POINTS = [
 
 
 @pytest.fixture(scope="module")
-def relays() -> Iterator[Relays]:
-    with Relays() as relays:
+def relays() -> Iterator[RelayForkServer]:
+    with RelayForkServer() as relays:
         yield relays
 
 
 SERVICE_POINTS = [("decide:before", False), ("decide:after", True), ("commit:after", True)]
 
 
-class Street:
+class RelayCrashScenario:
     """A shop, a relay to kill and its successor, all sharing one log."""
 
     def __init__(
-        self, database: str, broker: Brokers, topic: str, relays: Relays, log: str
+        self, database: str, broker: Brokers, topic: str, relays: RelayForkServer, log: str
     ) -> None:
-        self.shop = Shop(make_table(database), broker.bootstrap_servers, log=log)
+        self.shop = Shop(create_outbox_table(database), broker.bootstrap_servers, log=log)
         self.topic = topic
         self._relays = relays
         self._log = log
@@ -68,59 +68,65 @@ class Street:
         async with shop.coordinator:
             await shop.send(self.topic, sent[: ROWS_MAX + 2])
         self._relays.kill(
-            Plan(
+            RelayCrashPlan(
                 database=shop.database, servers=shop.servers, log=self._log,
                 point=point, occurrence=occurrence, kind=kind,
             )
         )  # fmt: skip
         async with shop.coordinator:
             await shop.send(self.topic, sent[ROWS_MAX + 2 :])
-            async with working(shop.relay(ROWS_MAX)):
+            async with running_relay(shop.relay(ROWS_MAX)):
                 await until_published(shop.database)
         await check_exactly_once(shop.servers, self.topic, sent)
         assert rows(shop.database) == []
 
 
 @pytest.fixture
-def street(database: str, broker: Brokers, topic: str, relays: Relays, tmp_path: Path) -> Street:
-    return Street(database, broker, topic, relays, f"sqlite:///{tmp_path}/log.db")
+def scenario(
+    database: str, broker: Brokers, topic: str, relays: RelayForkServer, tmp_path: Path
+) -> RelayCrashScenario:
+    return RelayCrashScenario(database, broker, topic, relays, f"sqlite:///{tmp_path}/log.db")
 
 
 @pytest.mark.parametrize(("point", "occurrence"), POINTS)
-async def test_every_row_is_published_once(street: Street, point: str, occurrence: int) -> None:
-    await street.kill_and_go_on(point, occurrence)
+async def test_relay_crash_publishes_every_row_once(
+    scenario: RelayCrashScenario, point: str, occurrence: int
+) -> None:
+    await scenario.kill_and_go_on(point, occurrence)
 
 
-async def test_a_relay_that_deletes_before_it_sends_is_found(street: Street) -> None:
+async def test_planted_bug_relay_deletes_before_sending(scenario: RelayCrashScenario) -> None:
     with pytest.raises(AssertionError, match="lost: key-0"):
-        await street.kill_and_go_on("sent", 1, "deletes first")
+        await scenario.kill_and_go_on("sent", 1, "deletes first")
 
 
-async def test_a_relay_that_deletes_after_it_has_sent_is_found(street: Street) -> None:
+async def test_planted_bug_relay_deletes_after_sending(scenario: RelayCrashScenario) -> None:
     with pytest.raises(AssertionError, match="doubled: key-0"):
-        await street.kill_and_go_on("record-answer:after", 1, "deletes after")
+        await scenario.kill_and_go_on("record-answer:after", 1, "deletes after")
 
 
 @pytest.mark.parametrize(("point", "is_sent"), SERVICE_POINTS)
-async def test_a_record_shares_the_fate_of_its_transaction(
+async def test_outbox_record_follows_outcome_of_crashed_service(
     point: str,
     is_sent: bool,
     database: str,
     second_database: str,
     broker: Brokers,
     topic: str,
-    relays: Relays,
+    relays: RelayForkServer,
     tmp_path: Path,
 ) -> None:
     log = f"sqlite:///{tmp_path}/log.db"
-    shop = Shop(make_table(database), broker.bootstrap_servers, log=log, other=second_database)
+    shop = Shop(
+        create_outbox_table(database), broker.bootstrap_servers, log=log, other=second_database
+    )
     relays.kill(
-        Plan(
+        RelayCrashPlan(
             database=database, servers=shop.servers, log=log, point=point, kind="service",
             other=second_database, topic=topic, value=7,
         )
     )  # fmt: skip
-    async with shop.coordinator, working(shop.relay()):
+    async with shop.coordinator, running_relay(shop.relay()):
         await until_published(database)
         while gids(second_database):
             await asyncio.sleep(0.02)

@@ -12,19 +12,30 @@ from aiokafka import AIOKafkaProducer
 
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.support.kafka import new_topic, read_committed, read_visible, read_written, stalled
-from tests.support.kafka_sending import Requests, Store, topic_of, values
+from tests.support.kafka import (
+    new_topic,
+    read_committed,
+    read_visible,
+    read_written,
+    stable_offset_lag,
+)
+from tests.support.kafka_sending import (
+    RequestRecorder,
+    SendingService,
+    new_partitioned_topic,
+    values,
+)
 
 
 @pytest.fixture
-async def store(broker: Brokers) -> AsyncIterator[Store]:
+async def store(broker: Brokers) -> AsyncIterator[SendingService]:
     """A store without databases, with a topic of three partitions."""
-    store = Store(broker.bootstrap_servers, topic_of(broker))
+    store = SendingService(broker.bootstrap_servers, new_partitioned_topic(broker))
     async with store.coordinator:
         yield store
 
 
-async def test_records_are_seen_once_the_transaction_has_committed(store: Store) -> None:
+async def test_records_are_visible_only_after_commit(store: SendingService) -> None:
     headers = [("kind", b"sale"), ("none", None)]
     async with store.coordinator.transaction(timeout=20) as transaction:
         headers_seen = [*headers, ("syncpoint-transaction", transaction.id.encode())]
@@ -42,20 +53,20 @@ async def test_records_are_seen_once_the_transaction_has_committed(store: Store)
     assert sent.result().timestamp == 1_000_000 and sent.result().topic == store.topic
 
 
-async def test_a_record_can_be_awaited_in_the_body(store: Store) -> None:
+async def test_record_can_be_awaited_in_body(store: SendingService) -> None:
     async with store.coordinator.transaction(timeout=20):
         metadata = await (await store.events.send(store.topic, b"one"))
         (written,) = await read_written(store.servers, store.topic)
         assert (written.partition, written.offset) == (metadata.partition, metadata.offset)
-        assert await stalled(store.servers, store.topic) == 1
+        assert await stable_offset_lag(store.servers, store.topic) == 1
     assert values(await read_committed(store.servers, store.topic)) == {"one"}
 
 
-async def test_a_short_transaction_sends_each_request_once(store: Store) -> None:
+async def test_short_transaction_sends_each_request_once(store: SendingService) -> None:
     async with store.coordinator.transaction(timeout=20):
         for partition in range(3):  # a new partition's leader may not be ready yet
             await store.events.send(store.topic, b"warm", partition=partition)
-    requests = Requests()
+    requests = RequestRecorder()
     requests.watch(store.events)
     async with store.coordinator.transaction(timeout=20):
         for number in range(30):
@@ -65,7 +76,7 @@ async def test_a_short_transaction_sends_each_request_once(store: Store) -> None
     assert sent == ["InitProducerId", "AddPartitionsToTxn", "Produce", "EndTxn"]
 
 
-async def test_a_key_goes_where_other_clients_put_it(store: Store) -> None:
+async def test_key_partitioning_matches_other_clients(store: SendingService) -> None:
     keys = [f"key {number}".encode() for number in range(40)]
     async with store.coordinator.transaction(timeout=20):
         ours = [await store.events.send(store.topic, b"ours", key=key) for key in keys]
@@ -81,7 +92,9 @@ async def test_a_key_goes_where_other_clients_put_it(store: Store) -> None:
 async def test_many_batches_of_records_keep_their_order(
     broker: Brokers, compression: str | None
 ) -> None:
-    store = Store(broker.bootstrap_servers, topic_of(broker), compression_type=compression)
+    store = SendingService(
+        broker.bootstrap_servers, new_partitioned_topic(broker), compression_type=compression
+    )
     count, size = 1000, 1000  # twenty batches of a partition: more than may wait at a time
     async with store.coordinator:
         async with store.coordinator.transaction(timeout=60):
@@ -96,13 +109,13 @@ async def test_many_batches_of_records_keep_their_order(
     assert all(received == sorted(received) for received in by_key.values())
 
 
-async def test_records_without_a_key_share_a_batch(store: Store) -> None:
+async def test_records_without_a_key_share_a_batch(store: SendingService) -> None:
     async with store.coordinator.transaction(timeout=20):
         sent = [await store.events.send(store.topic, b"x") for _ in range(50)]
     assert len({sent_record.result().partition for sent_record in sent}) == 1
 
 
-async def test_tasks_of_a_transaction_send_side_by_side(store: Store) -> None:
+async def test_tasks_of_transaction_send_concurrently(store: SendingService) -> None:
     async def one(number: int) -> None:
         await store.events.send(store.topic, str(number).encode())
 
@@ -113,7 +126,7 @@ async def test_tasks_of_a_transaction_send_side_by_side(store: Store) -> None:
     assert received == {str(number) for number in range(100)}
 
 
-async def test_a_batch_is_sent_as_it_was_filled(store: Store) -> None:
+async def test_send_batch_sends_records_unchanged(store: SendingService) -> None:
     async with store.coordinator.transaction(timeout=20):
         batch = store.events.create_batch()
         while batch.append(key=b"k", value=b"v", timestamp=5) is not None:
@@ -130,7 +143,7 @@ async def test_a_batch_is_sent_as_it_was_filled(store: Store) -> None:
     assert sent.result().offset == 0
 
 
-async def test_batches_and_records_keep_the_order_of_their_calls(store: Store) -> None:
+async def test_batches_and_records_keep_call_order(store: SendingService) -> None:
     async with store.coordinator.transaction(timeout=20):
         for number in range(4):
             await store.events.send(store.topic, b"%d a" % number, partition=0)
@@ -143,7 +156,7 @@ async def test_batches_and_records_keep_the_order_of_their_calls(store: Store) -
     assert last.result().offset == 10
 
 
-async def test_nothing_is_seen_of_what_was_aborted(store: Store) -> None:
+async def test_aborted_records_are_invisible(store: SendingService) -> None:
     with pytest.raises(ZeroDivisionError):
         async with store.coordinator.transaction(timeout=20):
             written = await store.events.send(store.topic, b"written")
@@ -156,9 +169,9 @@ async def test_nothing_is_seen_of_what_was_aborted(store: Store) -> None:
     assert len(await read_written(store.servers, store.topic)) == 1
 
 
-async def test_a_producer_that_others_use_is_told_apart(broker: Brokers) -> None:
+async def test_nested_branch_abort_does_not_affect_outer(broker: Brokers) -> None:
     """Two branches write to two partitions concurrently, and complete independently."""
-    store = Store(broker.bootstrap_servers, new_topic(broker, 2))
+    store = SendingService(broker.bootstrap_servers, new_topic(broker, 2))
     async with store.coordinator:
         async with store.coordinator.transaction(timeout=20):
             await (await store.events.send(store.topic, b"outer", partition=0))
@@ -169,8 +182,8 @@ async def test_a_producer_that_others_use_is_told_apart(broker: Brokers) -> None
         assert values(await read_committed(store.servers, store.topic)) == {"outer"}
 
 
-async def test_a_linger_of_a_second_does_not_hold_the_vote_up(broker: Brokers) -> None:
-    store = Store(broker.bootstrap_servers, new_topic(broker), linger_ms=60_000)
+async def test_linger_does_not_delay_vote(broker: Brokers) -> None:
+    store = SendingService(broker.bootstrap_servers, new_topic(broker), linger_ms=60_000)
     async with store.coordinator:
         started = time.monotonic()
         async with store.coordinator.transaction(timeout=30):

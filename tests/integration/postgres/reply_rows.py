@@ -23,28 +23,28 @@ from syncpoint.participants.postgres.twophase.responses import ResponseClass
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.branches import (
     UPDATE,
-    end_the_wait,
+    interrupt_standby_wait,
     missing_standby,
+    open_branch,
+    retry_until_completed,
+    sessions_waiting_for_standby,
     until,
-    until_ended,
     vote_after,
-    waiting,
-    working,
 )
-from tests.support.branches import work as begun
+from tests.support.branches import run_in_branch as begun
 from tests.support.confirmations import confirming
 from tests.support.postgres import query
-from tests.support.reply_place import SLOTS, Place, Table
+from tests.support.reply_place import SLOTS, ReplyHarness, ReplyTable
 from tests.support.told import recording
 
-PREPARE = Table()
+PREPARE = ReplyTable()
 
 INSERT = "INSERT INTO entry DEFAULT VALUES"
 SERIALIZABLE = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
 
 
-async def must_refuse(
-    place: Place, part: str, *statements: str, retryable: bool, **options: float
+async def assert_votes_no(
+    place: ReplyHarness, part: str, *statements: str, retryable: bool, **options: float
 ) -> None:
     """Assert that the participant votes no with `part` in the reason and leaves no changes."""
     async with place.participant(**options) as participant:
@@ -60,7 +60,7 @@ async def must_refuse(
 
 
 @PREPARE.row("success tag: yes")
-async def success(place: Place) -> None:
+async def success(place: ReplyHarness) -> None:
     async with place.participant() as participant:
         branch, vote = await vote_after(participant, UPDATE)
         assert vote.kind is VoteKind.PREPARED, vote
@@ -68,20 +68,20 @@ async def success(place: Place) -> None:
 
 
 @PREPARE.row("success tag with warning 01000: no")
-async def warning(place: Place) -> None:
+async def warning(place: ReplyHarness) -> None:
     async with place.participant() as participant:
         # The user's weaker settings are overridden.
         weaker = "SET LOCAL synchronous_commit = off; SET LOCAL client_min_messages = error"
         branch = await begun(participant, weaker, UPDATE)
         async with missing_standby(place.url):
             voting = asyncio.create_task(participant.prepare(branch.xid))
-            await end_the_wait(place.url)
+            await interrupt_standby_wait(place.url)
             vote = await voting
             assert vote.kind is VoteKind.ABORTED, vote
             assert vote.retryable and "standby" in vote.reason
             assert place.is_prepared(branch)  # here, and nowhere else
             completion = asyncio.create_task(participant.rollback(branch))
-            await end_the_wait(place.url)
+            await interrupt_standby_wait(place.url)
             assert await completion == FINISHED
         assert not place.is_prepared(branch)
 
@@ -99,7 +99,7 @@ CREATE CONSTRAINT TRIGGER warns AFTER INSERT ON entry DEFERRABLE INITIALLY DEFER
 
 
 @PREPARE.row("success tag with other warnings 01000: yes")
-async def other_warnings(place: Place) -> None:
+async def other_warnings(place: ReplyHarness) -> None:
     query(place.url, WARNS)
     async with place.participant() as participant:
         branch, vote = await vote_after(participant, INSERT)
@@ -108,21 +108,21 @@ async def other_warnings(place: Place) -> None:
 
 
 @PREPARE.row("tag ROLLBACK in a failed transaction: no")
-async def failed_transaction(place: Place) -> None:
+async def failed_transaction(place: ReplyHarness) -> None:
     reply = await place.ask("BEGIN", UPDATE, "SELECT 1/0", "PREPARE TRANSACTION 'failed'")
     assert reply.tag == "ROLLBACK" and not reply.sqlstate
     assert work.classify_prepare(reply) is ResponseClass.REJECTED
 
 
 @PREPARE.row("tag ROLLBACK outside a transaction: no")
-async def no_transaction(place: Place) -> None:
+async def no_transaction(place: ReplyHarness) -> None:
     reply = await place.ask("PREPARE TRANSACTION 'nothing'")
     assert reply.tag == "ROLLBACK" and not reply.sqlstate
     assert work.classify_prepare(reply) is ResponseClass.REJECTED
 
 
 @PREPARE.row("42710 duplicate gid: a bug")
-async def duplicate(place: Place) -> None:
+async def duplicate(place: ReplyHarness) -> None:
     async with place.participant() as participant:
         branch = await begun(participant)
         query(place.url, f"BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION '{branch.xid}'")
@@ -131,13 +131,13 @@ async def duplicate(place: Place) -> None:
 
 
 @PREPARE.row("40001 at PREPARE: no")
-async def serialization(place: Place) -> None:
+async def serialization(place: ReplyHarness) -> None:
     read = "SELECT sum(balance) FROM account"
     async with place.participant() as participant:
-        async with working(participant) as (first, one):
+        async with open_branch(participant) as (first, one):
             await one.execute(SERIALIZABLE.encode())
             await one.execute(read.encode())
-        async with working(participant) as (second, other):
+        async with open_branch(participant) as (second, other):
             await other.execute(SERIALIZABLE.encode())
             await other.execute(read.encode())
             await other.execute("UPDATE account SET balance = 1 WHERE id = 'bob'")
@@ -150,7 +150,7 @@ async def serialization(place: Place) -> None:
 
 
 @PREPARE.row("55P03 lock not had at PREPARE: no")
-async def lock_at_prepare(place: Place) -> None:
+async def lock_at_prepare(place: ReplyHarness) -> None:
     """The deferred check of a foreign key waits for the row that it refers to."""
     query(
         place.url,
@@ -158,22 +158,22 @@ async def lock_at_prepare(place: Place) -> None:
     )
     async with place.session() as session, session.transaction():
         await session.execute("SELECT 1 FROM account WHERE id = 'bob' FOR UPDATE")
-        await must_refuse(
+        await assert_votes_no(
             place, "55P03", "INSERT INTO entry (owner) VALUES ('bob')",
             retryable=True, lock_timeout=0.05,
         )  # fmt: skip
 
 
 @PREPARE.row("23xxx deferred constraint: no, with the reason")
-async def deferred(place: Place) -> None:
+async def deferred(place: ReplyHarness) -> None:
     twice = "INSERT INTO entry (note) VALUES ('x'), ('x')"
-    await must_refuse(place, "23505", twice, retryable=False)
+    await assert_votes_no(place, "23505", twice, retryable=False)
 
 
 def unsupported(name: str, hint: str, *statements: str) -> None:
     @PREPARE.row(f"0A000 {name}: no, with the reason and the way out")
-    async def refused(place: Place) -> None:
-        await must_refuse(place, hint, *statements, retryable=False)
+    async def refused(place: ReplyHarness) -> None:
+        await assert_votes_no(place, hint, *statements, retryable=False)
 
 
 STAGED = """DO $$ BEGIN
@@ -195,7 +195,7 @@ unsupported("system catalog", "without other participants", INSERT, "REINDEX TAB
 
 
 @PREPARE.row("22023 gid too long: no")
-async def too_long(place: Place) -> None:
+async def too_long(place: ReplyHarness) -> None:
     async def prepare(bytes_: int) -> ResponseClass:
         gid = "x" * bytes_
         reply = await place.ask("BEGIN", UPDATE, f"PREPARE TRANSACTION '{gid}'")
@@ -207,9 +207,9 @@ async def too_long(place: Place) -> None:
 
 
 @PREPARE.row("25P02 in a failed transaction: no, with the error that was swallowed")
-async def swallowed(place: Place) -> None:
+async def swallowed(place: ReplyHarness) -> None:
     async with place.participant() as participant:
-        async with working(participant) as (transaction, connection):
+        async with open_branch(participant) as (transaction, connection):
             for error in ("23514", "25P02"):
                 with pytest.raises(psycopg.Error) as raised:
                     await connection.execute("UPDATE account SET balance = -1 WHERE id = 'bob'")
@@ -222,9 +222,9 @@ async def swallowed(place: Place) -> None:
 
 def raised_at_prepare(sqlstate: str, description: str, *, retryable: bool) -> None:
     @PREPARE.row(f"{sqlstate} {description}, connection alive: no")
-    async def refused(place: Place) -> None:
+    async def refused(place: ReplyHarness) -> None:
         fails = f"INSERT INTO failing VALUES ('{sqlstate}')"
-        await must_refuse(place, sqlstate, UPDATE, fails, retryable=retryable)
+        await assert_votes_no(place, sqlstate, UPDATE, fails, retryable=retryable)
 
 
 raised_at_prepare("55000", "busy", retryable=True)
@@ -243,7 +243,7 @@ raised_at_prepare("3D000", "no such database", retryable=False)
 
 
 @PREPARE.row("53200 no slot left: no")
-async def no_slot(place: Place) -> None:
+async def no_slot(place: ReplyHarness) -> None:
     for number in range(SLOTS):
         query(place.url, f"BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 's{number}'")
     async with place.participant() as participant:
@@ -256,7 +256,7 @@ async def no_slot(place: Place) -> None:
 
 
 @PREPARE.row("53300 no connection left: nothing began")
-async def no_connection(place: Place) -> None:
+async def no_connection(place: ReplyHarness) -> None:
     with place.role() as url:
         async with place.participant(url) as participant:
             query(place.url, "ALTER ROLE app CONNECTION LIMIT 0")
@@ -267,29 +267,29 @@ async def no_connection(place: Place) -> None:
 
 
 @asynccontextmanager
-async def in_doubt(place: Place) -> AsyncIterator[tuple[PostgreSQL, Branch]]:
+async def in_doubt(place: ReplyHarness) -> AsyncIterator[tuple[PostgreSQL, Branch]]:
     """Start a PREPARE that waits for a standby. The block must make its response get lost."""
     async with place.participant() as participant:
         branch = await begun(participant)
         async with missing_standby(place.url):
             voting = asyncio.create_task(participant.prepare(branch.xid))
-            await until(lambda: waiting(place.url))
+            await until(lambda: sessions_waiting_for_standby(place.url))
             yield participant, branch
             with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
                 await voting
         assert place.is_prepared(branch)
-        assert await until_ended(lambda: participant.rollback(branch)) == FINISHED
+        assert await retry_until_completed(lambda: participant.rollback(branch)) == FINISHED
         assert not place.is_prepared(branch) and place.balance() == 100
 
 
 @PREPARE.row("57P01 during PREPARE: in doubt, the branch is prepared")
-async def terminated(place: Place) -> None:
+async def terminated(place: ReplyHarness) -> None:
     async with in_doubt(place):
-        await end_the_wait(place.url, "pg_terminate_backend")
+        await interrupt_standby_wait(place.url, "pg_terminate_backend")
 
 
 @PREPARE.row("57P02 another backend crashed during PREPARE: in doubt, the branch is prepared")
-async def server_crashed(place: Place) -> None:
+async def server_crashed(place: ReplyHarness) -> None:
     async with in_doubt(place):
         with psycopg.connect(place.url) as victim:
             os.kill(victim.info.backend_pid, signal.SIGKILL)
@@ -307,16 +307,16 @@ def is_up(url: str) -> bool:
 
 
 @PREPARE.row("57P01 raised on a connection that lives: in doubt all the same")
-async def terminated_but_alive(place: Place) -> None:
+async def terminated_but_alive(place: ReplyHarness) -> None:
     async with place.participant() as participant:
         branch = await begun(participant, UPDATE, "INSERT INTO failing VALUES ('57P01')")
         with pytest.raises(DatabaseUnavailable, match="57P01"):
             await participant.prepare(branch.xid)
-        assert await until_ended(lambda: participant.rollback(branch)) == FINISHED
+        assert await retry_until_completed(lambda: participant.rollback(branch)) == FINISHED
 
 
 @PREPARE.row("55000 prepared transactions are disabled: refused at registration")
-async def disabled(place: Place) -> None:
+async def disabled(place: ReplyHarness) -> None:
     await restart_with(place, 0)
     try:
         with pytest.raises(ConfigurationError, match="max_prepared_transactions is 0"):
@@ -328,14 +328,14 @@ async def disabled(place: Place) -> None:
         await restart_with(place, SLOTS)
 
 
-async def restart_with(place: Place, slots: int) -> None:
+async def restart_with(place: ReplyHarness, slots: int) -> None:
     query(place.url, f"ALTER SYSTEM SET max_prepared_transactions = {slots}")
     await asyncio.to_thread(place.server.stop)
     await asyncio.to_thread(place.server.start)
 
 
 @PREPARE.row("one phase, success tag: committed")
-async def one_phase(place: Place) -> None:
+async def one_phase(place: ReplyHarness) -> None:
     async with place.participant() as participant:
         branch = await begun(participant)
         assert (await participant.commit_one_phase(branch))[0] is Verdict.COMMIT
@@ -343,7 +343,7 @@ async def one_phase(place: Place) -> None:
 
 
 @PREPARE.row("one phase, success tag with warning 01000: committed once replication is confirmed")
-async def one_phase_warning(place: Place) -> None:
+async def one_phase_warning(place: ReplyHarness) -> None:
     query(place.url, WARNS)
     async with place.participant() as participant:
         with recording() as records:
@@ -352,7 +352,7 @@ async def one_phase_warning(place: Place) -> None:
             branch = await begun(participant, INSERT)
             async with missing_standby(place.url):
                 completion = asyncio.create_task(participant.commit_one_phase(branch))
-                await end_the_wait(place.url)
+                await interrupt_standby_wait(place.url)
                 await until(lambda: completion.done() or confirming(place.url))
                 assert not completion.done()
             assert (await completion)[0] is Verdict.COMMIT
@@ -360,7 +360,7 @@ async def one_phase_warning(place: Place) -> None:
 
 
 @PREPARE.row("one phase, 23xxx: aborted")
-async def one_phase_refused(place: Place) -> None:
+async def one_phase_refused(place: ReplyHarness) -> None:
     async with place.participant() as participant:
         branch = await begun(participant, UPDATE, "INSERT INTO entry (note) VALUES ('x'), ('x')")
         verdict, reason, retryable = await participant.commit_one_phase(branch)
@@ -369,12 +369,12 @@ async def one_phase_refused(place: Place) -> None:
 
 
 @PREPARE.row("one phase, 57P01 during COMMIT: the server is asked how it ended")
-async def one_phase_lost(place: Place) -> None:
+async def one_phase_lost(place: ReplyHarness) -> None:
     async with place.participant() as participant:
         branch = await begun(participant)
         async with missing_standby(place.url):
             completion = asyncio.create_task(participant.commit_one_phase(branch))
-            await end_the_wait(place.url, "pg_terminate_backend")
+            await interrupt_standby_wait(place.url, "pg_terminate_backend")
             await until(lambda: completion.done() or confirming(place.url))
             assert not completion.done()
         verdict, _, _ = await completion

@@ -21,31 +21,31 @@ from syncpoint.participants.postgres.twophase.statements import PostgresBranchTo
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.branches import (
     UPDATE,
-    end_the_wait,
+    interrupt_standby_wait,
     missing_standby,
+    retry_until_completed,
+    sessions_waiting_for_standby,
     until,
-    until_ended,
     vote_after,
-    waiting,
 )
-from tests.support.branches import work as begun
+from tests.support.branches import run_in_branch as begun
 from tests.support.confirmations import confirming
 from tests.support.postgres import query
-from tests.support.reply_place import Place, Table
+from tests.support.reply_place import ReplyHarness, ReplyTable
 
-FINISH = Table()
+FINISH = ReplyTable()
 
-Finish = Callable[[Place, str], Awaitable[None]]
+Finish = Callable[[ReplyHarness, str], Awaitable[None]]
 
 
-def both(name: str) -> Callable[[Finish], Finish]:
+def for_commit_and_rollback(name: str) -> Callable[[Finish], Finish]:
     """Register a row for both COMMIT PREPARED and ROLLBACK PREPARED."""
 
     def add(row: Finish) -> Finish:
         for verb in ("COMMIT", "ROLLBACK"):
 
             @FINISH.row(f"{verb}: {name}")
-            async def of_verb(place: Place, verb: str = verb) -> None:
+            async def of_verb(place: ReplyHarness, verb: str = verb) -> None:
                 await row(place, verb)
                 assert place.balance() == (99 if verb == "COMMIT" else 100)
 
@@ -55,7 +55,7 @@ def both(name: str) -> Callable[[Finish], Finish]:
 
 
 @asynccontextmanager
-async def prepared(place: Place, url: str = "") -> AsyncIterator[tuple[PostgreSQL, Branch]]:
+async def prepared(place: ReplyHarness, url: str = "") -> AsyncIterator[tuple[PostgreSQL, Branch]]:
     """A participant with a branch that it has prepared."""
     async with place.participant(url) as participant:
         branch, vote = await vote_after(participant, UPDATE)
@@ -67,34 +67,34 @@ def end(participant: PostgreSQL, branch: Branch, verb: str) -> Awaitable[BranchO
     return participant.commit(branch) if verb == "COMMIT" else participant.rollback(branch)
 
 
-async def must_end(participant: PostgreSQL, branch: Branch, verb: str) -> None:
-    assert await until_ended(lambda: end(participant, branch, verb)) == FINISHED
+async def assert_finishes(participant: PostgreSQL, branch: Branch, verb: str) -> None:
+    assert await retry_until_completed(lambda: end(participant, branch, verb)) == FINISHED
 
 
-@both("success tag: done")
-async def success(place: Place, verb: str) -> None:
+@for_commit_and_rollback("success tag: done")
+async def success(place: ReplyHarness, verb: str) -> None:
     async with prepared(place) as (participant, branch):
         assert await end(participant, branch, verb) == FINISHED
         assert not place.is_prepared(branch)
 
 
 @FINISH.row("COMMIT: success tag with warning 01000: done once replication is confirmed")
-async def warning_at_commit(place: Place) -> None:
+async def warning_at_commit(place: ReplyHarness) -> None:
     async with prepared(place) as (participant, branch):
         async with missing_standby(place.url):
             outcome = asyncio.ensure_future(participant.commit(branch))
-            await end_the_wait(place.url)
+            await interrupt_standby_wait(place.url)
             await until(lambda: outcome.done() or confirming(place.url))
             assert not outcome.done() and place.balance() == 99
         assert await outcome == FINISHED
 
 
 @FINISH.row("ROLLBACK: success tag with warning 01000: done")
-async def warning_at_rollback(place: Place) -> None:
+async def warning_at_rollback(place: ReplyHarness) -> None:
     async with prepared(place) as (participant, branch):
         async with missing_standby(place.url):
             outcome = asyncio.ensure_future(participant.rollback(branch))
-            await end_the_wait(place.url)
+            await interrupt_standby_wait(place.url)
             assert await outcome == FINISHED
         assert not place.is_prepared(branch)
 
@@ -102,11 +102,11 @@ async def warning_at_rollback(place: Place) -> None:
 # 42704: the branch does not exist.
 
 
-def gone(verb: str, by_hand: str, kind: BranchOutcomeKind, part: str) -> None:
+def missing_branch(verb: str, by_hand: str, kind: BranchOutcomeKind, part: str) -> None:
     status = "committed" if by_hand == "COMMIT" else "aborted"
 
     @FINISH.row(f"{verb}: 42704, pg_xact_status {status}: {kind}")
-    async def row(place: Place) -> None:
+    async def row(place: ReplyHarness) -> None:
         async with prepared(place) as (participant, branch):
             query(place.url, f"{by_hand} PREPARED '{branch.xid}'")
             outcome = await end(participant, branch, verb)
@@ -114,14 +114,14 @@ def gone(verb: str, by_hand: str, kind: BranchOutcomeKind, part: str) -> None:
             assert await end(participant, branch, verb) == outcome
 
 
-gone("COMMIT", "COMMIT", BranchOutcomeKind.FINISHED, "")
-gone("COMMIT", "ROLLBACK", BranchOutcomeKind.HEURISTIC_ROLLBACK, "aborted")
-gone("ROLLBACK", "COMMIT", BranchOutcomeKind.HEURISTIC_COMMIT, "committed")
-gone("ROLLBACK", "ROLLBACK", BranchOutcomeKind.FINISHED, "")
+missing_branch("COMMIT", "COMMIT", BranchOutcomeKind.FINISHED, "")
+missing_branch("COMMIT", "ROLLBACK", BranchOutcomeKind.HEURISTIC_ROLLBACK, "aborted")
+missing_branch("ROLLBACK", "COMMIT", BranchOutcomeKind.HEURISTIC_COMMIT, "committed")
+missing_branch("ROLLBACK", "ROLLBACK", BranchOutcomeKind.FINISHED, "")
 
 
 @FINISH.row("COMMIT: 42704, null, in the future, no number, or another timeline: hazard")
-async def gone_and_unknown(place: Place) -> None:
+async def gone_and_unknown(place: ReplyHarness) -> None:
     async with prepared(place) as (participant, branch):
         token = PostgresBranchToken.decode(branch.token)
         assert token is not None
@@ -139,7 +139,7 @@ async def gone_and_unknown(place: Place) -> None:
 
 
 @FINISH.row("ROLLBACK: 42704, null or no number: done")
-async def rolled_back_and_unknown(place: Place) -> None:
+async def rolled_back_and_unknown(place: ReplyHarness) -> None:
     async with prepared(place) as (participant, branch):
         token = PostgresBranchToken.decode(branch.token)
         assert token is not None
@@ -151,7 +151,7 @@ async def rolled_back_and_unknown(place: Place) -> None:
 
 def in_progress(verb: str) -> None:
     @FINISH.row(f"{verb}: 42704, in progress: not ended yet")
-    async def row(place: Place) -> None:
+    async def row(place: ReplyHarness) -> None:
         async with place.participant() as participant:
             branch = await begun(participant)
             # The open branch is gone, so the participant searches the prepared ones.
@@ -170,7 +170,7 @@ def in_progress(verb: str) -> None:
                 with pytest.raises(DatabaseUnavailable):
                     await end(participant, late, verb)
                 if verb == "ROLLBACK":  # the session was terminated, so no PREPARE can follow
-                    await must_end(participant, late, verb)
+                    await assert_finishes(participant, late, verb)
                     with pytest.raises(psycopg.OperationalError):
                         session.execute("SELECT 1")
             finally:
@@ -184,35 +184,35 @@ in_progress("ROLLBACK")
 # Transient errors.
 
 
-@both("55000 busy with another session: again soon")
-async def busy(place: Place, verb: str) -> None:
+@for_commit_and_rollback("55000 busy with another session: again soon")
+async def busy(place: ReplyHarness, verb: str) -> None:
     async with prepared(place) as (participant, branch):
         async with missing_standby(place.url), place.session() as session:
             finish = f"{verb} PREPARED '{branch.xid}'"
             other = asyncio.create_task(session.execute(finish.encode()))
-            await until(lambda: waiting(place.url))
+            await until(lambda: sessions_waiting_for_standby(place.url))
             try:
                 with pytest.raises(DatabaseUnavailable, match="55000"):
                     await end(participant, branch, verb)
             finally:
-                await end_the_wait(place.url)
+                await interrupt_standby_wait(place.url)
                 await other
-        await must_end(participant, branch, verb)
+        await assert_finishes(participant, branch, verb)
 
 
-@both("42704 in five of six sessions that end it at once: done in all")
-async def six_at_once(place: Place, verb: str) -> None:
+@for_commit_and_rollback("42704 in five of six sessions that end it at once: done in all")
+async def six_at_once(place: ReplyHarness, verb: str) -> None:
     async with prepared(place) as (participant, branch):
 
         def attempt() -> Awaitable[BranchOutcome]:
-            return until_ended(lambda: end(participant, branch, verb))
+            return retry_until_completed(lambda: end(participant, branch, verb))
 
         outcomes = await asyncio.gather(*(attempt() for _ in range(6)))
         assert outcomes == [FINISHED] * 6
 
 
-@both("53300 no connection left: again, for ever")
-async def no_connection(place: Place, verb: str) -> None:
+@for_commit_and_rollback("53300 no connection left: again, for ever")
+async def no_connection(place: ReplyHarness, verb: str) -> None:
     with place.role() as url:
         async with prepared(place, url) as (participant, branch):
             query(place.url, "ALTER ROLE app CONNECTION LIMIT 0")
@@ -220,30 +220,32 @@ async def no_connection(place: Place, verb: str) -> None:
             with pytest.raises(DatabaseUnavailable, match="too many connections"):
                 await end(participant, branch, verb)
             query(place.url, "ALTER ROLE app CONNECTION LIMIT -1")
-            await must_end(participant, branch, verb)
+            await assert_finishes(participant, branch, verb)
 
 
-async def lose_sessions(place: Place, participant: PostgreSQL, branch: Branch, verb: str) -> None:
+async def lose_sessions(
+    place: ReplyHarness, participant: PostgreSQL, branch: Branch, verb: str
+) -> None:
     """The next attempt finds its pooled session dead (57P01, 08xxx); then new ones are opened."""
     await place.end_sessions()
     with pytest.raises(DatabaseUnavailable):
         await end(participant, branch, verb)
 
 
-@both("57P01 during it, and the answer lost: again soon, and then it is done")
-async def terminated(place: Place, verb: str) -> None:
+@for_commit_and_rollback("57P01 during it, and the answer lost: again soon, and then it is done")
+async def terminated(place: ReplyHarness, verb: str) -> None:
     async with prepared(place) as (participant, branch):
         async with missing_standby(place.url):
             outcome = asyncio.ensure_future(end(participant, branch, verb))
-            await end_the_wait(place.url, "pg_terminate_backend")
+            await interrupt_standby_wait(place.url, "pg_terminate_backend")
             with pytest.raises(DatabaseUnavailable):
                 await outcome
         assert not place.is_prepared(branch)
-        await must_end(participant, branch, verb)
+        await assert_finishes(participant, branch, verb)
 
 
-@both("57P03 and 08xxx, the server shuts down and is gone: again soon")
-async def shut_down(place: Place, verb: str) -> None:
+@for_commit_and_rollback("57P03 and 08xxx, the server shuts down and is gone: again soon")
+async def shut_down(place: ReplyHarness, verb: str) -> None:
     async with prepared(place) as (participant, branch):
         await lose_sessions(place, participant, branch, verb)
         async with place.session():  # a smart shutdown waits for this session and rejects new ones
@@ -256,7 +258,7 @@ async def shut_down(place: Place, verb: str) -> None:
             await end(participant, branch, verb)
         await asyncio.to_thread(place.server.start)
         assert place.is_prepared(branch)
-        await must_end(participant, branch, verb)
+        await assert_finishes(participant, branch, verb)
 
 
 def is_shutting_down(url: str) -> bool:
@@ -270,28 +272,28 @@ def is_shutting_down(url: str) -> bool:
 # Errors that need an operator.
 
 
-@both("42501 not the owner: slowly, and the fix is named")
-async def not_the_owner(place: Place, verb: str) -> None:
+@for_commit_and_rollback("42501 not the owner: slowly, and the fix is named")
+async def not_the_owner(place: ReplyHarness, verb: str) -> None:
     async with prepared(place) as (participant, branch):
         with place.role() as url:
             async with place.participant(url) as other_role:
                 with pytest.raises(ConfigurationError, match=r"42501.*the user who prepared it"):
                     await end(other_role, branch, verb)
-        await must_end(participant, branch, verb)
+        await assert_finishes(participant, branch, verb)
 
 
-@both("0A000 wrong database: slowly, and the fix is named")
-async def wrong_database(place: Place, verb: str) -> None:
+@for_commit_and_rollback("0A000 wrong database: slowly, and the fix is named")
+async def wrong_database(place: ReplyHarness, verb: str) -> None:
     async with prepared(place) as (participant, branch):
         async with place.participant(place.server.url()) as elsewhere:
             with pytest.raises(ConfigurationError, match=r"0A000.*branch's own database"):
                 await end(elsewhere, branch, verb)
-        await must_end(participant, branch, verb)
+        await assert_finishes(participant, branch, verb)
 
 
-def refused_login(code: str, change: str, back: str, part: str) -> None:
-    @both(f"{code} {part}: slowly, and the fix is named")
-    async def row(place: Place, verb: str) -> None:
+def rejected_login(code: str, change: str, back: str, part: str) -> None:
+    @for_commit_and_rollback(f"{code} {part}: slowly, and the fix is named")
+    async def row(place: ReplyHarness, verb: str) -> None:
         with place.role() as url:
             async with prepared(place, url) as (participant, branch):
                 query(place.url, f"ALTER ROLE app {change}")
@@ -299,15 +301,15 @@ def refused_login(code: str, change: str, back: str, part: str) -> None:
                 with pytest.raises(ConfigurationError, match=f"{part}.*Fix the role"):
                     await end(participant, branch, verb)
                 query(place.url, f"ALTER ROLE app {back}")
-                await must_end(participant, branch, verb)
+                await assert_finishes(participant, branch, verb)
 
 
-refused_login("28P01", "PASSWORD 'other'", "PASSWORD 'app'", "password authentication failed")
-refused_login("28000", "NOLOGIN", "LOGIN", "not permitted to log in")
+rejected_login("28P01", "PASSWORD 'other'", "PASSWORD 'app'", "password authentication failed")
+rejected_login("28000", "NOLOGIN", "LOGIN", "not permitted to log in")
 
 
-@both("3D000 no such database: slowly, and the fix is named")
-async def no_such_database(place: Place, verb: str) -> None:
+@for_commit_and_rollback("3D000 no such database: slowly, and the fix is named")
+async def no_such_database(place: ReplyHarness, verb: str) -> None:
     """A database with a branch in it cannot be dropped: the url leads to another one."""
     gone = place.server.create_database("gone")
     async with prepared(place) as (participant, branch):
@@ -321,4 +323,4 @@ async def no_such_database(place: Place, verb: str) -> None:
                 await end(elsewhere, branch, verb)
         finally:
             await elsewhere.close()
-        await must_end(participant, branch, verb)
+        await assert_finishes(participant, branch, verb)

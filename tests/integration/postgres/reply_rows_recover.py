@@ -15,14 +15,14 @@ from syncpoint.participants.postgres.connection.server_connection import ServerC
 from syncpoint.participants.postgres.twophase.completion import BranchCompleter
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable
-from tests.support.branches import UPDATE, WAIT_SECONDS_MAX, until_ended, vote_after
-from tests.support.reply_place import Place, Table
+from tests.support.branches import UPDATE, WAIT_TIMEOUT, retry_until_completed, vote_after
+from tests.support.reply_place import ReplyHarness, ReplyTable
 
-RECOVER = Table()
+RECOVER = ReplyTable()
 
 
 @RECOVER.row("the list: branches of our log, and of no other")
-async def other_logs(place: Place) -> None:
+async def other_logs(place: ReplyHarness) -> None:
     """The other branches belong to another log but use the same database and role."""
     async with place.participant() as participant, place.participant() as other:
         branch, vote = await vote_after(participant, UPDATE)
@@ -34,7 +34,7 @@ async def other_logs(place: Place) -> None:
 
 
 @asynccontextmanager
-async def turned_into_a_standby(place: Place) -> AsyncIterator[None]:
+async def turned_into_a_standby(place: ReplyHarness) -> AsyncIterator[None]:
     """Run the server in recovery during the block, like a demoted primary."""
     server = place.server
     signal_file = server._data / "standby.signal"
@@ -49,9 +49,9 @@ async def turned_into_a_standby(place: Place) -> AsyncIterator[None]:
         server.start()
 
 
-async def why_not_listed(recover: Callable[[], Awaitable[object]]) -> str:
+async def get_standby_error(recover: Callable[[], Awaitable[object]]) -> str:
     """Return the standby error, retrying until all connections from before the restart are gone."""
-    async with asyncio.timeout(WAIT_SECONDS_MAX):
+    async with asyncio.timeout(WAIT_TIMEOUT):
         while True:
             try:
                 return f"it is listed: {await recover()}"
@@ -62,7 +62,7 @@ async def why_not_listed(recover: Callable[[], Awaitable[object]]) -> str:
 
 
 @asynccontextmanager
-async def finisher_behind_a_pooler(place: Place) -> AsyncIterator[BranchCompleter]:
+async def completer_behind_pooler(place: ReplyHarness) -> AsyncIterator[BranchCompleter]:
     """Yield a completer that skips the connection check, as if its pool predated the failover."""
     pool = PostgresPool(lambda: ServerConnection.open(place.url), 1)
     try:
@@ -72,19 +72,19 @@ async def finisher_behind_a_pooler(place: Place) -> AsyncIterator[BranchComplete
 
 
 @RECOVER.row("the list of a standby, which is empty whatever is prepared: an outage")
-async def standby(place: Place) -> None:
+async def standby(place: ReplyHarness) -> None:
     async with place.participant() as participant:
         branch, vote = await vote_after(participant, UPDATE)
         assert vote.kind is VoteKind.PREPARED, vote
-        async with turned_into_a_standby(place), finisher_behind_a_pooler(place) as completer:
-            assert "waiting for a primary" in await why_not_listed(participant.recover)
-            message = await why_not_listed(lambda: completer.recover(branch.xid.log))
+        async with turned_into_a_standby(place), completer_behind_pooler(place) as completer:
+            assert "waiting for a primary" in await get_standby_error(participant.recover)
+            message = await get_standby_error(lambda: completer.recover(branch.xid.log))
             assert "only its primary knows the prepared branches" in message
-        assert await until_ended(lambda: participant.commit(branch)) == FINISHED
+        assert await retry_until_completed(lambda: participant.commit(branch)) == FINISHED
 
 
 @RECOVER.row("a branch of another server: slowly, and the fix is named")
-async def other_server(place: Place) -> None:
+async def other_server(place: ReplyHarness) -> None:
     """Two servers may have branches of one name, after a restored backup for instance."""
     async with place.participant() as participant:
         branch, _ = await vote_after(participant, UPDATE)

@@ -24,8 +24,8 @@ from syncpoint.participants.postgres.connection import backend_limit
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable
 from syncpoint.postgres import PostgreSQL as PostgreSQLParticipant
-from tests.conformance.log_suite import Place
-from tests.support.branches import missing_standby, until, waiting
+from tests.conformance.log_suite import LogHarness
+from tests.support.branches import missing_standby, sessions_waiting_for_standby, until
 from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import new_log, query
 
@@ -120,9 +120,9 @@ async def test_log_sessions_terminate_overdue_reads_of_a_process_that_has_exited
     async with missing_standby(url):
         with closing(psycopg.connect(url, autocommit=True)) as abandoned:
             abandoned.pgconn.send_query(f"{backends.request_tag('former', 0, 0)}{CONFIRM}".encode())
-            await until(lambda: waiting(url))
+            await until(lambda: sessions_waiting_for_standby(url))
         async with asyncio.timeout(20):
-            while waiting(url):
+            while sessions_waiting_for_standby(url):
                 assert await can_open(PostgresURL.parse(url))
                 await asyncio.sleep(0.1)
 
@@ -142,7 +142,7 @@ async def test_log_client_reports_a_locked_table_and_keeps_its_session(server):
 @pytest.mark.parametrize("blocked_request", ["raise_horizon", "abort"])
 async def test_slow_commit_of_a_decision_does_not_stall_other_decisions(server, blocked_request):
     url = new_log(server)
-    place = Place(lambda: open_log(url)[0])
+    place = LogHarness(lambda: open_log(url)[0])
     try:
         slow_log, other_log = await place.open(), await place.open()
         slow_id = place.draw()

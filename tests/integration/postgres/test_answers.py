@@ -18,21 +18,19 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.responses import is_retryable
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import PostgreSQL
-from tests.support.branches import BALANCE, UPDATE, vote_after, working
+from tests.support.branches import BALANCE, UPDATE, open_branch, vote_after
 from tests.support.postgres import gids, new_database, query
 
 PREPARED = VoteKind.PREPARED
 ABORTED = VoteKind.ABORTED
 
 
-def test_which_errors_are_worth_another_run() -> None:
+def test_retryable_sqlstates() -> None:
     assert all(map(is_retryable, ("40001", "40P01", "53200", "55P03", "08006", "57P01")))
     assert not any(map(is_retryable, ("23505", "42P01", "0A000", "25P02", "")))
 
 
-async def test_the_token_names_the_transaction_the_cluster_and_its_timeline(
-    accounts: PostgreSQL, database: str
-) -> None:
+async def test_token_contains_xid_cluster_and_timeline(accounts: PostgreSQL, database: str) -> None:
     branch, vote = await vote_after(accounts, UPDATE)
     ((xid, system),) = query(
         database,
@@ -46,8 +44,8 @@ async def test_the_token_names_the_transaction_the_cluster_and_its_timeline(
     await accounts.rollback(branch)
 
 
-async def test_swallowed_error_votes_no_and_says_which(accounts: PostgreSQL, database: str) -> None:
-    async with working(accounts) as (transaction, connection):
+async def test_swallowed_error_votes_no_with_reason(accounts: PostgreSQL, database: str) -> None:
+    async with open_branch(accounts) as (transaction, connection):
         await connection.execute(UPDATE.encode())
         with pytest.raises(psycopg.errors.CheckViolation):
             await connection.execute("UPDATE account SET balance = -1")
@@ -57,8 +55,8 @@ async def test_swallowed_error_votes_no_and_says_which(accounts: PostgreSQL, dat
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
 
 
-async def test_error_in_a_savepoint_is_forgiven(accounts: PostgreSQL, database: str) -> None:
-    async with working(accounts) as (transaction, connection):
+async def test_error_in_savepoint_allows_commit(accounts: PostgreSQL, database: str) -> None:
+    async with open_branch(accounts) as (transaction, connection):
         await connection.execute(UPDATE.encode())
         with pytest.raises(psycopg.errors.CheckViolation):
             async with connection.transaction():
@@ -82,7 +80,7 @@ async def test_raw_commit_votes_no(accounts: PostgreSQL, database: str, raw: str
 
 
 async def test_raw_commit_votes_no_in_one_phase_too(accounts: PostgreSQL, database: str) -> None:
-    async with working(accounts) as (transaction, connection):
+    async with open_branch(accounts) as (transaction, connection):
         await connection.execute("COMMIT")
         await connection.execute("BEGIN")
         await connection.execute(UPDATE.encode())
@@ -91,9 +89,7 @@ async def test_raw_commit_votes_no_in_one_phase_too(accounts: PostgreSQL, databa
     assert query(database, BALANCE) == [(100,)]
 
 
-async def test_a_serializable_reader_is_prepared_since_its_reads_can_fail(
-    accounts: PostgreSQL, database: str
-) -> None:
+async def test_serializable_reader_is_prepared(accounts: PostgreSQL, database: str) -> None:
     branch, vote = await vote_after(
         accounts, "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE READ ONLY", "SELECT * FROM account"
     )
@@ -102,7 +98,7 @@ async def test_a_serializable_reader_is_prepared_since_its_reads_can_fail(
     assert gids(database) == []
 
 
-async def test_read_only_keeps_its_notification_until_the_decision(
+async def test_read_only_branch_defers_notification_until_decision(
     accounts: PostgreSQL, database: str
 ) -> None:
     async with await psycopg.AsyncConnection.connect(database, autocommit=True) as listener:
@@ -119,7 +115,9 @@ async def test_read_only_keeps_its_notification_until_the_decision(
         assert payloads == ["now"]
 
 
-async def test_another_cluster_is_refused(accounts: PostgreSQL, second_database: str) -> None:
+async def test_completion_rejects_different_cluster(
+    accounts: PostgreSQL, second_database: str
+) -> None:
     branch, _ = await vote_after(accounts, UPDATE)
     manager = accounts._manager
     assert manager is not None
@@ -134,7 +132,7 @@ async def test_another_cluster_is_refused(accounts: PostgreSQL, second_database:
     assert await accounts.commit(branch) == FINISHED
 
 
-async def test_six_sessions_finish_one_branch_and_one_succeeds(
+async def test_concurrent_commit_prepared_succeeds_once(
     accounts: PostgreSQL, database: str
 ) -> None:
     branch, _ = await vote_after(accounts, UPDATE)
@@ -178,7 +176,7 @@ async def test_recover_lists_only_the_branches_of_our_log_and_database(
     assert list(await accounts.recover()) == []
 
 
-async def test_synchronous_commit_is_on_whatever_the_role_says(
+async def test_synchronous_commit_overrides_role_setting(
     postgres_server: EmbeddedServer,
 ) -> None:
     database = new_database(postgres_server)
@@ -187,7 +185,7 @@ async def test_synchronous_commit_is_on_whatever_the_role_says(
     participant = PostgreSQL("other", database)
     await participant.open(binding())
     try:
-        async with working(participant) as (transaction, connection):
+        async with open_branch(participant) as (transaction, connection):
             cursor = await connection.execute("SHOW synchronous_commit")
             assert await cursor.fetchone() == ("on",)
         await participant.rollback(transaction.branch)

@@ -20,20 +20,27 @@ from syncpoint.participants.postgres.twophase.statements import PostgresBranchTo
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_check_pooler import pooled
 from tests.support.bank import BALANCES, GIVE, TAKE, Bank, blocking_bank, wait_until
-from tests.support.branches import UPDATE, end_the_wait, missing_standby, until, work, working
+from tests.support.branches import (
+    UPDATE,
+    interrupt_standby_wait,
+    missing_standby,
+    open_branch,
+    run_in_branch,
+    until,
+)
 from tests.support.postgres import gids, query
 from tests.support.prompt import (
-    IN_TIME,
-    answer_to,
-    assert_at_rest,
+    SET_LOCK_TIMEOUT,
+    assert_participant_idle,
     other_role,
-    vote_at_once,
-    watched,
+    record_fast_path_use,
+    send_and_wait,
+    vote_on_fast_path,
 )
 
 NOTHING = "UPDATE account SET balance = 1 WHERE id = 'nobody'"
 EXTRA = f"""
-{IN_TIME} DROP SCHEMA IF EXISTS extra CASCADE;
+{SET_LOCK_TIMEOUT} DROP SCHEMA IF EXISTS extra CASCADE;
 CREATE SCHEMA extra;
 CREATE FUNCTION extra.write() RETURNS void LANGUAGE sql AS
     $$ UPDATE account SET balance = 1 WHERE id = 'bob' $$;
@@ -49,7 +56,7 @@ def extra(database: str) -> Iterator[str]:
     """The database, with a function that writes and a view that swallows writes."""
     query(database, EXTRA)
     yield database
-    query(database, f"{IN_TIME} DROP SCHEMA extra CASCADE")
+    query(database, f"{SET_LOCK_TIMEOUT} DROP SCHEMA extra CASCADE")
 
 
 @pytest.fixture
@@ -57,7 +64,7 @@ def bank(database: str, second_database: str) -> Bank:
     return Bank((database, second_database))
 
 
-def _pid(participant: PostgreSQL) -> list[int]:
+def _idle_pids(participant: PostgreSQL) -> list[int]:
     assert participant._manager is not None
     return [connection.pgconn.backend_pid for connection in participant._manager.pool._idle]
 
@@ -79,11 +86,11 @@ def _pid(participant: PostgreSQL) -> list[int]:
         (["CREATE TABLE extra.fresh (n int)"], False, VoteKind.PREPARED),
     ],
 )
-async def test_a_branch_that_has_changed_rows(
+async def test_fast_path_requires_changed_rows(
     accounts: PostgreSQL, extra: str, statements: list[str], goes: bool, kind: VoteKind
 ) -> None:
-    branch = await work(accounts, *statements)
-    vote = await vote_at_once(accounts, branch)
+    branch = await run_in_branch(accounts, *statements)
+    vote = await vote_on_fast_path(accounts, branch)
     assert (vote is not None) == goes
     vote = vote or await accounts.prepare(branch.xid)
     assert vote.kind is kind, vote
@@ -91,9 +98,11 @@ async def test_a_branch_that_has_changed_rows(
     branch = Branch(branch.xid, "accounts", vote.token)
     send = accounts.commit_at_once(branch)
     assert (send is not None) == (kind is VoteKind.PREPARED)
-    assert (await accounts.commit(branch) if send is None else await answer_to(send)) == FINISHED
+    assert (
+        await accounts.commit(branch) if send is None else await send_and_wait(send)
+    ) == FINISHED
     assert gids(extra) == []
-    assert_at_rest(accounts)
+    assert_participant_idle(accounts)
 
 
 async def _copy(connection: AsyncConnection[Any]) -> None:
@@ -108,7 +117,7 @@ async def _pipeline(connection: AsyncConnection[Any]) -> None:
     await connection.execute(UPDATE.encode())
 
 
-async def _on_the_server(connection: AsyncConnection[Any]) -> None:
+async def _server_cursor(connection: AsyncConnection[Any]) -> None:
     async with connection.cursor("named") as cursor:
         await cursor.execute("SELECT * FROM account")
         await cursor.fetchall()
@@ -121,16 +130,16 @@ async def _many(connection: AsyncConnection[Any]) -> None:
 WRITES: dict[str, tuple[bool, Callable[[AsyncConnection[Any]], Awaitable[None]]]] = {
     "copy": (False, _copy),
     "pipeline": (True, _pipeline),
-    "cursor on the server": (False, _on_the_server),
+    "cursor on the server": (False, _server_cursor),
     "executemany": (True, _many),
 }
 
 
 @pytest.mark.parametrize("how", WRITES)
-async def test_every_way_to_write(bank: Bank, how: str) -> None:
+async def test_fast_path_detects_writes_of_every_api(bank: Bank, how: str) -> None:
     is_fast, write = WRITES[how]
     async with bank.coordinator:
-        with watched(bank.accounts) as fast_paths:
+        with record_fast_path_use(bank.accounts) as fast_paths:
             async with bank.coordinator.transaction():
                 connection = await bank.accounts.connection()
                 await write(connection)
@@ -154,7 +163,7 @@ def _pipeline_blocking(connection: Connection[Any]) -> None:
     connection.execute(UPDATE.encode())
 
 
-def _on_the_server_blocking(connection: Connection[Any]) -> None:
+def _server_cursor_blocking(connection: Connection[Any]) -> None:
     with connection.cursor("named") as cursor:
         cursor.execute("SELECT * FROM account").fetchall()
 
@@ -163,16 +172,19 @@ def _many_blocking(connection: Connection[Any]) -> None:
     connection.cursor().executemany("UPDATE account SET balance = %s", [(1,), (2,)])
 
 
-def test_every_way_to_write_in_a_thread(database: str, second_database: str) -> None:
+def test_fast_path_detects_writes_of_every_sync_api(database: str, second_database: str) -> None:
     cases = (
         (False, _copy_blocking),
         (True, _pipeline_blocking),
-        (False, _on_the_server_blocking),
+        (False, _server_cursor_blocking),
         (True, _many_blocking),
     )
     with blocking_bank((database, second_database)) as bank:
         for is_fast, write in cases:
-            with watched(bank.accounts) as fast_paths, bank.coordinator.blocking.transaction():
+            with (
+                record_fast_path_use(bank.accounts) as fast_paths,
+                bank.coordinator.blocking.transaction(),
+            ):
                 connection = bank.accounts.blocking.connection()
                 write(connection)
                 assert (
@@ -181,81 +193,90 @@ def test_every_way_to_write_in_a_thread(database: str, second_database: str) -> 
                 ), write
                 bank.ledger.blocking.connection().execute(GIVE)
             assert fast_paths == [is_fast], write
-        with watched(bank.accounts) as fast_paths, bank.coordinator.blocking.transaction():
+        with (
+            record_fast_path_use(bank.accounts) as fast_paths,
+            bank.coordinator.blocking.transaction(),
+        ):
             bank.accounts.blocking.session().execute(text(TAKE))
             bank.ledger.blocking.connection().execute(GIVE)
         assert fast_paths == [True]
         wait_until(bank.nothing_is_prepared)
 
 
-async def test_a_session_of_sqlalchemy(bank: Bank) -> None:
+async def test_fast_path_supports_sqlalchemy_session(bank: Bank) -> None:
     async with bank.coordinator:
-        with watched(bank.accounts) as fast_paths:
+        with record_fast_path_use(bank.accounts) as fast_paths:
             async with bank.coordinator.transaction():
                 await (await bank.accounts.session()).execute(text(TAKE))
                 await (await bank.ledger.session()).execute(text(GIVE))
         assert fast_paths == [True] and bank.balances() == (99, 101)
 
 
-async def test_a_reader_beside_a_writer(bank: Bank) -> None:
+async def test_reader_skips_fast_path_while_writer_uses_it(bank: Bank) -> None:
     """The reader uses the regular path, and its transaction ends with the decision."""
     async with bank.coordinator:
-        with watched(bank.accounts) as writer, watched(bank.ledger) as reader:
+        with (
+            record_fast_path_use(bank.accounts) as writer,
+            record_fast_path_use(bank.ledger) as reader,
+        ):
             async with bank.coordinator.transaction():
                 await (await bank.accounts.connection()).execute(TAKE)
                 await (await bank.ledger.connection()).execute(BALANCES)
         assert (writer, reader) == ([True], [False])
         assert bank.balances() == (99, 100) and bank.nothing_is_prepared()
-        assert_at_rest(bank.ledger)
+        assert_participant_idle(bank.ledger)
 
 
-async def test_without_a_free_slot_it_waits_for_one(accounts: PostgreSQL, database: str) -> None:
+async def test_fast_path_is_skipped_without_free_slot(accounts: PostgreSQL, database: str) -> None:
     assert accounts._manager is not None
     accounts._manager.slots = PreparedSlots(2)  # one is the reserve, one is ours
-    first, second = await work(accounts, UPDATE), await work(accounts, "DELETE FROM entry", GIVE)
-    vote = await vote_at_once(accounts, first)
+    first, second = (
+        await run_in_branch(accounts, UPDATE),
+        await run_in_branch(accounts, "DELETE FROM entry", GIVE),
+    )
+    vote = await vote_on_fast_path(accounts, first)
     assert vote is not None and vote.kind is VoteKind.PREPARED
-    assert await vote_at_once(accounts, second) is None
+    assert await vote_on_fast_path(accounts, second) is None
     waiting = asyncio.create_task(accounts.prepare(second.xid))
     await accounts.rollback(Branch(first.xid, "accounts", vote.token))
     assert (await waiting).kind is VoteKind.PREPARED
     assert gids(database) == [str(second.xid)]
     await accounts.rollback(second)
-    assert_at_rest(accounts)
+    assert_participant_idle(accounts)
 
 
-async def is_asked_first_at(url: str) -> None:
+async def assert_fast_path_is_skipped(url: str) -> None:
     """Assert that a branch at `url` is prepared by the regular path, after the pre-commit check."""
     participant = PostgreSQL("accounts", url, pool_size=1)
     await participant.open(binding())
     try:
-        branch = await work(participant, UPDATE)
-        assert await vote_at_once(participant, branch) is None
+        branch = await run_in_branch(participant, UPDATE)
+        assert await vote_on_fast_path(participant, branch) is None
         assert (await participant.prepare(branch.xid)).kind is VoteKind.PREPARED
         assert await participant.rollback(branch) == FINISHED
     finally:
         await participant.close()
 
 
-async def test_behind_a_pooler_never(database: str) -> None:
+async def test_fast_path_is_skipped_behind_pooler(database: str) -> None:
     """A pooled backend must not be terminated: by then it may serve other clients."""
     async with pooled(database, "session") as url:
-        await is_asked_first_at(url)
+        await assert_fast_path_is_skipped(url)
     assert gids(database) == []
 
 
-async def test_where_no_role_may_see_when_a_session_began_never(database: str) -> None:
+async def test_fast_path_is_skipped_when_backend_start_is_hidden(database: str) -> None:
     """Without the start time, the end of the preparing session cannot be verified."""
     with other_role(database) as url:
         query(database, "ALTER ROLE app SET role = 'tenant'")
-        await is_asked_first_at(url)
+        await assert_fast_path_is_skipped(url)
 
 
-async def test_a_commit_goes_to_no_other_cluster(
+async def test_fast_commit_is_skipped_on_different_cluster(
     accounts: PostgreSQL, second_database: str
 ) -> None:
-    branch = await work(accounts, UPDATE)
-    vote = await vote_at_once(accounts, branch)
+    branch = await run_in_branch(accounts, UPDATE)
+    vote = await vote_on_fast_path(accounts, branch)
     assert accounts._manager is not None and vote is not None
     elsewhere = PostgreSQL("accounts", second_database)
     await elsewhere.open(accounts._manager.binding)
@@ -270,17 +291,17 @@ async def test_a_commit_goes_to_no_other_cluster(
 
 
 @pytest.mark.parametrize("statement", ["COMMIT; BEGIN", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN"])
-async def test_a_raw_end_is_seen_when_the_branch_is_prepared(
+async def test_fast_path_detects_raw_transaction_end(
     accounts: PostgreSQL, database: str, statement: str
 ) -> None:
-    branch = await work(accounts, UPDATE, statement, UPDATE)
-    vote = await vote_at_once(accounts, branch)
+    branch = await run_in_branch(accounts, UPDATE, statement, UPDATE)
+    vote = await vote_on_fast_path(accounts, branch)
     assert vote is not None and vote.kind is VoteKind.ABORTED and "sent as text" in vote.reason
     assert await accounts.rollback(branch) == FINISHED
     assert gids(database) == []
     before = 100 if statement.startswith("ROLLBACK") else 99
     assert query(database, BALANCES)[0] == (before,)
-    assert_at_rest(accounts)
+    assert_participant_idle(accounts)
 
 
 @pytest.mark.parametrize(
@@ -290,59 +311,57 @@ async def test_a_raw_end_is_seen_when_the_branch_is_prepared(
         ("SELECT pg_notify('news', 'x')", "NOTIFY"),
     ],
 )
-async def test_a_no_has_its_reason_and_costs_no_connection(
+async def test_fast_path_no_vote_has_reason_and_keeps_connection(
     accounts: PostgreSQL, database: str, statement: str, reason: str
 ) -> None:
-    before = _pid(accounts)
-    branch = await work(accounts, UPDATE, statement)
-    vote = await vote_at_once(accounts, branch)
+    before = _idle_pids(accounts)
+    branch = await run_in_branch(accounts, UPDATE, statement)
+    vote = await vote_on_fast_path(accounts, branch)
     assert vote is not None and vote.kind is VoteKind.ABORTED and reason in vote.reason, vote
-    assert gids(database) == [] and _pid(accounts) == before
+    assert gids(database) == [] and _idle_pids(accounts) == before
     assert await accounts.rollback(branch) == FINISHED
-    assert_at_rest(accounts)
-    branch = await work(accounts, UPDATE)
-    assert await vote_at_once(accounts, branch)
+    assert_participant_idle(accounts)
+    branch = await run_in_branch(accounts, UPDATE)
+    assert await vote_on_fast_path(accounts, branch)
     assert await accounts.rollback(branch) == FINISHED
 
 
-async def test_a_swallowed_error_is_told_by_the_waiting_way(accounts: PostgreSQL) -> None:
+async def test_swallowed_error_skips_fast_path(accounts: PostgreSQL) -> None:
     branch = await _with_error(accounts)
-    assert await vote_at_once(accounts, branch) is None
+    assert await vote_on_fast_path(accounts, branch) is None
     vote = await accounts.prepare(branch.xid)
     assert vote.kind is VoteKind.ABORTED and "division by zero" in vote.reason
 
 
 async def _with_error(accounts: PostgreSQL) -> Branch:
     with pytest.raises(psycopg.errors.DivisionByZero):
-        await work(accounts, UPDATE, "SELECT 1 / 0")
+        await run_in_branch(accounts, UPDATE, "SELECT 1 / 0")
     assert accounts._manager is not None
     (running,) = accounts._manager.branches.values()
     return Branch(running.xid, "accounts")
 
 
-async def test_a_branch_that_was_condemned_is_told_by_the_waiting_way(
-    accounts: PostgreSQL, database: str
-) -> None:
+async def test_rollback_only_branch_skips_fast_path(accounts: PostgreSQL, database: str) -> None:
     """The server would prepare it."""
-    async with working(accounts) as (transaction, connection):
+    async with open_branch(accounts) as (transaction, connection):
         await connection.execute(UPDATE.encode())
         assert isinstance(connection, BaseManagedConnection)
         connection.mark_rollback_only("half of it was forgotten")
-    assert await vote_at_once(accounts, transaction.branch) is None
+    assert await vote_on_fast_path(accounts, transaction.branch) is None
     vote = await accounts.prepare(transaction.branch.xid)
     assert vote.kind is VoteKind.ABORTED and vote.reason == "half of it was forgotten"
     assert gids(database) == []
 
 
 @pytest.mark.parametrize("how", ["SET", "SET LOCAL"])
-async def test_it_is_prepared_on_the_standby_whatever_the_user_has_set(
+async def test_fast_path_waits_for_standby_despite_user_settings(
     accounts: PostgreSQL, database: str, how: str
 ) -> None:
     quiet = f"{how} client_min_messages = error"
-    branch = await work(accounts, f"{how} synchronous_commit = local", quiet, UPDATE)
+    branch = await run_in_branch(accounts, f"{how} synchronous_commit = local", quiet, UPDATE)
     async with missing_standby(database):
-        voting = asyncio.create_task(vote_at_once(accounts, branch))
-        await end_the_wait(database)
+        voting = asyncio.create_task(vote_on_fast_path(accounts, branch))
+        await interrupt_standby_wait(database)
         vote = await voting
         assert vote is not None and vote.kind is VoteKind.ABORTED and "standby" in vote.reason
         assert gids(database) == [str(branch.xid)]  # here, and nowhere else
@@ -351,10 +370,10 @@ async def test_it_is_prepared_on_the_standby_whatever_the_user_has_set(
         assert isinstance(in_doubt, PostgresBranchToken)  # and no session, which serves others
     assert await accounts.rollback(branch) == FINISHED
     assert gids(database) == []
-    assert_at_rest(accounts)
+    assert_participant_idle(accounts)
 
 
-async def test_a_no_from_one_aborts_what_the_other_has_prepared(bank: Bank) -> None:
+async def test_no_vote_rolls_back_other_prepared_branch(bank: Bank) -> None:
     async with bank.coordinator:
         for _ in range(3):
             with pytest.raises(TransactionAborted, match="duplicate key"):
@@ -365,4 +384,4 @@ async def test_a_no_from_one_aborts_what_the_other_has_prepared(bank: Bank) -> N
         assert bank.nothing_is_prepared() and bank.balances() == (100, 100)
         await until(lambda: not bank.coordinator.engine().drivers)
         for participant in (bank.accounts, bank.ledger):
-            assert_at_rest(participant)
+            assert_participant_idle(participant)

@@ -18,11 +18,16 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.statements import PostgresServerInfo
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
-from tests.support.bank import GIVE, TAKE, Bank, running
-from tests.support.branches import BALANCE, UPDATE, until, until_ended, work
-from tests.support.holding import Holding
+from tests.support.bank import GIVE, TAKE, Bank, is_statement_running
+from tests.support.branches import BALANCE, UPDATE, retry_until_completed, run_in_branch, until
+from tests.support.holding import DelayingProxy
 from tests.support.postgres import gids, query
-from tests.support.prompt import answer_to, assert_at_rest, other_role, vote_at_once
+from tests.support.prompt import (
+    assert_participant_idle,
+    other_role,
+    send_and_wait,
+    vote_on_fast_path,
+)
 from tests.support.proxy import Fault, Proxy
 
 PREPARE = b"PREPARE TRANSACTION"
@@ -44,8 +49,8 @@ TWICE = "INSERT INTO entry (note) VALUES ('x'), ('x')"
 
 
 @pytest.fixture
-async def proxy(postgres_server: EmbeddedServer) -> AsyncIterator[Holding]:
-    async with Holding(postgres_server.port) as proxy:
+async def proxy(postgres_server: EmbeddedServer) -> AsyncIterator[DelayingProxy]:
+    async with DelayingProxy(postgres_server.port) as proxy:
         yield proxy
         proxy.deliver.set()
 
@@ -57,7 +62,7 @@ async def faults(postgres_server: EmbeddedServer) -> AsyncIterator[Proxy]:
 
 
 @pytest.fixture
-async def participant(proxy: Holding, database: str) -> AsyncIterator[PostgreSQL]:
+async def participant(proxy: DelayingProxy, database: str) -> AsyncIterator[PostgreSQL]:
     """A participant that connects through the proxy that delays requests."""
     participant = PostgreSQL("accounts", proxy.url(database), pool_size=3)
     await participant.open(binding())
@@ -86,7 +91,7 @@ def locked(database: str) -> Callable[[], psycopg.Connection[object]]:
     return lock
 
 
-def processes(url: str) -> set[object]:
+def participant_pids(url: str) -> set[object]:
     """Return the backend pids of the participants' sessions in the database."""
     rows = query(
         url,
@@ -96,48 +101,46 @@ def processes(url: str) -> set[object]:
     return {row[0] for row in rows}
 
 
-async def until_at_rest(bank: Bank) -> None:
+async def until_idle(bank: Bank) -> None:
     await until(lambda: not bank.coordinator.engine().drivers)
-    assert_at_rest(bank.accounts)
-    assert_at_rest(bank.ledger)
+    assert_participant_idle(bank.accounts)
+    assert_participant_idle(bank.ledger)
     assert bank.nothing_is_prepared()
 
 
 # The vote.
 
 
-async def test_a_late_prepare_never_outlives_its_rollback(
-    participant: PostgreSQL, proxy: Holding, database: str
+async def test_late_prepare_cannot_follow_rollback(
+    participant: PostgreSQL, proxy: DelayingProxy, database: str
 ) -> None:
     """The PREPARE is in transit during the rollback, which must terminate its session."""
-    branch = await work(participant, UPDATE)
-    innocent = await work(participant, GIVE)
+    branch = await run_in_branch(participant, UPDATE)
+    innocent = await run_in_branch(participant, GIVE)
     manager = participant._manager
     assert manager is not None
     doomed = manager.branches[branch.id]._session
     assert doomed is not None
     proxy.hold(PREPARE)
-    voting = asyncio.create_task(vote_at_once(participant, branch))
+    voting = asyncio.create_task(vote_on_fast_path(participant, branch))
     await asyncio.wait_for(proxy.held.wait(), 10)
     with pytest.raises(DatabaseUnavailable, match="not prepared yet"):
         await participant.rollback(branch)
     assert isinstance(manager.in_doubt[branch.id], PostgresServerInfo)
     with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
         await voting  # the waiter learns that no response will come
-    assert await until_ended(lambda: participant.rollback(branch)) == FINISHED
+    assert await retry_until_completed(lambda: participant.rollback(branch)) == FINISHED
     proxy.deliver.set()
     await asyncio.wait_for(proxy.delivered.wait(), 10)
-    assert doomed.server_info.process_id not in processes(database)
+    assert doomed.server_info.process_id not in participant_pids(database)
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
-    vote = await vote_at_once(participant, innocent)
+    vote = await vote_on_fast_path(participant, innocent)
     assert vote is not None and vote.kind is VoteKind.PREPARED, "its session was terminated too"
     assert await participant.rollback(Branch(innocent.xid, "accounts", vote.token)) == FINISHED
-    assert_at_rest(participant)
+    assert_participant_idle(participant)
 
 
-async def test_a_session_that_may_not_be_looked_at_is_not_taken_for_gone(
-    proxy: Holding, database: str
-) -> None:
+async def test_invisible_session_is_not_assumed_dead(proxy: DelayingProxy, database: str) -> None:
     """The role that sessions switch to may not see when their login role's sessions started."""
 
     async def configure(connection: AsyncConnection[Any]) -> None:
@@ -147,9 +150,9 @@ async def test_a_session_that_may_not_be_looked_at_is_not_taken_for_gone(
         participant = PostgreSQL("accounts", proxy.url(url), pool_size=2, configure=configure)
         await participant.open(binding())
         try:
-            branch = await work(participant, UPDATE)
+            branch = await run_in_branch(participant, UPDATE)
             proxy.hold(PREPARE)
-            voting = asyncio.create_task(vote_at_once(participant, branch))
+            voting = asyncio.create_task(vote_on_fast_path(participant, branch))
             await asyncio.wait_for(proxy.held.wait(), 10)
             for _ in range(3):
                 with pytest.raises(DatabaseUnavailable, match="not prepared yet"):
@@ -159,65 +162,65 @@ async def test_a_session_that_may_not_be_looked_at_is_not_taken_for_gone(
             proxy.deliver.set()  # late, and the participant could not prevent it
             await until(lambda: gids(database) == [str(branch.xid)])
             query(database, f"ROLLBACK PREPARED '{branch.xid}'")  # these sessions may not
-            assert await until_ended(lambda: participant.rollback(branch)) == FINISHED
-            assert_at_rest(participant)
+            assert await retry_until_completed(lambda: participant.rollback(branch)) == FINISHED
+            assert_participant_idle(participant)
         finally:
             await participant.close()
 
 
-async def test_a_session_in_doubt_serves_nobody_else(accounts: PostgreSQL, database: str) -> None:
+async def test_in_doubt_session_is_not_reused(accounts: PostgreSQL, database: str) -> None:
     """The server reports a termination but keeps the session, so the rollback terminates it."""
     query(database, FAILING)
     assert accounts._manager is not None
     (before,) = accounts._manager.pool._idle
-    branch = await work(accounts, UPDATE)
+    branch = await run_in_branch(accounts, UPDATE)
     with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
-        await vote_at_once(accounts, branch)
+        await vote_on_fast_path(accounts, branch)
     assert before not in accounts._manager.pool._idle and not before.is_connected
-    assert await until_ended(lambda: accounts.rollback(branch)) == FINISHED
-    assert before.server_info.process_id not in processes(database)
-    assert_at_rest(accounts)
+    assert await retry_until_completed(lambda: accounts.rollback(branch)) == FINISHED
+    assert before.server_info.process_id not in participant_pids(database)
+    assert_participant_idle(accounts)
 
 
-async def test_a_lost_answer_ends_no_other_session(
+async def test_lost_response_terminates_no_other_session(
     faulty: PostgreSQL, faults: Proxy, database: str
 ) -> None:
-    first, second = await work(faulty, UPDATE), await work(faulty, GIVE)
+    first, second = await run_in_branch(faulty, UPDATE), await run_in_branch(faulty, GIVE)
     assert faulty._manager is not None
     other = faulty._manager.branches[second.id]._session
     assert other is not None
     faults.on(PREPARE, Fault.LOSE_ANSWER)
     with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
-        await vote_at_once(faulty, first)
+        await vote_on_fast_path(faulty, first)
     assert faults.fired and gids(database) == [str(first.xid)]
-    assert await until_ended(lambda: faulty.rollback(first)) == FINISHED
+    assert await retry_until_completed(lambda: faulty.rollback(first)) == FINISHED
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
-    assert other.server_info.process_id in processes(database)
+    assert other.server_info.process_id in participant_pids(database)
     assert await faulty.rollback(second) == FINISHED
-    assert_at_rest(faulty)
+    assert_participant_idle(faulty)
 
 
-async def test_a_session_whose_number_another_has_got_is_gone(accounts: PostgreSQL) -> None:
+async def test_reused_pid_is_not_terminated(accounts: PostgreSQL) -> None:
     """Pids are reused: a backend with a different start time is a different session."""
     manager = accounts._manager
     assert manager is not None
     (session,) = manager.pool._idle
     server_info = session.server_info
     assert server_info.backend_start_us > 1_500_000_000_000_000
-    branch = Branch(await _a_xid(accounts), "accounts")
+    branch = Branch(await _new_xid(accounts), "accounts")
     earlier = replace(server_info, backend_start_us=server_info.backend_start_us - 1)
     manager.in_doubt[branch.id] = earlier
     assert await accounts.rollback(branch) == FINISHED
     assert (await session.execute(b"SELECT 1")).succeeded
 
 
-async def _a_xid(accounts: PostgreSQL) -> Xid:
-    branch = await work(accounts, "SELECT 1")
+async def _new_xid(accounts: PostgreSQL) -> Xid:
+    branch = await run_in_branch(accounts, "SELECT 1")
     await accounts.rollback(branch)
     return branch.xid
 
 
-async def test_a_rollback_while_the_prepare_runs(
+async def test_rollback_interrupts_running_prepare(
     database: str, second_database: str, locked: Callable[[], psycopg.Connection[object]]
 ) -> None:
     """The caller gets the other branch's no vote immediately, and no driver remains."""
@@ -230,15 +233,15 @@ async def test_a_rollback_while_the_prepare_runs(
                 await (await bank.accounts.connection()).execute(TAKE)
                 await (await bank.ledger.connection()).execute(TWICE)
         assert time.monotonic() - started < 10
-        await until_at_rest(bank)
-        assert not running(database, "PREPARE")
+        await until_idle(bank)
+        assert not is_statement_running(database, "PREPARE")
         lock.close()
         assert bank.balances() == (100, 100)
         started = time.monotonic()
     assert time.monotonic() - started < bank.coordinator.settings.drain_timeout / 2
 
 
-async def test_an_answer_that_comes_while_the_rollback_waits_for_it(
+async def test_prepare_response_during_rollback_is_rolled_back(
     database: str, second_database: str, locked: Callable[[], psycopg.Connection[object]]
 ) -> None:
     """The branch is prepared after all, and rolled back."""
@@ -251,16 +254,16 @@ async def test_an_answer_that_comes_while_the_rollback_waits_for_it(
                 await (await bank.accounts.connection()).execute(TAKE)
                 await (await bank.ledger.connection()).execute(TWICE)
         await releasing
-        await until_at_rest(bank)
+        await until_idle(bank)
         assert bank.balances() == (100, 100)
 
 
 async def _close_when_running(url: str, lock: psycopg.Connection[object]) -> None:
-    await until(lambda: running(url, "PREPARE"))
+    await until(lambda: is_statement_running(url, "PREPARE"))
     lock.close()
 
 
-async def test_the_deadline_passes_while_the_prepare_is_in_a_black_hole(
+async def test_deadline_aborts_prepare_in_black_hole(
     database: str, second_database: str, faults: Proxy
 ) -> None:
     bank = Bank((database, second_database), (faults.url(database), second_database))
@@ -273,27 +276,27 @@ async def test_the_deadline_passes_while_the_prepare_is_in_a_black_hole(
                 await (await bank.ledger.connection()).execute(GIVE)
         assert 0.9 < time.monotonic() - started < 6 and aborted.value.retryable
         async with asyncio.timeout(8):  # shorter than the response timeout
-            await until_at_rest(bank)
+            await until_idle(bank)
         assert bank.balances() == (100, 100)
 
 
-async def test_the_time_for_an_answer_is_up_before_the_deadline(
+async def test_response_timeout_fails_prepare_in_black_hole(
     faulty: PostgreSQL, faults: Proxy, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syncpoint.participants.postgres.twophase.branch.RESPONSE_TIMEOUT", 0.2)
-    branch = await work(faulty, UPDATE)
+    branch = await run_in_branch(faulty, UPDATE)
     assert faulty._manager is not None
     terms = faulty._manager.branches[branch.id]._terms
     force_setattr(terms, "deadline", asyncio.get_running_loop().time() - 1)
     faults.on(PREPARE, Fault.BLACK_HOLE)
     with pytest.raises(DatabaseUnavailable, match=r"no answer within 0\.2 s"):
-        await vote_at_once(faulty, branch)
-    assert await until_ended(lambda: faulty.rollback(branch)) == FINISHED
+        await vote_on_fast_path(faulty, branch)
+    assert await retry_until_completed(lambda: faulty.rollback(branch)) == FINISHED
     assert gids(database) == []
-    assert_at_rest(faulty)
+    assert_participant_idle(faulty)
 
 
-async def test_a_cancelled_caller_leaves_nothing_behind(
+async def test_cancellation_during_prepare_leaves_nothing(
     database: str, second_database: str, locked: Callable[[], psycopg.Connection[object]]
 ) -> None:
     bank = Bank((database, second_database))
@@ -306,11 +309,11 @@ async def test_a_cancelled_caller_leaves_nothing_behind(
                 await (await bank.ledger.connection()).execute(GIVE)
 
         caller = asyncio.create_task(transfer())
-        await until(lambda: running(database, "PREPARE"))
+        await until(lambda: is_statement_running(database, "PREPARE"))
         caller.cancel()
         with pytest.raises(asyncio.CancelledError):
             await caller
-        await until_at_rest(bank)
+        await until_idle(bank)
         lock.close()
     assert bank.balances() == (100, 100)
 
@@ -318,23 +321,23 @@ async def test_a_cancelled_caller_leaves_nothing_behind(
 # The commit.
 
 
-async def test_the_server_is_killed_between_the_vote_and_the_commit(
+async def test_commit_survives_server_crash_after_vote(
     accounts: PostgreSQL, database: str, postgres_server: EmbeddedServer
 ) -> None:
-    branch = await work(accounts, UPDATE)
-    vote = await vote_at_once(accounts, branch)
+    branch = await run_in_branch(accounts, UPDATE)
+    vote = await vote_on_fast_path(accounts, branch)
     assert vote is not None
     await asyncio.to_thread(postgres_server.kill)
     branch = Branch(branch.xid, "accounts", vote.token)
     send = accounts.commit_at_once(branch)
-    assert send is not None and await answer_to(send) is None
+    assert send is not None and await send_and_wait(send) is None
     await asyncio.to_thread(postgres_server.start)
-    assert await until_ended(lambda: accounts.commit(branch)) == FINISHED
+    assert await retry_until_completed(lambda: accounts.commit(branch)) == FINISHED
     assert gids(database) == [] and query(database, BALANCE) == [(99,)]
-    assert_at_rest(accounts)
+    assert_participant_idle(accounts)
 
 
-async def test_a_commit_in_a_black_hole_is_told_at_the_deadline(
+async def test_commit_in_black_hole_returns_at_deadline(
     database: str, second_database: str, faults: Proxy
 ) -> None:
     """The decision is recorded, so the caller sees a commit."""
@@ -347,22 +350,22 @@ async def test_a_commit_in_a_black_hole_is_told_at_the_deadline(
             await (await bank.ledger.connection()).execute(GIVE)
         assert faults.fired and 1.9 < time.monotonic() - started < 6
         faults.heal()
-        await until_at_rest(bank)
+        await until_idle(bank)
     assert bank.balances() == (99, 101)
 
 
-async def test_closing_ends_a_commit_that_is_out(
+async def test_close_interrupts_in_flight_commit(
     faulty: PostgreSQL, faults: Proxy, database: str
 ) -> None:
-    branch = await work(faulty, UPDATE)
-    vote = await vote_at_once(faulty, branch)
+    branch = await run_in_branch(faulty, UPDATE)
+    vote = await vote_on_fast_path(faulty, branch)
     manager = faulty._manager
     assert vote is not None and manager is not None
     faults.on(b"COMMIT PREPARED", Fault.BLACK_HOLE)
     branch = Branch(branch.xid, "accounts", vote.token)
     send = faulty.commit_at_once(branch)
     assert send is not None
-    completion = asyncio.create_task(answer_to(send))
+    completion = asyncio.create_task(send_and_wait(send))
     await until(lambda: faults.fired)
     (in_flight,) = manager.completer._in_flight
     await faulty.close()
@@ -371,12 +374,10 @@ async def test_closing_ends_a_commit_that_is_out(
         assert await completion is None  # the regular path must resolve it later
     assert gids(database) == [str(branch.xid)]
     await faulty.open(manager.binding)
-    assert await until_ended(lambda: faulty.commit(branch)) == FINISHED
+    assert await retry_until_completed(lambda: faulty.commit(branch)) == FINISHED
 
 
-async def test_a_lost_commit_is_repeated_by_itself(
-    database: str, second_database: str, faults: Proxy
-) -> None:
+async def test_lost_commit_is_retried(database: str, second_database: str, faults: Proxy) -> None:
     bank = Bank((database, second_database), (faults.url(database), second_database))
     async with bank.coordinator:
         for fault in (Fault.LOSE_ANSWER, Fault.LOSE_REQUEST):
@@ -384,6 +385,6 @@ async def test_a_lost_commit_is_repeated_by_itself(
             async with bank.coordinator.transaction(timeout=20):
                 await (await bank.accounts.connection()).execute(TAKE)
                 await (await bank.ledger.connection()).execute(GIVE)
-            await until_at_rest(bank)
+            await until_idle(bank)
         assert faults.fired == [Fault.LOSE_ANSWER, Fault.LOSE_REQUEST]
     assert bank.balances() == (98, 102)

@@ -9,36 +9,36 @@ import pytest
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from tests.integration.postgres.reply_rows import PREPARE
 from tests.integration.postgres.reply_rows_finish import FINISH
-from tests.support.branches import UPDATE, work
+from tests.support.branches import UPDATE, run_in_branch
 from tests.support.postgres import query
-from tests.support.prompt import AtOnce, vote_at_once
-from tests.support.reply_place import SLOTS, Place
-from tests.support.versions import server_of
+from tests.support.prompt import FastPathPostgreSQL, vote_on_fast_path
+from tests.support.reply_place import SLOTS, ReplyHarness
+from tests.support.versions import server_for_version
 
 SETTLED = ("COMMIT: success", "COMMIT: 42704")  # the regular path retries the other rows
 ROWS = PREPARE.rows | {n: row for n, row in FINISH.rows.items() if n.startswith(SETTLED)}
 
 
 @pytest.fixture(scope="module")
-def shared_place() -> Iterator[Place]:
-    with server_of(13, slots=SLOTS) as server:
-        yield Place(server)
+def shared_place() -> Iterator[ReplyHarness]:
+    with server_for_version(13, slots=SLOTS) as server:
+        yield ReplyHarness(server)
 
 
 @pytest.fixture
-def place(shared_place: Place, monkeypatch: pytest.MonkeyPatch) -> Place:
-    monkeypatch.setattr("tests.support.reply_place.PostgreSQL", AtOnce)
+def place(shared_place: ReplyHarness, monkeypatch: pytest.MonkeyPatch) -> ReplyHarness:
+    monkeypatch.setattr("tests.support.reply_place.PostgreSQL", FastPathPostgreSQL)
     shared_place.clean()
     return shared_place
 
 
 @pytest.mark.parametrize("name", ROWS)
-async def test_at_once(place: Place, name: str) -> None:
+async def test_fast_path_response_row(place: ReplyHarness, name: str) -> None:
     await ROWS[name](place)
 
 
-def test_most_of_the_table_went_at_once() -> None:
-    assert AtOnce.went >= 20
+def test_most_rows_used_fast_path() -> None:
+    assert FastPathPostgreSQL.went >= 20
 
 
 SEE = """
@@ -52,15 +52,15 @@ GRANT ALL ON account, seen TO tenant;
 """
 
 
-async def test_deferred_work_is_done_as_the_role_that_caused_it(place: Place) -> None:
+async def test_deferred_triggers_run_as_current_role(place: ReplyHarness) -> None:
     """The login role still owns the branch, since only that role is certain to be able to end it.
 
     From version 18, the server itself runs deferred triggers as the role that queued them.
     """
     query(place.url, SEE)
     async with place.participant() as participant:
-        branch = await work(participant, "SET ROLE tenant", UPDATE)
-        vote = await vote_at_once(participant, branch)
+        branch = await run_in_branch(participant, "SET ROLE tenant", UPDATE)
+        vote = await vote_on_fast_path(participant, branch)
         assert vote is not None and vote.kind is VoteKind.PREPARED, vote
         assert query(place.url, "SELECT owner FROM pg_prepared_xacts") == [("postgres",)]
         assert await participant.commit(Branch(branch.xid, "accounts", vote.token)) == FINISHED

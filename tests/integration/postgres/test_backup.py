@@ -11,21 +11,21 @@ import pytest
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import TransactionId, id_floor
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.copies import UNSAFE_BUT_QUICK, BaseBackup, once_at
-from tests.support.lasting_bank import LastingBank
+from tests.support.copies import NO_FSYNC, BaseBackup, once_at_failpoint
+from tests.support.lasting_bank import DurableBank
 from tests.support.postgres import DATABASE, clean_database, gids, query
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[EmbeddedServer]:
-    with EmbeddedServer(UNSAFE_BUT_QUICK) as server:
+    with EmbeddedServer(NO_FSYNC) as server:
         yield server
 
 
 class Restored:
     """The bank before the loss, and the one whose `accounts` are those of the backup."""
 
-    def __init__(self, before: LastingBank, after: LastingBank, transaction: TransactionId) -> None:
+    def __init__(self, before: DurableBank, after: DurableBank, transaction: TransactionId) -> None:
         self.before = before
         self.after = after
         self.transaction = transaction
@@ -36,15 +36,15 @@ async def restored(
     tmp_path: Path, server: EmbeddedServer, database: str
 ) -> AsyncIterator[Restored]:
     """Commit a transfer, then restore `accounts` to a backup from before phase two."""
-    bank = LastingBank(tmp_path, clean_database(server), database)
+    bank = DurableBank(tmp_path, clean_database(server), database)
     backup = BaseBackup(server)
     try:
         async with bank.coordinator:
-            with once_at("commit:before", backup.take):
+            with once_at_failpoint("commit:before", backup.take):
                 transaction = await bank.transfer()
         assert bank.balances() == (70, 130) and bank.in_doubt() == []
         backup.start()
-        after = LastingBank(tmp_path, backup.url(DATABASE), database)
+        after = DurableBank(tmp_path, backup.url(DATABASE), database)
         assert after.balances() == (100, 130)
         assert gids(after.urls[0]) == after.in_doubt() != []
         yield Restored(bank, after, transaction)
@@ -52,7 +52,7 @@ async def restored(
         backup.close()
 
 
-async def test_while_its_record_stands_a_restored_branch_is_committed(restored: Restored) -> None:
+async def test_restored_branch_is_committed_while_record_exists(restored: Restored) -> None:
     bank = restored.after
     async with bank.coordinator as coordinator:
         async with asyncio.timeout(20):  # the background sweep may be handling it
@@ -63,7 +63,7 @@ async def test_while_its_record_stands_a_restored_branch_is_committed(restored: 
     assert bank.balances() == (70, 130) and bank.in_doubt() == []
 
 
-async def test_below_the_horizon_a_restored_branch_is_shown_and_left_alone(
+async def test_restored_branch_below_horizon_is_quarantined(
     restored: Restored,
 ) -> None:
     async with restored.before.coordinator as coordinator:

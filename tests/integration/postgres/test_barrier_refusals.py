@@ -28,7 +28,7 @@ from tests.integration.postgres.test_barriers import (
     ROW,
     SECONDS,
     TAKE,
-    Work,
+    BarrierBlock,
     balance,
     connected,
     engine_url,
@@ -47,18 +47,18 @@ async def accounts(database: str) -> AsyncIterator[PostgreSQL]:
 
 
 @pytest.fixture
-async def barrier(accounts: PostgreSQL) -> Work:
+async def barrier(accounts: PostgreSQL) -> BarrierBlock:
     await accounts.barriers.create()
     return await accounts.barriers.barrier(ROW, timeout=SECONDS)
 
 
-async def refused(barrier: Work, connection: Any, reason: str) -> None:
+async def assert_rejected(barrier: BarrierBlock, connection: Any, reason: str) -> None:
     with pytest.raises(TransactionError, match=reason):
         async with barrier(connection):
             pytest.fail("it was let in")
 
 
-async def test_a_missing_table_is_named_with_its_fix(accounts: PostgreSQL, database: str) -> None:
+async def test_barrier_reports_missing_table_with_fix(accounts: PostgreSQL, database: str) -> None:
     fix = "no table syncpoint_barrier.*`syncpoint barrier create accounts`"
     with pytest.raises(ConfigurationError, match=fix):
         await accounts.barriers.barrier(ROW, timeout=SECONDS)
@@ -74,72 +74,76 @@ async def test_a_missing_table_is_named_with_its_fix(accounts: PostgreSQL, datab
     assert await take(accounts, database) == b"took 1"
 
 
-async def test_a_connection_that_is_not_at_rest(barrier: Work, database: str) -> None:
+async def test_barrier_rejects_connection_that_is_not_idle(
+    barrier: BarrierBlock, database: str
+) -> None:
     async with connected(database) as connection:
         await connection.execute("SELECT 1")
-        await refused(barrier, connection, "open transaction")
+        await assert_rejected(barrier, connection, "open transaction")
         await connection.rollback()
         async with connection.pipeline():
-            await refused(barrier, connection, "pipeline")
+            await assert_rejected(barrier, connection, "pipeline")
         async with barrier(connection):
-            await refused(barrier, connection, "open transaction")
-    await refused(barrier, connection, "closed")
+            await assert_rejected(barrier, connection, "open transaction")
+    await assert_rejected(barrier, connection, "closed")
 
 
-async def test_a_connection_of_a_global_transaction(barrier: Work, database: str) -> None:
+async def test_barrier_rejects_managed_connection(barrier: BarrierBlock, database: str) -> None:
     ledger = PostgreSQL("ledger", database)
     shop = Coordinator("memory:", cluster="shop", participants=[ledger])
     async with shop, shop.transaction():
         managed = await ledger.connection()
-        await refused(barrier, managed, "global transaction.*make the step transactional")
+        await assert_rejected(barrier, managed, "global transaction.*make the step transactional")
 
 
-async def test_another_database(barrier: Work, database: str, second_database: str) -> None:
+async def test_barrier_rejects_different_database(
+    barrier: BarrierBlock, database: str, second_database: str
+) -> None:
     async with connected(second_database) as connection:
         query(second_database, f"DROP TABLE IF EXISTS {TABLE}")
-        await refused(barrier, connection, "connect it to the database of accounts")
+        await assert_rejected(barrier, connection, "connect it to the database of accounts")
     elsewhere = PostgreSQL("elsewhere", second_database)
     await elsewhere.open(binding())
     await elsewhere.barriers.create()
     await elsewhere.close()
     async with connected(second_database) as connection:
-        await refused(barrier, connection, "a different database than accounts")
+        await assert_rejected(barrier, connection, "a different database than accounts")
     assert query(second_database, f"SELECT count(*) FROM {TABLE}") == [(0,)]
 
 
-async def test_the_other_face_and_other_things(barrier: Work, database: str) -> None:
+async def test_barrier_rejects_wrong_connection_type(barrier: BarrierBlock, database: str) -> None:
     with psycopg.connect(database) as connection:
-        await refused(barrier, connection, "asynchronous connection from psycopg")
+        await assert_rejected(barrier, connection, "asynchronous connection from psycopg")
     async with connected(database) as connection:
         with pytest.raises(ConfigurationError, match="synchronous connection"), barrier(connection):
             pytest.fail("it was let in")
-    await refused(barrier, database, "given a builtins.str")
+    await assert_rejected(barrier, database, "given a builtins.str")
 
 
-async def test_sessions_that_cannot_serve(barrier: Work, database: str) -> None:
+async def test_barrier_rejects_unusable_sessions(barrier: BarrierBlock, database: str) -> None:
     engine = create_async_engine(engine_url(database))
     automatic = create_async_engine(engine_url(database), isolation_level="AUTOCOMMIT")
     async with AsyncSession(engine) as session, AsyncSession(automatic) as other:
         await session.execute(ORM_TAKE)
-        await refused(barrier, session, "has an open transaction")
+        await assert_rejected(barrier, session, "has an open transaction")
         await session.rollback()
-        await refused(barrier, other, "AUTOCOMMIT")
+        await assert_rejected(barrier, other, "AUTOCOMMIT")
         async with automatic.connect() as connection:
-            await refused(barrier, connection, "AUTOCOMMIT")
+            await assert_rejected(barrier, connection, "AUTOCOMMIT")
     async with engine.connect() as connection:
         options = await connection.execution_options(isolation_level="AUTOCOMMIT")
-        await refused(barrier, options, "AUTOCOMMIT")
+        await assert_rejected(barrier, options, "AUTOCOMMIT")
     synchronous = create_engine(engine_url(database))
     with Session(synchronous) as session:
-        await refused(barrier, session, "needs an AsyncSession")
+        await assert_rejected(barrier, session, "needs an AsyncSession")
     synchronous.dispose()
     await engine.dispose()
     await automatic.dispose()
     assert balance(database) == 100
 
 
-async def test_a_commit_inside_the_block(
-    accounts: PostgreSQL, barrier: Work, database: str
+async def test_barrier_detects_commit_inside_block(
+    accounts: PostgreSQL, barrier: BarrierBlock, database: str
 ) -> None:
     async with connected(database) as connection:
         with pytest.raises(psycopg.ProgrammingError, match="Explicit commit"):
@@ -157,7 +161,9 @@ async def test_a_commit_inside_the_block(
     assert await accounts.barriers.close(ROW) == b"", "and is known to have happened"
 
 
-async def test_a_commit_by_sqlalchemy_inside_the_block(barrier: Work, database: str) -> None:
+async def test_barrier_detects_sqlalchemy_commit_inside_block(
+    barrier: BarrierBlock, database: str
+) -> None:
     engine = create_async_engine(engine_url(database))
     async with AsyncSession(engine) as session:
         with pytest.raises(TransactionError, match="ended inside its block"):
@@ -172,19 +178,23 @@ async def test_a_commit_by_sqlalchemy_inside_the_block(barrier: Work, database: 
     assert balance(database) == 99
 
 
-async def test_a_role_without_rights_on_the_table(barrier: Work, database: str) -> None:
+async def test_barrier_reports_missing_table_privileges(
+    barrier: BarrierBlock, database: str
+) -> None:
     query(database, "DROP ROLE IF EXISTS clerk")
     query(database, "CREATE ROLE clerk")
     async with connected(database) as connection:
         await connection.execute("SET ROLE clerk")
         await connection.commit()
-        await refused(barrier, connection, "permission denied.*barrier create accounts --print")
+        await assert_rejected(
+            barrier, connection, "permission denied.*barrier create accounts --print"
+        )
         await connection.execute("RESET ROLE")
     query(database, "DROP ROLE clerk")
 
 
-async def test_a_server_that_is_away_is_asked_again(
-    accounts: PostgreSQL, barrier: Work, database: str, postgres_server: EmbeddedServer
+async def test_barrier_recovers_after_server_outage(
+    accounts: PostgreSQL, barrier: BarrierBlock, database: str, postgres_server: EmbeddedServer
 ) -> None:
     """The errors that a step raises during the outage are classified as outages."""
     is_outage = accounts.barriers.is_outage
@@ -210,7 +220,9 @@ async def test_a_server_that_is_away_is_asked_again(
     await engine.dispose()
 
 
-async def test_it_works_while_its_participant_is_open(accounts: PostgreSQL, barrier: Work) -> None:
+async def test_barrier_requires_open_participant(
+    accounts: PostgreSQL, barrier: BarrierBlock
+) -> None:
     await accounts.close()
     with pytest.raises(ConfigurationError, match="is not open"):
         await accounts.barriers.close(ROW)
@@ -232,7 +244,7 @@ def barrier_command(config: Path, *arguments: str) -> int:
     return main(["barrier", *arguments, "--config", str(config)])
 
 
-def test_the_command_makes_the_table_once(
+def test_barrier_create_command_is_idempotent(
     database: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     query(database, f"DROP TABLE IF EXISTS {TABLE}")
@@ -253,7 +265,7 @@ def test_the_command_makes_the_table_once(
     assert query(database, f"SELECT count(*) FROM {TABLE}") == [(0,)]
 
 
-def test_the_command_names_what_is_there(
+def test_barrier_create_command_lists_participants(
     database: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = write_config(tmp_path, database)
@@ -263,7 +275,7 @@ def test_the_command_names_what_is_there(
     assert "has no barriers: name a PostgreSQL participant" in capsys.readouterr().err
 
 
-async def test_a_missing_table_is_found_by_the_check(
+async def test_check_reports_missing_barrier_table(
     postgres_server: EmbeddedServer, tmp_path: Path
 ) -> None:
     accounts = PostgreSQL("accounts", new_database(postgres_server))

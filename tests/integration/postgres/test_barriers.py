@@ -39,7 +39,7 @@ async def accounts(database: str) -> AsyncIterator[PostgreSQL]:
     await participant.close()
 
 
-Work = Callable[[Any], Any]
+BarrierBlock = Callable[[Any], Any]
 
 
 @asynccontextmanager
@@ -68,13 +68,13 @@ def balance(url: str) -> object:
     return query(url, "SELECT balance FROM account WHERE id = 'alice'")[0][0]
 
 
-async def until_somebody_waits(url: str) -> None:
+async def until_lock_wait(url: str) -> None:
     waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
     while query(url, waits) == [(0,)]:
         await asyncio.sleep(0.01)
 
 
-async def test_it_happens_once_and_repeats_get_its_result(
+async def test_step_runs_once_and_repeats_get_its_result(
     accounts: PostgreSQL, database: str
 ) -> None:
     assert isinstance(accounts, BarrierProvider)
@@ -86,7 +86,7 @@ async def test_it_happens_once_and_repeats_get_its_result(
     assert await accounts.barriers.close(UNDO) == b"took -10"
 
 
-async def test_what_raises_leaves_nothing_and_may_come_again(
+async def test_failed_step_leaves_nothing_and_can_be_retried(
     accounts: PostgreSQL, database: str
 ) -> None:
     barrier = await accounts.barriers.barrier(ROW, timeout=SECONDS)
@@ -107,7 +107,7 @@ async def test_what_raises_leaves_nothing_and_may_come_again(
     assert await take(accounts, database) == b"took 1"
 
 
-async def test_what_is_closed_never_happens(accounts: PostgreSQL, database: str) -> None:
+async def test_closed_barrier_blocks_step(accounts: PostgreSQL, database: str) -> None:
     assert await accounts.barriers.close(ROW) is None
     assert await accounts.barriers.close(ROW) is None, "asked again"
     barrier = await accounts.barriers.barrier(ROW, timeout=SECONDS)
@@ -118,7 +118,7 @@ async def test_what_is_closed_never_happens(accounts: PostgreSQL, database: str)
     assert caught.value.result is None and not isinstance(caught.value, Exception)
 
 
-async def closed_at_last(accounts: PostgreSQL) -> bytes | None:
+async def close_with_retry(accounts: PostgreSQL) -> bytes | None:
     """Retry as the engine does: the row may stay locked for longer than one call waits."""
     while True:
         with suppress(TransactionError):
@@ -126,7 +126,7 @@ async def closed_at_last(accounts: PostgreSQL) -> bytes | None:
 
 
 @pytest.mark.parametrize("commits", [True, False])
-async def test_closing_waits_for_a_sleepers_open_transaction(
+async def test_close_waits_for_stalled_step(
     accounts: PostgreSQL, database: str, commits: bool
 ) -> None:
     barrier = await accounts.barriers.barrier(ROW, timeout=SECONDS)
@@ -137,8 +137,8 @@ async def test_closing_waits_for_a_sleepers_open_transaction(
                 effect.result(b"late")
                 with pytest.raises(TransactionError, match="55P03"):
                     await accounts.barriers.close(ROW)
-                closing = asyncio.create_task(closed_at_last(accounts))
-                await until_somebody_waits(database)
+                closing = asyncio.create_task(close_with_retry(accounts))
+                await until_lock_wait(database)
                 if not commits:
                     raise LookupError
         except LookupError:
@@ -147,7 +147,7 @@ async def test_closing_waits_for_a_sleepers_open_transaction(
     assert balance(database) == (99 if commits else 100)
 
 
-async def test_the_server_ends_a_sleeper_at_its_deadline(
+async def test_server_terminates_stalled_step_at_deadline(
     accounts: PostgreSQL, database: str
 ) -> None:
     barrier = await accounts.barriers.barrier(ROW, timeout=2)
@@ -155,14 +155,14 @@ async def test_the_server_ends_a_sleeper_at_its_deadline(
         with pytest.raises(psycopg.errors.IdleInTransactionSessionTimeout):
             async with barrier(connection):
                 await connection.execute(TAKE, (1,))
-                assert await closed_at_last(accounts) is None  # it holds its row, doing nothing
+                assert await close_with_retry(accounts) is None  # it holds its row, doing nothing
     assert balance(database) == 100
     with pytest.raises(TransactionError, match="deadline passed"):
         async with connected(database) as another, barrier(another):
             pytest.fail("it is too late")
 
 
-async def two_at_the_same_time(accounts: PostgreSQL, database: str) -> None:
+async def assert_concurrent_step_runs_once(accounts: PostgreSQL, database: str) -> None:
     """The second attempt gets the result, even where transactions default to serializable."""
     strict = f"{database}?options=-c%20default_transaction_isolation%3Dserializable"
     barrier = await accounts.barriers.barrier(ROW, timeout=SECONDS)
@@ -171,18 +171,16 @@ async def two_at_the_same_time(accounts: PostgreSQL, database: str) -> None:
             await connection.execute(TAKE, (1,))
             effect.result(b"first")
             second = asyncio.create_task(take(accounts, strict, amount=50))
-            await until_somebody_waits(database)
+            await until_lock_wait(database)
         assert await second == b"first"
     assert balance(database) == 99
 
 
-async def test_of_two_at_the_same_time_the_second_gets_the_result(
-    accounts: PostgreSQL, database: str
-) -> None:
-    await two_at_the_same_time(accounts, database)
+async def test_concurrent_attempt_gets_first_result(accounts: PostgreSQL, database: str) -> None:
+    await assert_concurrent_step_runs_once(accounts, database)
 
 
-async def test_that_finds_the_isolation_of_the_session(
+async def test_planted_bug_session_isolation_level_is_detected(
     accounts: PostgreSQL, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     enter = BarrierTable.enter_sql
@@ -192,10 +190,10 @@ async def test_that_finds_the_isolation_of_the_session(
 
     monkeypatch.setattr(BarrierTable, "enter_sql", as_it_is)
     with pytest.raises(psycopg.errors.SerializationFailure):
-        await two_at_the_same_time(accounts, database)
+        await assert_concurrent_step_runs_once(accounts, database)
 
 
-async def test_nothing_of_a_forgotten_run_comes_in(accounts: PostgreSQL, database: str) -> None:
+async def test_purged_run_is_rejected(accounts: PostgreSQL, database: str) -> None:
     kept = BarrierRow(LATER, ROW.step, ROW.operation)
     for row in (ROW, UNDO, kept):
         await take(accounts, database, row)
@@ -219,14 +217,14 @@ CREATE TRIGGER slow BEFORE INSERT ON {TABLE} FOR EACH ROW
 """
 
 
-async def sleeps_while_its_row_is_deleted(accounts: PostgreSQL, url: str) -> None:
+async def assert_stalled_step_sees_horizon(accounts: PostgreSQL, url: str) -> None:
     """The step starts before the run is purged and inserts its row afterwards."""
     assert await accounts.barriers.close(ROW) is None
     query(url, SLOW)
     async with connected(url) as holder:
         await holder.execute("SELECT pg_advisory_lock(1)")
         taking = asyncio.create_task(take(accounts, url))
-        await until_somebody_waits(url)
+        await until_lock_wait(url)
         assert await accounts.barriers.forget(LATER, 10) == 1
         await holder.execute("SELECT pg_advisory_unlock(1)")
         with pytest.raises(TransactionError, match="have been purged"):
@@ -234,14 +232,12 @@ async def sleeps_while_its_row_is_deleted(accounts: PostgreSQL, url: str) -> Non
     assert balance(url) == 100
 
 
-async def test_who_sleeps_while_his_row_is_deleted_sees_the_horizon(
-    accounts: PostgreSQL, database: str
-) -> None:
-    await sleeps_while_its_row_is_deleted(accounts, database)
+async def test_stalled_step_sees_horizon_after_purge(accounts: PostgreSQL, database: str) -> None:
+    await assert_stalled_step_sees_horizon(accounts, database)
     query(database, "DROP FUNCTION wait_for_the_test CASCADE")
 
 
-async def test_that_finds_a_horizon_compared_in_the_insertion(
+async def test_planted_bug_early_horizon_check_is_detected(
     accounts: PostgreSQL, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     insert, status_sql = BarrierTable._insert_sql, BarrierTable._status_sql
@@ -258,20 +254,20 @@ async def test_that_finds_a_horizon_compared_in_the_insertion(
     monkeypatch.setattr(BarrierTable, "_insert_sql", compared_early)
     monkeypatch.setattr(BarrierTable, "_status_sql", not_compared)
     with pytest.raises(pytest.fail.Exception, match="DID NOT RAISE"):
-        await sleeps_while_its_row_is_deleted(accounts, database)
+        await assert_stalled_step_sees_horizon(accounts, database)
     query(database, "DROP FUNCTION wait_for_the_test CASCADE")
 
 
 # Connection types.
 
 
-async def on_autocommit(url: str, barrier: Work) -> None:
+async def on_autocommit(url: str, barrier: BarrierBlock) -> None:
     async with connected(url, autocommit=True) as connection, barrier(connection) as effect:
         await connection.execute(TAKE, (1,))
         effect.result(b"once")
 
 
-def on_psycopg(url: str, barrier: Work) -> None:
+def on_psycopg(url: str, barrier: BarrierBlock) -> None:
     with psycopg.connect(url) as connection, barrier(connection) as effect:
         connection.execute(TAKE, (1,))
         effect.result(b"once")
@@ -284,7 +280,7 @@ def engine_url(url: str) -> str:
 ORM_TAKE = text("UPDATE account SET balance = balance - 1 WHERE id = 'alice'")
 
 
-async def on_async_session(url: str, barrier: Work) -> None:
+async def on_async_session(url: str, barrier: BarrierBlock) -> None:
     engine = create_async_engine(engine_url(url), isolation_level="REPEATABLE READ")
     try:
         async with AsyncSession(engine) as session, barrier(session) as effect:
@@ -294,7 +290,7 @@ async def on_async_session(url: str, barrier: Work) -> None:
         await engine.dispose()
 
 
-async def on_async_connection(url: str, barrier: Work) -> None:
+async def on_async_connection(url: str, barrier: BarrierBlock) -> None:
     engine = create_async_engine(engine_url(url))
     try:
         async with engine.connect() as connection, barrier(connection) as effect:
@@ -304,7 +300,7 @@ async def on_async_connection(url: str, barrier: Work) -> None:
         await engine.dispose()
 
 
-def on_session(url: str, barrier: Work) -> None:
+def on_session(url: str, barrier: BarrierBlock) -> None:
     engine = create_engine(engine_url(url))
     try:
         with Session(engine) as session, barrier(session) as effect:
@@ -314,7 +310,7 @@ def on_session(url: str, barrier: Work) -> None:
         engine.dispose()
 
 
-def on_connection(url: str, barrier: Work) -> None:
+def on_connection(url: str, barrier: BarrierBlock) -> None:
     engine = create_engine(engine_url(url))
     try:
         with engine.connect() as connection, barrier(connection) as effect:
@@ -324,7 +320,7 @@ def on_connection(url: str, barrier: Work) -> None:
         engine.dispose()
 
 
-FACES = [
+CONNECTION_KINDS = [
     on_autocommit,
     on_psycopg,
     on_async_session,
@@ -334,9 +330,9 @@ FACES = [
 ]
 
 
-@pytest.mark.parametrize("work", FACES)
-async def test_every_kind_of_connection_serves(
-    accounts: PostgreSQL, database: str, work: Work
+@pytest.mark.parametrize("work", CONNECTION_KINDS)
+async def test_barrier_supports_every_connection_type(
+    accounts: PostgreSQL, database: str, work: BarrierBlock
 ) -> None:
     async def run() -> None:
         barrier = await accounts.barriers.barrier(ROW, timeout=SECONDS)

@@ -83,7 +83,7 @@ async def test_unenlisted_write_is_rejected(database: str, engine: AsyncEngine) 
         await connection.execute(text(TAKE))
 
 
-async def test_what_works_beside_a_transaction_goes_on_and_is_told_once(
+async def test_unenlisted_write_proceeds_and_warns_once(
     database: str, engine: AsyncEngine, caplog: pytest.LogCaptureFixture
 ) -> None:
     coordinator, _ = bank(database, engine, "warn")
@@ -124,9 +124,7 @@ async def test_what_works_beside_a_transaction_goes_on_and_is_told_once(
     assert balance(database) == 95
 
 
-async def test_a_transaction_beside_can_be_set_up_and_numbers_fetched(
-    database: str, engine: AsyncEngine
-) -> None:
+async def test_unenlisted_set_and_nextval_are_allowed(database: str, engine: AsyncEngine) -> None:
     coordinator, _ = bank(database, engine, "refuse")
     async with coordinator, coordinator.transaction(), AsyncSession(engine) as session:
         for statement in (
@@ -137,9 +135,7 @@ async def test_a_transaction_beside_can_be_set_up_and_numbers_fetched(
             await session.execute(text(statement))
 
 
-async def test_what_was_called_in_autocommit_is_not_taken_for_a_read(
-    database: str, engine: AsyncEngine
-) -> None:
+async def test_autocommit_call_is_not_cached_as_read(database: str, engine: AsyncEngine) -> None:
     coordinator, _ = bank(database, engine, "refuse")
     async with coordinator:
         async with coordinator.transaction(), engine.connect() as connection:
@@ -150,7 +146,7 @@ async def test_what_was_called_in_autocommit_is_not_taken_for_a_read(
                 await session.execute(text("SELECT take()"))
 
 
-def test_a_session_that_chooses_a_database_by_the_object_goes_on(database: str) -> None:
+def test_unenlisted_sharded_session_proceeds(database: str) -> None:
     create_tables(database)
     engine = create_engine(sqlalchemy_url(database))
     coordinator, _ = bank(database, engine, "warn")
@@ -167,7 +163,7 @@ def test_a_session_that_chooses_a_database_by_the_object_goes_on(database: str) 
     engine.dispose()
 
 
-async def test_a_session_beside_an_aborted_transaction_is_let_go(
+async def test_unenlisted_session_is_collected_after_abort(
     database: str, engine: AsyncEngine
 ) -> None:
     coordinator, _ = bank(database, engine, "warn")
@@ -183,7 +179,7 @@ async def test_a_session_beside_an_aborted_transaction_is_let_go(
     assert reference() is None
 
 
-def test_a_session_of_another_kind_of_database_goes_on(database: str) -> None:
+def test_session_on_other_dialect_is_ignored(database: str) -> None:
     engine, other = create_engine(sqlalchemy_url(database)), create_engine("sqlite://")
     coordinator, _ = bank(database, engine, "refuse")
     Author.metadata.create_all(other, [Author.metadata.tables["author"]])
@@ -193,7 +189,7 @@ def test_a_session_of_another_kind_of_database_goes_on(database: str) -> None:
         assert session.scalar(select(Author.name)) == "Ada"
 
 
-async def test_objects_that_are_sent_after_the_end_are_told_of_before_it(
+async def test_unflushed_objects_are_reported_before_commit(
     database: str, engine: AsyncEngine
 ) -> None:
     create_tables(database)
@@ -223,7 +219,7 @@ async def test_objects_that_are_sent_after_the_end_are_told_of_before_it(
     assert names(database) == ["Eve"]
 
 
-def test_ordinary_functions_are_told_their_own_verb(database: str) -> None:
+def test_unenlisted_write_error_names_sync_method(database: str) -> None:
     engine = create_engine(sqlalchemy_url(database))
     coordinator, accounts = bank(database, engine, "refuse")
     with coordinator.blocking:

@@ -18,7 +18,15 @@ import psycopg
 import pytest
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from tests.support.bank import GIVE, SLOW, TAKE, Bank, blocking_bank, running, wait_until
+from tests.support.bank import (
+    GIVE,
+    SLOW,
+    TAKE,
+    Bank,
+    blocking_bank,
+    is_statement_running,
+    wait_until,
+)
 from tests.support.postgres import query
 
 
@@ -38,7 +46,7 @@ def in_thread(threads: ThreadPoolExecutor, call: Any, *args: Any) -> Future[Any]
     return threads.submit(copy_context().run, call, *args)
 
 
-def test_a_running_statement_votes_no_and_never_pollutes(bank: Bank) -> None:
+def test_running_statement_votes_no_and_spares_next_transaction(bank: Bank) -> None:
     def stray() -> None:
         bank.accounts.blocking.connection().execute(SLOW.encode())
 
@@ -50,12 +58,14 @@ def test_a_running_statement_votes_no_and_never_pollutes(bank: Bank) -> None:
         ):
             transfer(bank)
             running_one = in_thread(threads, stray)
-            wait_until(lambda: running(bank.direct[0], "pg_sleep"))
+            wait_until(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
             waiting_one = in_thread(threads, lambda: transfer(bank))
         assert time.monotonic() - started < 10
         for future in (running_one, waiting_one):
             assert isinstance(future.exception(10), TransactionError)
-    wait_until(lambda: not running(bank.direct[0], "pg_sleep"))  # it was cancelled on the server
+    wait_until(
+        lambda: not is_statement_running(bank.direct[0], "pg_sleep")
+    )  # it was cancelled on the server
     assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
     for _ in range(3):
         bank.coordinator.transactional(transfer)(bank)
@@ -63,7 +73,7 @@ def test_a_running_statement_votes_no_and_never_pollutes(bank: Bank) -> None:
 
 
 @pytest.mark.parametrize("kind", ["copy", "stream", "pipeline"])
-def test_what_is_half_done_at_the_end_votes_no(bank: Bank, kind: str) -> None:
+def test_unfinished_operation_votes_no(bank: Bank, kind: str) -> None:
     entered, leave = threading.Event(), threading.Event()
 
     def half() -> None:
@@ -98,7 +108,7 @@ def test_what_is_half_done_at_the_end_votes_no(bank: Bank, kind: str) -> None:
     assert bank.balances() == (99, 101)
 
 
-def test_at_the_deadline_the_body_loses_its_connection(bank: Bank) -> None:
+def test_deadline_revokes_connection(bank: Bank) -> None:
     errors: list[Exception] = []
 
     @bank.coordinator.transactional(timeout=1.5)
@@ -115,11 +125,11 @@ def test_at_the_deadline_the_body_loses_its_connection(bank: Bank) -> None:
         slow()
     assert time.monotonic() - started < 5
     assert "cannot be used any more" in str(errors[0])
-    wait_until(lambda: not running(bank.direct[0], "pg_sleep"))
+    wait_until(lambda: not is_statement_running(bank.direct[0], "pg_sleep"))
     assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
 
 
-def test_a_signal_in_a_statement_stops_it_and_aborts(bank: Bank) -> None:
+def test_signal_cancels_statement_and_aborts(bank: Bank) -> None:
     """As Ctrl-C does: the exception of the handler comes in the middle of the wait."""
 
     class Interrupted(BaseException):
@@ -129,7 +139,7 @@ def test_a_signal_in_a_statement_stops_it_and_aborts(bank: Bank) -> None:
         raise Interrupted
 
     def send() -> None:
-        wait_until(lambda: running(bank.direct[0], "pg_sleep"))
+        wait_until(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
         os.kill(os.getpid(), signal.SIGUSR1)
 
     former = signal.signal(signal.SIGUSR1, interrupt)
@@ -144,7 +154,7 @@ def test_a_signal_in_a_statement_stops_it_and_aborts(bank: Bank) -> None:
     finally:
         signal.signal(signal.SIGUSR1, former)
         sender.join()
-    assert not running(bank.direct[0], "pg_sleep")
+    assert not is_statement_running(bank.direct[0], "pg_sleep")
     assert bank.balances() == (100, 100)
     with bank.coordinator.blocking.transaction():
         transfer(bank)
@@ -154,7 +164,7 @@ def test_a_signal_in_a_statement_stops_it_and_aborts(bank: Bank) -> None:
 
 
 @pytest.mark.parametrize("breaks", [False, True], ids=["connected", "broken"])
-def test_the_session_is_closed_by_the_thread_that_is_in_it(bank: Bank, breaks: bool) -> None:
+def test_connection_is_closed_by_thread_that_uses_it(bank: Bank, breaks: bool) -> None:
     """libpq's object is freed when it is closed: never while another thread is inside."""
     entered, leave = threading.Event(), threading.Event()
 
@@ -192,7 +202,7 @@ def test_the_session_is_closed_by_the_thread_that_is_in_it(bank: Bank, breaks: b
     assert bank.balances() == (99, 101)
 
 
-def test_threads_that_outlive_the_main_one_work_on(database: str, tmp_path: Path) -> None:
+def test_threads_keep_working_after_main_thread_exits(database: str, tmp_path: Path) -> None:
     program = """
 import sys, threading, time
 from syncpoint import Coordinator

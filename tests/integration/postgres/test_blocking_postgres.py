@@ -41,7 +41,7 @@ def in_thread(threads: ThreadPoolExecutor, call: Any, *args: Any) -> Future[Any]
     return threads.submit(copy_context().run, call, *args)
 
 
-def test_it_is_a_psycopg_connection_and_one_for_the_transaction(bank: Bank) -> None:
+def test_connection_is_psycopg_and_shared_within_transaction(bank: Bank) -> None:
     with bank.coordinator.blocking.transaction():
         connection = bank.accounts.blocking.connection()
         assert isinstance(connection, psycopg.Connection)
@@ -60,7 +60,7 @@ def test_it_is_a_psycopg_connection_and_one_for_the_transaction(bank: Bank) -> N
     assert bank.balances() == (99, 101) and bank.nothing_is_prepared()
 
 
-def test_an_exception_rolls_both_back_and_is_raised_unchanged(bank: Bank) -> None:
+def test_exception_rolls_back_and_propagates(bank: Bank) -> None:
     @bank.coordinator.transactional
     def failing() -> None:
         transfer(bank)
@@ -71,7 +71,7 @@ def test_an_exception_rolls_both_back_and_is_raised_unchanged(bank: Bank) -> Non
     assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
 
 
-def test_verbs_raise_and_say_what_to_do(bank: Bank) -> None:
+def test_forbidden_methods_raise_with_hint(bank: Bank) -> None:
     with bank.coordinator.blocking.transaction():
         connection = bank.accounts.blocking.connection()
         for method, part in [
@@ -91,13 +91,13 @@ def test_verbs_raise_and_say_what_to_do(bank: Bank) -> None:
     assert bank.balances() == (99, 101)
 
 
-def test_both_faces_have_the_same_verbs() -> None:
+def test_sync_and_async_apis_have_same_methods() -> None:
     methods = {name for name in dir(BlockingPostgreSQL) if not name.startswith("_")}
     assert methods == {"connection", "session", "enlist", "fenced"}
     assert methods < {name for name in dir(PostgreSQL) if not name.startswith("_")}
 
 
-def test_the_wrong_face_is_refused_at_once(bank: Bank) -> None:
+def test_mixing_sync_and_async_apis_is_rejected(bank: Bank) -> None:
     def needs_a_loop() -> None:
         asyncio.run(ask())
 
@@ -122,7 +122,7 @@ def test_the_wrong_face_is_refused_at_once(bank: Bank) -> None:
         bank.accounts.blocking.connection()
 
 
-def test_threads_of_one_transaction_share_a_branch_and_take_turns(bank: Bank) -> None:
+def test_threads_of_one_transaction_share_branch(bank: Bank) -> None:
     def count(number: int) -> tuple[int, Any]:
         connection = bank.accounts.blocking.connection()
         row = connection.execute("SELECT %s::int", (number,)).fetchone()
@@ -137,7 +137,7 @@ def test_threads_of_one_transaction_share_a_branch_and_take_turns(bank: Bank) ->
     assert bank.balances() == (99, 101)
 
 
-def test_a_dead_lease_and_its_cursors_are_refused(bank: Bank) -> None:
+def test_expired_connection_and_cursors_are_rejected(bank: Bank) -> None:
     with bank.coordinator.blocking.transaction():
         connection = bank.accounts.blocking.connection()
         cursor = connection.cursor()
@@ -174,7 +174,7 @@ def test_a_dead_lease_and_its_cursors_are_refused(bank: Bank) -> None:
             use()
 
 
-def test_a_dead_lease_cannot_touch_the_next_borrower(bank: Bank) -> None:
+def test_expired_connection_cannot_affect_next_transaction(bank: Bank) -> None:
     with bank.coordinator.blocking.transaction():
         old = bank.accounts.blocking.connection()
         old.execute("SELECT 1")
@@ -187,7 +187,7 @@ def test_a_dead_lease_cannot_touch_the_next_borrower(bank: Bank) -> None:
     assert bank.balances() == (99, 101)
 
 
-def test_a_full_pool_names_the_holders_at_the_deadline(database: str, second_database: str) -> None:
+def test_pool_timeout_names_holders(database: str, second_database: str) -> None:
     with blocking_bank((database, second_database), pool_size=1) as bank:
         release = threading.Event()
 
@@ -214,7 +214,7 @@ def test_a_full_pool_names_the_holders_at_the_deadline(database: str, second_dat
         assert bank.balances() == (99, 101)
 
 
-def test_factories_of_the_other_face_reach_the_lease(database: str, second_database: str) -> None:
+def test_async_factories_apply_to_sync_connection(database: str, second_database: str) -> None:
     async def configure(connection: psycopg.AsyncConnection[Any]) -> None:
         connection.row_factory = dict_row
         connection.cursor_factory = psycopg.AsyncClientCursor
@@ -231,7 +231,7 @@ def test_factories_of_the_other_face_reach_the_lease(database: str, second_datab
         assert connection.prepare_threshold == 0
 
 
-def test_prepared_statements_outlive_leases(bank: Bank) -> None:
+def test_prepared_statements_survive_transactions(bank: Bank) -> None:
     for _ in range(3):
         with bank.coordinator.blocking.transaction():
             connection = bank.accounts.blocking.connection()
@@ -242,7 +242,7 @@ def test_prepared_statements_outlive_leases(bank: Bank) -> None:
             assert len(prepared.fetchall()) == 1
 
 
-def test_a_lease_that_is_forgotten_neither_warns_nor_closes_nor_leaks(bank: Bank) -> None:
+def test_collected_connection_does_not_warn_close_or_leak(bank: Bank) -> None:
     bank.coordinator.transactional(transfer)(bank)
     before = len(os.listdir("/proc/self/fd"))
     with warnings.catch_warnings():
@@ -256,7 +256,7 @@ def test_a_lease_that_is_forgotten_neither_warns_nor_closes_nor_leaks(bank: Bank
 
 
 @pytest.mark.parametrize("propagation", ["requires_new", "not_supported"])
-def test_work_nested_in_a_full_pool_does_not_wait_for_itself(
+def test_nested_transaction_does_not_deadlock_on_full_pool(
     database: str, second_database: str, propagation: str
 ) -> None:
     with blocking_bank((database, second_database), pool_size=1) as bank:

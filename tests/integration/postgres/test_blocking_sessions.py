@@ -42,7 +42,7 @@ def test_two_databases_commit_together_and_objects_stay_usable(shop: Shop) -> No
     assert author.id == 1 and [book.title for book in author.books] == ["one", "two"]
 
 
-def test_one_branch_with_the_connection(shop: Shop) -> None:
+def test_session_and_connection_share_branch(shop: Shop) -> None:
     with shop.coordinator.blocking.transaction():
         session = shop.accounts.blocking.session()
         connection = shop.accounts.blocking.connection()
@@ -77,7 +77,7 @@ def test_lazy_loads_savepoints_and_isolation_level(shop: Shop) -> None:
     assert shop.names[0] == ["octavia", "ursula"]
 
 
-VERBS: dict[str, Callable[[Session], object]] = {
+FORBIDDEN_METHODS: dict[str, Callable[[Session], object]] = {
     "commit()": lambda session: session.commit(),
     "rollback()": lambda session: session.rollback(),
     "close()": lambda session: session.close(),
@@ -90,13 +90,13 @@ VERBS: dict[str, Callable[[Session], object]] = {
 }
 
 
-def test_verbs_that_would_end_it_are_refused_and_lose_nothing(shop: Shop) -> None:
+def test_forbidden_methods_raise_and_keep_changes(shop: Shop) -> None:
     with shop.coordinator.blocking.transaction():
         session = shop.accounts.blocking.session()
         session.add(Author(name="flushed"))
         session.flush()
         session.add(Author(name="pending"))
-        for method, call in VERBS.items():
+        for method, call in FORBIDDEN_METHODS.items():
             with pytest.raises(TransactionError) as raised:
                 call(session)
             assert method.removeprefix("connection ") in str(raised.value)
@@ -105,7 +105,7 @@ def test_verbs_that_would_end_it_are_refused_and_lose_nothing(shop: Shop) -> Non
     assert shop.names[0] == ["flushed", "pending"]
 
 
-def test_a_flush_error_reaches_the_caller_or_votes_no(shop: Shop) -> None:
+def test_flush_error_propagates_or_votes_no(shop: Shop) -> None:
     query(shop.urls[0], "INSERT INTO author (name) VALUES ('ursula')")
     with (
         pytest.raises(IntegrityError, match="author_name_key"),
@@ -132,7 +132,7 @@ def test_a_flush_error_reaches_the_caller_or_votes_no(shop: Shop) -> None:
     assert shop.names == [["ursula"], []]
 
 
-def test_events_see_the_true_outcome_and_the_session_is_over(shop: Shop) -> None:
+def test_session_events_see_outcome_and_session_expires(shop: Shop) -> None:
     events: list[tuple[str, list[list[str]]]] = []
 
     def work() -> tuple[Session, Author]:
@@ -161,7 +161,7 @@ def test_events_see_the_true_outcome_and_the_session_is_over(shop: Shop) -> None
 
 
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_the_users_engine_gives_json_functions_level_and_options(database: str, kind: str) -> None:
+def test_session_uses_engine_json_functions_isolation_and_options(database: str, kind: str) -> None:
     """Sync sessions take these from an AsyncEngine too, but not its dialect or events."""
     create_tables(database)
     create = create_engine if kind == "sync" else create_async_engine
@@ -190,7 +190,7 @@ def test_the_users_engine_gives_json_functions_level_and_options(database: str, 
     assert query(database, "SELECT facts FROM book") == [({"serialised": True},)]
 
 
-def test_engines_that_cannot_be_used_are_refused_by_their_driver(database: str) -> None:
+def test_unsupported_engines_are_rejected(database: str) -> None:
     url = sqlalchemy_url(database)
     for engine in (
         create_engine(url),
@@ -201,7 +201,7 @@ def test_engines_that_cannot_be_used_are_refused_by_their_driver(database: str) 
         assert find_engine_problem(engine) == ""
     assert "sqlite+pysqlite" in find_engine_problem(create_engine("sqlite://"))
     assert "postgresql+psycopg://" in find_engine_problem(create_engine("sqlite://"))
-    assert "postgresql+asyncpg" in find_engine_problem(_of_driver("asyncpg"))
+    assert "postgresql+asyncpg" in find_engine_problem(_engine_with_driver("asyncpg"))
     assert "AUTOCOMMIT" in find_engine_problem(create_engine(url, isolation_level="AUTOCOMMIT"))
     options = {"isolation_level": "AUTOCOMMIT"}
     assert "AUTOCOMMIT" in find_engine_problem(create_engine(url).execution_options(**options))
@@ -210,7 +210,7 @@ def test_engines_that_cannot_be_used_are_refused_by_their_driver(database: str) 
     assert "no engine" in find_engine_problem(make_url(url))
 
 
-def _of_driver(driver: str) -> Engine:
+def _engine_with_driver(driver: str) -> Engine:
     """An engine as a driver that is not installed here would have made it."""
     engine = create_engine("postgresql+psycopg://")
     dialect = DefaultDialect()

@@ -45,7 +45,7 @@ def watched(points: list[str]) -> object:
     failpoint.install(None)
 
 
-async def record_of(bank: Bank, schema: str, name: str) -> DecisionRecord | None:
+async def read_record(bank: Bank, schema: str, name: str) -> DecisionRecord | None:
     log, _ = open_log(f"{bank.urls[1]}?schema={schema}")
     await log.open()
     try:
@@ -72,7 +72,7 @@ async def test_only_the_other_database_prepares(
             name = await transfer(bank)
     assert points.count("carry:after") == points.count("commit:after") == 1
     assert "decide:before" not in points
-    record = await record_of(bank, schema, name)
+    record = await read_record(bank, schema, name)
     assert record is not None and record.finished
     assert {branch.participant for branch in record.decision.branches} == {"accounts", "ledger"}
     assert bank.balances() == (100 - 30 * times, 100 + 30 * times) and bank.in_doubt() == []
@@ -83,7 +83,7 @@ async def test_only_the_other_database_prepares(
     [(Fault.LOSE_ANSWER, (70, 130)), (Fault.LOSE_REQUEST, (100, 100))],
     ids=["it was done", "it was not done"],
 )
-async def test_the_log_tells_what_a_lost_commit_has_done(
+async def test_log_resolves_lost_colocated_commit(
     bank: Bank, fault: Fault, balances: tuple[int, int]
 ) -> None:
     port = int(bank.urls[1].rpartition(":")[2].partition("/")[0])
@@ -106,7 +106,7 @@ async def test_the_log_tells_what_a_lost_commit_has_done(
     assert bank.in_doubt() == []
 
 
-async def test_a_constraint_at_the_end_aborts_both(bank: Bank) -> None:
+async def test_deferred_constraint_aborts_both(bank: Bank) -> None:
     async with bank.coordinator as coordinator:
         with pytest.raises(TransactionAborted, match="entry_note_key") as raised:
             async with coordinator.transaction():
@@ -117,7 +117,7 @@ async def test_a_constraint_at_the_end_aborts_both(bank: Bank) -> None:
     assert bank.balances() == (100, 100) and bank.in_doubt() == []
 
 
-async def test_an_abort_that_stands_wins(bank: Bank, points: list[str]) -> None:
+async def test_recorded_abort_wins(bank: Bank, points: list[str]) -> None:
     async with bank.coordinator as coordinator:
         log = coordinator.engine().log
         with pytest.raises(TransactionAborted, match="an abort was recorded first") as raised:
@@ -130,7 +130,7 @@ async def test_an_abort_that_stands_wins(bank: Bank, points: list[str]) -> None:
     assert bank.balances() == (100, 100) and bank.in_doubt() == []
 
 
-async def test_a_key_and_its_result_are_recorded_too(bank: Bank, points: list[str]) -> None:
+async def test_idempotency_key_and_result_are_recorded(bank: Bank, points: list[str]) -> None:
     @bank.coordinator.transactional(idempotency_key=lambda order: order, record_result=True)
     async def book(order: str) -> int:
         await bank.give(30)
@@ -143,7 +143,7 @@ async def test_a_key_and_its_result_are_recorded_too(bank: Bank, points: list[st
 
 
 @pytest.mark.parametrize("mode", ["REPEATABLE READ", "SERIALIZABLE"])
-async def test_a_stale_view_of_the_log_records_nothing(
+async def test_snapshot_isolation_disables_colocated_commit(
     bank: Bank, points: list[str], mode: str
 ) -> None:
     async with bank.coordinator as coordinator:
@@ -185,7 +185,7 @@ async def test_foreign_tables_must_be_prepared(bank: Bank, schema: str, points: 
     assert bank.balances() == (40, 160)
 
 
-async def test_a_role_that_may_not_write_there_prepares(
+async def test_role_without_log_privileges_prepares(
     bank: Bank, schema: str, points: list[str]
 ) -> None:
     with psycopg.connect(bank.urls[1], autocommit=True) as connection:
@@ -203,7 +203,7 @@ async def test_a_role_that_may_not_write_there_prepares(
     assert gids(bank.urls[1]) == []
 
 
-async def test_check_says_who_records_decisions(bank: Bank) -> None:
+async def test_check_names_colocated_participant(bank: Bank) -> None:
     async with bank.coordinator:
         pass
     by_participant = {
@@ -216,7 +216,7 @@ async def test_check_says_who_records_decisions(bank: Bank) -> None:
     assert "record the decisions" in by_participant["ledger"][-1].message
 
 
-async def test_a_log_that_was_replaced_takes_no_decision(bank: Bank, schema: str) -> None:
+async def test_replaced_log_rejects_decision(bank: Bank, schema: str) -> None:
     async with bank.coordinator:
         await transfer(bank)
         await transfer(bank)

@@ -23,10 +23,10 @@ from syncpoint.participants.postgres.connection.server_connection import ServerC
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.support.bank import GIVE, TAKE, Bank
-from tests.support.branches import UPDATE, until, vote_after, working
-from tests.support.holding import Holding
+from tests.support.branches import UPDATE, open_branch, until, vote_after
+from tests.support.holding import DelayingProxy
 from tests.support.postgres import query, sessions
-from tests.support.prompt import assert_at_rest
+from tests.support.prompt import assert_participant_idle
 
 MEGABYTE = 1_000_000
 
@@ -52,8 +52,8 @@ def timers() -> int:
 # Traffic of a managed connection.
 
 
-async def test_what_the_socket_does_not_take_at_once(accounts: PostgreSQL) -> None:
-    async with working(accounts) as (transaction, connection):
+async def test_payload_larger_than_socket_buffer(accounts: PostgreSQL) -> None:
+    async with open_branch(accounts) as (transaction, connection):
         for size in (MEGABYTE, 24 * MEGABYTE, 1):
             cursor = await connection.execute("SELECT length(%s), %s", ("x" * size, "y" * size))
             row = await cursor.fetchone()
@@ -63,7 +63,7 @@ async def test_what_the_socket_does_not_take_at_once(accounts: PostgreSQL) -> No
 
 async def test_copy_both_ways(accounts: PostgreSQL) -> None:
     lines = 100_000
-    async with working(accounts) as (transaction, connection):
+    async with open_branch(accounts) as (transaction, connection):
         await connection.execute("CREATE TABLE heap (n int, filler text)")
         async with connection.cursor().copy("COPY heap FROM STDIN") as copy:
             for number in range(0, lines, 1000):
@@ -88,7 +88,7 @@ async def test_copy_both_ways(accounts: PostgreSQL) -> None:
 async def test_two_tasks_write_to_one_copy(accounts: PostgreSQL) -> None:
     """The order is arbitrary, but no task waits forever because another started waiting later."""
     block = ("z" * 99 + "\n") * 1000
-    async with working(accounts) as (transaction, connection):
+    async with open_branch(accounts) as (transaction, connection):
         await connection.execute("CREATE TABLE heap (filler text)")
         async with asyncio.timeout(30), connection.cursor().copy("COPY heap FROM STDIN") as copy:
             await asyncio.gather(*(copy.write(block) for _ in range(200)))
@@ -97,9 +97,9 @@ async def test_two_tasks_write_to_one_copy(accounts: PostgreSQL) -> None:
     assert await accounts.rollback(transaction.branch) == FINISHED
 
 
-async def test_a_pipeline_that_is_longer_than_any_buffer(accounts: PostgreSQL) -> None:
+async def test_pipeline_larger_than_socket_buffer(accounts: PostgreSQL) -> None:
     filler = "p" * 20_000
-    async with working(accounts) as (transaction, connection):
+    async with open_branch(accounts) as (transaction, connection):
         async with connection.pipeline():
             cursors = [
                 await connection.execute("SELECT %s::int, %s", (n, filler)) for n in range(1500)
@@ -112,8 +112,8 @@ async def test_a_pipeline_that_is_longer_than_any_buffer(accounts: PostgreSQL) -
 
 
 @pytest.mark.parametrize("seconds", [0, 0.1])
-async def test_waiting_for_notifications_ends_in_time(accounts: PostgreSQL, seconds: float) -> None:
-    async with working(accounts) as (transaction, connection):
+async def test_notifies_respects_timeout(accounts: PostgreSQL, seconds: float) -> None:
+    async with open_branch(accounts) as (transaction, connection):
         await connection.execute("LISTEN news")
         started = time.monotonic()
         async with asyncio.timeout(10):
@@ -125,8 +125,10 @@ async def test_waiting_for_notifications_ends_in_time(accounts: PostgreSQL, seco
 
 
 @pytest.mark.parametrize("statement", ["SELECT pg_sleep(60)", "SELECT repeat('x', 200000000)"])
-async def test_cancelled_in_the_middle_it_goes_on(accounts: PostgreSQL, statement: str) -> None:
-    async with working(accounts) as (transaction, connection):
+async def test_connection_is_usable_after_cancelled_statement(
+    accounts: PostgreSQL, statement: str
+) -> None:
+    async with open_branch(accounts) as (transaction, connection):
         for _ in range(2):
             with pytest.raises(TimeoutError):
                 async with connection.transaction(), asyncio.timeout(0.02):
@@ -134,14 +136,14 @@ async def test_cancelled_in_the_middle_it_goes_on(accounts: PostgreSQL, statemen
         cursor = await connection.execute("SELECT 1")
         assert await cursor.fetchone() == (1,)
     assert await accounts.rollback(transaction.branch) == FINISHED
-    assert_at_rest(accounts)
+    assert_participant_idle(accounts)
 
 
-async def test_another_loop_is_refused_instead_of_waiting_for_ever(accounts: PostgreSQL) -> None:
+async def test_use_from_another_loop_is_rejected(accounts: PostgreSQL) -> None:
     async def elsewhere(connection: AsyncConnection[Any]) -> None:
         await connection.execute("SELECT 1")
 
-    async with working(accounts) as (transaction, connection):
+    async with open_branch(accounts) as (transaction, connection):
         with pytest.raises(psycopg.InterfaceError, match="another event loop"):
             async with asyncio.timeout(10):
                 await asyncio.to_thread(asyncio.run, elsewhere(connection))
@@ -151,7 +153,7 @@ async def test_another_loop_is_refused_instead_of_waiting_for_ever(accounts: Pos
 # Timeouts.
 
 
-async def test_each_exchange_has_its_own_time_and_all_have_one_timer(database: str) -> None:
+async def test_exchanges_have_own_timeouts_and_share_timer(database: str) -> None:
     times = [0.5, 0.1, 0.4, 0.2, 30.0, 0.3]
     connections = [await ServerConnection.open(database) for _ in times]
     before, started = timers(), time.monotonic()
@@ -176,7 +178,7 @@ async def test_each_exchange_has_its_own_time_and_all_have_one_timer(database: s
         connection.close()
 
 
-async def test_given_up_it_stands_where_it_stood(session: ServerConnection) -> None:
+async def test_exchange_can_resume_after_timeout(session: ServerConnection) -> None:
     session.pgconn.send_query(b"SELECT 7, pg_sleep(0.3)")
     exchange = generators.execute(session.pgconn)
     with pytest.raises(ExchangeTimeout):
@@ -188,7 +190,7 @@ async def test_given_up_it_stands_where_it_stood(session: ServerConnection) -> N
     assert result.get_value(0, 0) == b"7"
 
 
-async def test_the_time_of_one_exchange_does_not_end_the_next(session: ServerConnection) -> None:
+async def test_timeout_does_not_affect_next_exchange(session: ServerConnection) -> None:
     assert (await session.execute(b"SELECT 1", 0.2)).succeeded
     session.pgconn.send_query(b"SELECT pg_sleep(0.4)")
     async with asyncio.timeout(10):
@@ -196,7 +198,7 @@ async def test_the_time_of_one_exchange_does_not_end_the_next(session: ServerCon
     assert result.status == psycopg.pq.ExecStatus.TUPLES_OK
 
 
-async def test_thousands_of_exchanges_leave_no_timer_behind(database: str) -> None:
+async def test_exchanges_do_not_leak_timers(database: str) -> None:
     connections = [await ServerConnection.open(database) for _ in range(8)]
     before = timers()
 
@@ -210,7 +212,7 @@ async def test_thousands_of_exchanges_leave_no_timer_behind(database: str) -> No
         connection.close()
 
 
-async def test_answers_that_are_there_already_let_others_run(
+async def test_ready_responses_yield_to_other_tasks(
     accounts: PostgreSQL, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(channel, "MAX_BUSY_SECONDS", 0.0)
@@ -222,7 +224,7 @@ async def test_answers_that_are_there_already_let_others_run(
             turns += 1
             await asyncio.sleep(0)
 
-    async with working(accounts) as (transaction, connection):
+    async with open_branch(accounts) as (transaction, connection):
         await connection.execute("CREATE TABLE heap (n int)")
         background = asyncio.create_task(other())
         async with connection.cursor().copy("COPY heap FROM STDIN") as copy:
@@ -238,9 +240,7 @@ async def test_answers_that_are_there_already_let_others_run(
 # Idle connections.
 
 
-async def test_a_session_that_the_server_ends_in_the_pool_is_replaced(
-    database: str, second_database: str
-) -> None:
+async def test_terminated_idle_connection_is_replaced(database: str, second_database: str) -> None:
     bank = Bank((database, second_database))
     async with bank.coordinator:
         await _transfer(bank)
@@ -264,7 +264,7 @@ async def _transfer(bank: Bank) -> None:
         await (await bank.ledger.connection()).execute(GIVE)
 
 
-async def test_what_a_server_says_unasked_is_heard_by_the_next_exchange(database: str) -> None:
+async def test_unsolicited_messages_are_read_by_next_exchange(database: str) -> None:
     async def listen(connection: AsyncConnection[Any]) -> None:
         await connection.execute("LISTEN storm")
 
@@ -285,7 +285,7 @@ async def test_what_a_server_says_unasked_is_heard_by_the_next_exchange(database
 # Closing.
 
 
-async def test_who_waits_hears_when_the_session_is_closed(session: ServerConnection) -> None:
+async def test_close_wakes_waiter(session: ServerConnection) -> None:
     pending = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
     await asyncio.sleep(0)
     session.close()
@@ -294,7 +294,7 @@ async def test_who_waits_hears_when_the_session_is_closed(session: ServerConnect
     assert not reply.connected and not session.is_connected and not session.is_clean
 
 
-async def test_an_answer_that_nobody_waits_for_any_more_costs_the_session(
+async def test_cancelled_exchange_closes_connection(
     session: ServerConnection,
 ) -> None:
     pending = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
@@ -305,10 +305,10 @@ async def test_an_answer_that_nobody_waits_for_any_more_costs_the_session(
     assert not session.is_connected and not session.is_clean
 
 
-async def test_closing_ends_a_begin_that_is_never_answered(
+async def test_close_interrupts_unanswered_begin(
     database: str, postgres_server: EmbeddedServer
 ) -> None:
-    async with Holding(postgres_server.port) as proxy:
+    async with DelayingProxy(postgres_server.port) as proxy:
         participant = PostgreSQL("accounts", proxy.url(database))
         await participant.open(binding())
         assert participant._manager is not None
@@ -328,7 +328,7 @@ async def _connection(participant: PostgreSQL) -> AsyncConnection[Any]:
     return await participant.connection()
 
 
-def test_opened_and_closed_it_leaves_nothing(database: str, second_database: str) -> None:
+def test_close_leaks_no_resources(database: str, second_database: str) -> None:
     """No file descriptor, socket registration or reference to a loop remains."""
     loops: list[weakref.ref[asyncio.AbstractEventLoop]] = []
 

@@ -15,9 +15,17 @@ import pytest
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.runtime.timers import get_deadline_timer
-from tests.support.bank import GIVE, SLOW, TAKE, Bank, blocking_bank, running, wait_until
+from tests.support.bank import (
+    GIVE,
+    SLOW,
+    TAKE,
+    Bank,
+    blocking_bank,
+    is_statement_running,
+    wait_until,
+)
 from tests.support.branches import until
-from tests.support.prompt import assert_at_rest, watched
+from tests.support.prompt import assert_participant_idle, record_fast_path_use
 
 
 async def _transfer(bank: Bank) -> None:
@@ -32,12 +40,10 @@ def _transfer_blocking(bank: Bank) -> None:
         bank.ledger.blocking.connection().execute(GIVE)
 
 
-async def test_threads_and_the_loop_take_turns_on_one_session(
-    database: str, second_database: str
-) -> None:
+async def test_threads_and_loop_share_one_connection(database: str, second_database: str) -> None:
     bank = Bank((database, second_database), pool_size=1)
     async with bank.coordinator:
-        with watched(bank.accounts) as fast_paths:
+        with record_fast_path_use(bank.accounts) as fast_paths:
             for _ in range(5):
                 await _transfer(bank)
                 await asyncio.to_thread(_transfer_blocking, bank)
@@ -49,12 +55,10 @@ async def test_threads_and_the_loop_take_turns_on_one_session(
                 )
         assert fast_paths == [True] * 18 and bank.balances() == (82, 118)
         await until(lambda: not bank.coordinator.engine().drivers)
-        assert_at_rest(bank.accounts)
+        assert_participant_idle(bank.accounts)
 
 
-async def test_a_thread_whose_time_is_up_and_the_loop_beside_it(
-    database: str, second_database: str
-) -> None:
+async def test_thread_timeout_leaves_pool_usable(database: str, second_database: str) -> None:
     """The loop closes the thread's connection. Its replacement works with both APIs."""
     bank = Bank((database, second_database), pool_size=1)
 
@@ -69,10 +73,10 @@ async def test_a_thread_whose_time_is_up_and_the_loop_beside_it(
                 await asyncio.to_thread(late)
             await _transfer(bank)
             await asyncio.to_thread(_transfer_blocking, bank)
-        assert bank.balances() == (96, 104) and not running(database, "pg_sleep")
+        assert bank.balances() == (96, 104) and not is_statement_running(database, "pg_sleep")
 
 
-async def test_whatever_is_cancelled_leaks_nothing(database: str, second_database: str) -> None:
+async def test_random_cancellation_leaks_nothing(database: str, second_database: str) -> None:
     """Cancellation at any point leaks no connection or slot and leaves no branch in doubt."""
     seed = random.randrange(2**32)
     print(f"seed {seed}: put it in the place of the random one to see the same again")
@@ -89,7 +93,7 @@ async def test_whatever_is_cancelled_leaks_nothing(database: str, second_databas
                     await caller
         await until(lambda: not bank.coordinator.engine().drivers)
         for participant in (bank.accounts, bank.ledger):
-            assert_at_rest(participant)
+            assert_participant_idle(participant)
         assert bank.nothing_is_prepared()
         alice, bob = bank.balances()
         assert alice + bob == 200 and alice < 100
@@ -104,16 +108,14 @@ def test_many_threads_leak_nothing(database: str, second_database: str) -> None:
         engine = bank.coordinator.engine()
         wait_until(lambda: not engine.drivers)
         for participant in (bank.accounts, bank.ledger):
-            assert_at_rest(participant)
+            assert_participant_idle(participant)
         assert bank.balances() == (80, 120) and bank.nothing_is_prepared()
 
 
 _request: ContextVar[object] = ContextVar("request", default=None)
 
 
-async def test_each_exchange_goes_on_in_the_context_of_who_began_it(
-    database: str, second_database: str
-) -> None:
+async def test_exchange_runs_in_caller_context(database: str, second_database: str) -> None:
     """No registration retains that context, which may hold an application's request state."""
     requests: list[object] = []
     notice_sql = "DO $$ BEGIN PERFORM pg_sleep(0.02); RAISE NOTICE 'heard'; END $$"
@@ -183,9 +185,7 @@ asyncio.run(asyncio.wait_for(parent(), 30))
 """
 
 
-def test_a_forked_child_leaves_the_sockets_of_its_parent_alone(
-    database: str, second_database: str
-) -> None:
+def test_forked_child_leaves_parent_sockets_alone(database: str, second_database: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, database, second_database],
         capture_output=True, text=True, timeout=60, check=False,

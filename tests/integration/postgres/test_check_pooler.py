@@ -64,7 +64,7 @@ class Pooler:
         writer.write(session.greeting(process_id=len(self._clients)))
         while (kind := await reader.readexactly(1)) != b"X":
             async with session.lock:
-                while await session.answers(kind + await _rest(reader), writer) != IDLE:
+                while await session.answers(kind + await _read_body(reader), writer) != IDLE:
                     kind = await reader.readexactly(1)
 
 
@@ -101,7 +101,7 @@ class _Session:
         if request[:1] not in b"QS":
             return b""  # the server answers at the Sync
         while True:
-            kind, rest = await self._reader.readexactly(1), await _rest(self._reader)
+            kind, rest = await self._reader.readexactly(1), await _read_body(self._reader)
             client.write(kind + rest)
             if kind == b"Z":
                 return rest[-1:]
@@ -118,7 +118,7 @@ async def _startup(reader: asyncio.StreamReader) -> int:
     return code
 
 
-async def _rest(reader: asyncio.StreamReader) -> bytes:
+async def _read_body(reader: asyncio.StreamReader) -> bytes:
     """A message after its first byte, with its length."""
     head = await reader.readexactly(4)
     return head + await reader.readexactly(struct.unpack("!i", head)[0] - 4)
@@ -149,7 +149,7 @@ async def findings(url: str) -> dict[str, Finding]:
     return {finding.subject: finding for finding in results}
 
 
-async def test_the_pooler_is_like_one(database: str) -> None:
+async def test_fake_pooler_shares_backend(database: str) -> None:
     """In transaction mode two idle clients share a backend, whose pid neither was given."""
     async with (
         pooled(database, "transaction") as url,
@@ -161,7 +161,7 @@ async def test_the_pooler_is_like_one(database: str) -> None:
         assert [client.info.backend_pid for client in (first, second)] == [1, 2]
 
 
-async def test_a_vote_names_no_life_of_the_server(database: str) -> None:
+async def test_token_has_no_incarnation_behind_pooler(database: str) -> None:
     """A server can restart behind a pooler without its clients noticing."""
     async with pooled(database, "transaction") as url:
         session = await ServerConnection.open(url)
@@ -172,17 +172,17 @@ async def test_a_vote_names_no_life_of_the_server(database: str) -> None:
         session.close()
 
 
-async def test_no_pooler(database: str) -> None:
+async def test_check_reports_no_pooler_on_direct_connection(database: str) -> None:
     assert "pooler" not in await findings(database)
 
 
-async def test_a_pooler_in_session_mode_is_noted(database: str) -> None:
+async def test_check_notes_pooler_in_session_mode(database: str) -> None:
     async with pooled(database, "session") as url:
         finding = (await findings(url))["pooler"]
     assert finding.level is Level.NOTE and "pool_mode = session" in finding.fix
 
 
-async def test_a_pooler_in_transaction_mode_must_go(database: str) -> None:
+async def test_check_rejects_pooler_in_transaction_mode(database: str) -> None:
     async with pooled(database, "transaction") as url:
         finding = (await findings(url))["pooler"]
     assert finding.level is Level.MUST_CHANGE and "pool_mode = transaction" in finding.message

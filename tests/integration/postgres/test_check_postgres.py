@@ -32,13 +32,13 @@ from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.postgres import new_database, query
 from tests.support.proxy import Proxy
-from tests.support.versions import server_of
+from tests.support.versions import server_for_version
 
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
 
 
-async def look(
+async def run_check(
     url: str,
     *,
     pool_size: int = 5,
@@ -59,7 +59,7 @@ async def look(
     return {finding.subject: finding for finding in findings}
 
 
-def wrong(findings: dict[str, Finding]) -> set[str]:
+def must_change_subjects(findings: dict[str, Finding]) -> set[str]:
     return {finding.subject for finding in findings.values() if finding.level is MUST}
 
 
@@ -79,7 +79,7 @@ def prepare(url: str, name: str) -> None:
     query(url, f"BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION '{name}'")
 
 
-def end(url: str) -> None:
+def roll_back_prepared(url: str) -> None:
     for (name,) in query(
         url, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"
     ):
@@ -92,14 +92,14 @@ def fresh(database: str) -> Iterator[str]:
     roles = "SELECT rolname FROM pg_roles"
     before = query(database, roles)
     yield database
-    end(database)
+    roll_back_prepared(database)
     query(database, f"ALTER DATABASE {database.rpartition('/')[2]} RESET ALL")
     for (role,) in set(query(database, roles)) - set(before):
         query(database, f"DROP ROLE {role}")
 
 
 @pytest.fixture
-def own(fresh: str, postgres_server: EmbeddedServer) -> Iterator[str]:
+def private_database(fresh: str, postgres_server: EmbeddedServer) -> Iterator[str]:
     """The URL of a private database, for tests that revoke privileges permanently."""
     url = new_database(postgres_server)
     yield url
@@ -107,7 +107,7 @@ def own(fresh: str, postgres_server: EmbeddedServer) -> Iterator[str]:
 
 
 @pytest.fixture(scope="module")
-def careless() -> Iterator[EmbeddedServer]:
+def misconfigured_server() -> Iterator[EmbeddedServer]:
     """A server tuned for speed and low memory use at the cost of safety."""
     settings = {
         "fsync": "off",
@@ -119,9 +119,9 @@ def careless() -> Iterator[EmbeddedServer]:
         yield server
 
 
-async def test_a_plain_role_on_a_plain_server_is_enough(fresh: str) -> None:
-    findings = await look(as_role(fresh, "plain"))
-    assert wrong(findings) == set()
+async def test_check_accepts_unprivileged_role_on_default_server(fresh: str) -> None:
+    findings = await run_check(as_role(fresh, "plain"))
+    assert must_change_subjects(findings) == set()
     assert (
         findings["role"].level is OK and "role plain may see prepared" in findings["role"].message
     )
@@ -133,15 +133,15 @@ async def test_a_plain_role_on_a_plain_server_is_enough(fresh: str) -> None:
     assert "pooler" not in findings
 
 
-async def test_a_superuser_is_noted(fresh: str) -> None:
-    findings = await look(fresh)
-    assert wrong(findings) == set()
+async def test_check_notes_superuser(fresh: str) -> None:
+    findings = await run_check(fresh)
+    assert must_change_subjects(findings) == set()
     assert findings["role"].level is NOTE and "--role-sql" in findings["role"].fix
 
 
-async def test_what_a_careless_server_must_change(careless: EmbeddedServer) -> None:
-    findings = await look(careless.url(), pool_size=10)
-    assert wrong(findings) == {"slots", "connections", "fsync", "full_page_writes"}
+async def test_check_reports_unsafe_server_settings(misconfigured_server: EmbeddedServer) -> None:
+    findings = await run_check(misconfigured_server.url(), pool_size=10)
+    assert must_change_subjects(findings) == {"slots", "connections", "fsync", "full_page_writes"}
     assert "4, of which 3 can be used" in findings["slots"].message
     assert "ALTER SYSTEM SET max_prepared_transactions = 100" in findings["slots"].fix
     assert "12 connections" in findings["connections"].message
@@ -149,101 +149,110 @@ async def test_what_a_careless_server_must_change(careless: EmbeddedServer) -> N
     assert "the adapter sets it on" in findings["synchronous_commit"].message
     for name in ("fsync", "full_page_writes"):
         sql, _, reload = findings[name].fix.partition("; ")
-        query(careless.url(), sql)
-        query(careless.url(), reload)
-        while query(careless.url(), f"SHOW {name}") != [("on",)]:
+        query(misconfigured_server.url(), sql)
+        query(misconfigured_server.url(), reload)
+        while query(misconfigured_server.url(), f"SHOW {name}") != [("on",)]:
             pass
-    assert wrong(await look(careless.url(), pool_size=3)) == set()
+    assert must_change_subjects(await run_check(misconfigured_server.url(), pool_size=3)) == set()
 
 
-async def test_fewer_slots_than_connections_are_noted(careless: EmbeddedServer) -> None:
-    findings = await look(careless.url(), pool_size=2)
+async def test_check_notes_fewer_slots_than_connections(
+    misconfigured_server: EmbeddedServer,
+) -> None:
+    findings = await run_check(misconfigured_server.url(), pool_size=2)
     assert findings["slots"].level is NOTE
     assert "enough for 1 process of pool_size 2" in findings["slots"].message
     assert "max_connections has room for 2" in findings["slots"].message
 
 
-async def test_slots_that_are_all_in_use(careless: EmbeddedServer) -> None:
+async def test_check_reports_exhausted_slots(misconfigured_server: EmbeddedServer) -> None:
     for number in range(4):
-        prepare(careless.url(), f"other-{number}")
+        prepare(misconfigured_server.url(), f"other-{number}")
     try:
-        findings = await look(careless.url(), pool_size=3)
+        findings = await run_check(misconfigured_server.url(), pool_size=3)
     finally:
-        end(careless.url())
-    assert "branches" in wrong(findings)
+        roll_back_prepared(misconfigured_server.url())
+    assert "branches" in must_change_subjects(findings)
     assert (
         "4 of 4 slots are in use: 4 of others; the oldest for 0:0" in findings["branches"].message
     )
 
 
-async def test_synchronous_standbys(careless: EmbeddedServer) -> None:
-    url = careless.url()
+async def test_synchronous_standbys(misconfigured_server: EmbeddedServer) -> None:
+    url = misconfigured_server.url()
     query(url, "ALTER SYSTEM SET synchronous_standby_names = 'second'")
     query(url, "SELECT pg_reload_conf()")
     while query(url, "SHOW synchronous_standby_names") != [("second",)]:
         pass
-    assert (await look(url, pool_size=3))["standbys"] == Finding(
+    assert (await run_check(url, pool_size=3))["standbys"] == Finding(
         "standbys", OK, "synchronous_standby_names is 'second'"
     )
 
 
-async def test_a_standby_and_no_slots() -> None:
+async def test_check_reports_standby_and_disabled_slots() -> None:
     with EmbeddedServer({"hot_standby": "on"}, max_prepared_transactions=0) as server:
-        findings = await look(server.url())
-        assert wrong(findings) == {"slots"}
+        findings = await run_check(server.url())
+        assert must_change_subjects(findings) == {"slots"}
         assert "SET max_prepared_transactions = 100; then restart" in findings["slots"].fix
         server.stop()
         (server._data / "standby.signal").touch()
         embedded.chown_to_server_user(server._data / "standby.signal")
         server.start()
-        findings = await look(server.url())
-    assert wrong(findings) == {"primary"} and "name the primary" in findings["primary"].fix
+        findings = await run_check(server.url())
+    assert (
+        must_change_subjects(findings) == {"primary"}
+        and "name the primary" in findings["primary"].fix
+    )
 
 
-async def test_revoked_rights_and_their_grants(own: str) -> None:
-    url = as_role(own, "stripped")
+async def test_check_reports_revoked_privileges_with_grants(private_database: str) -> None:
+    url = as_role(private_database, "stripped")
     for right in (
         "EXECUTE ON FUNCTION pg_control_system, pg_prepared_xact, pg_stat_get_activity",
         "SELECT ON pg_prepared_xacts",
     ):
-        query(own, f"REVOKE {right} FROM PUBLIC")
-    findings = await look(url)
-    assert wrong(findings) == {"role"} and "branches" not in findings
-    query(own, findings["role"].fix.partition(": ")[2])
-    findings = await look(url)
-    assert wrong(findings) == set() and findings["role"].level is OK and "branches" in findings
+        query(private_database, f"REVOKE {right} FROM PUBLIC")
+    findings = await run_check(url)
+    assert must_change_subjects(findings) == {"role"} and "branches" not in findings
+    query(private_database, findings["role"].fix.partition(": ")[2])
+    findings = await run_check(url)
+    assert (
+        must_change_subjects(findings) == set()
+        and findings["role"].level is OK
+        and "branches" in findings
+    )
     for function in snapshot.RESTORE_DETECTION_FUNCTIONS:
-        query(own, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
-    findings = await look(url)
+        query(private_database, f"REVOKE EXECUTE ON FUNCTION {function} FROM PUBLIC")
+    findings = await run_check(url)
     assert findings["role"].level is NOTE and "an older copy" in findings["role"].message
     participant = PostgreSQL("accounts", url)
     await participant.open(binding())  # all else works
     await participant.close()
 
 
-def test_every_function_that_is_called_is_asked_for() -> None:
+def test_required_functions_match_statements() -> None:
     called = set(re.findall(r"\b(pg_\w+)\(", Path(statements.__file__).read_text()))
     called |= set(re.findall(r"\b(pg_\w+)\(", statements.INCARNATION))
     behind_views = {"pg_prepared_xact", "pg_stat_get_activity"}
     assert set(snapshot.REQUIRED_FUNCTIONS) == called | behind_views
 
 
-async def test_branches_of_ours_of_other_logs_and_of_others(fresh: str) -> None:
+async def test_check_counts_branches_by_owner(fresh: str) -> None:
     url = as_role(fresh, "worker")
     for name in (gid(LOG), gid(LOG), gid(OTHER_LOG), "somebody"):
         prepare(url, name)
     expected = "4 of 64 slots are in use: 2 ours, 1 of other decision logs, 1 of others; the oldest"
-    findings = await look(url)
-    assert expected in findings["branches"].message and wrong(findings) == set()
+    findings = await run_check(url)
+    assert expected in findings["branches"].message and must_change_subjects(findings) == set()
     assert not {"old branches", "foreign branches", "owners"} & findings.keys()
-    unknown = (await look(url, log=None))["branches"].message
+    unknown = (await run_check(url, log=None))["branches"].message
     assert "3 of decision logs, 1 of others" in unknown
 
 
-async def test_old_branches_are_told_with_the_way_to_end_them(fresh: str) -> None:
+async def test_check_reports_old_branches_with_fix(fresh: str) -> None:
     for name in (gid(LOG), gid(OTHER_LOG), "somebody"):
         prepare(fresh, name)
-    findings = await look(fresh, settings=Settings(max_timeout=0.000001))
+    findings = await run_check(fresh, settings=Settings(max_timeout=0.000001))
     assert findings["old branches"].level is findings["foreign branches"].level is NOTE
     assert findings["old branches"].message.startswith("1 of ours are prepared for longer")
     assert "syncpoint recover" in findings["old branches"].fix
@@ -251,37 +260,37 @@ async def test_old_branches_are_told_with_the_way_to_end_them(fresh: str) -> Non
     assert "ROLLBACK PREPARED" in findings["foreign branches"].fix
 
 
-async def test_branches_that_another_role_prepared_cannot_be_ended(fresh: str) -> None:
+async def test_check_reports_branches_of_another_role(fresh: str) -> None:
     prepare(as_role(fresh, "first_role"), gid(LOG))
     other = as_role(fresh, "second_role")
-    findings = await look(other)
-    assert wrong(findings) == {"owners"}
+    findings = await run_check(other)
+    assert must_change_subjects(findings) == {"owners"}
     assert "connect as first_role" in findings["owners"].fix
     (name,) = query(fresh, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()")
     with pytest.raises(psycopg.errors.InsufficientPrivilege):
         query(other, f"ROLLBACK PREPARED '{name[0]}'")
-    assert "owners" not in await look(fresh)  # a superuser may
+    assert "owners" not in await run_check(fresh)  # a superuser may
 
 
-async def test_other_roles_that_use_the_adapter_here(fresh: str) -> None:
+async def test_check_notes_other_roles_using_adapter(fresh: str) -> None:
     first, second = as_role(fresh, "role_a"), as_role(fresh, "role_b")
     with psycopg.connect(first, application_name="syncpoint"):
-        findings = await look(second)
+        findings = await run_check(second)
     assert findings["other roles"].level is NOTE and "role_a" in findings["other roles"].message
-    assert "other roles" not in await look(second)
+    assert "other roles" not in await run_check(second)
 
 
-async def test_limits_of_connections(fresh: str) -> None:
+async def test_check_reports_connection_limits(fresh: str) -> None:
     url = as_role(fresh, "limited")
     query(fresh, "ALTER ROLE limited CONNECTION LIMIT 8")
-    findings = await look(url)
-    assert wrong(findings) == {"connections"}
+    findings = await run_check(url)
+    assert must_change_subjects(findings) == {"connections"}
     assert "8 connections are open to role limited" in findings["connections"].message
-    assert (await look(url, pool_size=4))["connections"].message.endswith(
+    assert (await run_check(url, pool_size=4))["connections"].message.endswith(
         "room for 1 process at full load"
     )
-    shared = await look(url, pool_size=2, beside=[3])
-    assert wrong(shared) == {"connections"}
+    shared = await run_check(url, pool_size=2, beside=[3])
+    assert must_change_subjects(shared) == {"connections"}
     expected = (
         "up to 13 (pool_size 2 and 3 in 2 databases of this server and 4 to end branches, each)"
     )
@@ -310,7 +319,7 @@ async def test_databases_of_one_server_share_its_slots(postgres_server: Embedded
         ("ALTER ROLE r IN DATABASE d SET {} = 5000", 'ALTER ROLE "r" IN DATABASE "d" RESET {}'),
     ],
 )
-async def test_timeouts_that_cut_transactions_short(
+async def test_check_reports_timeouts_below_deadline(
     fresh: str, made_by: str, restored_by: str
 ) -> None:
     database = fresh.rpartition("/")[2]
@@ -318,101 +327,106 @@ async def test_timeouts_that_cut_transactions_short(
     levels = {"transaction_timeout": MUST, "statement_timeout": NOTE, "lock_timeout": NOTE}
     for name in (*levels, "idle_in_transaction_session_timeout"):
         query(fresh, made_by.format(name).replace(" d ", f" {database} "))
-    findings = await look(url)
-    assert wrong(findings) == {"transaction_timeout"}
+    findings = await run_check(url)
+    assert must_change_subjects(findings) == {"transaction_timeout"}
     for name, level in levels.items():
         assert findings[name].level is level and f"{name} is 5 s by ALTER" in findings[name].message
         fix = restored_by.format(name).replace('"d"', f'"{database}"')
         assert fix in findings[name].fix
         query(fresh, fix)
     assert "sets its own" in findings["idle_in_transaction_session_timeout"].message
-    assert not levels.keys() & (await look(url)).keys()
+    assert not levels.keys() & (await run_check(url)).keys()
 
 
-async def test_timeouts_that_cut_nothing(fresh: str) -> None:
+async def test_check_accepts_harmless_timeouts(fresh: str) -> None:
     """Longer than the deadline; or the participant sets its own for every branch."""
     url = as_role(fresh, "patient")
     query(fresh, "ALTER ROLE patient SET lock_timeout = '5s'")
     query(fresh, "ALTER ROLE patient SET idle_session_timeout = '5s'")
-    assert (await look(url, settings=Settings(timeout=5)))["timeouts"].level is OK
-    own = await look(url, begin=BeginOptions(lock_timeout_ms=1000))
+    assert (await run_check(url, settings=Settings(timeout=5)))["timeouts"].level is OK
+    own = await run_check(url, begin=BeginOptions(lock_timeout_ms=1000))
     assert own["timeouts"].level is OK and "lock_timeout" not in own
     assert own["idle_session_timeout"].level is OK
-    in_url = await look(f"{url}?options=-c%20statement_timeout%3D7000")
+    in_url = await run_check(f"{url}?options=-c%20statement_timeout%3D7000")
     assert "7 s by the url" in in_url["statement_timeout"].message
     assert "out of the url" in in_url["statement_timeout"].fix
 
 
-async def test_transactions_that_are_read_only_by_default(fresh: str) -> None:
+async def test_check_reports_read_only_default(fresh: str) -> None:
     url = as_role(fresh, "reader")
     query(fresh, "ALTER ROLE reader SET default_transaction_read_only = on")
-    findings = await look(url)
-    assert wrong(findings) == {"read only"}
+    findings = await run_check(url)
+    assert must_change_subjects(findings) == {"read only"}
     query(fresh, findings["read only"].fix)
-    assert wrong(await look(url)) == set()
+    assert must_change_subjects(await run_check(url)) == set()
 
 
 @pytest.mark.parametrize("off", [-60.0, 60.0])
-async def test_a_clock_that_is_wrong(
+async def test_check_notes_clock_skew(
     fresh: str, off: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Moves this machine's clock, since the server's cannot be moved alone."""
     now = snapshot.time.time
     monkeypatch.setattr(snapshot.time, "time", lambda: now() + off)
-    clock = (await look(fresh))["clock"]
+    clock = (await run_check(fresh))["clock"]
     assert clock.level is NOTE and "NTP" in clock.fix
     assert ("behind" if off > 0 else "ahead of") in clock.message and "60." in clock.message
 
 
-async def test_servers_that_are_away_or_refuse_are_findings(
+async def test_check_reports_unreachable_or_rejecting_server(
     fresh: str, postgres_server: EmbeddedServer
 ) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-        down = await look(f"postgresql://app:hidden@127.0.0.1:{port}/x")
-    assert set(down) == wrong(down) == {"connection"}
+        down = await run_check(f"postgresql://app:hidden@127.0.0.1:{port}/x")
+    assert set(down) == must_change_subjects(down) == {"connection"}
     assert "cannot be reached" in down["connection"].message
     for url, fix in (
         (fresh.replace(postgres_server.password, "wrong-one"), "correct the user"),
         (postgres_server.url("nowhere"), "CREATE DATABASE"),
     ):
-        findings = await look(url)
-        assert wrong(findings) == {"connection"} and fix in findings["connection"].fix
+        findings = await run_check(url)
+        assert (
+            must_change_subjects(findings) == {"connection"} and fix in findings["connection"].fix
+        )
 
 
-async def test_a_server_that_does_not_answer(
+async def test_check_reports_unresponsive_server(
     fresh: str, postgres_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(inspection, "INSPECTION_TIMEOUT", 0.3)
     async with Proxy(postgres_server.port) as proxy:
         proxy.black_hole()
-        findings = await look(proxy.url(fresh))
-    assert wrong(findings) == {"connection"}
+        findings = await run_check(proxy.url(fresh))
+    assert must_change_subjects(findings) == {"connection"}
     assert "does not answer within 0.3 s" in findings["connection"].message
 
 
-async def test_a_question_that_is_refused_is_a_finding(own: str) -> None:
-    url = as_role(own, "refused")
-    query(own, "REVOKE EXECUTE ON FUNCTION pg_is_in_recovery FROM PUBLIC")
-    findings = await look(url)
+async def test_check_reports_denied_query(private_database: str) -> None:
+    url = as_role(private_database, "refused")
+    query(private_database, "REVOKE EXECUTE ON FUNCTION pg_is_in_recovery FROM PUBLIC")
+    findings = await run_check(url)
     assert (
-        wrong(findings) == {"connection"} and "permission denied" in findings["connection"].message
+        must_change_subjects(findings) == {"connection"}
+        and "permission denied" in findings["connection"].message
     )
     assert "--role-sql" in findings["connection"].fix
 
 
-async def test_the_oldest_version_that_is_served() -> None:
-    with server_of(13) as server:
-        findings = await look(as_role(server.url(), "plain"), pool_size=3)
-        assert wrong(findings) == {"fsync"}, "off to save time, and a server of tests need not keep"
+async def test_check_notes_oldest_supported_version() -> None:
+    with server_for_version(13) as server:
+        findings = await run_check(as_role(server.url(), "plain"), pool_size=3)
+        assert must_change_subjects(findings) == {"fsync"}, (
+            "off to save time, and a server of tests need not keep"
+        )
         assert (
             findings["version"].level is NOTE
             and "13 no longer receives fixes" in findings["version"].message
         )
 
 
-async def test_a_database_without_an_encoding_is_read_too(
+async def test_check_handles_sql_ascii_database(
     fresh: str, postgres_server: EmbeddedServer
 ) -> None:
     create = "CREATE DATABASE ascii ENCODING 'SQL_ASCII' LOCALE 'C' TEMPLATE template0"
@@ -424,24 +438,27 @@ async def test_a_database_without_an_encoding_is_read_too(
             connection.pgconn.exec_(b"BEGIN; SELECT pg_current_xact_id()")
             connection.pgconn.exec_(b"PREPARE TRANSACTION 'caf\xe9'")
         for address in (url, fresh):  # all databases of a server show all branches
-            findings = await look(address, settings=Settings(max_timeout=0.000001))
-            assert wrong(findings) == set() and "of others" in findings["branches"].message
+            findings = await run_check(address, settings=Settings(max_timeout=0.000001))
+            assert (
+                must_change_subjects(findings) == set()
+                and "of others" in findings["branches"].message
+            )
         with psycopg.connect(url, autocommit=True) as connection:
             connection.pgconn.exec_(b"ROLLBACK PREPARED 'caf\xe9'")
-        end(f"{url}?client_encoding=utf8")
+        roll_back_prepared(f"{url}?client_encoding=utf8")
     finally:
         query(postgres_server.url(), "DROP DATABASE ascii WITH (FORCE)")
 
 
-async def test_a_branch_whose_role_was_dropped(fresh: str) -> None:
+async def test_check_reports_branch_of_dropped_role(fresh: str) -> None:
     for name in (gid(LOG), "somebody"):
         prepare(as_role(fresh, "leaver"), name)
         query(fresh, "DROP ROLE leaver")
-    findings = await look(as_role(fresh, "stays"), settings=Settings(max_timeout=0.000001))
-    assert wrong(findings) == {"dropped role"}
+    findings = await run_check(as_role(fresh, "stays"), settings=Settings(max_timeout=0.000001))
+    assert must_change_subjects(findings) == {"dropped role"}
     assert "by a role that was dropped since" in findings["foreign branches"].message
     assert "url of a superuser" in findings["dropped role"].fix
-    assert "dropped role" not in await look(fresh)
+    assert "dropped role" not in await run_check(fresh)
 
 
 def engines(url: str) -> Iterator[Engine | AsyncEngine]:
@@ -459,7 +476,7 @@ def engines(url: str) -> Iterator[Engine | AsyncEngine]:
     yield engine
 
 
-async def test_an_engine_is_looked_at_over_its_own_connections(fresh: str) -> None:
+async def test_check_uses_engine_connections(fresh: str) -> None:
     address = fresh.rpartition("@")[2]
     for engine in engines(fresh):
 
@@ -472,7 +489,10 @@ async def test_an_engine_is_looked_at_over_its_own_connections(fresh: str) -> No
         findings = {
             finding.subject: finding for finding in await participant.check(LOG, Settings())
         }
-        assert wrong(findings) == set() and f" at {address}," in findings["connection"].message
+        assert (
+            must_change_subjects(findings) == set()
+            and f" at {address}," in findings["connection"].message
+        )
         assert "7 s by what sets its connections up" in findings["statement_timeout"].message
         assert "listeners of the engine" in findings["statement_timeout"].fix
         assert await participant.waiting([]) == []
@@ -480,7 +500,7 @@ async def test_an_engine_is_looked_at_over_its_own_connections(fresh: str) -> No
         assert check is not None and check.level is MUST
 
 
-async def test_what_makes_no_connection_is_a_finding(fresh: str) -> None:
+async def test_check_reports_failing_connection_factory(fresh: str) -> None:
     def fail() -> None:
         raise KeyError("no secret")
 

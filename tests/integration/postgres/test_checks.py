@@ -60,7 +60,7 @@ def test_limits_are_checked(options: dict[str, int]) -> None:
         PostgreSQL("accounts", "postgresql://localhost/x", **options)  # type: ignore[arg-type]
 
 
-async def refusal(url: str, **options: Any) -> str:
+async def get_open_error(url: str, **options: Any) -> str:
     participant = PostgreSQL("accounts", url, **options)
     with pytest.raises(ConfigurationError) as caught:
         await participant.open(binding())
@@ -71,30 +71,32 @@ async def refusal(url: str, **options: Any) -> str:
     return str(caught.value)
 
 
-async def test_a_server_that_is_down(database: str) -> None:
+async def test_open_reports_unreachable_server(database: str) -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         port = unused.getsockname()[1]
-        message = await refusal(f"postgresql://app:hidden@127.0.0.1:{port}/x")
+        message = await get_open_error(f"postgresql://app:hidden@127.0.0.1:{port}/x")
     assert "cannot be reached" in message and f"127.0.0.1:{port}/x" in message
 
 
-async def test_a_wrong_password(database: str, postgres_server: EmbeddedServer) -> None:
-    message = await refusal(database.replace(postgres_server.password, "wrong-one"))
+async def test_open_reports_wrong_password(database: str, postgres_server: EmbeddedServer) -> None:
+    message = await get_open_error(database.replace(postgres_server.password, "wrong-one"))
     assert "password authentication failed" in message and "correct the user" in message
 
 
-async def test_no_password(database: str, postgres_server: EmbeddedServer) -> None:
-    message = await refusal(database.replace(f":{postgres_server.password}", ""))
+async def test_open_reports_missing_password(
+    database: str, postgres_server: EmbeddedServer
+) -> None:
+    message = await get_open_error(database.replace(f":{postgres_server.password}", ""))
     assert "is refused by" in message and "put a password into the url" in message
 
 
-async def test_a_missing_database(postgres_server: EmbeddedServer) -> None:
-    message = await refusal(postgres_server.url("nowhere"))
+async def test_open_reports_missing_database(postgres_server: EmbeddedServer) -> None:
+    message = await get_open_error(postgres_server.url("nowhere"))
     assert '"nowhere" does not exist' in message and "CREATE DATABASE" in message
 
 
-def test_what_cannot_configure_a_connection() -> None:
+def test_configure_must_be_callable() -> None:
     with pytest.raises(ConfigurationError, match=r"'accounts': its configure is 3. Fix: give an"):
         PostgreSQL("accounts", "postgresql://localhost/x", configure=3)  # type: ignore[arg-type]
 
@@ -114,15 +116,17 @@ def running(statement: bytes) -> Configure:
         (running(b"SELECT pg_terminate_backend(pg_backend_pid())"), "cannot be reached"),
     ],
 )
-async def test_a_mistake_in_configure(database: str, configure: Configure, reason: str) -> None:
-    assert reason in await refusal(database, configure=configure)
+async def test_open_reports_faulty_configure(
+    database: str, configure: Configure, reason: str
+) -> None:
+    assert reason in await get_open_error(database, configure=configure)
 
 
-async def test_a_role_without_room(database: str) -> None:
+async def test_open_reports_role_connection_limit(database: str) -> None:
     query(database, "CREATE ROLE crowded LOGIN PASSWORD 'hidden' CONNECTION LIMIT 0")
     parts = psycopg.conninfo.conninfo_to_dict(database)
     try:
-        message = await refusal(
+        message = await get_open_error(
             psycopg.conninfo.make_conninfo(**{**parts, "user": "crowded", "password": "hidden"})
         )
     finally:
@@ -133,7 +137,7 @@ async def test_a_role_without_room(database: str) -> None:
 
 async def test_prepared_transactions_disabled() -> None:
     with EmbeddedServer(max_prepared_transactions=0) as server:
-        message = await refusal(server.url())
+        message = await get_open_error(server.url())
         assert (
             "ALTER SYSTEM SET max_prepared_transactions = 100" in message and "restart" in message
         )
@@ -145,14 +149,14 @@ async def test_prepared_transactions_disabled() -> None:
         await participant.close()
 
 
-async def test_a_standby(postgres_server: EmbeddedServer) -> None:
+async def test_open_rejects_standby(postgres_server: EmbeddedServer) -> None:
     """A data directory marked as a standby stays in recovery indefinitely."""
     with EmbeddedServer({"hot_standby": "on", "wal_level": "replica"}) as server:
         server.stop()
         (server._data / "standby.signal").touch()
         embedded.chown_to_server_user(server._data / "standby.signal")
         server.start()
-        message = await refusal(server.url())
+        message = await get_open_error(server.url())
     assert "standby" in message and "primary" in message
 
 
@@ -181,7 +185,7 @@ async def test_identity_and_reopening_on_another_loop(database: str) -> None:
     assert query(database, "SELECT system_identifier::text FROM pg_control_system()") == [(system,)]
 
 
-async def test_a_role_without_privileges_is_enough(
+async def test_unprivileged_role_is_sufficient(
     database: str, postgres_server: EmbeddedServer
 ) -> None:
     role = "app_without_privileges"
@@ -199,10 +203,10 @@ async def test_a_role_without_privileges_is_enough(
         assert await participant.rollback(transaction.branch) == FINISHED
     finally:
         await participant.close()
-    assert await _soon(lambda: sessions(database) == 0)
+    assert await _eventually(lambda: sessions(database) == 0)
 
 
-async def test_a_server_without_functions_of_the_wal(database: str) -> None:
+async def test_server_without_wal_functions_is_supported(database: str) -> None:
     """As Amazon Aurora is, unless its wal_level is logical."""
     query(database, "CREATE SCHEMA aurora")
     query(
@@ -227,7 +231,7 @@ async def test_a_server_without_functions_of_the_wal(database: str) -> None:
     assert query(database, "SELECT DISTINCT balance FROM account") == [(1,)]
 
 
-async def _soon(condition: object) -> bool:
+async def _eventually(condition: object) -> bool:
     assert callable(condition)
     async with asyncio.timeout(10):
         while not condition():
@@ -235,7 +239,7 @@ async def _soon(condition: object) -> bool:
     return True
 
 
-def test_the_embedded_server_restarts_on_its_data_and_its_port() -> None:
+def test_embedded_server_restarts_with_same_data_and_port() -> None:
     with EmbeddedServer() as server:
         url = new_database(server)
         query(url, "UPDATE account SET balance = 42")
@@ -255,14 +259,14 @@ def test_the_embedded_server_restarts_on_its_data_and_its_port() -> None:
     assert not base.exists()
 
 
-def test_the_embedded_server_says_why_it_does_not_start() -> None:
+def test_embedded_server_reports_startup_failure() -> None:
     server = EmbeddedServer({"shared_buffers": "nonsense"})
     with pytest.raises(ConfigurationError, match="shared_buffers"), server:
         pass
     assert not server.is_running
 
 
-def test_the_embedded_server_dies_with_its_owner(tmp_path: Path) -> None:
+def test_embedded_server_exits_with_its_owner(tmp_path: Path) -> None:
     script = (
         "from syncpoint.participants.postgres.embedded import EmbeddedServer\n"
         "import time\n"

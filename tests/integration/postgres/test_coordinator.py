@@ -70,7 +70,7 @@ def bank(log_url: str, database: str, second_database: str) -> Bank:
     return Bank(log_url, database, second_database)
 
 
-async def test_both_databases_commit_and_the_log_says_so(bank: Bank) -> None:
+async def test_commit_applies_to_both_databases_and_is_logged(bank: Bank) -> None:
     async with bank.coordinator as coordinator, coordinator.transaction() as transaction:
         await bank.take(30)
         await bank.give(30)
@@ -82,7 +82,7 @@ async def test_both_databases_commit_and_the_log_says_so(bank: Bank) -> None:
     assert bank.in_doubt() == []
 
 
-async def test_an_exception_leaves_both_as_they_were(bank: Bank) -> None:
+async def test_exception_rolls_back_both_databases(bank: Bank) -> None:
     @bank.coordinator.transactional(timeout=5)
     async def transfer(amount: int) -> None:
         await bank.take(amount)
@@ -95,7 +95,7 @@ async def test_an_exception_leaves_both_as_they_were(bank: Bank) -> None:
     assert bank.balances() == (100, 100)
 
 
-async def test_a_constraint_of_one_database_aborts_both(bank: Bank) -> None:
+async def test_constraint_violation_aborts_both_databases(bank: Bank) -> None:
     @bank.coordinator.transactional
     async def transfer() -> None:
         await bank.give(30)
@@ -109,7 +109,7 @@ async def test_a_constraint_of_one_database_aborts_both(bank: Bank) -> None:
     assert bank.in_doubt() == []
 
 
-async def test_a_decorated_function_keeps_its_result_and_nested_ones_join(bank: Bank) -> None:
+async def test_transactional_returns_result_and_nested_calls_join(bank: Bank) -> None:
     @bank.coordinator.transactional
     async def take(amount: int) -> int:
         await bank.take(amount)
@@ -137,7 +137,7 @@ async def test_concurrent_tasks_share_the_branch_and_transactions_do_not(bank: B
     assert bank.balances("bob") == (98, 101)
 
 
-async def test_an_undecided_transaction_can_be_ended_by_its_id(bank: Bank) -> None:
+async def test_abort_by_id_ends_undecided_transaction(bank: Bank) -> None:
     async with bank.coordinator as coordinator:
         with pytest.raises(TransactionAborted, match="an abort was recorded first"):
             async with coordinator.transaction() as transaction:
@@ -147,7 +147,7 @@ async def test_an_undecided_transaction_can_be_ended_by_its_id(bank: Bank) -> No
     assert bank.balances() == (100, 100)
 
 
-async def test_what_is_older_than_the_log_reads_forgotten(bank: Bank) -> None:
+async def test_status_of_id_older_than_log_is_forgotten(bank: Bank) -> None:
     async with bank.coordinator as coordinator:
         ancient = id_floor(now_ms() - 86_400_000)
         assert await coordinator.status(ancient) is Status.FORGOTTEN
@@ -156,7 +156,7 @@ async def test_what_is_older_than_the_log_reads_forgotten(bank: Bank) -> None:
             await coordinator.status("order-42")
 
 
-async def test_the_running_sweep_ends_an_orphan_by_itself(bank: Bank) -> None:
+async def test_background_sweep_rolls_back_orphan(bank: Bank) -> None:
     async with bank.coordinator as coordinator:
         engine = coordinator.engine()
         orphan = f"sp:{engine.identity.id}:{'d' * 16}:{id_floor(now_ms())}:{'0' * 16}"
@@ -170,7 +170,7 @@ async def test_the_running_sweep_ends_an_orphan_by_itself(bank: Bank) -> None:
     query(bank.urls[0], f"ROLLBACK PREPARED '{foreign}'")
 
 
-async def test_it_can_be_opened_again_on_another_loop_but_not_used_from_there(bank: Bank) -> None:
+async def test_coordinator_reopens_on_another_loop_but_is_not_shared(bank: Bank) -> None:
     def open_elsewhere() -> None:
         async def use() -> None:
             with pytest.raises(TransactionError, match="another event loop"):
@@ -195,7 +195,7 @@ async def test_it_can_be_opened_again_on_another_loop_but_not_used_from_there(ba
     assert bank.balances() == (90, 110)
 
 
-def test_a_loop_that_ended_without_closing_it_does_not_keep_it(bank: Bank) -> None:
+def test_coordinator_reopens_after_loop_ended_without_close(bank: Bank) -> None:
     """As in test suites with a loop for each test, whose fixtures forget to close."""
 
     async def open_only() -> None:
@@ -217,7 +217,7 @@ def test_a_loop_that_ended_without_closing_it_does_not_keep_it(bank: Bank) -> No
     assert bank.balances()[0] == 1
 
 
-async def test_closed_it_says_how_to_use_it(bank: Bank) -> None:
+async def test_closed_coordinator_error_explains_usage(bank: Bank) -> None:
     with pytest.raises(TransactionError, match="async with coordinator"):
         async with bank.coordinator.transaction():
             pass
@@ -227,7 +227,7 @@ async def test_closed_it_says_how_to_use_it(bank: Bank) -> None:
     await bank.coordinator.close()
 
 
-async def test_after_a_fork_the_child_is_told_to_open_its_own() -> None:
+async def test_coordinator_must_be_reopened_after_fork() -> None:
     coordinator = Coordinator("memory:", cluster="bank", settings=QUICK)
     async with coordinator:
         coordinator._fork_generation = os.getppid()
@@ -270,20 +270,18 @@ def test_two_participants_of_one_name_are_refused(database: str) -> None:
         ({"settings": Settings(sweep_interval=0)}, "sweep_interval is 0"),
     ],
 )
-def test_wrong_arguments_are_answered_at_once(arguments: dict[str, object], message: str) -> None:
+def test_constructor_rejects_invalid_arguments(arguments: dict[str, object], message: str) -> None:
     with pytest.raises(ConfigurationError, match=message):
         Coordinator(**{"log": "memory:", "cluster": "bank", **arguments})  # type: ignore[arg-type]
 
 
-def test_a_deadline_beyond_the_longest_one_is_refused() -> None:
+def test_timeout_above_maximum_is_rejected() -> None:
     coordinator = Coordinator("memory:", cluster="bank")
     with pytest.raises(ConfigurationError, match="timeout is 1000"):
         coordinator.transaction(timeout=1000)
 
 
-async def test_a_record_that_cannot_be_read_parks_its_own_transaction_only(
-    bank: Bank, tmp_path: Path
-) -> None:
+async def test_unreadable_record_affects_only_its_transaction(bank: Bank, tmp_path: Path) -> None:
     async with bank.coordinator as coordinator, coordinator.transaction() as transaction:
         await bank.take(1)
         await bank.give(1)
@@ -320,7 +318,7 @@ async def test_several_coordinators_share_one_log_file(
     assert banks[0].balances() == (70, 130)
 
 
-async def test_a_configuration_file_builds_the_same(
+async def test_from_config_builds_working_coordinator(
     tmp_path: Path, database: str, second_database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "ledger-url").write_text(second_database + "\n")
@@ -370,9 +368,7 @@ async def test_a_configuration_file_builds_the_same(
         ),
     ],
 )
-def test_a_wrong_configuration_names_the_file_and_the_field(
-    tmp_path: Path, text: str, message: str
-) -> None:
+def test_invalid_config_error_names_file_and_field(tmp_path: Path, text: str, message: str) -> None:
     file = tmp_path / "syncpoint.toml"
     file.write_text(text)
     with pytest.raises(ConfigurationError, match=re.escape(message)) as raised:
@@ -380,6 +376,6 @@ def test_a_wrong_configuration_names_the_file_and_the_field(
     assert str(file) in str(raised.value)
 
 
-def test_a_missing_configuration_says_where_it_was_looked_for(tmp_path: Path) -> None:
+def test_missing_config_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigurationError, match="no such file"):
         Coordinator.from_config(tmp_path / "syncpoint.toml")

@@ -16,8 +16,8 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_barriers import ROW
 from tests.support.branches import until
-from tests.support.copies import UNSAFE_BUT_QUICK, BaseBackup, once_at
-from tests.support.lasting_bank import LastingBank
+from tests.support.copies import NO_FSYNC, BaseBackup, once_at_failpoint
+from tests.support.lasting_bank import DurableBank
 from tests.support.postgres import DATABASE, clean_database, query
 from tests.support.proxy import Proxy
 
@@ -33,8 +33,8 @@ class Shards:
         self.servers = first, second
         self.urls = first.url(DATABASE), second.url(DATABASE)
 
-    def bank(self, second: str = "") -> LastingBank:
-        return LastingBank(self.folder, self.urls[0], second or self.urls[1])
+    def bank(self, second: str = "") -> DurableBank:
+        return DurableBank(self.folder, self.urls[0], second or self.urls[1])
 
 
 @pytest.fixture(scope="module")
@@ -43,13 +43,13 @@ def shards(
     postgres_servers: tuple[EmbeddedServer, EmbeddedServer],
 ) -> Iterator[Shards]:
     folder = tmp_path_factory.mktemp("shards")
-    with EmbeddedServer(UNSAFE_BUT_QUICK) as first:
+    with EmbeddedServer(NO_FSYNC) as first:
         second = BaseBackup(first)
-        bank = LastingBank(folder, clean_database(first), clean_database(postgres_servers[1]))
+        bank = DurableBank(folder, clean_database(first), clean_database(postgres_servers[1]))
 
         async def copy_while_in_doubt() -> None:
             async with bank.coordinator:
-                with once_at("commit:before", second.take):
+                with once_at_failpoint("commit:before", second.take):
                     await bank.transfer()
 
         try:
@@ -59,7 +59,7 @@ def shards(
             second.close()
 
 
-async def test_they_take_part_together_and_end_what_the_copy_began_with(shards: Shards) -> None:
+async def test_clones_commit_together_and_recover_cloned_branch(shards: Shards) -> None:
     bank = shards.bank()
     assert len(bank.in_doubt()) == 1 and bank.balances() == (70, 100)
     async with bank.coordinator:
@@ -69,7 +69,7 @@ async def test_they_take_part_together_and_end_what_the_copy_began_with(shards: 
         assert bank.balances() == (40, 100) and await bank.incidents() == []
 
 
-async def test_a_second_name_of_one_of_them_is_still_refused(shards: Shards) -> None:
+async def test_clone_under_second_name_is_rejected(shards: Shards) -> None:
     names = {
         "first": shards.urls[0],
         "second": shards.urls[1],
@@ -89,7 +89,7 @@ async def test_a_second_name_of_one_of_them_is_still_refused(shards: Shards) -> 
     )
 
 
-async def test_a_connection_to_the_other_one_is_not_taken(shards: Shards) -> None:
+async def test_connection_to_other_clone_is_rejected(shards: Shards) -> None:
     bank = shards.bank()
     accounts, _ = bank.participants
     async with bank.coordinator:
@@ -107,7 +107,7 @@ async def test_a_connection_to_the_other_one_is_not_taken(shards: Shards) -> Non
                     pytest.fail("it was let in")
 
 
-async def test_a_url_that_leads_to_the_other_one_later_is_noticed(shards: Shards) -> None:
+async def test_url_redirected_to_other_clone_is_detected(shards: Shards) -> None:
     first, second = shards.servers
     query(shards.urls[0], "UPDATE account SET balance = 1000")
     async with Proxy(second.port) as proxy:

@@ -16,7 +16,7 @@ from syncpoint import Coordinator, HeuristicOutcome, OutcomeUnknown, Status, Tra
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.support.bank import GIVE, TAKE
-from tests.support.disturbed import ABORTED, COMMITTED, FACES, UNKNOWN, Disturbed, Step
+from tests.support.disturbed import ABORTED, API_VARIANTS, COMMITTED, UNKNOWN, FaultyBank, Step
 from tests.support.postgres import new_database, query
 from tests.support.proxy import Fault, Proxy
 
@@ -51,8 +51,8 @@ CREATE FUNCTION writes() RETURNS text LANGUAGE sql AS
     $$ INSERT INTO public.entry (note) VALUES ('x'), ('x') RETURNING note $$;
 CREATE VIEW far_writing AS SELECT writes() AS note;
 """
-TO_THE_OTHER = "make the database behind the foreign table a participant"
-WAYS = (
+FOREIGN_TABLE_HINT = "make the database behind the foreign table a participant"
+FOREIGN_WRITES = (
     "SELECT writes('x')",
     "INSERT INTO far_entry VALUES ('x')",
     "WITH written AS (INSERT INTO far_entry VALUES ('x') RETURNING note) SELECT * FROM written",
@@ -63,7 +63,7 @@ WAYS = (
 )
 
 
-class Places:
+class Databases:
     """`near` has foreign tables of `far`, and `other` is the database of another branch."""
 
     def __init__(self, servers: tuple[EmbeddedServer, EmbeddedServer]) -> None:
@@ -85,30 +85,32 @@ class Places:
 
 
 @pytest.fixture(scope="module")
-def made(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> Iterator[Places]:
-    places = Places(postgres_servers)
+def shared_databases(
+    postgres_servers: tuple[EmbeddedServer, EmbeddedServer],
+) -> Iterator[Databases]:
+    places = Databases(postgres_servers)
     yield places
     query(places.near, "ALTER SYSTEM RESET autovacuum")
     query(places.near, "SELECT pg_reload_conf()")
 
 
 @pytest.fixture
-def places(made: Places) -> Places:
-    query(made.far, "TRUNCATE entry")
-    for url in (made.near, made.other):
+def databases(shared_databases: Databases) -> Databases:
+    query(shared_databases.far, "TRUNCATE entry")
+    for url in (shared_databases.near, shared_databases.other):
         query(url, "UPDATE account SET balance = 100")
-    return made
+    return shared_databases
 
 
 @pytest.fixture
-def disturbed(places: Places) -> Iterator[Disturbed]:
-    disturbed = Disturbed((places.near, places.other), places.ports)
+def disturbed(databases: Databases) -> Iterator[FaultyBank]:
+    disturbed = FaultyBank((databases.near, databases.other), databases.ports)
     yield disturbed
     disturbed.close()
 
 
-def test_what_a_cursor_does_at_the_end_is_done_before_the_vote(
-    disturbed: Disturbed, places: Places
+def test_held_cursor_side_effects_run_before_vote(
+    disturbed: FaultyBank, databases: Databases
 ) -> None:
     held = "DECLARE held CURSOR WITH HOLD FOR SELECT writes_here()"
     disturbed.run("connection", [Step("execute", 0, held), Step("execute", 1, GIVE)])
@@ -119,12 +121,12 @@ def test_what_a_cursor_does_at_the_end_is_done_before_the_vote(
     assert (disturbed.told, disturbed.bank.balances()) == (COMMITTED, (99, 101))
 
 
-async def test_a_held_cursor_on_a_connection_of_the_users_is_read_after_the_commit(
-    places: Places,
+async def test_held_cursor_on_external_connection_is_readable_after_commit(
+    databases: Databases,
 ) -> None:
-    accounts, ledger = PostgreSQL("accounts", places.near), PostgreSQL("ledger", places.other)
+    accounts, ledger = PostgreSQL("accounts", databases.near), PostgreSQL("ledger", databases.other)
     shop = Coordinator("memory:", cluster="shop", participants=[accounts, ledger])
-    async with shop, await psycopg.AsyncConnection.connect(places.near) as connection:
+    async with shop, await psycopg.AsyncConnection.connect(databases.near) as connection:
         async with shop.transaction():
             await accounts.enlist(connection)
             held = connection.cursor("held", withhold=True)
@@ -133,10 +135,10 @@ async def test_a_held_cursor_on_a_connection_of_the_users_is_read_after_the_comm
             await (await ledger.connection()).execute(GIVE)
         assert await held.fetchall() == [(2,), (3,)]
         await held.close()
-    assert query(places.other, "SELECT balance FROM account WHERE id = 'bob'") == [(101,)]
+    assert query(databases.other, "SELECT balance FROM account WHERE id = 'bob'") == [(101,)]
 
 
-def test_what_only_seemed_to_read_and_failed_is_told(disturbed: Disturbed) -> None:
+def test_failed_hidden_foreign_write_is_heuristic_outcome(disturbed: FaultyBank) -> None:
     """A view of the other database calls a function that writes, and its commit is refused."""
     read = Step("execute", 0, "SELECT * FROM far_writing")
     disturbed.run("connection", [read, Step("execute", 1, GIVE)])
@@ -144,21 +146,21 @@ def test_what_only_seemed_to_read_and_failed_is_told(disturbed: Disturbed) -> No
     assert "23505" in str(disturbed.error) and "accounts" in str(disturbed.error)
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_beside_another_branch_it_is_refused_and_the_way_out_is_told(
-    disturbed: Disturbed, places: Places, face: str
+@pytest.mark.parametrize("face", API_VARIANTS)
+def test_foreign_write_with_second_branch_is_rejected_with_hint(
+    disturbed: FaultyBank, databases: Databases, face: str
 ) -> None:
-    for statement in WAYS if face == "connection" else WAYS[:1]:
+    for statement in FOREIGN_WRITES if face == "connection" else FOREIGN_WRITES[:1]:
         disturbed.run(face, [Step("execute", 0, statement), Step("execute", 1, GIVE)])
         assert disturbed.told == ABORTED, statement
         assert "accounts: cannot PREPARE" in str(disturbed.error), disturbed.error
-        assert TO_THE_OTHER in str(disturbed.error)
-        assert (disturbed.bank.balances(), places.notes()) == ((100, 100), [])
+        assert FOREIGN_TABLE_HINT in str(disturbed.error)
+        assert (disturbed.bank.balances(), databases.notes()) == ((100, 100), [])
 
 
-@pytest.mark.parametrize("face", FACES)
-def test_reading_there_goes_on(disturbed: Disturbed, places: Places, face: str) -> None:
-    query(places.far, "INSERT INTO entry (note) VALUES ('read')")
+@pytest.mark.parametrize("face", API_VARIANTS)
+def test_foreign_read_commits(disturbed: FaultyBank, databases: Databases, face: str) -> None:
+    query(databases.far, "INSERT INTO entry (note) VALUES ('read')")
     read = Step("execute", 0, "SELECT 1 / count(*) FROM far_entry")
     disturbed.run(face, [read, Step("execute", 1, GIVE)])
     assert (disturbed.told, disturbed.bank.balances()) == (COMMITTED, (100, 101)), disturbed.error
@@ -174,16 +176,16 @@ def test_reading_there_goes_on(disturbed: Disturbed, places: Places, face: str) 
         ("SELECT count(*) FROM account", Fault.LOSE_ANSWER, COMMITTED, 2),
     ],
 )
-async def test_a_lost_commit_is_run_again_only_if_nothing_took_effect(
-    places: Places, statement: str, fault: Fault, told: str, runs: int
+async def test_lost_commit_is_retried_only_without_side_effects(
+    databases: Databases, statement: str, fault: Fault, told: str, runs: int
 ) -> None:
     attempts = []
     async with (
-        await psycopg.AsyncConnection.connect(places.near, autocommit=True) as listener,
-        Proxy(places.ports[0]) as proxy,
+        await psycopg.AsyncConnection.connect(databases.near, autocommit=True) as listener,
+        Proxy(databases.ports[0]) as proxy,
     ):
         await listener.execute("LISTEN news")
-        accounts = PostgreSQL("accounts", proxy.url(places.near))
+        accounts = PostgreSQL("accounts", proxy.url(databases.near))
         shop = Coordinator("memory:", cluster="shop", participants=[accounts])
 
         @shop.transactional(attempts=2)
@@ -206,13 +208,13 @@ async def test_a_lost_commit_is_run_again_only_if_nothing_took_effect(
         await listener.execute("SELECT 1")
         payloads = [notify.payload async for notify in listener.notifies(timeout=0)]
     assert payloads == (["x"] if "notify" in statement else [])
-    assert places.notes() == (["x"] if "writes" in statement and told == COMMITTED else [])
+    assert databases.notes() == (["x"] if "writes" in statement and told == COMMITTED else [])
 
 
-async def test_alone_it_commits_with_the_other_database_or_says_what_is_not_known(
-    places: Places,
+async def test_foreign_write_in_single_branch_commits_or_is_unknown(
+    databases: Databases,
 ) -> None:
-    accounts = PostgreSQL("accounts", places.near)
+    accounts = PostgreSQL("accounts", databases.near)
     shop = Coordinator("memory:", cluster="shop", participants=[accounts])
 
     @shop.transactional(attempts=2)
@@ -222,13 +224,13 @@ async def test_alone_it_commits_with_the_other_database_or_says_what_is_not_know
 
     async with shop:
         await work(TAKE, "SELECT writes('x')")
-        assert places.notes() == ["x"]
+        assert databases.notes() == ["x"]
         # The foreign database rejects the commit, or the local one fails before it is asked.
         for failing in (["SELECT writes('x')"], ["INSERT INTO entry (note) VALUES ('y'), ('y')"]):
             with pytest.raises(TransactionAborted, match="23505"):
                 await work(TAKE, "SELECT writes('z')", *failing)
-        assert places.notes() == ["x"]
-        assert query(places.near, "SELECT balance FROM account WHERE id = 'alice'") == [(99,)]
+        assert databases.notes() == ["x"]
+        assert query(databases.near, "SELECT balance FROM account WHERE id = 'alice'") == [(99,)]
         # One of two databases may have committed when the other refuses.
         with pytest.raises(OutcomeUnknown, match=r"23505.*foreign tables may have been committed"):
             await work("SELECT writes('x')", "INSERT INTO other_entry VALUES ('z')")

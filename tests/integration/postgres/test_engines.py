@@ -54,7 +54,7 @@ async def transfer(bank: Bank) -> None:
         await (await bank.ledger.session()).execute(text(GIVE))
 
 
-async def test_both_faces_work_over_either_kind_of_engine(
+async def test_both_apis_work_with_either_engine_kind(
     make: Callable[..., Any], database: str, second_database: str
 ) -> None:
     urls = make(sqlalchemy_url(database)), make(sqlalchemy_url(second_database))
@@ -75,7 +75,7 @@ async def test_both_faces_work_over_either_kind_of_engine(
     assert bank.balances() == (96, 104) and bank.nothing_is_prepared()
 
 
-async def test_connections_are_made_by_the_engines_own_means(
+async def test_connections_are_created_through_engine(
     make: Callable[..., Any], database: str, second_database: str
 ) -> None:
     wrong = make_url(sqlalchemy_url(database)).set(password="wrong")
@@ -108,7 +108,7 @@ async def test_connections_are_made_by_the_engines_own_means(
     assert bank.balances() == (99, 101)
 
 
-async def test_who_holds_the_engines_pool_does_not_hold_us_up(
+async def test_exhausted_engine_pool_does_not_block_participant(
     database: str, second_database: str
 ) -> None:
     """A request's session that is idle has the only connection, and waits for our transaction."""
@@ -127,7 +127,7 @@ async def test_who_holds_the_engines_pool_does_not_hold_us_up(
     assert bank.balances() == (99, 101)
 
 
-async def test_an_engine_that_cannot_connect_is_an_outage_and_never_shows_its_password(
+async def test_engine_connect_failure_is_outage_and_hides_password(
     make: Callable[..., Any], database: str, second_database: str
 ) -> None:
     secret = "hidden-password"
@@ -157,7 +157,7 @@ async def test_an_engine_that_cannot_connect_is_an_outage_and_never_shows_its_pa
     assert bank.balances() == (99, 101)
 
 
-def test_what_is_no_url_and_no_engine_on_psycopg_is_refused(database: str) -> None:
+def test_invalid_url_or_engine_is_rejected(database: str) -> None:
     async def configure(_: psycopg.AsyncConnection[Any]) -> None: ...
 
     engine = create_engine(sqlalchemy_url(database))
@@ -174,7 +174,7 @@ def test_what_is_no_url_and_no_engine_on_psycopg_is_refused(database: str) -> No
         PostgreSQL("accounts", 5)  # type: ignore[arg-type]
 
 
-async def test_the_server_behind_an_engine_is_checked_too(
+async def test_preflight_checks_apply_to_engine(
     make: Callable[..., Any], postgres_servers: tuple[EmbeddedServer, EmbeddedServer]
 ) -> None:
     with_none = EmbeddedServer(max_prepared_transactions=0)
@@ -187,7 +187,7 @@ async def test_the_server_behind_an_engine_is_checked_too(
         await asyncio.to_thread(with_none.close)
 
 
-def test_a_second_loop_is_refused_while_open_and_welcome_afterwards(database: str) -> None:
+def test_second_loop_is_rejected_only_while_open(database: str) -> None:
     participant = PostgreSQL("accounts", database)
 
     async def open_elsewhere() -> None:
@@ -291,7 +291,7 @@ def run(program: str, *arguments: str) -> list[str]:
 
 
 @pytest.mark.parametrize("face", ["synchronous", "asynchronous"])
-def test_after_a_fork_parent_and_child_each_have_their_own(
+def test_fork_separates_parent_and_child_connections(
     database: str, second_database: str, face: str
 ) -> None:
     # One by the child, one by the transaction that saw the fork, one afterwards.
@@ -323,5 +323,5 @@ IMPORTING = """
 """
 
 
-def test_the_event_loop_goes_on_while_sqlalchemy_is_imported(database: str) -> None:
+def test_sqlalchemy_import_does_not_block_event_loop(database: str) -> None:
     assert run(IMPORTING, database) == ["True", "0"]

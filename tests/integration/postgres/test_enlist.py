@@ -16,7 +16,15 @@ from psycopg.conninfo import make_conninfo
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.bank import GIVE, SLOW, TAKE, Bank, blocking_bank, running, wait_until
+from tests.support.bank import (
+    GIVE,
+    SLOW,
+    TAKE,
+    Bank,
+    blocking_bank,
+    is_statement_running,
+    wait_until,
+)
 from tests.support.postgres import new_database, query
 from tests.support.proxy import Fault, Proxy
 
@@ -29,7 +37,7 @@ async def bank(database: str, second_database: str) -> AsyncIterator[Bank]:
 
 
 @asynccontextmanager
-async def made_elsewhere(url: str, **options: Any) -> AsyncIterator[AsyncConnection[Any]]:
+async def external_connection(url: str, **options: Any) -> AsyncIterator[AsyncConnection[Any]]:
     connection = await AsyncConnection.connect(url, **options)
     try:
         yield connection
@@ -42,8 +50,8 @@ async def give(bank: Bank) -> None:
 
 
 @pytest.mark.parametrize("autocommit", [False, True])
-async def test_it_takes_part_and_is_its_owners_again(bank: Bank, autocommit: bool) -> None:
-    async with made_elsewhere(bank.direct[0], autocommit=autocommit) as external:
+async def test_enlisted_connection_commits_and_is_released(bank: Bank, autocommit: bool) -> None:
+    async with external_connection(bank.direct[0], autocommit=autocommit) as external:
         for _ in range(2):
             async with bank.coordinator.transaction():
                 await bank.accounts.enlist(external)
@@ -58,8 +66,8 @@ async def test_it_takes_part_and_is_its_owners_again(bank: Bank, autocommit: boo
         await external.set_autocommit(not autocommit)
 
 
-async def test_an_exception_rolls_it_back_and_leaves_it_usable(bank: Bank) -> None:
-    async with made_elsewhere(bank.direct[0]) as external:
+async def test_exception_rolls_back_and_leaves_connection_usable(bank: Bank) -> None:
+    async with external_connection(bank.direct[0]) as external:
         with pytest.raises(ZeroDivisionError):
             async with bank.coordinator.transaction():
                 await bank.accounts.enlist(external)
@@ -72,8 +80,8 @@ async def test_an_exception_rolls_it_back_and_leaves_it_usable(bank: Bank) -> No
         assert bank.balances() == (99, 100)
 
 
-async def test_a_rollback_leaves_its_prepared_statements_in_order(bank: Bank) -> None:
-    async with made_elsewhere(bank.direct[0], prepare_threshold=0) as external:
+async def test_rollback_keeps_prepared_statements_consistent(bank: Bank) -> None:
+    async with external_connection(bank.direct[0], prepare_threshold=0) as external:
         with pytest.raises(ZeroDivisionError):
             async with bank.coordinator.transaction():
                 await bank.accounts.enlist(external)
@@ -85,8 +93,8 @@ async def test_a_rollback_leaves_its_prepared_statements_in_order(bank: Bank) ->
         assert bank.balances() == (98, 100)
 
 
-async def test_verbs_raise_while_it_takes_part(bank: Bank) -> None:
-    async with made_elsewhere(bank.direct[0]) as external:
+async def test_forbidden_methods_raise_while_enlisted(bank: Bank) -> None:
+    async with external_connection(bank.direct[0]) as external:
         async with bank.coordinator.transaction():
             await bank.accounts.enlist(external)
             for method in (
@@ -114,8 +122,8 @@ async def test_verbs_raise_while_it_takes_part(bank: Bank) -> None:
         assert not {"commit", "rollback", "wait"} & vars(external).keys()
 
 
-async def test_the_connection_of_the_participant_is_its_other_face(bank: Bank) -> None:
-    async with made_elsewhere(bank.direct[0]) as external:
+async def test_managed_connection_shares_enlisted_session(bank: Bank) -> None:
+    async with external_connection(bank.direct[0]) as external:
         async with bank.coordinator.transaction():
             await bank.accounts.enlist(external)
             managed = await bank.accounts.connection()
@@ -138,10 +146,10 @@ async def test_the_connection_of_the_participant_is_its_other_face(bank: Bank) -
         await external.execute("SELECT 1")
 
 
-async def test_its_notices_and_its_isolation_level_are_its_own(bank: Bank) -> None:
+async def test_enlisted_connection_keeps_notice_handlers_and_isolation(bank: Bank) -> None:
     notices: list[str | None] = []
     raise_notice = "DO $$ BEGIN RAISE NOTICE 'heard'; END $$"
-    async with made_elsewhere(bank.direct[0]) as external:
+    async with external_connection(bank.direct[0]) as external:
         external.add_notice_handler(lambda notice: notices.append(notice.message_primary))
         await external.set_isolation_level(IsolationLevel.SERIALIZABLE)
         async with bank.coordinator.transaction():
@@ -154,7 +162,7 @@ async def test_its_notices_and_its_isolation_level_are_its_own(bank: Bank) -> No
         assert notices == ["heard"] * 3
 
 
-async def test_what_cannot_take_part_is_refused_with_the_fix(
+async def test_unusable_connection_is_rejected_with_fix(
     bank: Bank, postgres_server: EmbeddedServer
 ) -> None:
     async def assert_rejected(connection: Any, error: type[Exception], match: str) -> None:
@@ -163,7 +171,7 @@ async def test_what_cannot_take_part_is_refused_with_the_fix(
                 await bank.accounts.enlist(connection)
             await (await bank.accounts.connection()).execute("SELECT 1")  # no harm was done
 
-    async with made_elsewhere(bank.direct[0]) as external:
+    async with external_connection(bank.direct[0]) as external:
         await external.execute("SELECT 1")
         await assert_rejected(
             external, TransactionError, "a session with an open transaction.*Commit it"
@@ -180,30 +188,33 @@ async def test_what_cannot_take_part_is_refused_with_the_fix(
         async with bank.coordinator.transaction():
             await bank.accounts.enlist(external)  # nothing above has spoilt it
     await assert_rejected(external, TransactionError, "closed or broken")
-    async with made_elsewhere(bank.direct[1]) as other_cluster:
+    async with external_connection(bank.direct[1]) as other_cluster:
         await assert_rejected(other_cluster, ConfigurationError, "of its own database")
         await other_cluster.execute("SELECT 1")
-    async with made_elsewhere(new_database(postgres_server)) as other_database:
+    async with external_connection(new_database(postgres_server)) as other_database:
         await assert_rejected(other_database, ConfigurationError, "of its own database")
     with psycopg.connect(bank.direct[0]) as synchronous:
         await assert_rejected(synchronous, ConfigurationError, r"blocking\.enlist")
     await assert_rejected("postgresql://", ConfigurationError, "enlist a connection")
 
 
-async def test_another_role_is_refused_since_nobody_could_end_its_branch(bank: Bank) -> None:
+async def test_connection_of_another_role_is_rejected(bank: Bank) -> None:
     query(bank.direct[0], "DROP ROLE IF EXISTS guest")
     query(bank.direct[0], "CREATE ROLE guest LOGIN PASSWORD 'secret'")
     try:
         theirs = make_conninfo(bank.direct[0], user="guest", password="secret")
-        async with made_elsewhere(theirs) as other, bank.coordinator.transaction():
+        async with external_connection(theirs) as other, bank.coordinator.transaction():
             with pytest.raises(ConfigurationError, match="role 'guest'"):
                 await bank.accounts.enlist(other)
     finally:
         query(bank.direct[0], "DROP ROLE guest")
 
 
-async def test_one_branch_a_database(bank: Bank) -> None:
-    async with made_elsewhere(bank.direct[0]) as external, made_elsewhere(bank.direct[0]) as other:
+async def test_database_has_only_one_branch(bank: Bank) -> None:
+    async with (
+        external_connection(bank.direct[0]) as external,
+        external_connection(bank.direct[0]) as other,
+    ):
         async with bank.coordinator.transaction():
             managed = await bank.accounts.connection()
             with pytest.raises(TransactionError, match="enlist before the first use"):
@@ -221,7 +232,7 @@ async def test_one_branch_a_database(bank: Bank) -> None:
 
 
 async def test_concurrent_enlisting_gives_one_branch(bank: Bank) -> None:
-    async with made_elsewhere(bank.direct[0]) as external:
+    async with external_connection(bank.direct[0]) as external:
         async with bank.coordinator.transaction():
             outcomes = await asyncio.gather(
                 *(bank.accounts.enlist(external) for _ in range(4)), return_exceptions=True
@@ -232,14 +243,14 @@ async def test_concurrent_enlisting_gives_one_branch(bank: Bank) -> None:
         assert bank.balances() == (99, 101)
 
 
-async def test_a_statement_still_running_at_the_end_costs_it(bank: Bank) -> None:
-    async with made_elsewhere(bank.direct[0]) as external:
+async def test_running_statement_at_commit_closes_connection(bank: Bank) -> None:
+    async with external_connection(bank.direct[0]) as external:
         with pytest.raises(TransactionAborted, match="still running"):
             async with bank.coordinator.transaction():
                 await bank.accounts.enlist(external)
                 await give(bank)
                 stray = asyncio.create_task(external.execute(SLOW.encode()))
-                while not running(bank.direct[0], "pg_sleep"):
+                while not is_statement_running(bank.direct[0], "pg_sleep"):
                     await asyncio.sleep(0.01)
         with pytest.raises(TransactionError):
             await stray
@@ -248,8 +259,8 @@ async def test_a_statement_still_running_at_the_end_costs_it(bank: Bank) -> None
             await external.execute("SELECT 1")
 
 
-async def test_a_raw_commit_votes_no(bank: Bank) -> None:
-    async with made_elsewhere(bank.direct[0]) as external:
+async def test_raw_commit_votes_no(bank: Bank) -> None:
+    async with external_connection(bank.direct[0]) as external:
         with pytest.raises(TransactionAborted, match="sent as text"):
             async with bank.coordinator.transaction():
                 await bank.accounts.enlist(external)
@@ -261,14 +272,14 @@ async def test_a_raw_commit_votes_no(bank: Bank) -> None:
         await external.execute("SELECT 1")
 
 
-async def test_one_that_is_lost_aborts_and_stays_closed(
+async def test_lost_connection_aborts_and_stays_closed(
     database: str, second_database: str, postgres_server: EmbeddedServer
 ) -> None:
     bank = Bank((database, second_database))
     async with (
         Proxy(postgres_server.port) as proxy,
         bank.coordinator,
-        made_elsewhere(proxy.url(database)) as external,
+        external_connection(proxy.url(database)) as external,
     ):
         proxy.on(b"PREPARE TRANSACTION", Fault.LOSE_ANSWER)
         with pytest.raises(TransactionAborted):
@@ -283,7 +294,7 @@ async def test_one_that_is_lost_aborts_and_stays_closed(
             await asyncio.sleep(0.01)
 
 
-def test_a_synchronous_one_takes_part_in_a_thread(database: str, second_database: str) -> None:
+def test_sync_connection_can_be_enlisted(database: str, second_database: str) -> None:
     with (
         blocking_bank((database, second_database)) as bank,
         psycopg.connect(database) as external,
@@ -310,7 +321,7 @@ def test_a_synchronous_one_takes_part_in_a_thread(database: str, second_database
         assert bank.balances() == (98, 102)
 
 
-def test_a_synchronous_one_that_cannot_take_part(database: str, second_database: str) -> None:
+def test_unusable_sync_connection_is_rejected(database: str, second_database: str) -> None:
     with (
         blocking_bank((database, second_database)) as bank,
         psycopg.connect(database) as external,
@@ -327,9 +338,7 @@ def test_a_synchronous_one_that_cannot_take_part(database: str, second_database:
             bank.accounts.blocking.enlist(external)
 
 
-def test_a_synchronous_one_is_taken_from_a_thread_that_still_uses_it(
-    database: str, second_database: str
-) -> None:
+def test_sync_connection_is_revoked_from_busy_thread(database: str, second_database: str) -> None:
     with (
         blocking_bank((database, second_database)) as bank,
         psycopg.connect(database) as external,
@@ -342,6 +351,6 @@ def test_a_synchronous_one_is_taken_from_a_thread_that_still_uses_it(
             bank.accounts.blocking.enlist(external)
             bank.ledger.blocking.connection().execute(GIVE.encode())
             stray = threads.submit(copy_context().run, external.execute, SLOW.encode())
-            wait_until(lambda: running(database, "pg_sleep"))
+            wait_until(lambda: is_statement_running(database, "pg_sleep"))
         assert isinstance(stray.exception(10), TransactionError)
         assert external.closed and bank.balances() == (100, 100)

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import Session
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from tests.support.bank import SLOW, running, wait_until
+from tests.support.bank import SLOW, is_statement_running, wait_until
 from tests.support.orm import Author, Shop, sqlalchemy_url
 
 LEVEL = text("SELECT current_setting('transaction_isolation')")
@@ -51,12 +51,12 @@ def blocking_engine(database: str) -> Iterator[Engine]:
 # Connections that SQLAlchemy invalidates.
 
 
-def complaints(caplog: pytest.LogCaptureFixture) -> list[str]:
+def logged_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
 @pytest.mark.parametrize("make", [AsyncSession, AsyncEngine.connect])
-async def test_a_cancelled_statement_leaves_no_connection_open(
+async def test_cancelled_statement_leaves_no_connection_open(
     shop: Shop, engine: AsyncEngine, make: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     connections: list[Any] = []
@@ -68,21 +68,23 @@ async def test_a_cancelled_statement_leaves_no_connection_open(
             await external.execute(text(SLOW))
 
     task = asyncio.create_task(request())
-    await asyncio.to_thread(wait_until, lambda: running(shop.urls[0], "pg_sleep"))
+    await asyncio.to_thread(wait_until, lambda: is_statement_running(shop.urls[0], "pg_sleep"))
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
     assert [raw.closed for raw in connections] == [True]
-    assert not complaints(caplog)
+    assert not logged_warnings(caplog)
 
 
-async def test_a_swallowed_cancellation_votes_no(shop: Shop, engine: AsyncEngine) -> None:
+async def test_swallowed_cancellation_votes_no(shop: Shop, engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as session:
         with pytest.raises(TransactionAborted, match="given up by SQLAlchemy: a statement was"):
             async with shop.coordinator.transaction():
                 await shop.accounts.enlist(session)
                 statement = asyncio.create_task(session.execute(text(SLOW)))
-                await asyncio.to_thread(wait_until, lambda: running(shop.urls[0], "pg_sleep"))
+                await asyncio.to_thread(
+                    wait_until, lambda: is_statement_running(shop.urls[0], "pg_sleep")
+                )
                 statement.cancel()
                 with pytest.raises(asyncio.CancelledError):
                     await statement
@@ -90,7 +92,7 @@ async def test_a_swallowed_cancellation_votes_no(shop: Shop, engine: AsyncEngine
 
 
 @pytest.mark.parametrize("make", [AsyncSession, AsyncEngine.connect])
-async def test_a_deadline_during_a_statement_is_no_error_of_the_pool(
+async def test_deadline_during_statement_logs_no_pool_error(
     shop: Shop, engine: AsyncEngine, make: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with make(engine) as external:
@@ -99,11 +101,11 @@ async def test_a_deadline_during_a_statement_is_no_error_of_the_pool(
                 await shop.accounts.enlist(external)
                 await external.execute(text(SLOW))
         assert await external.scalar(text("SELECT 1")) == 1
-    assert not complaints(caplog)
+    assert not logged_warnings(caplog)
 
 
 @pytest.mark.parametrize("make", [Session, Engine.connect])
-def test_nor_is_it_in_a_thread(
+def test_deadline_during_sync_statement_logs_no_pool_error(
     blocking_shop: Shop,
     blocking_engine: Engine,
     make: Callable[..., Any],
@@ -117,7 +119,7 @@ def test_nor_is_it_in_a_thread(
             blocking_shop.accounts.blocking.enlist(external)
             external.execute(text(SLOW))
         assert external.scalar(text("SELECT 1")) == 1
-    assert not complaints(caplog)
+    assert not logged_warnings(caplog)
 
 
 # Engine listeners that run on a new connection.
@@ -130,7 +132,9 @@ def set_tenant(raw: Any, *_: object) -> None:
 
 
 @pytest.mark.parametrize("when", ["connect", "checkout"])
-async def test_a_listener_may_run_statements(shop: Shop, engine: AsyncEngine, when: str) -> None:
+async def test_engine_listener_may_run_statements(
+    shop: Shop, engine: AsyncEngine, when: str
+) -> None:
     event.listen(engine.sync_engine, when, set_tenant)
     for _ in range(2):
         async with AsyncSession(engine) as session, shop.coordinator.transaction():
@@ -139,7 +143,9 @@ async def test_a_listener_may_run_statements(shop: Shop, engine: AsyncEngine, wh
 
 
 @pytest.mark.parametrize("when", ["connect", "checkout"])
-def test_so_it_may_in_a_thread(blocking_shop: Shop, blocking_engine: Engine, when: str) -> None:
+def test_sync_engine_listener_may_run_statements(
+    blocking_shop: Shop, blocking_engine: Engine, when: str
+) -> None:
     event.listen(blocking_engine, when, set_tenant)
     for _ in range(2):
         with Session(blocking_engine) as session, blocking_shop.coordinator.blocking.transaction():
@@ -147,7 +153,7 @@ def test_so_it_may_in_a_thread(blocking_shop: Shop, blocking_engine: Engine, whe
             assert session.scalar(TENANT) == "ursula"
 
 
-async def test_on_a_connection_nobody_knows_whose_statements_they_were(
+async def test_connection_with_listener_statements_must_commit_first(
     shop: Shop, engine: AsyncEngine
 ) -> None:
     event.listen(engine.sync_engine, "checkout", set_tenant)
@@ -163,7 +169,7 @@ async def test_on_a_connection_nobody_knows_whose_statements_they_were(
 # Isolation levels.
 
 
-async def test_the_isolation_level_is_chosen_before_the_first_statement(
+async def test_isolation_level_is_set_before_first_statement(
     shop: Shop, engine: AsyncEngine
 ) -> None:
     async with AsyncSession(engine) as session:
@@ -184,7 +190,9 @@ async def test_the_isolation_level_is_chosen_before_the_first_statement(
     assert shop.names == [["ursula"], ["ursula"]]
 
 
-def test_so_it_is_in_a_thread(blocking_shop: Shop, blocking_engine: Engine) -> None:
+def test_sync_isolation_level_is_set_before_first_statement(
+    blocking_shop: Shop, blocking_engine: Engine
+) -> None:
     with Session(blocking_engine) as session:
         with blocking_shop.coordinator.blocking.transaction():
             blocking_shop.accounts.blocking.enlist(session)

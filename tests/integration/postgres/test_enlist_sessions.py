@@ -53,7 +53,7 @@ async def shop(database: str, second_database: str) -> AsyncIterator[SharedShop]
 # The ordinary way: a framework makes the session before, and closes it later.
 
 
-async def test_a_session_takes_part_and_is_its_owners_again(shop: SharedShop) -> None:
+async def test_enlisted_session_commits_and_is_released(shop: SharedShop) -> None:
     async with AsyncSession(shop.engine) as session:
         for attempt in ("ursula", "octavia"):
             session.add(Author(name=attempt))  # pending objects may precede enlistment
@@ -75,7 +75,7 @@ async def test_a_session_takes_part_and_is_its_owners_again(shop: SharedShop) ->
     assert shop.checked_out == 0
 
 
-async def test_an_abort_is_a_rollback_of_the_session(shop: SharedShop) -> None:
+async def test_abort_rolls_back_session(shop: SharedShop) -> None:
     events: list[str] = []
     session = AsyncSession(shop.engine)
     for name in ("after_commit", "after_rollback"):
@@ -95,7 +95,7 @@ async def test_an_abort_is_a_rollback_of_the_session(shop: SharedShop) -> None:
     assert shop.names[0] == ["octavia"]
 
 
-async def test_a_connection_that_breaks_after_the_vote_changes_no_outcome(shop: SharedShop) -> None:
+async def test_connection_loss_after_vote_keeps_outcome(shop: SharedShop) -> None:
     events: list[str] = []
     async with AsyncSession(shop.engine) as session:
         event.listen(session.sync_session, "after_commit", lambda _: events.append("commit"))
@@ -110,7 +110,7 @@ async def test_a_connection_that_breaks_after_the_vote_changes_no_outcome(shop: 
         assert await session.scalar(select(Author.name)) == "ursula"  # on a new connection
 
 
-async def test_leaving_the_block_that_made_it_changes_nothing(shop: SharedShop) -> None:
+async def test_closing_session_inside_transaction_is_deferred(shop: SharedShop) -> None:
     async with shop.transaction():
         async with AsyncSession(shop.engine) as session:
             await shop.accounts.enlist(session)
@@ -121,7 +121,7 @@ async def test_leaving_the_block_that_made_it_changes_nothing(shop: SharedShop) 
     assert not list(session)  # closed since
 
 
-async def test_a_connection_takes_part(shop: SharedShop) -> None:
+async def test_sqlalchemy_connection_can_be_enlisted(shop: SharedShop) -> None:
     insert = "INSERT INTO author (name) VALUES ('%s')"
     async with shop.engine.connect() as connection:
         async with shop.transaction():
@@ -146,7 +146,7 @@ async def test_a_connection_takes_part(shop: SharedShop) -> None:
     assert shop.names[0] == ["octavia", "samuel", "ursula"]
 
 
-async def test_the_isolation_level_of_the_engine_holds(shop: SharedShop) -> None:
+async def test_engine_isolation_level_applies(shop: SharedShop) -> None:
     engine = create_async_engine(sqlalchemy_url(shop.urls[0]), isolation_level="SERIALIZABLE")
     async with AsyncSession(engine) as session, shop.transaction():
         await shop.accounts.enlist(session)
@@ -158,7 +158,7 @@ async def test_the_isolation_level_of_the_engine_holds(shop: SharedShop) -> None
 # Operations that are rejected while enlisted.
 
 
-VERBS: dict[str, Callable[[AsyncSession], Awaitable[object]]] = {
+FORBIDDEN_METHODS: dict[str, Callable[[AsyncSession], Awaitable[object]]] = {
     "commit()": lambda session: session.commit(),
     "rollback()": lambda session: session.rollback(),
     "reset()": lambda session: session.reset(),
@@ -166,13 +166,13 @@ VERBS: dict[str, Callable[[AsyncSession], Awaitable[object]]] = {
 }
 
 
-async def test_verbs_that_would_end_it_are_refused_and_lose_nothing(shop: SharedShop) -> None:
+async def test_forbidden_methods_raise_and_keep_changes(shop: SharedShop) -> None:
     async with AsyncSession(shop.engine) as session, shop.transaction():
         await shop.accounts.enlist(session)
         session.add(Author(name="flushed"))
         await session.flush()
         session.add(Author(name="pending"))
-        for method, call in VERBS.items():
+        for method, call in FORBIDDEN_METHODS.items():
             with pytest.raises(TransactionError) as raised:
                 await call(session)
             assert method in str(raised.value)
@@ -184,7 +184,7 @@ async def test_verbs_that_would_end_it_are_refused_and_lose_nothing(shop: Shared
     assert shop.names[0] == ["flushed", "nested", "pending"]
 
 
-async def test_the_end_of_a_begin_block_inside_the_transaction_is_refused(shop: SharedShop) -> None:
+async def test_begin_block_inside_transaction_is_rejected(shop: SharedShop) -> None:
     with pytest.raises(TransactionError, match="commit"):
         async with shop.transaction(), AsyncSession(shop.engine) as session, session.begin():
             await shop.accounts.enlist(session)
@@ -193,7 +193,7 @@ async def test_the_end_of_a_begin_block_inside_the_transaction_is_refused(shop: 
     assert shop.checked_out == 0
 
 
-async def test_a_begin_block_around_the_transaction_finds_it_committed(shop: SharedShop) -> None:
+async def test_begin_block_around_transaction_commits(shop: SharedShop) -> None:
     """As of a framework's dependency that begins, yields its session, and commits afterwards."""
     async with async_sessionmaker(shop.engine).begin() as session, shop.transaction():
         await shop.accounts.enlist(session)
@@ -202,7 +202,7 @@ async def test_a_begin_block_around_the_transaction_finds_it_committed(shop: Sha
     assert shop.checked_out == 0
 
 
-async def test_a_swallowed_flush_error_votes_no(shop: SharedShop) -> None:
+async def test_swallowed_flush_error_votes_no(shop: SharedShop) -> None:
     query(shop.urls[0], "INSERT INTO author (name) VALUES ('ursula')")
     async with AsyncSession(shop.engine) as session:
         with pytest.raises(TransactionAborted, match="duplicate key"):
@@ -216,7 +216,7 @@ async def test_a_swallowed_flush_error_votes_no(shop: SharedShop) -> None:
     assert shop.names == [["ursula"], []]
 
 
-async def test_a_flush_that_fails_in_python_votes_no(shop: SharedShop) -> None:
+async def test_python_error_in_flush_votes_no(shop: SharedShop) -> None:
     @event.listens_for(Book, "before_insert")
     def refuse(*_: object) -> None:
         raise ValueError("no books")
@@ -234,7 +234,7 @@ async def test_a_flush_that_fails_in_python_votes_no(shop: SharedShop) -> None:
     shop.assert_nothing_is_left()
 
 
-async def test_a_flush_error_before_the_commit_reaches_the_caller(shop: SharedShop) -> None:
+async def test_flush_error_before_commit_propagates(shop: SharedShop) -> None:
     query(shop.urls[0], "INSERT INTO author (name) VALUES ('ursula')")
     async with AsyncSession(shop.engine) as session:
         with pytest.raises(IntegrityError, match="author_name_key"):
@@ -245,7 +245,7 @@ async def test_a_flush_error_before_the_commit_reaches_the_caller(shop: SharedSh
     assert shop.names == [["ursula"], []]
 
 
-async def test_a_session_of_several_databases_is_kept_to_its_branch(shop: SharedShop) -> None:
+async def test_multi_bind_session_is_restricted_to_its_branch(shop: SharedShop) -> None:
     other = create_async_engine(sqlalchemy_url(shop.urls[1]))
     session = AsyncSession(shop.engine, binds={Book: other})
     with pytest.raises(TransactionError, match="not the database of its branch"):
@@ -261,7 +261,7 @@ async def test_a_session_of_several_databases_is_kept_to_its_branch(shop: Shared
 # Objects that cannot be enlisted.
 
 
-async def refused(
+async def assert_rejected(
     shop: SharedShop, candidate: object, match: str, kind: type[Exception] = ConfigurationError
 ) -> None:
     with pytest.raises(kind, match=match):
@@ -270,37 +270,37 @@ async def refused(
     assert shop.checked_out <= 1
 
 
-async def test_a_session_with_an_open_transaction_is_refused_and_unchanged(
+async def test_session_with_open_transaction_is_rejected_unchanged(
     shop: SharedShop,
 ) -> None:
     async with AsyncSession(shop.engine) as session:
         session.add(Author(name="ursula"))
         await session.flush()
-        await refused(shop, session, "open transaction")
+        await assert_rejected(shop, session, "open transaction")
         await session.commit()
         async with session.begin_nested():
-            await refused(shop, session, "open transaction")
+            await assert_rejected(shop, session, "open transaction")
         await session.rollback()
         session.add(Author(name="octavia"))
-        await refused(shop, AsyncSession(shop.engine, twophase=True), "twophase")
-        await refused(shop, AsyncSession(), "not bound to one engine")
+        await assert_rejected(shop, AsyncSession(shop.engine, twophase=True), "twophase")
+        await assert_rejected(shop, AsyncSession(), "not bound to one engine")
         await session.commit()
     async with shop.engine.connect() as connection:
         await connection.execute(text("SELECT 1"))
-        await refused(shop, connection, "open transaction")
+        await assert_rejected(shop, connection, "open transaction")
         await connection.rollback()
         bound = AsyncSession(connection)
         await connection.begin()
-        await refused(shop, bound, "open transaction")
-    await refused(shop, connection, "closed")
+        await assert_rejected(shop, bound, "open transaction")
+    await assert_rejected(shop, connection, "closed")
     assert shop.names[0] == ["octavia", "ursula"]
 
 
-async def test_what_leads_elsewhere_is_refused_and_given_back(shop: SharedShop) -> None:
+async def test_session_on_other_database_is_rejected_and_released(shop: SharedShop) -> None:
     elsewhere = create_async_engine(sqlalchemy_url(shop.urls[1]))
     async with AsyncSession(elsewhere) as session:
         session.add(Author(name="pending"))
-        await refused(shop, session, "leads to database")
+        await assert_rejected(shop, session, "leads to database")
         assert len(session.new) == 1  # what it held is still there
         await session.commit()
         with pytest.raises(TransactionError, match="in this transaction already"):
@@ -313,7 +313,7 @@ async def test_what_leads_elsewhere_is_refused_and_given_back(shop: SharedShop) 
     assert shop.names == [[], ["pending"]]
 
 
-async def test_one_session_cannot_serve_two_transactions_at_once(shop: SharedShop) -> None:
+async def test_session_cannot_join_two_transactions(shop: SharedShop) -> None:
     async with AsyncSession(shop.engine) as session, shop.transaction():
         await shop.accounts.enlist(session)
         with pytest.raises(TransactionError, match="another transaction"):
@@ -323,22 +323,22 @@ async def test_one_session_cannot_serve_two_transactions_at_once(shop: SharedSho
     assert shop.names[0] == ["ursula"]
 
 
-async def test_other_things_are_refused_by_name(shop: SharedShop) -> None:
-    await refused(shop, object(), "enlist a connection")
-    await refused(shop, shop.engine, "AsyncEngine cannot be enlisted")
-    await refused(shop, shop.engine.connect(), "not started")
+async def test_unsupported_objects_are_rejected_by_name(shop: SharedShop) -> None:
+    await assert_rejected(shop, object(), "enlist a connection")
+    await assert_rejected(shop, shop.engine, "AsyncEngine cannot be enlisted")
+    await assert_rejected(shop, shop.engine.connect(), "not started")
     autocommit = shop.engine.execution_options(isolation_level="AUTOCOMMIT")
-    await refused(shop, AsyncSession(autocommit), "AUTOCOMMIT")
+    await assert_rejected(shop, AsyncSession(autocommit), "AUTOCOMMIT")
     synchronous = create_engine(sqlalchemy_url(shop.urls[0]), poolclass=NullPool)
-    await refused(shop, Session(synchronous), "blocking.enlist")
+    await assert_rejected(shop, Session(synchronous), "blocking.enlist")
     with synchronous.connect() as connection:
-        await refused(shop, connection, "blocking.enlist")
+        await assert_rejected(shop, connection, "blocking.enlist")
 
 
 # Synchronous functions.
 
 
-def test_a_synchronous_session_takes_part(database: str, second_database: str) -> None:
+def test_sync_session_can_be_enlisted(database: str, second_database: str) -> None:
     shop = SharedShop(database, second_database)
     engine = create_engine(sqlalchemy_url(database), pool_size=1, max_overflow=0)
     registry = scoped_session(sessionmaker(engine))
@@ -373,7 +373,7 @@ def test_a_synchronous_session_takes_part(database: str, second_database: str) -
     assert shop.names == [["octavia", "samuel", "ursula"], ["ursula"]]
 
 
-async def test_a_scoped_session_is_looked_through(shop: SharedShop) -> None:
+async def test_scoped_session_is_unwrapped(shop: SharedShop) -> None:
     registry: Any = async_scoped_session(async_sessionmaker(shop.engine), lambda: "here")
     async with shop.transaction():
         await shop.accounts.enlist(registry)
@@ -382,7 +382,7 @@ async def test_a_scoped_session_is_looked_through(shop: SharedShop) -> None:
     assert shop.names[0] == ["ursula"]
 
 
-async def test_a_framework_that_looks_for_engines_by_itself(shop: SharedShop) -> None:
+async def test_session_with_custom_get_bind_can_be_enlisted(shop: SharedShop) -> None:
     class Routing(Session):
         """As sessions that choose an engine for each statement do."""
 

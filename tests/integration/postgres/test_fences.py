@@ -73,13 +73,13 @@ async def open_shop(database: str) -> AsyncIterator[Callable[..., Any]]:
         yield open_one
 
 
-async def until_somebody_waits(url: str) -> None:
+async def until_lock_wait(url: str) -> None:
     waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
     while query(url, waits) == [(0,)]:
         await asyncio.sleep(0.01)
 
 
-async def overtaken(coordinator: Coordinator, name: str) -> Lock:
+async def acquire_expired_lock(coordinator: Coordinator, name: str) -> Lock:
     """Acquire a lock that expires immediately, so that another holder can take it."""
     lock = coordinator.lock(name, ttl=0.001)
     await lock.__aenter__()
@@ -92,14 +92,14 @@ async def read(connection: Any) -> int:
 
 
 @pytest.mark.parametrize("level", IsolationLevel)
-async def test_a_new_holder_sees_all_that_the_former_one_has_changed(
+async def test_new_holder_sees_previous_holders_changes(
     open_shop: Callable[..., Any], level: IsolationLevel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The old one's commit is confirmed; the new one arrives before that commit is applied."""
     monkeypatch.setattr(fencing, "EVICTION_INTERVAL_SECONDS", 60)
     shop = await open_shop(level)
     (old, accounts), (new, others) = shop.first, shop.second
-    stale = await overtaken(old, "alice")
+    stale = await acquire_expired_lock(old, "alice")
 
     async def act() -> int:
         async with new.lock("alice", wait=5) as lock:
@@ -119,7 +119,7 @@ async def test_a_new_holder_sees_all_that_the_former_one_has_changed(
         monkeypatch.setattr(log, "read_key", read_key)
         state = await read_key(claim)
         acting.append(asyncio.create_task(act(), context=Context()))
-        await until_somebody_waits(shop.url)
+        await until_lock_wait(shop.url)
         return state
 
     async with accounts.fenced(stale) as connection:
@@ -135,7 +135,7 @@ async def test_a_new_holder_sees_all_that_the_former_one_has_changed(
         await stale.__aexit__(None, None, None)
 
 
-async def test_a_prepared_branch_of_the_former_holder_ends_first(
+async def test_new_holder_waits_for_previous_holders_prepared_branch(
     open_shop: Callable[..., Any], database: str
 ) -> None:
     shop = await open_shop()
@@ -156,18 +156,18 @@ async def test_a_prepared_branch_of_the_former_holder_ends_first(
                 return await read(connection)
 
         reading = tasks.create_task(read_fenced())
-        await until_somebody_waits(database)
+        await until_lock_wait(database)
         query(database, "COMMIT PREPARED 'of the former holder'")
     assert reading.result() == 50
 
 
-async def test_a_transaction_that_has_lost_its_lock_aborts_everywhere(
+async def test_transaction_aborts_after_losing_lock(
     open_shop: Callable[..., Any],
 ) -> None:
     """Also where the exception is swallowed, and where nothing was compared in the database."""
     shop = await open_shop()
     (old, accounts), (new, others) = shop.first, shop.second
-    stale = await overtaken(old, "alice")
+    stale = await acquire_expired_lock(old, "alice")
     with pytest.raises(TransactionAborted, match="not held any more") as aborted:
         async with old.transaction():
             connection = await accounts.connection()
@@ -189,7 +189,7 @@ async def test_a_transaction_that_has_lost_its_lock_aborts_everywhere(
         await stale.__aexit__(None, None, None)
 
 
-async def test_one_database_that_compares_the_token_commits_in_one_phase(
+async def test_single_fenced_database_commits_in_one_phase(
     open_shop: Callable[..., Any], database: str
 ) -> None:
     coordinator, accounts = (await open_shop()).first
@@ -206,7 +206,7 @@ async def test_one_database_that_compares_the_token_commits_in_one_phase(
             _ = lock.token
 
 
-async def test_the_lock_is_named_before_anything_is_read(open_shop: Callable[..., Any]) -> None:
+async def test_lock_must_be_passed_on_first_connection_call(open_shop: Callable[..., Any]) -> None:
     coordinator, accounts = (await open_shop()).first
     async with coordinator.lock("alice") as lock:
         with pytest.raises(TransactionError, match=r"first connection\(\)"):
@@ -218,7 +218,7 @@ async def test_the_lock_is_named_before_anything_is_read(open_shop: Callable[...
                 pass
 
 
-async def test_a_missing_table_is_named_with_its_fix(open_shop: Callable[..., Any]) -> None:
+async def test_missing_fence_table_is_reported_with_fix(open_shop: Callable[..., Any]) -> None:
     coordinator, accounts = (await open_shop(table=False)).first
     async with coordinator.lock("alice") as lock:
         with pytest.raises(ConfigurationError, match="syncpoint locks create accounts"):
@@ -226,12 +226,12 @@ async def test_a_missing_table_is_named_with_its_fix(open_shop: Callable[..., An
                 pass
 
 
-async def test_sessions_and_lent_connections_compare_it_too(
+async def test_sessions_and_external_connections_check_token(
     open_shop: Callable[..., Any], database: str
 ) -> None:
     shop = await open_shop()
     (old, accounts), (new, others) = shop.first, shop.second
-    stale = await overtaken(old, "alice")
+    stale = await acquire_expired_lock(old, "alice")
     async with new.lock("alice", wait=5) as lock:
         async with new.transaction():
             session = await others.session(lock=lock)
@@ -255,7 +255,7 @@ async def test_sessions_and_lent_connections_compare_it_too(
         await stale.__aexit__(None, None, None)
 
 
-def test_threads_compare_it_too(database: str) -> None:
+def test_sync_api_checks_token(database: str) -> None:
     query(database, f"DROP TABLE IF EXISTS {fence_table.TABLE}")
     query(database, fence_table.CREATE)
     first, second = Shop(database).first, Shop(database).second
@@ -275,7 +275,7 @@ def test_threads_compare_it_too(database: str) -> None:
     assert query(database, BALANCE) == [(60,)]
 
 
-async def test_old_tokens_are_deleted_while_a_lock_is_used(open_shop: Callable[..., Any]) -> None:
+async def test_old_tokens_are_purged_while_lock_is_used(open_shop: Callable[..., Any]) -> None:
     shop = await open_shop()
     coordinator, accounts = shop.first
     query(shop.url, "INSERT INTO syncpoint_fence VALUES ('long ago', 1), ('alice', 2)")
@@ -285,7 +285,7 @@ async def test_old_tokens_are_deleted_while_a_lock_is_used(open_shop: Callable[.
         await asyncio.sleep(0.01)
 
 
-async def test_a_function_under_a_lock_compares_it_without_being_told(
+async def test_transactional_lock_checks_token_automatically(
     open_shop: Callable[..., Any], database: str
 ) -> None:
     shop = await open_shop()
@@ -308,7 +308,7 @@ async def test_a_function_under_a_lock_compares_it_without_being_told(
     assert query(database, "SELECT name FROM syncpoint_fence") == [("account/alice",)]
 
 
-def test_threads_run_functions_under_a_lock_too(database: str) -> None:
+def test_sync_transactional_lock_checks_token(database: str) -> None:
     query(database, f"DROP TABLE IF EXISTS {fence_table.TABLE}")
     query(database, fence_table.CREATE)
     coordinator, accounts = Shop(database).first
@@ -326,12 +326,12 @@ def test_threads_run_functions_under_a_lock_too(database: str) -> None:
             transaction = coordinator.blocking.transaction()
             transaction.__enter__()
             with ThreadPoolExecutor(1) as other:
-                other.submit(_take_and_give_back, coordinator).result()
+                other.submit(_acquire_and_release, coordinator).result()
             with pytest.raises(TransactionAborted, match="not held any more"):
                 transaction.__exit__(None, None, None)
     assert query(database, BALANCE) == [(92,)]
 
 
-def _take_and_give_back(coordinator: Coordinator) -> None:
+def _acquire_and_release(coordinator: Coordinator) -> None:
     with coordinator.blocking.lock("a", wait=5):
         pass

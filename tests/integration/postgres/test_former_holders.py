@@ -18,7 +18,7 @@ from syncpoint.coordinator.admin.locks import force_release, list_held_locks
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.participants.postgres import fence_table, fencing
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_fences import BALANCE, SET, read, until_somebody_waits
+from tests.integration.postgres.test_fences import BALANCE, SET, read, until_lock_wait
 from tests.support.postgres import query
 
 SCHEMAS = ("shop", "billing")
@@ -165,7 +165,7 @@ async def test_holders_without_a_common_table_take_turns(start, roles, database)
             await free_as_operator(old)
             successor = withdraw(*new)
             async with asyncio.timeout(10):
-                await until_somebody_waits(database)
+                await until_lock_wait(database)
     await successor
 
 
@@ -204,7 +204,7 @@ async def test_prepared_transaction_of_stalled_holder_is_aborted(start, database
     assert query(database, BALANCE) == [(90,)]
 
 
-def test_blocking_successor_evicts_a_former_holder(database):
+def test_blocking_successor_evicts_previous_holder(database):
     query(database, f"DROP TABLE IF EXISTS {fence_table.TABLE}; {fence_table.CREATE}")
     accounts = PostgreSQL("accounts", database)
     coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])

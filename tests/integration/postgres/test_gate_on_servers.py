@@ -48,7 +48,7 @@ def notes(url: str) -> int:
     return int(str(query(url, "SELECT count(*) FROM entry")[0][0]))
 
 
-async def test_transactions_that_cross_two_pools_do_not_wait_for_each_other(
+async def test_opposite_pool_order_does_not_deadlock(
     shop: Shop, database: str, second_database: str
 ) -> None:
     async with shop(pool_size=4) as (coordinator, accounts, ledger):
@@ -64,7 +64,7 @@ async def test_transactions_that_cross_two_pools_do_not_wait_for_each_other(
     assert notes(database) == notes(second_database) == 48
 
 
-async def test_nesting_inside_every_place_does_not_deadlock(shop: Shop, database: str) -> None:
+async def test_nesting_in_every_slot_does_not_deadlock(shop: Shop, database: str) -> None:
     async with shop(pool_size=3, max_concurrency=3) as (coordinator, accounts, _):
         inside = asyncio.Barrier(3)
 
@@ -82,9 +82,7 @@ async def test_nesting_inside_every_place_does_not_deadlock(shop: Shop, database
     assert notes(database) == 6
 
 
-async def test_a_body_that_waits_for_something_else_starves_nobody(
-    shop: Shop, database: str
-) -> None:
+async def test_idle_transaction_does_not_starve_others(shop: Shop, database: str) -> None:
     async with shop(pool_size=4, max_concurrency=1) as (coordinator, accounts, _):
         came = asyncio.Event()
 
@@ -103,7 +101,7 @@ async def test_a_body_that_waits_for_something_else_starves_nobody(
     assert notes(database) == 3
 
 
-async def test_a_wait_ends_in_time_and_names_the_holders(shop: Shop) -> None:
+async def test_slot_wait_times_out_and_names_holders(shop: Shop) -> None:
     async with shop(pool_size=1) as (opened, accounts, _), opened.transaction() as holder:
         await note(accounts, "holds")
 
@@ -119,7 +117,7 @@ async def test_a_wait_ends_in_time_and_names_the_holders(shop: Shop) -> None:
     assert raised.value.retryable
 
 
-def of_limited_role(url: str, connections: int) -> str:
+def limited_role_url(url: str, connections: int) -> str:
     """Create a role limited to `connections` connections and return its URL."""
     role = f"limited_{secrets.token_hex(4)}"
     query(url, f"CREATE ROLE {role} LOGIN PASSWORD 'few' CONNECTION LIMIT {connections}")
@@ -128,11 +126,11 @@ def of_limited_role(url: str, connections: int) -> str:
     return make_conninfo(url, user=role, password="few")
 
 
-async def test_where_a_server_has_no_room_transactions_wait_instead_of_failing(
+async def test_limiter_shrinks_when_server_has_no_free_connections(
     database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(capacity, "GROWTH_INTERVAL", 3600.0)
-    accounts = PostgreSQL("accounts", of_limited_role(database, 6))
+    accounts = PostgreSQL("accounts", limited_role_url(database, 6))
     settings = Settings(heartbeat_interval=0.05)
     coordinator = Coordinator("memory:", cluster="c", participants=[accounts], settings=settings)
 

@@ -31,7 +31,7 @@ SLOW = "SELECT pg_sleep(60)"
 BALANCES = "SELECT id, balance FROM account ORDER BY id"
 
 
-def bound(participant: PostgreSQL) -> ParticipantBinding:
+def get_binding(participant: PostgreSQL) -> ParticipantBinding:
     assert participant._manager is not None
     return participant._manager.binding
 
@@ -54,10 +54,10 @@ def running(url: str, part: str) -> bool:
     )
 
 
-async def test_it_is_a_psycopg_connection_and_one_for_the_transaction(
+async def test_connection_is_psycopg_and_shared_within_transaction(
     accounts: PostgreSQL, database: str
 ) -> None:
-    async with trial(bound(accounts)) as transaction:
+    async with trial(get_binding(accounts)) as transaction:
         connection = await accounts.connection()
         assert isinstance(connection, psycopg.AsyncConnection)
         async with accounts.connection() as same:
@@ -73,7 +73,7 @@ async def test_it_is_a_psycopg_connection_and_one_for_the_transaction(
 
 
 async def test_concurrent_first_calls_get_one_branch_and_one_begin(accounts: PostgreSQL) -> None:
-    async with trial(bound(accounts)) as transaction:
+    async with trial(get_binding(accounts)) as transaction:
         connections = await asyncio.gather(*(accounts.connection() for _ in range(8)))
         assert (
             len({id(connection) for connection in connections}) == 1
@@ -90,12 +90,12 @@ async def test_concurrent_first_calls_get_one_branch_and_one_begin(accounts: Pos
     await accounts.rollback(transaction.branch)
 
 
-async def test_a_first_call_that_is_cancelled_leaves_the_next_to_open_it(
+async def test_cancelled_first_call_lets_next_call_open_connection(
     accounts: PostgreSQL,
 ) -> None:
-    async with trial(bound(accounts)) as transaction:
-        first = asyncio.create_task(_lease(accounts))
-        second = asyncio.create_task(_lease(accounts))
+    async with trial(get_binding(accounts)) as transaction:
+        first = asyncio.create_task(_connection(accounts))
+        second = asyncio.create_task(_connection(accounts))
         await asyncio.sleep(0)
         first.cancel()
         connection = await second
@@ -105,17 +105,17 @@ async def test_a_first_call_that_is_cancelled_leaves_the_next_to_open_it(
         await accounts.rollback(branch)
 
 
-async def _lease(participant: PostgreSQL) -> AsyncConnection[Any]:
+async def _connection(participant: PostgreSQL) -> AsyncConnection[Any]:
     return await participant.connection()
 
 
-async def test_a_connection_that_opens_while_the_transaction_ends_is_refused(
+async def test_connection_opened_during_vote_is_rejected(
     accounts: PostgreSQL,
 ) -> None:
     """A stray task's BEGIN is on its way when the vote is asked for."""
     participant = accounts
-    async with trial(bound(participant)) as transaction:
-        stray = asyncio.create_task(_lease(participant))
+    async with trial(get_binding(participant)) as transaction:
+        stray = asyncio.create_task(_connection(participant))
         async with asyncio.timeout(10):
             while not transaction.branches:
                 await asyncio.sleep(0)
@@ -133,9 +133,9 @@ async def test_a_connection_that_opens_while_the_transaction_ends_is_refused(
     assert participant._manager.pool._free_slots == participant._manager.pool.size
 
 
-async def test_an_ended_branch_cannot_be_begun_again(accounts: PostgreSQL) -> None:
+async def test_finished_branch_cannot_restart(accounts: PostgreSQL) -> None:
     """A second task that was waiting to open the connection comes too late."""
-    async with trial(bound(accounts)) as transaction:
+    async with trial(get_binding(accounts)) as transaction:
         await accounts.connection()
     manager = accounts._manager
     assert manager is not None
@@ -147,11 +147,11 @@ async def test_an_ended_branch_cannot_be_begun_again(accounts: PostgreSQL) -> No
     assert manager.pool._free_slots == manager.pool.size
 
 
-async def test_a_descriptor_stays_open_until_its_waiter_has_let_go(
+async def test_descriptor_stays_open_until_waiter_leaves(
     accounts: PostgreSQL, database: str
 ) -> None:
     """Closed under a waiter, its number could be given to another socket of the event loop."""
-    async with trial(bound(accounts)) as transaction:
+    async with trial(get_binding(accounts)) as transaction:
         connection = await accounts.connection()
         stray = asyncio.create_task(connection.execute(SLOW.encode()))
         await until(lambda: running(database, "pg_sleep"))
@@ -168,8 +168,8 @@ def _state(connection: AsyncConnection[Any]) -> psycopg.pq.ConnStatus:
     return psycopg.pq.ConnStatus(connection.pgconn.status)
 
 
-async def test_verbs_raise_and_say_what_to_do(accounts: PostgreSQL) -> None:
-    async with trial(bound(accounts)) as transaction:
+async def test_forbidden_methods_raise_with_hint(accounts: PostgreSQL) -> None:
+    async with trial(get_binding(accounts)) as transaction:
         connection = await accounts.connection()
         for method, part in [
             (connection.commit, "returning from the transactional function"),
@@ -187,7 +187,9 @@ async def test_verbs_raise_and_say_what_to_do(accounts: PostgreSQL) -> None:
     await accounts.rollback(transaction.branch)
 
 
-async def test_outside_a_transaction_or_a_coordinator(database: str, accounts: PostgreSQL) -> None:
+async def test_connection_requires_transaction_and_coordinator(
+    database: str, accounts: PostgreSQL
+) -> None:
     with pytest.raises(TransactionError, match=r"@coordinator\.transactional"):
         await accounts.connection()
     closed = PostgreSQL("closed", database)
@@ -198,8 +200,8 @@ async def test_outside_a_transaction_or_a_coordinator(database: str, accounts: P
             await accounts.connection()
 
 
-async def test_a_dead_lease_and_its_cursors_are_refused(accounts: PostgreSQL) -> None:
-    async with trial(bound(accounts)) as transaction:
+async def test_expired_connection_and_cursors_are_rejected(accounts: PostgreSQL) -> None:
+    async with trial(get_binding(accounts)) as transaction:
         connection = await accounts.connection()
         cursor = connection.cursor()
         await cursor.execute(BALANCES.encode())
@@ -237,17 +239,17 @@ async def test_a_dead_lease_and_its_cursors_are_refused(accounts: PostgreSQL) ->
         connection.cancel()
 
 
-async def test_a_dead_lease_cannot_touch_the_next_borrower(
+async def test_expired_connection_cannot_affect_next_transaction(
     database: str,
 ) -> None:
     participant = PostgreSQL("accounts", database, pool_size=1)
     await participant.open(binding())
     try:
-        async with trial(bound(participant)) as first:
+        async with trial(get_binding(participant)) as first:
             old = await participant.connection()
             await old.execute("SELECT 1")
         await participant.rollback(first.branch)
-        async with trial(bound(participant)) as second:
+        async with trial(get_binding(participant)) as second:
             new = await participant.connection()
             assert new.info.backend_pid == old.pgconn.backend_pid  # the same session, in truth
             with pytest.raises(TransactionError):
@@ -260,12 +262,12 @@ async def test_a_dead_lease_cannot_touch_the_next_borrower(
     assert query(database, BALANCES) == [("alice", 100), ("bob", 7)]
 
 
-async def test_a_running_statement_votes_no_and_never_pollutes(database: str) -> None:
+async def test_running_statement_votes_no_and_spares_next_transaction(database: str) -> None:
     """`gather(bad(), slow(connection))`: bad raises, slow writes on."""
     participant = PostgreSQL("accounts", database, pool_size=1)
     await participant.open(binding())
     try:
-        async with trial(bound(participant)) as transaction:
+        async with trial(get_binding(participant)) as transaction:
             connection = await participant.connection()
             stray = asyncio.create_task(connection.execute(SLOW.encode()))
             waiting = asyncio.create_task(
@@ -277,7 +279,7 @@ async def test_a_running_statement_votes_no_and_never_pollutes(database: str) ->
         assert vote.kind is VoteKind.ABORTED and "still running" in vote.reason
         for error in await asyncio.gather(stray, waiting, return_exceptions=True):
             assert isinstance(error, TransactionError), error
-        async with trial(bound(participant)) as following:
+        async with trial(get_binding(participant)) as following:
             other = await participant.connection()
             assert other.info.backend_pid != 0
             await other.execute("UPDATE account SET balance = 5 WHERE id = 'bob'")
@@ -291,7 +293,7 @@ async def test_a_running_statement_votes_no_and_never_pollutes(database: str) ->
 
 
 @pytest.mark.parametrize("kind", ["copy", "stream", "pipeline"])
-async def test_what_is_half_done_at_the_end_votes_no(
+async def test_unfinished_operation_votes_no(
     accounts: PostgreSQL, database: str, kind: str
 ) -> None:
     entered, leave = asyncio.Event(), asyncio.Event()
@@ -313,7 +315,7 @@ async def test_what_is_half_done_at_the_end_votes_no(
                 entered.set()
                 await leave.wait()
 
-    async with trial(bound(accounts)) as transaction:
+    async with trial(get_binding(accounts)) as transaction:
         task = asyncio.create_task(half())
         await entered.wait()
     vote = await accounts.prepare(transaction.branch.xid)
@@ -322,14 +324,14 @@ async def test_what_is_half_done_at_the_end_votes_no(
     (error,) = await asyncio.gather(task, return_exceptions=True)
     assert isinstance(error, Exception)
     assert gids(database) == [] and query(database, BALANCES)[0] == ("alice", 100)
-    async with trial(bound(accounts)) as following:
+    async with trial(get_binding(accounts)) as following:
         await (await accounts.connection()).execute("UPDATE account SET balance = 3")
     vote = await accounts.prepare(following.branch.xid)
     assert vote.kind is VoteKind.PREPARED
     await accounts.rollback(following.branch)
 
 
-async def test_prepared_statements_and_factories_outlive_leases(database: str) -> None:
+async def test_prepared_statements_and_factories_survive_transactions(database: str) -> None:
     async def configure(connection: AsyncConnection[Any]) -> None:
         connection.row_factory = dict_row
         connection.prepare_threshold = 0
@@ -338,7 +340,7 @@ async def test_prepared_statements_and_factories_outlive_leases(database: str) -
     await participant.open(binding())
     try:
         for _ in range(3):
-            async with trial(bound(participant)) as transaction:
+            async with trial(get_binding(participant)) as transaction:
                 connection = await participant.connection()
                 cursor = await connection.execute("SELECT id FROM account WHERE id = %s", ("bob",))
                 assert await cursor.fetchall() == [{"id": "bob"}]
@@ -356,7 +358,7 @@ async def test_prepared_statements_and_factories_outlive_leases(database: str) -
 
 async def test_rolled_back_schema_changes_leave_no_broken_statement(accounts: PostgreSQL) -> None:
     for kind in ("int", "text"):
-        async with trial(bound(accounts)) as transaction:
+        async with trial(get_binding(accounts)) as transaction:
             connection = await accounts.connection()
             await connection.execute(f"CREATE TABLE fresh (n {kind})".encode())
             for _ in range(7):
@@ -364,8 +366,8 @@ async def test_rolled_back_schema_changes_leave_no_broken_statement(accounts: Po
         assert await accounts.rollback(transaction.branch) == FINISHED
 
 
-async def test_a_lease_that_is_forgotten_neither_warns_nor_closes(accounts: PostgreSQL) -> None:
-    async with trial(bound(accounts)) as transaction:
+async def test_collected_connection_does_not_warn_or_close(accounts: PostgreSQL) -> None:
+    async with trial(get_binding(accounts)) as transaction:
         connection = await accounts.connection()
         await connection.execute("SELECT 1")
     await accounts.rollback(transaction.branch)
@@ -377,10 +379,10 @@ async def test_a_lease_that_is_forgotten_neither_warns_nor_closes(accounts: Post
     assert session.status == psycopg.pq.ConnStatus.OK
 
 
-async def test_cancelling_a_statement_in_time_keeps_the_transaction(
+async def test_cancelled_statement_in_savepoint_keeps_transaction(
     accounts: PostgreSQL, database: str
 ) -> None:
-    async with trial(bound(accounts)) as transaction:
+    async with trial(get_binding(accounts)) as transaction:
         connection = await accounts.connection()
         with pytest.raises(TimeoutError):
             async with connection.transaction():
@@ -392,19 +394,19 @@ async def test_cancelling_a_statement_in_time_keeps_the_transaction(
     assert query(database, BALANCES)[1] == ("bob", 9)
 
 
-async def test_a_full_pool_names_the_holders_at_the_deadline(database: str) -> None:
+async def test_pool_timeout_names_holders(database: str) -> None:
     participant = PostgreSQL("accounts", database, pool_size=1)
     await participant.open(binding())
     try:
-        async with trial(bound(participant)) as holder:
+        async with trial(get_binding(participant)) as holder:
             await (await participant.connection()).execute("SELECT 1")
-        async with trial(bound(participant), seconds=0.5) as late:
+        async with trial(get_binding(participant), seconds=0.5) as late:
             with pytest.raises(TransactionAborted, match="pool_size") as caught:
                 await participant.connection()
         assert caught.value.retryable and holder.id in str(caught.value)
         assert late.branches == []
-        async with trial(bound(participant)) as patient:
-            task = asyncio.create_task(_lease(participant))
+        async with trial(get_binding(participant)) as patient:
+            task = asyncio.create_task(_connection(participant))
             await asyncio.sleep(0)
             await participant.rollback(holder.branch)
             await (await task).execute("SELECT 1")
@@ -413,14 +415,14 @@ async def test_a_full_pool_names_the_holders_at_the_deadline(database: str) -> N
         await participant.close()
 
 
-async def test_finishing_never_waits_for_leases(database: str) -> None:
+async def test_completion_does_not_wait_for_transaction_pool(database: str) -> None:
     participant = PostgreSQL("accounts", database, pool_size=1)
     await participant.open(binding())
     try:
-        async with trial(bound(participant)) as first:
+        async with trial(get_binding(participant)) as first:
             await (await participant.connection()).execute("UPDATE account SET balance = 8")
         vote = await participant.prepare(first.branch.xid)
-        async with trial(bound(participant)) as holder:
+        async with trial(get_binding(participant)) as holder:
             await (await participant.connection()).execute("SELECT 1")
         async with asyncio.timeout(5):
             assert len(await participant.recover()) == 1
@@ -434,7 +436,7 @@ async def test_finishing_never_waits_for_leases(database: str) -> None:
 async def test_closing_rolls_back_open_work_and_leaves_no_session(database: str) -> None:
     participant = PostgreSQL("accounts", database)
     await participant.open(binding())
-    async with trial(bound(participant)):
+    async with trial(get_binding(participant)):
         connection = await participant.connection()
         await connection.execute("UPDATE account SET balance = 0")
         stray = asyncio.create_task(connection.execute(SLOW.encode()))
@@ -451,9 +453,9 @@ async def test_limits_apply_to_each_statement(database: str) -> None:
     await participant.open(binding())
     update = "UPDATE account SET balance = 1 WHERE id = 'bob'"
     try:
-        async with trial(bound(participant)) as first:
+        async with trial(get_binding(participant)) as first:
             await (await participant.connection()).execute(update.encode())
-        async with trial(bound(participant)) as second:
+        async with trial(get_binding(participant)) as second:
             with pytest.raises(psycopg.errors.LockNotAvailable):
                 await (await participant.connection()).execute(update.encode())
         vote = await participant.prepare(second.branch.xid)
@@ -467,7 +469,9 @@ async def test_limits_apply_to_each_statement(database: str) -> None:
     ("lease", "base"),
     [(ManagedAsyncConnection, AsyncConnection), (ManagedSyncConnection, psycopg.Connection)],
 )
-def test_a_lease_overrides_what_it_must(lease: type[Any], base: type[Any]) -> None:
+def test_managed_connection_overrides_every_unsafe_method(
+    lease: type[Any], base: type[Any]
+) -> None:
     """A new psycopg method must be reviewed before it is allowed: it might end the transaction."""
     public = {name for name in dir(base) if not name.startswith("_")}
     harmless = {
@@ -491,7 +495,7 @@ async def test_prepares_wait_for_a_slot_until_the_deadline(
     accounts._manager.slots = PreparedSlots(2)  # one is the reserve, one is ours
 
     async def worked(seconds: float, account: str) -> Branch:
-        async with trial(bound(accounts), seconds) as transaction:
+        async with trial(get_binding(accounts), seconds) as transaction:
             await (await accounts.connection()).execute(
                 "UPDATE account SET balance = 1 WHERE id = %s", (account,)
             )
@@ -517,6 +521,6 @@ async def test_prepares_wait_for_a_slot_until_the_deadline(
 
 
 async def _reader(accounts: PostgreSQL) -> Branch:
-    async with trial(bound(accounts)) as transaction:
+    async with trial(get_binding(accounts)) as transaction:
         await (await accounts.connection()).execute("SELECT 1")
     return transaction.branch

@@ -20,7 +20,15 @@ from sqlalchemy.orm import Session
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.runtime import failpoint
-from tests.support.bank import GIVE, SLOW, TAKE, Bank, blocking_bank, running, wait_until
+from tests.support.bank import (
+    GIVE,
+    SLOW,
+    TAKE,
+    Bank,
+    blocking_bank,
+    is_statement_running,
+    wait_until,
+)
 from tests.support.orm import sqlalchemy_url
 from tests.support.postgres import query
 
@@ -73,7 +81,7 @@ def statement(external: object, sql: str) -> Any:
     return sql if isinstance(external, psycopg.BaseConnection) else text(sql)
 
 
-async def works(borrow: Borrow) -> None:
+async def assert_pool_is_usable(borrow: Borrow) -> None:
     """Run the next request, which must be able to write and commit normally."""
     async with borrow() as external:
         await external.execute(
@@ -99,7 +107,7 @@ def cancelled_at(point: str, task: asyncio.Task[None]) -> Iterator[list[str]]:
         failpoint.install(None)
 
 
-async def test_a_request_cancelled_in_its_commit(bank: Bank, borrow: Borrow) -> None:
+async def test_cancellation_during_commit_returns_connection(bank: Bank, borrow: Borrow) -> None:
     async def request() -> None:
         async with borrow() as external, bank.coordinator.transaction():
             await bank.accounts.enlist(external)
@@ -111,14 +119,14 @@ async def test_a_request_cancelled_in_its_commit(bank: Bank, borrow: Borrow) -> 
         with cancelled_at(point, task) as reached, pytest.raises(asyncio.CancelledError):
             await task
         assert reached == [point]
-        await works(borrow)
+        await assert_pool_is_usable(borrow)
     while not bank.nothing_is_prepared():
         await asyncio.sleep(0.01)
     alice, bob = bank.balances()
     assert alice + bob == 200 and alice < 100
 
 
-async def test_a_commit_that_hangs_goes_on_without_the_caller(bank: Bank, borrow: Borrow) -> None:
+async def test_blocked_commit_continues_after_cancellation(bank: Bank, borrow: Borrow) -> None:
     query(bank.direct[0], WAITS_AT_THE_COMMIT)
 
     async def request() -> None:
@@ -129,16 +137,16 @@ async def test_a_commit_that_hangs_goes_on_without_the_caller(bank: Bank, borrow
     with psycopg.connect(bank.direct[0], autocommit=True) as holder:
         holder.execute(HELD)
         task = asyncio.create_task(request())
-        await asyncio.to_thread(wait_until, lambda: running(bank.direct[0], "COMMIT"))
+        await asyncio.to_thread(wait_until, lambda: is_statement_running(bank.direct[0], "COMMIT"))
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
-        await works(borrow)
+        await assert_pool_is_usable(borrow)
         assert bank.balances()[0] == 100
     await asyncio.to_thread(wait_until, lambda: bank.balances()[0] == 99)
 
 
-async def test_a_second_cancellation_is_obeyed_at_once(bank: Bank, borrow: Borrow) -> None:
+async def test_second_cancellation_takes_effect_immediately(bank: Bank, borrow: Borrow) -> None:
     query(bank.direct[0], WAITS_AT_THE_COMMIT)
 
     async def request() -> None:
@@ -149,15 +157,15 @@ async def test_a_second_cancellation_is_obeyed_at_once(bank: Bank, borrow: Borro
     with psycopg.connect(bank.direct[0], autocommit=True) as holder:
         holder.execute(HELD)
         task = asyncio.create_task(request())
-        await asyncio.to_thread(wait_until, lambda: running(bank.direct[0], "COMMIT"))
+        await asyncio.to_thread(wait_until, lambda: is_statement_running(bank.direct[0], "COMMIT"))
         while not task.done():
             task.cancel()
             await asyncio.sleep(0)
-        await works(borrow)
+        await assert_pool_is_usable(borrow)
     await asyncio.to_thread(wait_until, lambda: bank.balances()[0] == 99)
 
 
-async def test_a_pool_whose_block_ends_in_the_function(bank: Bank, database: str) -> None:
+async def test_pool_block_ending_inside_transaction_is_rejected(bank: Bank, database: str) -> None:
     async def work(pool: AsyncConnectionPool, error: Exception | None) -> None:
         async with bank.coordinator.transaction(), pool.connection() as external:
             await bank.accounts.enlist(external)
@@ -168,14 +176,16 @@ async def test_a_pool_whose_block_ends_in_the_function(bank: Bank, database: str
     async with AsyncConnectionPool(database, min_size=1, timeout=5, open=False) as pool:
         with pytest.raises(TransactionError, match="put the block around the function"):
             await work(pool, None)
-        await works(pool.connection)
+        await assert_pool_is_usable(pool.connection)
         with pytest.raises(ZeroDivisionError):
             await work(pool, ZeroDivisionError())
-        await works(pool.connection)
+        await assert_pool_is_usable(pool.connection)
     assert bank.balances()[0] == 100
 
 
-async def test_a_block_of_its_own_that_ends_in_the_function(bank: Bank, database: str) -> None:
+async def test_connection_block_ending_inside_transaction_is_rejected(
+    bank: Bank, database: str
+) -> None:
     external: list[psycopg.AsyncConnection[Any]] = []
 
     async def work(error: Exception | None) -> None:
@@ -196,7 +206,7 @@ async def test_a_block_of_its_own_that_ends_in_the_function(bank: Bank, database
     assert bank.balances()[0] == 100
 
 
-def test_a_thread_whose_time_is_up(
+def test_sync_deadline_returns_connection(
     database: str, second_database: str, blocking_borrow: BlockingBorrow
 ) -> None:
     with blocking_bank((database, second_database)) as bank:
@@ -212,9 +222,7 @@ def test_a_thread_whose_time_is_up(
                 external.execute(statement(external, "SELECT 1"))
 
 
-def test_a_body_that_outlives_its_deadline_writes_nothing_beside(
-    database: str, second_database: str
-) -> None:
+def test_connection_rejects_writes_after_deadline(database: str, second_database: str) -> None:
     with (
         blocking_bank((database, second_database)) as bank,
         psycopg.connect(database, autocommit=True) as external,
@@ -266,7 +274,7 @@ async def test_notifications_arrive_in_order(bank: Bank, through: str, databases
         ]
 
 
-def test_they_reach_a_thread_and_a_handler_that_fails_changes_nothing(
+def test_sync_notifications_survive_failing_handler(
     database: str, second_database: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     payloads: list[str] = []

@@ -17,10 +17,10 @@ from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
-from tests.conformance.log_suite import KEY, MEMBER, Place
+from tests.conformance.log_suite import KEY, MEMBER, LogHarness
 from tests.integration.postgres.test_coordinator import Bank
 from tests.support.branches import missing_standby, until
-from tests.support.copies import STANDBY, UNSAFE_BUT_QUICK, BaseBackup, Standby
+from tests.support.copies import NO_FSYNC, STANDBY, BaseBackup, Standby
 from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import new_log, new_server, query
 
@@ -30,7 +30,7 @@ QUIET_SESSION = "options=-cclient_min_messages%3Derror%20-csynchronous_commit%3D
 
 @asynccontextmanager
 async def open_place(url):
-    place = Place(lambda: open_log(url)[0])
+    place = LogHarness(lambda: open_log(url)[0])
     try:
         yield await place.open(), place
     finally:
@@ -142,7 +142,7 @@ async def test_check_works_while_synchronous_standby_is_down(postgres_server):
 @pytest.fixture(scope="module")
 def template_server():
     server = new_server()
-    server.settings.update(UNSAFE_BUT_QUICK, autovacuum="off")
+    server.settings.update(NO_FSYNC, autovacuum="off")
     with server:
         yield server
 

@@ -24,8 +24,8 @@ from syncpoint.coordinator.stores.postgresql.sql import StoreSQL, create_tables_
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance.log_suite import Place
-from tests.support.answered import keeps_what_it_answered
+from tests.conformance.log_suite import LogHarness
+from tests.support.answered import assert_acknowledged_decisions_survive
 from tests.support.copies import BaseBackup, Standby
 from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import new_log, query
@@ -39,8 +39,8 @@ def url(postgres_server: EmbeddedServer) -> str:
 
 
 @asynccontextmanager
-async def opened(url: str) -> AsyncIterator[tuple[Log, Place]]:
-    place = Place(lambda: open_log(url)[0])
+async def opened(url: str) -> AsyncIterator[tuple[Log, LogHarness]]:
+    place = LogHarness(lambda: open_log(url)[0])
     try:
         yield await place.open(), place
     finally:
@@ -54,15 +54,15 @@ def server() -> Iterator[EmbeddedServer]:
         yield server
 
 
-async def test_a_killed_server_keeps_what_it_answered(server: EmbeddedServer) -> None:
+async def test_killed_server_keeps_acknowledged_decisions(server: EmbeddedServer) -> None:
     def crash() -> None:
         server.kill()
         server.start()
 
-    await keeps_what_it_answered(new_log(server), lambda: asyncio.to_thread(crash))
+    await assert_acknowledged_decisions_survive(new_log(server), lambda: asyncio.to_thread(crash))
 
 
-async def test_of_two_processes_one_decides(url: str) -> None:
+async def test_conflicting_proposals_record_one_decision(url: str) -> None:
     async with opened(url) as (one, place):
         other = await place.open()
         ids = [place.draw() for _ in range(200)]
@@ -77,7 +77,7 @@ async def test_of_two_processes_one_decides(url: str) -> None:
             assert ours.created is not theirs.created and ours.record == theirs.record
 
 
-async def test_a_silent_server_is_given_up_in_time(server: EmbeddedServer) -> None:
+async def test_request_to_unresponsive_server_times_out(server: EmbeddedServer) -> None:
     place = PostgresURL.parse(new_log(server))
     store = PostgresStore(place, request_seconds=0.5)
     await store.open()
@@ -92,7 +92,7 @@ async def test_a_silent_server_is_given_up_in_time(server: EmbeddedServer) -> No
     await store.close()
 
 
-async def test_a_process_that_stands_still_inside_a_step_holds_nobody_up(url: str) -> None:
+async def test_stalled_writer_does_not_block_others(url: str) -> None:
     """Simulate a lost machine: the server waits for the second message of its write."""
     place = PostgresURL.parse(url)
     store = PostgresStore(place)
@@ -104,7 +104,7 @@ async def test_a_process_that_stands_still_inside_a_step_holds_nobody_up(url: st
     await store.close()
 
 
-async def test_a_session_is_closed_once_nobody_reads_from_it(server: EmbeddedServer) -> None:
+async def test_session_closes_after_its_reader_finishes(server: EmbeddedServer) -> None:
     """Freeing a libpq connection while it is being read crashes the process."""
     place = PostgresURL.parse(new_log(server))
     session = await StoreSession.open(place, 5.0)
@@ -117,9 +117,7 @@ async def test_a_session_is_closed_once_nobody_reads_from_it(server: EmbeddedSer
     assert session._raw.closed
 
 
-async def test_sessions_that_nobody_needs_are_closed(
-    url: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_idle_sessions_are_closed(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     store = PostgresStore(PostgresURL.parse(url))
     await store.open()
     await asyncio.gather(*(store.get(Get(b"key")) for _ in range(20)))
@@ -131,7 +129,7 @@ async def test_sessions_that_nobody_needs_are_closed(
     await store.close()
 
 
-async def test_an_older_copy_under_a_running_process(server: EmbeddedServer) -> None:
+async def test_running_process_rejects_restored_server(server: EmbeddedServer) -> None:
     """It has the identifier and the timeline of the original, and fewer decisions."""
     async with opened(new_log(server)) as (log, place):
         backup = BaseBackup(server)
@@ -146,7 +144,7 @@ async def test_an_older_copy_under_a_running_process(server: EmbeddedServer) -> 
         pass
 
 
-async def test_a_promoted_standby_raises_the_horizon(server: EmbeddedServer) -> None:
+async def test_promoted_standby_raises_horizon(server: EmbeddedServer) -> None:
     url = new_log(server)
     with Standby(server) as standby:
         async with opened(url) as (log, place):
@@ -160,7 +158,7 @@ async def test_a_promoted_standby_raises_the_horizon(server: EmbeddedServer) -> 
             assert isinstance(result, BelowHorizon)
 
 
-async def test_a_lossless_failover_goes_on(server: EmbeddedServer) -> None:
+async def test_lossless_failover_keeps_horizon(server: EmbeddedServer) -> None:
     url = f"{new_log(server)}&failover=lossless"
     with Standby(server) as standby:
         async with opened(url) as (log, place):
@@ -172,7 +170,7 @@ async def test_a_lossless_failover_goes_on(server: EmbeddedServer) -> None:
             assert isinstance(await log.propose(Proposal(undecided, COMMIT)), Recorded)
 
 
-async def test_with_rights_on_its_tables_alone(postgres_server: EmbeddedServer, url: str) -> None:
+async def test_log_needs_only_table_privileges(postgres_server: EmbeddedServer, url: str) -> None:
     admin = postgres_server.url()
     query(admin, 'DROP ROLE IF EXISTS "log\'s role"')
     query(admin, "CREATE ROLE \"log's role\" LOGIN PASSWORD 'secret'")
@@ -191,7 +189,7 @@ async def test_with_rights_on_its_tables_alone(postgres_server: EmbeddedServer, 
         query(admin, 'DROP ROLE "log\'s role"')
 
 
-def test_the_commands_make_a_log_and_note_a_restore(
+def test_log_commands_create_log_and_record_restore(
     url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     config = tmp_path / "syncpoint.toml"
@@ -220,7 +218,7 @@ def test_the_commands_make_a_log_and_note_a_restore(
     assert "base backup" in capsys.readouterr().err
 
 
-async def test_a_full_disk_is_told_at_once(postgres_server: EmbeddedServer, url: str) -> None:
+async def test_full_disk_is_reported_immediately(postgres_server: EmbeddedServer, url: str) -> None:
     """A trigger raises the error of a full disk."""
     async with opened(url) as (log, place):
         schema = PostgresURL.parse(url).schema
@@ -241,7 +239,9 @@ async def test_a_full_disk_is_told_at_once(postgres_server: EmbeddedServer, url:
 
 
 @pytest.mark.parametrize("mode", ["session", "transaction"])
-async def test_behind_a_pooler(mode: str, postgres_server: EmbeddedServer, url: str) -> None:
+async def test_log_works_behind_pooler(
+    mode: str, postgres_server: EmbeddedServer, url: str
+) -> None:
     with Pgbouncer([postgres_server.url()], {"pool_mode": mode}) as pooler:
         (pooled,) = pooler.urls
         async with opened(f"{pooled}?schema={PostgresURL.parse(url).schema}") as (log, place):
@@ -249,7 +249,7 @@ async def test_behind_a_pooler(mode: str, postgres_server: EmbeddedServer, url: 
             assert all(isinstance(result, Recorded) for result in await asyncio.gather(*proposals))
 
 
-async def test_what_check_says(postgres_server: EmbeddedServer, url: str) -> None:
+async def test_log_check_findings(postgres_server: EmbeddedServer, url: str) -> None:
     log, _ = open_log(url)
     before = await log.check(Settings())  # type: ignore[attr-defined]
     assert before.log is None and "the first process that opens it" in str(before.findings)

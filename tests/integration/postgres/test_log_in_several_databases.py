@@ -21,10 +21,10 @@ from syncpoint.coordinator.stores.paxos.messages import Append
 from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance.log_suite import Place
+from tests.conformance.log_suite import LogHarness
 from tests.support.copies import BaseBackup, Standby
 from tests.support.pausing import stopped
-from tests.support.paxos import Servers, new_log, url_of
+from tests.support.paxos import Servers, build_paxos_url, new_log
 from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import query
 from tests.support.proxy import Proxy
@@ -37,13 +37,13 @@ def url(paxos: Servers) -> str:
     return new_log(paxos)
 
 
-def schema_of(url: str) -> str:
+def get_schema(url: str) -> str:
     return PaxosURL.parse(url).schema
 
 
 @asynccontextmanager
-async def opened(url: str) -> AsyncIterator[tuple[Log, Place]]:
-    place = Place(lambda: open_log(url)[0])
+async def opened(url: str) -> AsyncIterator[tuple[Log, LogHarness]]:
+    place = LogHarness(lambda: open_log(url)[0])
     try:
         yield await place.open(), place
     finally:
@@ -51,20 +51,20 @@ async def opened(url: str) -> AsyncIterator[tuple[Log, Place]]:
 
 
 @asynccontextmanager
-async def written(url: str, count: int = 1) -> AsyncIterator[tuple[Writers, Log, Place]]:
+async def with_writers(url: str, count: int = 1) -> AsyncIterator[tuple[Writers, Log, LogHarness]]:
     """Start `count` writing processes and wait for their first decisions."""
     async with opened(url) as (log, place):
         logs = [log, *[await place.open() for _ in range(count - 1)]]
         async with Writers(place, *logs) as writers:
-            await writers.go_on()
+            await writers.wait_for_decisions()
             yield writers, log, place
 
 
 class Writers:
     """Simulated processes that propose continuously and remember the acknowledged decisions."""
 
-    def __init__(self, place: Place, *logs: Log) -> None:
-        self.answered: list[TransactionId] = []
+    def __init__(self, place: LogHarness, *logs: Log) -> None:
+        self.acknowledged: list[TransactionId] = []
         self._place = place
         self._tasks = [asyncio.ensure_future(self._decide(log)) for log in logs for _ in range(4)]
 
@@ -76,7 +76,7 @@ class Writers:
             except LogUnavailable:
                 await asyncio.sleep(0.01)
                 continue
-            self.answered.append(transaction)
+            self.acknowledged.append(transaction)
 
     async def __aenter__(self) -> Writers:
         return self
@@ -86,30 +86,32 @@ class Writers:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def go_on(self, count: int = 50) -> None:
+    async def wait_for_decisions(self, count: int = 50) -> None:
         """Wait until `count` more decisions are acknowledged."""
-        target = len(self.answered) + count
+        target = len(self.acknowledged) + count
         async with asyncio.timeout(60):
-            while len(self.answered) < target:
+            while len(self.acknowledged) < target:
                 await asyncio.sleep(0.01)
                 assert not any(task.done() for task in self._tasks)
 
-    async def end(self, log: Log) -> None:
+    async def stop_and_verify(self, log: Log) -> None:
         """Stop writing and assert that every acknowledged decision is stored."""
         await self.__aexit__()
-        readings = await asyncio.gather(*(log.read(transaction) for transaction in self.answered))
+        readings = await asyncio.gather(
+            *(log.read(transaction) for transaction in self.acknowledged)
+        )
         assert all(reading.record is not None for reading in readings)
 
 
-def primary_of(log: Log, servers: Servers) -> EmbeddedServer:
+def find_primary(log: Log, servers: Servers) -> EmbeddedServer:
     assert isinstance(log, PaxosLog)
     view = log._client.proposer.view  # type: ignore[union-attr]
     return servers[view.primary]
 
 
-async def until_whole(url: str, servers: Servers) -> None:
+async def until_all_vote(url: str, servers: Servers) -> None:
     """Wait until every database votes and is in the same ballot."""
-    schema = schema_of(url)
+    schema = get_schema(url)
     state = (
         f"SELECT ballot FROM {schema}.acceptor, {schema}.since_crash "
         "WHERE votes AND home = since_crash.tableoid"
@@ -124,41 +126,37 @@ async def until_whole(url: str, servers: Servers) -> None:
 
 async def test_killed_databases_cost_no_decision(paxos: Servers, url: str) -> None:
     """Kill the primary twice, then all databases together, of which one stays down."""
-    async with written(url, 2) as (writers, one, _):
+    async with with_writers(url, 2) as (writers, one, _):
         for _ in range(2):
-            victim = primary_of(one, paxos)
+            victim = find_primary(one, paxos)
             await asyncio.to_thread(victim.kill)
-            await writers.go_on()
+            await writers.wait_for_decisions()
             await asyncio.to_thread(victim.start)
-            await writers.go_on()
-            await until_whole(url, paxos)
+            await writers.wait_for_decisions()
+            await until_all_vote(url, paxos)
         await asyncio.gather(*(asyncio.to_thread(server.kill) for server in paxos))
         await asyncio.gather(*(asyncio.to_thread(server.start) for server in paxos[:2]))
-        await writers.go_on()
-        await writers.end(one)
+        await writers.wait_for_decisions()
+        await writers.stop_and_verify(one)
 
 
-async def test_a_process_that_stands_still_inside_a_step_stops_no_database(
-    paxos: Servers, url: str
-) -> None:
+async def test_stalled_writer_blocks_no_database(paxos: Servers, url: str) -> None:
     """The process starts a write at the primary, and then its machine is lost."""
     step = KVTransaction(then=(Put(b"log/key", b"value"),))
-    async with written(url) as (writers, log, _):
+    async with with_writers(url) as (writers, log, _):
         assert isinstance(log, PaxosLog)
-        view, primary = log._client.proposer.view, primary_of(log, paxos)  # type: ignore[union-attr]
-        reserve = sql.AcceptorSQL(schema_of(url)).reserve(
+        view, primary = log._client.proposer.view, find_primary(log, paxos)  # type: ignore[union-attr]
+        reserve = sql.AcceptorSQL(get_schema(url)).reserve(
             Append(view.ballot, view.known, (step,)), 1, collect_access_set(step)
         )
         with closing(psycopg.connect(primary.url(), autocommit=True)) as stalled:
             stalled.execute(reserve.encode())
-            await writers.go_on()
-            await until_whole(url, paxos)
-        await writers.end(log)
+            await writers.wait_for_decisions()
+            await until_all_vote(url, paxos)
+        await writers.stop_and_verify(log)
 
 
-async def test_behind_poolers_that_lend_a_session_for_a_transaction(
-    paxos: Servers, url: str
-) -> None:
+async def test_log_survives_crash_behind_transaction_poolers(paxos: Servers, url: str) -> None:
     """They keep a process's connection open while the database behind them crashes."""
     transactions = {"pool_mode": "transaction", "default_pool_size": "3", "server_login_retry": "1"}
     with ExitStack() as stack:
@@ -167,24 +165,24 @@ async def test_behind_poolers_that_lend_a_session_for_a_transaction(
             pooler = stack.enter_context(Pgbouncer([server.url()], transactions))
             by_poolers = by_poolers.replace(server.address, pooler[0].address)
         by_poolers = by_poolers.replace("/postgres?", "/d0?")
-        async with written(by_poolers, 2) as (writers, log, _):
-            victim = primary_of(log, paxos)
+        async with with_writers(by_poolers, 2) as (writers, log, _):
+            victim = find_primary(log, paxos)
             await asyncio.to_thread(victim.kill)
-            await writers.go_on()
+            await writers.wait_for_decisions()
             await asyncio.to_thread(victim.start)
-            await until_whole(url, paxos)
-            await writers.go_on()
-            await writers.end(log)
+            await until_all_vote(url, paxos)
+            await writers.wait_for_decisions()
+            await writers.stop_and_verify(log)
 
 
-async def test_a_silent_primary_is_replaced(paxos: Servers, url: str) -> None:
-    async with written(url) as (writers, log, _):
-        victim = primary_of(log, paxos)
+async def test_unresponsive_primary_is_replaced(paxos: Servers, url: str) -> None:
+    async with with_writers(url) as (writers, log, _):
+        victim = find_primary(log, paxos)
         with stopped(victim):
-            await writers.go_on()
-            assert primary_of(log, paxos) is not victim
-        await writers.go_on()
-        await writers.end(log)
+            await writers.wait_for_decisions()
+            assert find_primary(log, paxos) is not victim
+        await writers.wait_for_decisions()
+        await writers.stop_and_verify(log)
 
 
 async def test_each_process_is_cut_off_from_another_database(paxos: Servers, url: str) -> None:
@@ -196,17 +194,17 @@ async def test_each_process_is_cut_off_from_another_database(paxos: Servers, url
             by_proxies = url
             for server, proxy in zip(paxos, proxies, strict=True):
                 by_proxies = by_proxies.replace(server.address, f"127.0.0.1:{proxy.port}")
-            writers, log, _ = await stack.enter_async_context(written(by_proxies))
+            writers, log, _ = await stack.enter_async_context(with_writers(by_proxies))
             processes.append((writers, log, proxies))
         for number, (_, _, proxies) in enumerate(processes):
             proxies[number].black_hole()
-        await asyncio.gather(*(writers.go_on(20) for writers, _, _ in processes))
+        await asyncio.gather(*(writers.wait_for_decisions(20) for writers, _, _ in processes))
         for _, _, proxies in processes:
             for proxy in proxies:
                 proxy.heal()
-        await asyncio.gather(*(writers.go_on() for writers, _, _ in processes))
+        await asyncio.gather(*(writers.wait_for_decisions() for writers, _, _ in processes))
         for writers, log, _ in processes:
-            await writers.end(log)
+            await writers.stop_and_verify(log)
 
 
 def from_a_base_backup(server: EmbeddedServer, schema: str) -> Callable[[], None]:
@@ -253,59 +251,59 @@ def from_a_dump(server: EmbeddedServer, schema: str) -> Callable[[], None]:
 
 
 @pytest.mark.parametrize("prepare", [from_a_base_backup, from_a_dump, from_a_standby])
-async def test_a_restored_database_is_copied_anew(
+async def test_restored_database_is_resynchronized(
     prepare: Callable[[EmbeddedServer, str], Callable[[], None]], paxos: Servers, url: str
 ) -> None:
     """The restored database has lost promises and values that it had accepted."""
-    async with written(url) as (writers, log, _):
-        restore = await asyncio.to_thread(prepare, paxos[2], schema_of(url))
-        await writers.go_on(200)
+    async with with_writers(url) as (writers, log, _):
+        restore = await asyncio.to_thread(prepare, paxos[2], get_schema(url))
+        await writers.wait_for_decisions(200)
         await asyncio.sleep(2 * 0.5)  # the other members record its progress twice a second
-        await writers.go_on()
+        await writers.wait_for_decisions()
         await asyncio.to_thread(restore)
-        await writers.go_on()
-        await until_whole(url, paxos)
+        await writers.wait_for_decisions()
+        await until_all_vote(url, paxos)
         await asyncio.to_thread(paxos[0].kill)  # so that the restored one is needed
-        await writers.go_on()
-        await writers.end(log)
+        await writers.wait_for_decisions()
+        await writers.stop_and_verify(log)
 
 
-async def test_a_member_is_replaced_under_load(
+async def test_member_is_replaced_under_load(
     paxos: Servers, url: str, postgres_server: EmbeddedServer
 ) -> None:
     """Processes whose URL still names the old database keep working."""
-    schema, removed = schema_of(url), paxos[2]
+    schema, removed = get_schema(url), paxos[2]
     query(postgres_server.url(), f"DROP SCHEMA IF EXISTS {schema} CASCADE")
     login = f"CREATE ROLE {schema} SUPERUSER LOGIN PASSWORD 'secret'"
     for server in (*paxos, postgres_server):
         query(server.url(), login)
     named = [server.address for server in paxos]
-    old = url_of(named, paxos[0], schema).replace(
+    old = build_paxos_url(named, paxos[0], schema).replace(
         f"postgres:{removed.password}", f"{schema}:secret"
     )
     new = old.replace(removed.address, postgres_server.address)
-    async with written(old) as (writers, _, place):
+    async with with_writers(old) as (writers, _, place):
         await asyncio.to_thread(removed.kill)
         log = open_log(new)[0]
         assert isinstance(log, PaxosLog)
         await log.create()
-        await writers.go_on()
+        await writers.wait_for_decisions()
         async with opened(new) as (other, _):
             await asyncio.to_thread(paxos[1].kill)
             result = await other.propose(Proposal(place.draw(), COMMIT))
             assert isinstance(result, Recorded), "the new member counts"
             await asyncio.to_thread(paxos[1].start)
-            await writers.go_on()
-            await writers.end(other)
+            await writers.wait_for_decisions()
+            await writers.stop_and_verify(other)
 
 
-async def test_two_restored_ones_need_a_person(paxos: Servers, url: str) -> None:
-    async with written(url) as (writers, log, place):
+async def test_two_restored_databases_need_operator(paxos: Servers, url: str) -> None:
+    async with with_writers(url) as (writers, log, place):
         undecided = place.draw()
         restores = [await asyncio.to_thread(from_a_base_backup, server, "") for server in paxos[1:]]
         await asyncio.sleep(2 * 0.5)
-        await writers.go_on(100)
-        await writers.end(log)
+        await writers.wait_for_decisions(100)
+        await writers.stop_and_verify(log)
     for restore in restores:
         await asyncio.to_thread(restore)
     with pytest.raises(ConfigurationError, match="syncpoint log restored"):
@@ -331,16 +329,18 @@ async def test_old_versions_and_deletions_are_dropped(
                 pass
         await asyncio.to_thread(paxos[2].start)
         async with Writers(place, log) as writers:
-            await writers.go_on(1)
-            await until_whole(url, paxos)
-            await writers.go_on(4 * 2 * sql.TOMBSTONE_RETENTION_SLOTS)  # four may share a slot
+            await writers.wait_for_decisions(1)
+            await until_all_vote(url, paxos)
+            await writers.wait_for_decisions(
+                4 * 2 * sql.TOMBSTONE_RETENTION_SLOTS
+            )  # four may share a slot
         await log.forget(100, claims_before_ms=0)
-        deletions = f"SELECT count(*) FROM {schema_of(url)}.entry WHERE value IS NULL"
+        deletions = f"SELECT count(*) FROM {get_schema(url)}.entry WHERE value IS NULL"
         for item in paxos:
             assert int(str(query(item.url(), deletions)[0][0])) < 10
 
 
-async def test_what_check_says(paxos: Servers, url: str) -> None:
+async def test_log_check_findings(paxos: Servers, url: str) -> None:
     log, _ = open_log(url)
     before = await log.check(Settings())  # type: ignore[attr-defined]
     assert before.log is None and "the first process that opens it" in str(before.findings)
@@ -356,8 +356,8 @@ async def test_what_check_says(paxos: Servers, url: str) -> None:
         await open_log(new_log(paxos))[0].open()
 
 
-async def test_with_rights_on_its_tables_alone(paxos: Servers, url: str) -> None:
-    schema = schema_of(url)
+async def test_log_needs_only_table_privileges(paxos: Servers, url: str) -> None:
+    schema = get_schema(url)
     role = f"poor_{schema}"
     for server in paxos:
         query(server.url(), f"CREATE ROLE {role} LOGIN PASSWORD 'secret'")

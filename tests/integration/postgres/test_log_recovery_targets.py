@@ -22,7 +22,7 @@ from tests.integration.postgres.test_log_failover import (
 )
 from tests.integration.stores.test_rollback import assert_fenced
 from tests.support.branches import missing_standby, until
-from tests.support.copies import UNSAFE_BUT_QUICK, BaseBackup, Standby
+from tests.support.copies import NO_FSYNC, BaseBackup, Standby
 from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import new_log, query
 
@@ -31,7 +31,7 @@ RECOVERY_TARGET = "recovery_target = 'immediate'\nrecovery_target_action = promo
 
 @pytest.fixture
 def server():
-    with EmbeddedServer(UNSAFE_BUT_QUICK) as server:
+    with EmbeddedServer(NO_FSYNC) as server:
         yield server
 
 

@@ -19,11 +19,11 @@ from syncpoint.coordinator.log.postgresql.timelines import find_recovery_target
 from syncpoint.coordinator.model import ABORT, Xid
 from syncpoint.coordinator.server.api.attention import list_attention_items
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance.log_suite import Place
+from tests.conformance.log_suite import LogHarness
 from tests.integration.stores.test_rollback import assert_fenced, decide
 from tests.support.branches import until
-from tests.support.copies import UNSAFE_BUT_QUICK, BaseBackup, Standby
-from tests.support.lasting_bank import LastingBank
+from tests.support.copies import NO_FSYNC, BaseBackup, Standby
+from tests.support.lasting_bank import DurableBank
 from tests.support.postgres import DATABASE, clean_database, new_log, query
 
 LOSSLESS = "&failover=lossless"
@@ -31,12 +31,12 @@ LOSSLESS = "&failover=lossless"
 
 @pytest.fixture
 def server():
-    with EmbeddedServer(UNSAFE_BUT_QUICK) as server:
+    with EmbeddedServer(NO_FSYNC) as server:
         yield server
 
 
 def place_at(url):
-    return Place(lambda: open_log(url)[0])
+    return LogHarness(lambda: open_log(url)[0])
 
 
 async def test_older_copy_stays_fenced_after_a_restart(server):
@@ -134,7 +134,7 @@ def test_log_promotion_is_shown_until_acknowledged(
 async def test_participant_promotion_reports_the_lost_commits(server, tmp_path, database):
     clean_database(server)
     with Standby(server) as standby:
-        bank = LastingBank(tmp_path, standby.url_of_either(DATABASE), database)
+        bank = DurableBank(tmp_path, standby.url_of_either(DATABASE), database)
         async with bank.coordinator as coordinator:
             await bank.transfer()
             await coordinator.recover()

@@ -14,9 +14,9 @@ from syncpoint.coordinator.model import Claim, Decision, Verdict
 from syncpoint.coordinator.stores.operations import Get, GetResult
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance.journal_suite import ended, opened
-from tests.conformance.journal_suite_commits import keep
-from tests.conformance.log_suite import Place
+from tests.conformance.journal_suite import create_finished_saga, open_with_journal
+from tests.conformance.journal_suite_commits import make_tombstone
+from tests.conformance.log_suite import LogHarness
 from tests.support import paxos as several
 from tests.support import postgres as one
 from tests.support.postgres import query
@@ -27,7 +27,7 @@ OTHERS = f"SELECT ('other ' || each)::bytea, 1, 1, 'x'::bytea FROM generate_seri
 
 async def use(url: str) -> None:
     """Run concurrent proposals, with and without keys, and every operation on their records."""
-    place = Place(lambda: open_log(url)[0])
+    place = LogHarness(lambda: open_log(url)[0])
     log = await place.open()
     ids = [place.draw() for _ in range(100)]
     commit = Decision(Verdict.COMMIT)
@@ -70,13 +70,13 @@ async def check(url: str, servers: Sequence[EmbeddedServer], schema: str, insert
     assert [new - old < ROWS for old, new in zip(before, after, strict=True)] == [True] * len(after)
 
 
-async def test_in_one_database(postgres_server: EmbeddedServer) -> None:
+async def test_postgres_log_avoids_full_scans(postgres_server: EmbeddedServer) -> None:
     url = one.new_log(postgres_server)
     schema = PostgresURL.parse(url).schema
     await check(url, [postgres_server], schema, "log (key, created, modified, value)")
 
 
-async def test_ids_of_sagas_are_counted_once_for_all_that_go(
+async def test_saga_ids_are_counted_once_per_purge(
     postgres_server: EmbeddedServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     counted, read = [], LogStore.read
@@ -85,18 +85,18 @@ async def test_ids_of_sagas_are_counted_once_for_all_that_go(
         counted.extend(request for request in requests if request.count_only)
         return await read(self, *requests)
 
-    place = Place(lambda: open_log(one.new_log(postgres_server))[0])
-    log = await opened(place)
+    place = LogHarness(lambda: open_log(one.new_log(postgres_server))[0])
+    log = await open_with_journal(place)
     for number in range(7):
-        await ended(place, log, f"order {number}", number)
-    assert await log.forget_sagas(10, ended_before_ms=7, keep=keep) == 7
+        await create_finished_saga(place, log, f"order {number}", number)
+    assert await log.forget_sagas(10, ended_before_ms=7, keep=make_tombstone) == 7
     monkeypatch.setattr(LogStore, "read", counting_read)
     assert [await log.forget_ids(3, ended_before_ms=7) for _ in range(3)] == [3, 3, 1]
     assert len(counted) == 1
     await place.close()
 
 
-async def test_in_several(paxos: several.Servers) -> None:
+async def test_paxos_log_avoids_full_scans(paxos: several.Servers) -> None:
     url = several.new_log(paxos)
     schema = url.partition("schema=")[2]
     await check(url, paxos, schema, "entry (key, slot, created, value)")

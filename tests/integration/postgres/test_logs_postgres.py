@@ -24,7 +24,7 @@ from syncpoint.testing import assert_atomic, crash_at
 from syncpoint.testing import coordinator as make_coordinator
 from tests.support.postgres import gids, query
 from tests.support.proxy import Fault, Proxy
-from tests.support.told import Records, recording
+from tests.support.told import CapturedRecords, recording
 
 CANARY = "canary-4711"
 TAKE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
@@ -54,7 +54,7 @@ class Bank:
 
 
 @pytest.fixture
-def records(database: str, second_database: str) -> Iterator[Records]:
+def records(database: str, second_database: str) -> Iterator[CapturedRecords]:
     with recording() as records:
         yield records
     for secret in (CANARY, password(database), password(second_database)):
@@ -62,14 +62,16 @@ def records(database: str, second_database: str) -> Iterator[Records]:
 
 
 @pytest.fixture
-async def bank(database: str, second_database: str, records: Records) -> AsyncIterator[Bank]:
+async def bank(
+    database: str, second_database: str, records: CapturedRecords
+) -> AsyncIterator[Bank]:
     bank = Bank(database, second_database)
     yield bank
     await bank.coordinator.close()
 
 
-async def test_a_commit_and_an_abort_by_a_deferred_constraint(
-    bank: Bank, second_database: str, records: Records
+async def test_logs_commit_and_deferred_constraint_abort(
+    bank: Bank, second_database: str, records: CapturedRecords
 ) -> None:
     async with bank.coordinator:
         await bank.transfer(CANARY)
@@ -100,8 +102,8 @@ async def test_a_commit_and_an_abort_by_a_deferred_constraint(
     ],
 )
 @pytest.mark.parametrize("swallowed", [True, False])
-async def test_a_statement_that_fails(
-    statement: Any, kind: str, swallowed: bool, bank: Bank, records: Records
+async def test_logs_failed_statement(
+    statement: Any, kind: str, swallowed: bool, bank: Bank, records: CapturedRecords
 ) -> None:
     parameters = (CANARY,) if "%s" in statement else None
     async with bank.coordinator:
@@ -129,8 +131,8 @@ async def test_a_statement_that_fails(
         (b"SELECT 1 / 0", votes.STATEMENT_FAILED),
     ],
 )
-async def test_a_branch_that_cannot_prepare(
-    text: bytes, reason: str, bank: Bank, records: Records
+async def test_logs_no_vote_reason(
+    text: bytes, reason: str, bank: Bank, records: CapturedRecords
 ) -> None:
     async with bank.coordinator:
         with pytest.raises(TransactionAborted):
@@ -144,8 +146,8 @@ async def test_a_branch_that_cannot_prepare(
     assert records.told(bank.id).votes["ledger"] == "aborted"
 
 
-async def test_a_database_that_cannot_be_reached(
-    bank: Bank, postgres_servers: tuple[EmbeddedServer, EmbeddedServer], records: Records
+async def test_logs_unreachable_database(
+    bank: Bank, postgres_servers: tuple[EmbeddedServer, EmbeddedServer], records: CapturedRecords
 ) -> None:
     async with Proxy(postgres_servers[1].port) as proxy:
         url = proxy.url(postgres_servers[1].url("trial"))
@@ -159,8 +161,8 @@ async def test_a_database_that_cannot_be_reached(
     assert unreachable.participant == "ledger" and f"127.0.0.1:{proxy.port}" in unreachable.reason
 
 
-async def test_lost_answers_of_prepare_and_commit(
-    bank: Bank, postgres_servers: tuple[EmbeddedServer, EmbeddedServer], records: Records
+async def test_logs_lost_prepare_and_commit_responses(
+    bank: Bank, postgres_servers: tuple[EmbeddedServer, EmbeddedServer], records: CapturedRecords
 ) -> None:
     direct = postgres_servers[1].url("trial")
     async with Proxy(postgres_servers[1].port) as proxy:
@@ -185,8 +187,8 @@ async def test_lost_answers_of_prepare_and_commit(
     assert query(direct, "SELECT note FROM entry") == [(CANARY,)]
 
 
-async def test_a_commit_in_one_phase_whose_answer_was_lost(
-    bank: Bank, postgres_servers: tuple[EmbeddedServer, EmbeddedServer], records: Records
+async def test_logs_lost_one_phase_commit_response(
+    bank: Bank, postgres_servers: tuple[EmbeddedServer, EmbeddedServer], records: CapturedRecords
 ) -> None:
     async with Proxy(postgres_servers[0].port) as proxy:
         accounts = PostgreSQL("accounts", proxy.url(postgres_servers[0].url("trial")), pool_size=1)
@@ -212,8 +214,8 @@ async def test_a_commit_in_one_phase_whose_answer_was_lost(
     assert records.told(name).heard == ("committed", None)
 
 
-async def test_a_recovery_and_a_heuristic_outcome(
-    bank: Bank, second_database: str, records: Records
+async def test_logs_recovery_and_heuristic_outcome(
+    bank: Bank, second_database: str, records: CapturedRecords
 ) -> None:
     await bank.coordinator.open(sweep=False)
     async with crash_at(bank.coordinator, "commit:before"):
@@ -232,9 +234,7 @@ async def test_a_recovery_and_a_heuristic_outcome(
     assert records.one("recovered", bank.id).outcome == "committed"
 
 
-async def test_a_deadline_that_cuts_the_connection_of_a_thread(
-    bank: Bank, records: Records
-) -> None:
+async def test_logs_connection_revoked_at_deadline(bank: Bank, records: CapturedRecords) -> None:
     def sleep() -> None:
         with bank.coordinator.blocking.transaction(timeout=1):
             bank.accounts.blocking.connection().execute(b"SELECT pg_sleep(30)")
@@ -261,7 +261,7 @@ async def test_a_deadline_that_cuts_the_connection_of_a_thread(
         (PostgresReply(sqlstate="23505", message=CANARY), "SQLSTATE 23505"),
     ],
 )
-def test_why_a_branch_cannot_commit(reply: PostgresReply, reason: str) -> None:
+def test_logs_no_vote_reason_for_each_response(reply: PostgresReply, reason: str) -> None:
     transaction = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
     xid = Xid(LogId("c" * 16), MemberId("d" * 16), transaction, BranchId("a" * 16))
     with recording() as records:

@@ -11,7 +11,7 @@ READ = "SELECT * FROM account WHERE id = 'alice'"
 SESSIONS = 3
 
 
-async def test_a_migration_costs_one_attempt(database: str, second_database: str) -> None:
+async def test_migration_costs_one_attempt(database: str, second_database: str) -> None:
     bank = Bank((database, second_database), pool_size=SESSIONS)
     attempts: list[int] = []
     all_read = asyncio.Barrier(SESSIONS)

@@ -15,14 +15,14 @@ from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.model import BranchOutcomeKind, Xid
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.branches import until
-from tests.support.copies import UNSAFE_BUT_QUICK, BaseBackup, once_at
-from tests.support.lasting_bank import LastingBank
+from tests.support.copies import NO_FSYNC, BaseBackup, once_at_failpoint
+from tests.support.lasting_bank import DurableBank
 from tests.support.postgres import DATABASE, clean_database, gids, query
 
 
 @pytest.fixture
 def server() -> Iterator[EmbeddedServer]:
-    with EmbeddedServer(UNSAFE_BUT_QUICK) as server:
+    with EmbeddedServer(NO_FSYNC) as server:
         yield server
 
 
@@ -30,20 +30,20 @@ class Copy(BaseBackup):
     """A backup that replaces its origin and catches up with its xid counter."""
 
     def replace_origin(self) -> None:
-        last = next_number(self._origin)
+        last = consume_xid(self._origin)
         self._origin.kill()
         self.port = self._origin.port
         self.start()
-        while next_number(self) <= last:
+        while consume_xid(self) <= last:
             pass
 
 
-def next_number(server: EmbeddedServer) -> int:
+def consume_xid(server: EmbeddedServer) -> int:
     """Consume and return the next xid."""
     return int(str(query(server.url(), "SELECT pg_current_xact_id()::text")[0][0]))
 
 
-async def test_what_an_older_copy_does_not_have_is_not_called_committed(
+async def test_commit_missing_from_restored_server_is_hazard(
     tmp_path: Path,
     server: EmbeddedServer,
     database: str,
@@ -51,7 +51,7 @@ async def test_what_an_older_copy_does_not_have_is_not_called_committed(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(recovery, "HOUSEKEEPING_SECONDS", 0.0)
-    bank = LastingBank(tmp_path, clean_database(server), database)
+    bank = DurableBank(tmp_path, clean_database(server), database)
     query(bank.urls[0], "UPDATE account SET balance = 1000")
     copy = Copy(server)
     try:
@@ -60,18 +60,18 @@ async def test_what_an_older_copy_does_not_have_is_not_called_committed(
             server.kill()  # an ordinary crash loses nothing
             server.start()
             await bank.transfer()
-            assert "older-copy" not in told(caplog) and await bank.incidents() == []
+            assert "older-copy" not in logged_events(caplog) and await bank.incidents() == []
             copy.take()
             finished = await bank.transfer()
             with (
-                once_at("commit:before", copy.replace_origin),
+                once_at_failpoint("commit:before", copy.replace_origin),
                 pytest.raises(HeuristicOutcome, match="older copy of itself") as raised,
             ):
                 await bank.transfer()
             ((branch, outcome),) = raised.value.endings
             assert branch.participant == "accounts"
             assert outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
-            await until(lambda: "older-copy" in told(caplog))
+            await until(lambda: "older-copy" in logged_events(caplog))
             incidents = await bank.incidents()
             transactions = {xid.transaction for item in incidents if (xid := Xid.parse(item.gid))}
             assert transactions == {finished, branch.xid.transaction}
@@ -82,10 +82,10 @@ async def test_what_an_older_copy_does_not_have_is_not_called_committed(
         async with bank.coordinator as coordinator:  # it is reported only once
             assert (await coordinator.recover()).incidents == []
             await bank.transfer()
-        assert told(caplog).count("older-copy") == 1
+        assert logged_events(caplog).count("older-copy") == 1
     finally:
         copy.close()
 
 
-def told(caplog: pytest.LogCaptureFixture) -> list[str]:
+def logged_events(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [getattr(item, "what", "") for item in caplog.records]

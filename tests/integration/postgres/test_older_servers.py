@@ -13,21 +13,21 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_barriers import LATER, ROW, UNDO, balance, take
-from tests.support.copies import once_at
-from tests.support.lasting_bank import LastingBank
+from tests.support.copies import once_at_failpoint
+from tests.support.lasting_bank import DurableBank
 from tests.support.postgres import new_database
-from tests.support.versions import server_of
+from tests.support.versions import server_for_version
 
 
 @pytest.fixture(scope="module", params=[13, 15])
 def server(request: pytest.FixtureRequest) -> Iterator[EmbeddedServer]:
-    with server_of(request.param) as server:
+    with server_for_version(request.param) as server:
         yield server
 
 
 @pytest.fixture
-def bank(tmp_path: Path, server: EmbeddedServer) -> LastingBank:
-    return LastingBank(tmp_path, new_database(server), new_database(server))
+def bank(tmp_path: Path, server: EmbeddedServer) -> DurableBank:
+    return DurableBank(tmp_path, new_database(server), new_database(server))
 
 
 class Crash(Exception):
@@ -38,13 +38,13 @@ def crash() -> None:
     raise Crash
 
 
-async def test_both_databases_commit(bank: LastingBank) -> None:
+async def test_both_databases_commit(bank: DurableBank) -> None:
     async with bank.coordinator as coordinator:
         assert await coordinator.status(await bank.transfer()) is Status.COMMITTED
     assert bank.balances() == (70, 130) and bank.in_doubt() == []
 
 
-async def test_a_constraint_of_one_aborts_both(bank: LastingBank) -> None:
+async def test_constraint_violation_aborts_both_databases(bank: DurableBank) -> None:
     async with bank.coordinator as coordinator:
         with pytest.raises(TransactionAborted, match="23505"):
             async with coordinator.transaction():
@@ -56,7 +56,7 @@ async def test_a_constraint_of_one_aborts_both(bank: LastingBank) -> None:
     assert bank.balances() == (100, 100) and bank.in_doubt() == []
 
 
-async def test_a_barrier_lets_a_step_happen_once(server: EmbeddedServer) -> None:
+async def test_barrier_runs_step_once(server: EmbeddedServer) -> None:
     url = new_database(server)
     accounts = PostgreSQL("accounts", url)
     await accounts.open(binding())
@@ -75,17 +75,17 @@ async def test_a_barrier_lets_a_step_happen_once(server: EmbeddedServer) -> None
 @pytest.mark.parametrize(
     ("point", "balances"), [("decide:before", (100, 100)), ("commit:before", (70, 130))]
 )
-async def test_what_a_crash_left_is_recovered(
-    bank: LastingBank, tmp_path: Path, point: str, balances: tuple[int, int]
+async def test_recovery_resolves_branches_after_crash(
+    bank: DurableBank, tmp_path: Path, point: str, balances: tuple[int, int]
 ) -> None:
     await bank.coordinator.open(sweep=False)
     try:
-        with once_at(point, crash) as reached, suppress(TransactionError):
+        with once_at_failpoint(point, crash) as reached, suppress(TransactionError):
             await bank.transfer()
         assert reached and bank.in_doubt()
     finally:
         await bank.coordinator.close()
-    successor = LastingBank(tmp_path, *bank.urls)
+    successor = DurableBank(tmp_path, *bank.urls)
     await successor.coordinator.open(sweep=False)
     try:
         assert (await successor.coordinator.recover()).clean

@@ -20,7 +20,7 @@ from tests.support.postgres import query
 from tests.support.proxy import Fault, Proxy
 
 
-class Dying(Proxy):
+class BlackHoleAfterFault(Proxy):
     """A proxy that drops all traffic after its first fault."""
 
     def _fault_of(self, data: bytes) -> Fault | None:
@@ -32,11 +32,11 @@ class Dying(Proxy):
 
 @pytest.fixture
 async def proxy(postgres_server: EmbeddedServer) -> AsyncIterator[Proxy]:
-    async with Dying(postgres_server.port) as proxy:
+    async with BlackHoleAfterFault(postgres_server.port) as proxy:
         yield proxy
 
 
-async def test_an_abort_does_not_answer_for_a_commit_that_is_out(
+async def test_abort_reports_undecided_while_commit_is_in_flight(
     proxy: Proxy, database: str
 ) -> None:
     accounts = PostgreSQL("accounts", proxy.url(database))

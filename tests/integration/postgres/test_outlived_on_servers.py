@@ -13,9 +13,7 @@ from tests.support.bank import GIVE, TAKE, blocking_bank, wait_until
 from tests.support.postgres import query
 
 
-def test_the_second_half_is_not_committed_without_the_first(
-    database: str, second_database: str
-) -> None:
+def test_work_after_deadline_is_not_committed(database: str, second_database: str) -> None:
     with blocking_bank((database, second_database)) as bank:
         errors: list[TransactionError] = []
 

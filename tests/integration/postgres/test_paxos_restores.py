@@ -18,7 +18,7 @@ from syncpoint.coordinator.participant import Level
 from syncpoint.coordinator.stores.paxos.acceptor import Acceptor
 from syncpoint.coordinator.stores.paxos.messages import Append, ConfirmBallot, GetState, Promise
 from syncpoint.coordinator.stores.paxos.url import PaxosURL
-from tests.integration.postgres.test_log_in_several_databases import opened, schema_of
+from tests.integration.postgres.test_log_in_several_databases import get_schema, opened
 from tests.support.paxos import new_log
 from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import query
@@ -36,7 +36,7 @@ class Cluster:
         for server in servers:
             server.create_database(self.database)
         self.url = new_log(servers).replace("/postgres?", f"/{self.database}?")
-        self.schema = schema_of(self.url)
+        self.schema = get_schema(self.url)
 
     def query(self, server, text):
         return query(server.url(self.database), text)

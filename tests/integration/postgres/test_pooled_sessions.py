@@ -38,7 +38,7 @@ SELECT (SELECT count(*) FROM pg_depend
 """
 """A query for all session state except sequence values."""
 
-LEFT = (
+STATEFUL_STATEMENTS = (
     "CREATE TEMP TABLE scratch AS SELECT 1",
     "CREATE LOCAL TEMPORARY TABLE account (id text)",
     "CREATE TABLE pg_temp.account (id text)",
@@ -140,14 +140,14 @@ async def shop(urls: tuple[str, str]) -> AsyncIterator[Shop]:
         (configure, ("committed",)),
     ],
 )
-async def test_the_next_transaction_finds_a_session_as_it_was_opened(
+async def test_session_state_is_reset_between_transactions(
     urls: tuple[str, str], set_up: Any, endings: tuple[str, ...]
 ) -> None:
     """Directly or within a function, however the transaction ends."""
     shop = Shop(urls, configure=set_up)
     async with shop.coordinator:
         initial = await shop.run(STATE)
-        for statement in LEFT:
+        for statement in STATEFUL_STATEMENTS:
             await shop.leave("committed", statement)
             assert await shop.run(STATE) == initial, statement
             for ending in endings:
@@ -208,7 +208,9 @@ async def by_a_blocking_session(shop: Shop) -> None:
     await asyncio.to_thread(leave)
 
 
-async def test_no_row_goes_to_somebodys_temporary_table(shop: Shop, urls: tuple[str, str]) -> None:
+async def test_temporary_table_does_not_capture_next_insert(
+    shop: Shop, urls: tuple[str, str]
+) -> None:
     initial = await shop.run(STATE)
     ways: tuple[Callable[[Shop], Awaitable[None]], ...] = (
         by_a_connection,
@@ -219,20 +221,20 @@ async def test_no_row_goes_to_somebodys_temporary_table(shop: Shop, urls: tuple[
     for way in ways:
         async with shop.coordinator.transaction():
             await way(shop)
-        await _takes_a_row(shop, urls[0], way.__name__)
+        await _assert_insert_reaches_table(shop, urls[0], way.__name__)
         assert await shop.run(STATE) == initial, way.__name__
     for way in (by_a_blocking_connection, by_a_blocking_session):
         await way(shop)
-        await _takes_a_row(shop, urls[0], way.__name__)
+        await _assert_insert_reaches_table(shop, urls[0], way.__name__)
         assert await shop.run(STATE) == initial, way.__name__
 
 
-async def _takes_a_row(shop: Shop, url: str, name: str) -> None:
+async def _assert_insert_reaches_table(shop: Shop, url: str, name: str) -> None:
     await shop.run(f"INSERT INTO account VALUES ('{name}', 1)")
     assert query(url, f"SELECT 1 FROM account WHERE id = '{name}'"), name
 
 
-async def test_what_is_set_on_the_connection_ends_with_the_lease(shop: Shop) -> None:
+async def test_connection_attributes_are_reset_between_transactions(shop: Shop) -> None:
     def state(connection: Any) -> tuple[Any, ...]:
         return (
             connection.prepare_threshold,
@@ -278,16 +280,14 @@ async def test_what_is_set_on_the_connection_ends_with_the_lease(shop: Shop) -> 
         assert result == blocking_initial
 
 
-async def test_numbers_of_sequences_are_asked_for_in_vain(
-    shop: Shop, urls: tuple[str, str]
-) -> None:
+async def test_sequence_state_is_reset(shop: Shop, urls: tuple[str, str]) -> None:
     """Otherwise `lastval()` could link a row to another transaction's insert."""
     await shop.run("INSERT INTO entry DEFAULT VALUES")
     with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
         await shop.run("SELECT lastval()")
 
 
-async def test_what_a_transaction_leaves_costs_no_session(shop: Shop) -> None:
+async def test_reset_keeps_connection(shop: Shop) -> None:
     before = await shop.run(PROCESS)
     for statement in (
         WRITE,
@@ -304,7 +304,7 @@ async def test_what_a_transaction_leaves_costs_no_session(shop: Shop) -> None:
         assert await shop.run(PROCESS) == before, statement
 
 
-async def test_a_statement_of_a_table_that_has_gone_is_not_used_for_another(shop: Shop) -> None:
+async def test_prepared_statement_of_dropped_table_is_not_reused(shop: Shop) -> None:
     """psycopg prepares frequent statements, and the server rejects a changed result type."""
     for columns in ("1 AS a", "1 AS a, 2 AS b"):
         making = f"CREATE TEMP TABLE scratch ON COMMIT DROP AS SELECT {columns}"
@@ -320,7 +320,7 @@ async def test_a_statement_of_a_table_that_has_gone_is_not_used_for_another(shop
 
 
 @pytest.mark.parametrize("create", [create_engine, create_async_engine])
-async def test_what_the_listeners_of_an_engine_set_stays(
+async def test_engine_listener_settings_survive_reset(
     urls: tuple[str, str], create: Callable[..., Any]
 ) -> None:
     engine = create(sqlalchemy_url(urls[0]))

@@ -26,7 +26,7 @@ from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import gids, query
 
 ROOT = Path(__file__).parents[3]
-EACH = 40
+TRANSFERS_PER_WORKER = 40
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ both_modes = pytest.mark.parametrize("urls", ["session", "transaction"], indirec
 
 async def worker(log: Path, urls: list[str]) -> dict[str, object]:
     """A process whose pools are larger than the pooler's."""
-    arguments = [f"sqlite:///{log}", str(EACH), "20", "20", *urls]
+    arguments = [f"sqlite:///{log}", str(TRANSFERS_PER_WORKER), "20", "20", *urls]
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "tests.support.pooled_worker", *arguments),
         cwd=ROOT,
@@ -69,13 +69,15 @@ async def test_two_workers_share_a_pooler_and_many_change_one_row(
     async with asyncio.timeout(60):
         results = await asyncio.gather(*(worker(tmp_path / "log.db", urls) for _ in range(2)))
     assert [result["errors"] for result in results] == [{}, {}]
-    assert query(database, "SELECT 51200 - sum(balance) FROM account") == [(2 * EACH,)]
-    assert query(second_database, "SELECT count(*) FROM entry") == [(2 * EACH,)]
+    assert query(database, "SELECT 51200 - sum(balance) FROM account") == [
+        (2 * TRANSFERS_PER_WORKER,)
+    ]
+    assert query(second_database, "SELECT count(*) FROM entry") == [(2 * TRANSFERS_PER_WORKER,)]
     assert gids(database) == gids(second_database) == []
 
 
 @pytest.mark.parametrize("urls", ["transaction"], indirect=True)
-async def test_a_prepared_branch_is_committed_though_others_hold_every_connection(
+async def test_commit_prepared_succeeds_while_pooler_is_exhausted(
     urls: list[str], database: str
 ) -> None:
     """They wait for its row, and it needs no connection that they have."""
@@ -93,7 +95,7 @@ async def test_a_prepared_branch_is_committed_though_others_hold_every_connectio
 
 
 @pytest.mark.parametrize(("urls", "free"), [("session", 4), ("transaction", 5)], indirect=["urls"])
-async def test_who_gets_no_connection_hears_of_the_pooler(
+async def test_connection_timeout_names_pooler_size(
     urls: list[str], free: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     accounts = PostgreSQL("accounts", urls[0])
@@ -116,7 +118,7 @@ async def test_who_gets_no_connection_hears_of_the_pooler(
 
 
 @pytest.mark.parametrize("urls", ["session"], indirect=True)
-async def test_a_process_that_is_idle_lets_the_next_one_in(urls: list[str]) -> None:
+async def test_idle_process_releases_pooler_connections(urls: list[str]) -> None:
     first, second = (PostgreSQL("accounts", urls[0]) for _ in range(2))
     coordinators = [Coordinator("memory:", cluster="c", participants=[p]) for p in (first, second)]
     inside = asyncio.Barrier(4)  # the fifth connection is kept to end branches

@@ -60,7 +60,7 @@ def with_token(transaction: TrialTransaction, vote: Vote) -> Branch:
     return Branch(transaction.branch.xid, "accounts", vote.token)
 
 
-async def test_lost_before_the_vote_is_a_definite_no(
+async def test_connection_lost_before_vote_votes_no(
     proxied: PostgreSQL, proxy: Proxy, database: str
 ) -> None:
     transaction = await work(proxied)
@@ -71,7 +71,7 @@ async def test_lost_before_the_vote_is_a_definite_no(
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
 
 
-async def test_answer_to_prepare_lost_is_in_doubt_and_rolled_back(
+async def test_lost_prepare_response_is_in_doubt_and_rolled_back(
     proxied: PostgreSQL, proxy: Proxy, database: str
 ) -> None:
     transaction = await work(proxied)
@@ -84,7 +84,7 @@ async def test_answer_to_prepare_lost_is_in_doubt_and_rolled_back(
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
 
 
-async def test_prepare_lost_on_the_way_is_not_finished_while_its_session_lives(
+async def test_lost_prepare_request_is_unfinished_while_session_lives(
     proxied: PostgreSQL, proxy: Proxy, database: str
 ) -> None:
     """The session stays, its PREPARE may yet arrive: rolling back must not say finished."""
@@ -148,7 +148,7 @@ async def test_one_phase_commit_lost_is_resolved(
     assert result[2] is (verdict is Verdict.ABORT)  # running it again may help
 
 
-async def test_one_phase_commit_that_never_arrived_is_not_waited_for_for_ever(
+async def test_undelivered_one_phase_commit_is_aborted(
     proxied: PostgreSQL, proxy: Proxy, database: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server's session is idle in its transaction and must be terminated."""
@@ -179,7 +179,7 @@ async def test_one_phase_commit_is_unknown_after_server_crash(
     assert query(database, BALANCE) == [(99,)]
 
 
-async def test_a_killed_server_keeps_the_promise(
+async def test_prepared_branch_survives_server_crash(
     accounts: PostgreSQL, database: str, postgres_server: EmbeddedServer
 ) -> None:
     transaction = await work(accounts)
@@ -200,7 +200,7 @@ async def test_a_killed_server_keeps_the_promise(
     assert query(database, BALANCE) == [(99,)]
 
 
-async def test_one_dead_connection_betrays_all_that_are_as_old(
+async def test_dead_connection_discards_equally_old_connections(
     accounts: PostgreSQL, database: str, postgres_server: EmbeddedServer
 ) -> None:
     """After a restart one attempt fails, not one for each pooled connection."""
@@ -235,9 +235,7 @@ async def test_dead_pooled_connections_are_replaced_at_begin(
     assert await accounts.rollback(transaction.branch) == FINISHED
 
 
-async def test_a_shutdown_during_the_work_is_a_definite_no(
-    accounts: PostgreSQL, database: str
-) -> None:
+async def test_session_terminated_before_vote_votes_no(accounts: PostgreSQL, database: str) -> None:
     transaction = await work(accounts)
     query(
         database,
@@ -268,7 +266,7 @@ async def test_cancellation_at_the_deadline_does_not_wait_for_a_black_hole(
     proxy.heal()
 
 
-async def test_the_users_exception_survives_a_savepoint_on_a_dead_connection(
+async def test_user_exception_survives_savepoint_on_dead_connection(
     proxied: PostgreSQL, proxy: Proxy
 ) -> None:
     assert proxied._manager is not None
@@ -299,7 +297,7 @@ async def test_rolling_back_an_idle_session_in_a_black_hole_gives_up_quickly(
     assert await until_ended(lambda: proxied.rollback(transaction.branch)) == FINISHED
 
 
-async def test_the_server_itself_drops_a_session_that_vanished(
+async def test_begin_sets_idle_in_transaction_timeout(
     database: str, postgres_server: EmbeddedServer
 ) -> None:
     """BEGIN sets an idle timeout, so that a dead caller does not hold locks indefinitely."""
@@ -319,7 +317,7 @@ async def test_the_server_itself_drops_a_session_that_vanished(
         await participant.close()
 
 
-async def test_a_url_that_leads_to_another_cluster_later_is_noticed(
+async def test_url_redirected_to_different_cluster_is_detected(
     database: str, second_database: str, postgres_servers: tuple[EmbeddedServer, EmbeddedServer]
 ) -> None:
     first, second = postgres_servers

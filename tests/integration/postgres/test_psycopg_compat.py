@@ -107,7 +107,7 @@ async def test_setting_from_directly_constructed_cursor_survives_reset(urls):
         assert [await shop.run(read) for _ in range(2)] == [("acme", "north")] * 2
 
 
-async def test_notifies_timeout_ends_iteration_on_both_leases(urls):
+async def test_notifies_timeout_ends_iteration_in_both_apis(urls):
     def blocking():
         with shop.coordinator.blocking.transaction():
             return list(shop.accounts.blocking.connection().notifies(timeout=0.01))

@@ -97,7 +97,7 @@ def read(member: Member) -> tuple[Any, ...]:
     return member.name, member.grade, member.changed is not None, pets
 
 
-async def test_an_endpoint_returns_what_it_has_stored(bank: Bank, engine: AsyncEngine) -> None:
+async def test_objects_are_readable_after_commit(bank: Bank, engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as session:
         async with bank.coordinator.transaction():
             await bank.accounts.enlist(session)
@@ -112,7 +112,7 @@ async def test_an_endpoint_returns_what_it_has_stored(bank: Bank, engine: AsyncE
 
 
 @pytest.mark.parametrize("is_read", [False, True])
-async def test_a_session_that_works_on_sees_what_others_did(
+async def test_reused_session_sees_external_changes(
     bank: Bank, engine: AsyncEngine, is_read: bool
 ) -> None:
     async with AsyncSession(engine) as session:
@@ -140,7 +140,9 @@ async def test_a_session_that_works_on_sees_what_others_did(
             _ = member.name
 
 
-async def test_a_session_that_ends_in_the_function(bank: Bank, engine: AsyncEngine) -> None:
+async def test_objects_are_readable_when_session_closes_in_transaction(
+    bank: Bank, engine: AsyncEngine
+) -> None:
     async with bank.coordinator.transaction(), AsyncSession(engine) as session:
         await bank.accounts.enlist(session)
         session.add(Member(name="ann", grade=1, pets=[Pet(name="rex")]))
@@ -152,7 +154,7 @@ async def test_a_session_that_ends_in_the_function(bank: Bank, engine: AsyncEngi
     assert read(member) == ("ann", 2, True, ["rex"])
 
 
-async def test_frameworks_that_look_at_what_an_object_has(bank: Bank, engine: AsyncEngine) -> None:
+async def test_objects_are_serializable_by_frameworks(bank: Bank, engine: AsyncEngine) -> None:
     async with AsyncSession(engine) as session, bank.coordinator.transaction():
         await bank.accounts.enlist(session)
         member = Member(name="ann", grade=1)
@@ -160,7 +162,7 @@ async def test_frameworks_that_look_at_what_an_object_has(bank: Bank, engine: As
     assert jsonable_encoder(member).items() >= {"id": 1, "name": "ann", "grade": 1}.items()
 
 
-async def test_a_session_of_the_participant(bank: Bank) -> None:
+async def test_objects_of_managed_session_are_readable(bank: Bank) -> None:
     async with bank.coordinator.transaction():
         member = Member(name="ann", grade=1, pets=[Pet(name="rex")])
         (await bank.accounts.session()).add(member)
@@ -171,7 +173,7 @@ async def test_a_session_of_the_participant(bank: Bank) -> None:
     assert read(member) == ("ann", 2, True, ["rex"])
 
 
-def test_models_of_pydantic_in_a_synchronous_session(urls: tuple[str, str]) -> None:
+def test_pydantic_models_are_loaded_in_sync_session(urls: tuple[str, str]) -> None:
     """SQLModel tables are such models, and serialization never triggers their lazy loads."""
     engine = create_engine(sqlalchemy_url(urls[0]))
     with blocking_bank(urls) as bank, Session(engine) as session:
@@ -187,7 +189,7 @@ def test_models_of_pydantic_in_a_synchronous_session(urls: tuple[str, str]) -> N
     engine.dispose()
 
 
-def test_a_synchronous_session(urls: tuple[str, str]) -> None:
+def test_objects_of_sync_session_are_readable(urls: tuple[str, str]) -> None:
     engine = create_engine(sqlalchemy_url(urls[0]))
     with blocking_bank(urls) as bank:
         with bank.coordinator.blocking.transaction(), Session(engine) as session:

@@ -9,32 +9,32 @@ import pytest
 from tests.integration.postgres.reply_rows import PREPARE
 from tests.integration.postgres.reply_rows_finish import FINISH
 from tests.integration.postgres.reply_rows_recover import RECOVER
-from tests.support.reply_place import SLOTS, Place
-from tests.support.versions import server_of
+from tests.support.reply_place import SLOTS, ReplyHarness
+from tests.support.versions import server_for_version
 
 
 @pytest.fixture(scope="module", params=[13, 18])
-def shared_place(request: pytest.FixtureRequest) -> Iterator[Place]:
-    with server_of(request.param, slots=SLOTS) as server:
-        yield Place(server)
+def shared_place(request: pytest.FixtureRequest) -> Iterator[ReplyHarness]:
+    with server_for_version(request.param, slots=SLOTS) as server:
+        yield ReplyHarness(server)
 
 
 @pytest.fixture
-def place(shared_place: Place) -> Place:
+def place(shared_place: ReplyHarness) -> ReplyHarness:
     shared_place.clean()
     return shared_place
 
 
 @pytest.mark.parametrize("name", list(PREPARE.rows))
-async def test_to_prepare(place: Place, name: str) -> None:
+async def test_prepare_response_row(place: ReplyHarness, name: str) -> None:
     await PREPARE.rows[name](place)
 
 
 @pytest.mark.parametrize("name", list(FINISH.rows))
-async def test_to_finish(place: Place, name: str) -> None:
+async def test_completion_response_row(place: ReplyHarness, name: str) -> None:
     await FINISH.rows[name](place)
 
 
 @pytest.mark.parametrize("name", list(RECOVER.rows))
-async def test_to_recover(place: Place, name: str) -> None:
+async def test_recover_response_row(place: ReplyHarness, name: str) -> None:
     await RECOVER.rows[name](place)

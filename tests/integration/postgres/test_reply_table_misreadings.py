@@ -14,34 +14,34 @@ from syncpoint.participants.postgres.twophase.responses import (
     classify_completion,
     classify_prepare,
 )
-from tests.integration.postgres.planted_misreadings import MISREADINGS
+from tests.integration.postgres.planted_misreadings import CLASSIFIER_BUGS
 from tests.integration.postgres.reply_rows import PREPARE
 from tests.integration.postgres.reply_rows_finish import FINISH
 from tests.integration.postgres.reply_rows_recover import RECOVER
-from tests.support.reply_place import SLOTS, Place
-from tests.support.versions import server_of
+from tests.support.reply_place import SLOTS, ReplyHarness
+from tests.support.versions import server_for_version
 
 ROWS = PREPARE.rows | FINISH.rows | RECOVER.rows
 
 
 @pytest.fixture(scope="module")
-def shared_place() -> Iterator[Place]:
-    with server_of(18, slots=SLOTS) as server:
-        yield Place(server)
+def shared_place() -> Iterator[ReplyHarness]:
+    with server_for_version(18, slots=SLOTS) as server:
+        yield ReplyHarness(server)
 
 
-@pytest.mark.parametrize("name", list(MISREADINGS))
-async def test_the_table_finds(
-    shared_place: Place, name: str, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("name", list(CLASSIFIER_BUGS))
+async def test_response_table_detects_planted_bug(
+    shared_place: ReplyHarness, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shared_place.clean()
-    planted = MISREADINGS[name]
+    planted = CLASSIFIER_BUGS[name]
     monkeypatch.setattr(planted.function, planted.wrong)
     with pytest.raises((AssertionError, TransactionError, pytest.fail.Exception)):
         await ROWS[planted.row](shared_place)
 
 
-def test_what_no_row_can_produce() -> None:
+def test_classification_of_responses_without_a_row() -> None:
     assert (
         classify_prepare(PostgresReply(tag="PREPARE TRANSACTION", connected=False))
         is ResponseClass.IN_DOUBT
@@ -61,7 +61,7 @@ def test_what_no_row_can_produce() -> None:
         )
 
 
-def test_tags_that_no_server_gives_are_bugs() -> None:
+def test_unexpected_tags_are_classified_as_bugs() -> None:
     assert classify_prepare(PostgresReply(tag="COMMIT")) is ResponseClass.UNEXPECTED
     assert classify_commit(PostgresReply(tag="BEGIN")) is ResponseClass.UNEXPECTED
     for verb in ("COMMIT PREPARED", "ROLLBACK PREPARED"):

@@ -8,14 +8,14 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.bank import GIVE, TAKE, Bank, blocking_bank
-from tests.support.copies import UNSAFE_BUT_QUICK
+from tests.support.copies import NO_FSYNC
 from tests.support.postgres import clean_database, query
 from tests.support.secured import SecuredServer
 
 
 @pytest.fixture(scope="module")
 def secured_servers() -> Iterator[tuple[SecuredServer, SecuredServer]]:
-    with SecuredServer(UNSAFE_BUT_QUICK) as first, SecuredServer(UNSAFE_BUT_QUICK) as second:
+    with SecuredServer(NO_FSYNC) as first, SecuredServer(NO_FSYNC) as second:
         yield first, second
 
 
@@ -30,7 +30,7 @@ def second_database(secured_servers: tuple[SecuredServer, SecuredServer]) -> str
     return clean_database(secured_servers[1])
 
 
-async def test_transfers_of_the_loop_and_of_a_thread(database: str, second_database: str) -> None:
+async def test_async_and_sync_transfers_over_tls(database: str, second_database: str) -> None:
     bank = Bank((database, second_database))
     async with bank.coordinator, bank.coordinator.transaction():
         await (await bank.accounts.connection()).execute(TAKE)

@@ -26,7 +26,7 @@ async def shop(database: str, second_database: str) -> AsyncIterator[Shop]:
 # Forbidden operations, which lose no changes.
 
 
-VERBS: dict[str, Callable[[AsyncSession], Awaitable[object]]] = {
+FORBIDDEN_METHODS: dict[str, Callable[[AsyncSession], Awaitable[object]]] = {
     "commit()": lambda session: session.commit(),
     "rollback()": lambda session: session.rollback(),
     "close()": lambda session: session.close(),
@@ -39,13 +39,13 @@ VERBS: dict[str, Callable[[AsyncSession], Awaitable[object]]] = {
 }
 
 
-async def test_verbs_that_would_end_it_are_refused_and_lose_nothing(shop: Shop) -> None:
+async def test_forbidden_methods_raise_and_keep_changes(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         session = await shop.accounts.session()
         session.add(Author(name="flushed"))
         await session.flush()
         session.add(Author(name="pending"))
-        for method, call in VERBS.items():
+        for method, call in FORBIDDEN_METHODS.items():
             with pytest.raises(TransactionError) as raised:
                 await call(session)
             assert method.removeprefix("sync ") in str(raised.value)
@@ -54,7 +54,7 @@ async def test_verbs_that_would_end_it_are_refused_and_lose_nothing(shop: Shop) 
     assert shop.names[0] == ["flushed", "later", "pending"]
 
 
-async def test_a_begin_block_is_refused_with_the_way_out(shop: Shop) -> None:
+async def test_begin_block_is_rejected_with_hint(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         async with await shop.accounts.session() as session:  # closes nothing
             pass
@@ -65,7 +65,7 @@ async def test_a_begin_block_is_refused_with_the_way_out(shop: Shop) -> None:
     assert shop.names[0] == ["ursula"]
 
 
-async def test_the_connection_under_it_is_no_way_around(shop: Shop) -> None:
+async def test_underlying_connection_cannot_end_transaction(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         session = await shop.accounts.session()
         session.add(Author(name="ursula"))
@@ -84,7 +84,7 @@ async def test_the_connection_under_it_is_no_way_around(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("verb", ["commit", "rollback"])
-async def test_nor_is_its_transaction_object(shop: Shop, verb: str) -> None:
+async def test_transaction_object_cannot_end_transaction(shop: Shop, verb: str) -> None:
     """SQLAlchemy then considers its transaction and session ended, but the database does not."""
     with pytest.raises(TransactionError) as raised:
         async with shop.coordinator.transaction():
@@ -101,7 +101,7 @@ async def test_nor_is_its_transaction_object(shop: Shop, verb: str) -> None:
     shop.assert_nothing_is_left()
 
 
-async def test_a_statement_for_another_engine_is_refused(shop: Shop) -> None:
+async def test_statement_for_another_engine_is_rejected(shop: Shop) -> None:
     engine = create_async_engine(sqlalchemy_url(shop.urls[1]))
     async with shop.coordinator.transaction():
         session = await shop.accounts.session()
@@ -116,7 +116,7 @@ async def test_a_statement_for_another_engine_is_refused(shop: Shop) -> None:
 # Failures of the work itself.
 
 
-async def test_a_flush_that_fails_before_the_commit_reaches_the_caller(shop: Shop) -> None:
+async def test_flush_error_before_commit_propagates(shop: Shop) -> None:
     query(shop.urls[0], "INSERT INTO author (name) VALUES ('ursula')")
     with pytest.raises(IntegrityError, match="author_name_key"):
         async with shop.coordinator.transaction():
@@ -125,7 +125,7 @@ async def test_a_flush_that_fails_before_the_commit_reaches_the_caller(shop: Sho
     assert shop.names == [["ursula"], []]
 
 
-async def test_a_flush_error_that_was_swallowed_votes_no_and_says_why(shop: Shop) -> None:
+async def test_swallowed_flush_error_votes_no_with_reason(shop: Shop) -> None:
     query(shop.urls[0], "INSERT INTO author (name) VALUES ('ursula')")
     with pytest.raises(TransactionAborted, match="UniqueViolation: duplicate key") as aborted:
         async with shop.coordinator.transaction():
@@ -140,7 +140,7 @@ async def test_a_flush_error_that_was_swallowed_votes_no_and_says_why(shop: Shop
     assert shop.names == [["ursula"], []]
 
 
-async def test_a_flush_that_fails_in_python_votes_no_although_the_server_would_commit(
+async def test_python_error_in_flush_votes_no(
     shop: Shop,
 ) -> None:
     """SQLAlchemy has forgotten what it wrote before the error: that half must not be committed."""
@@ -161,7 +161,7 @@ async def test_a_flush_that_fails_in_python_votes_no_although_the_server_would_c
     shop.assert_nothing_is_left()
 
 
-async def test_a_deferred_constraint_is_found_by_the_vote(shop: Shop) -> None:
+async def test_deferred_constraint_votes_no(shop: Shop) -> None:
     with pytest.raises(TransactionAborted, match="book_title_key"):
         async with shop.coordinator.transaction():
             author = Author(name="ursula", books=[Book(title="one"), Book(title="one")])
@@ -170,7 +170,7 @@ async def test_a_deferred_constraint_is_found_by_the_vote(shop: Shop) -> None:
     shop.assert_nothing_is_left()
 
 
-async def test_a_lock_that_times_out_may_be_retried(shop: Shop) -> None:
+async def test_lock_timeout_is_retryable(shop: Shop) -> None:
     query(shop.urls[0], "INSERT INTO author (name) VALUES ('ursula')")
     async with await psycopg.AsyncConnection.connect(shop.urls[0]) as other:
         await other.execute("SELECT FROM author FOR UPDATE")
@@ -183,7 +183,7 @@ async def test_a_lock_that_times_out_may_be_retried(shop: Shop) -> None:
     assert aborted.value.retryable
 
 
-async def test_the_deadline_ends_a_statement_of_the_session(shop: Shop) -> None:
+async def test_deadline_cancels_session_statement(shop: Shop) -> None:
     events: list[str] = []
     with pytest.raises(TransactionAborted, match="deadline") as aborted:
         async with shop.coordinator.transaction(timeout=1):
@@ -198,7 +198,7 @@ async def test_the_deadline_ends_a_statement_of_the_session(shop: Shop) -> None:
     shop.assert_nothing_is_left()
 
 
-async def test_a_statement_that_was_cancelled_and_swallowed_votes_no(shop: Shop) -> None:
+async def test_swallowed_cancellation_votes_no(shop: Shop) -> None:
     with pytest.raises(TransactionAborted):
         async with shop.coordinator.transaction():
             (await shop.ledger.session()).add(Author(name="octavia"))
@@ -211,7 +211,7 @@ async def test_a_statement_that_was_cancelled_and_swallowed_votes_no(shop: Shop)
     shop.assert_nothing_is_left()
 
 
-async def test_a_task_that_still_uses_the_session_at_the_end_costs_the_branch(shop: Shop) -> None:
+async def test_running_statement_at_commit_aborts(shop: Shop) -> None:
     tasks: list[asyncio.Task[object]] = []
     with pytest.raises(TransactionAborted, match="statement was still running"):
         async with shop.coordinator.transaction():
@@ -231,11 +231,11 @@ async def test_a_task_that_still_uses_the_session_at_the_end_costs_the_branch(sh
 # A broken connection raises the error that SQLAlchemy itself would raise.
 
 
-END_MYSELF = text("SELECT pg_terminate_backend(pg_backend_pid())")
+TERMINATE_SELF = text("SELECT pg_terminate_backend(pg_backend_pid())")
 
 
 @pytest.mark.parametrize("savepoint", [False, True])
-async def test_a_connection_that_breaks_is_told_as_ever(shop: Shop, savepoint: bool) -> None:
+async def test_broken_connection_raises_operational_error(shop: Shop, savepoint: bool) -> None:
     with pytest.raises(OperationalError, match="terminating connection") as raised:
         async with shop.coordinator.transaction():
             session = await shop.accounts.session()
@@ -243,8 +243,8 @@ async def test_a_connection_that_breaks_is_told_as_ever(shop: Shop, savepoint: b
             await session.flush()
             if savepoint:
                 async with session.begin_nested():
-                    await session.execute(END_MYSELF)
-            await session.execute(END_MYSELF)
+                    await session.execute(TERMINATE_SELF)
+            await session.execute(TERMINATE_SELF)
     assert raised.value.connection_invalidated
     shop.assert_nothing_is_left()
     async with shop.coordinator.transaction():
@@ -253,7 +253,7 @@ async def test_a_connection_that_breaks_is_told_as_ever(shop: Shop, savepoint: b
 
 
 @pytest.mark.parametrize("savepoint", [False, True])
-async def test_a_connection_that_breaks_in_a_thread(shop: Shop, savepoint: bool) -> None:
+async def test_broken_sync_connection_raises_operational_error(shop: Shop, savepoint: bool) -> None:
     def work() -> None:
         with shop.coordinator.blocking.transaction():
             session = shop.accounts.blocking.session()
@@ -261,8 +261,8 @@ async def test_a_connection_that_breaks_in_a_thread(shop: Shop, savepoint: bool)
             session.flush()
             if savepoint:
                 with session.begin_nested():
-                    session.execute(END_MYSELF)
-            session.execute(END_MYSELF)
+                    session.execute(TERMINATE_SELF)
+            session.execute(TERMINATE_SELF)
 
     with pytest.raises(OperationalError, match="terminating connection"):
         await asyncio.to_thread(work)

@@ -43,7 +43,7 @@ async def test_two_databases_commit_together_and_objects_stay_usable(shop: Shop)
     assert author.id == 1 and [book.title for book in author.books] == ["one", "two"]
 
 
-async def test_an_exception_leaves_nothing_anywhere(shop: Shop) -> None:
+async def test_exception_rolls_back_both_sessions(shop: Shop) -> None:
     with pytest.raises(RuntimeError, match="changed my mind"):
         async with shop.coordinator.transaction():
             for participant in (shop.accounts, shop.ledger):
@@ -54,7 +54,7 @@ async def test_an_exception_leaves_nothing_anywhere(shop: Shop) -> None:
     shop.assert_nothing_is_left()
 
 
-async def test_one_branch_with_the_connection_and_asked_twice_one_session(shop: Shop) -> None:
+async def test_session_is_cached_and_shares_branch_with_connection(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         session = await shop.accounts.session()
         assert await shop.accounts.session() is session
@@ -70,7 +70,7 @@ async def test_one_branch_with_the_connection_and_asked_twice_one_session(shop: 
     assert shop.names[0] == ["by both"]
 
 
-async def test_rows_are_tuples_whatever_the_connection_makes_of_them(shop: Shop) -> None:
+async def test_session_ignores_connection_row_factory(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         connection = await shop.accounts.connection()
         connection.row_factory = psycopg.rows.dict_row  # type: ignore[assignment]
@@ -79,7 +79,7 @@ async def test_rows_are_tuples_whatever_the_connection_makes_of_them(shop: Shop)
         assert (await session.execute(select(Author.name))).all() == [("ursula",)]
 
 
-async def test_what_sessions_do(shop: Shop) -> None:
+async def test_session_supports_orm_operations(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         session = await shop.accounts.session()
         author = Author(name="ursula", books=[Book(title=str(n)) for n in range(3)])
@@ -107,7 +107,7 @@ async def author_books(session: AsyncSession, author: Author) -> list[Book]:
     return await session.run_sync(lambda _: list(author.books))
 
 
-async def test_a_caught_error_in_a_savepoint_costs_only_the_savepoint(shop: Shop) -> None:
+async def test_caught_error_rolls_back_only_savepoint(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         session = await shop.accounts.session()
         session.add(Author(name="ursula"))
@@ -125,7 +125,7 @@ async def test_a_caught_error_in_a_savepoint_costs_only_the_savepoint(shop: Shop
     assert shop.names[0] == ["octavia", "samuel", "ursula"]
 
 
-async def test_the_isolation_level_can_be_chosen_before_the_first_statement(shop: Shop) -> None:
+async def test_isolation_level_is_set_before_first_statement(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         for participant, options in (
             (shop.accounts, {"isolation_level": "SERIALIZABLE", "postgresql_deferrable": True}),
@@ -149,9 +149,7 @@ async def test_autocommit_is_refused(shop: Shop) -> None:
     assert shop.names[0] == ["ursula"]
 
 
-async def test_a_session_costs_no_round_trip_of_its_own(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_session_adds_no_round_trip(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     # Count per context, so that a concurrent sweep is not included.
     exchanges: ContextVar[list[None] | None] = ContextVar("exchanges", default=None)
     original = SocketChannel._await_response
@@ -237,7 +235,7 @@ async def test_before_commit_still_writes_and_after_commit_runs_when_it_is_visib
     assert visible == [["audit"], ["octavia"]]
 
 
-async def test_after_the_end_every_use_is_refused(shop: Shop) -> None:
+async def test_session_is_rejected_after_transaction(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         session = await shop.accounts.session()
         author = Author(name="ursula", books=[Book(title="one")])
@@ -259,7 +257,7 @@ async def test_after_the_end_every_use_is_refused(shop: Shop) -> None:
     assert shop.names[0] == ["ursula"]
 
 
-async def test_an_aborted_object_is_as_after_a_rollback(shop: Shop) -> None:
+async def test_abort_leaves_objects_as_after_rollback(shop: Shop) -> None:
     query(shop.urls[0], "INSERT INTO author (name) VALUES ('ursula')")
     with pytest.raises(RuntimeError):
         async with shop.coordinator.transaction():
@@ -278,7 +276,7 @@ async def test_an_aborted_object_is_as_after_a_rollback(shop: Shop) -> None:
 # Engines.
 
 
-async def test_the_users_engine_gives_dialect_options_and_events(
+async def test_session_uses_engine_dialect_options_and_events(
     database: str, second_database: str
 ) -> None:
     create_tables(database)

@@ -20,7 +20,7 @@ async def _prepared(accounts: PostgreSQL, account: str) -> Branch:
     return branch
 
 
-async def test_who_waits_gets_the_slot_of_a_branch_that_others_have_ended(
+async def test_waiter_gets_slot_of_externally_resolved_branch(
     accounts: PostgreSQL, database: str
 ) -> None:
     manager = accounts._manager

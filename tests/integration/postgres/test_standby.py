@@ -13,17 +13,17 @@ import pytest
 from syncpoint import HeuristicOutcome, Status, TransactionAborted
 from syncpoint.coordinator.model import BranchOutcomeKind, Outcome
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.branches import end_the_wait, until, waiting
+from tests.support.branches import interrupt_standby_wait, sessions_waiting_for_standby, until
 from tests.support.confirmations import confirming
-from tests.support.copies import STANDBY, UNSAFE_BUT_QUICK, Standby, once_at
-from tests.support.lasting_bank import LastingBank
+from tests.support.copies import NO_FSYNC, STANDBY, Standby, once_at_failpoint
+from tests.support.lasting_bank import DurableBank
 from tests.support.postgres import DATABASE, clean_database, gids, query
 
 
 class Pair:
     """A primary and its standby, and a bank whose `accounts` are wherever the primary is."""
 
-    def __init__(self, primary: EmbeddedServer, standby: Standby, bank: LastingBank) -> None:
+    def __init__(self, primary: EmbeddedServer, standby: Standby, bank: DurableBank) -> None:
         self.primary = primary
         self.standby = standby
         self.bank = bank
@@ -32,7 +32,7 @@ class Pair:
 
     async def transfer_while(self, act: Callable[[], None]) -> None:
         """A transfer during which something happens between the decision and the commits."""
-        with once_at("commit:before", act) as reached:
+        with once_at_failpoint("commit:before", act) as reached:
             await self.bank.transfer()
         assert reached
 
@@ -40,11 +40,11 @@ class Pair:
 @pytest.fixture
 async def pair(tmp_path: Path, database: str) -> AsyncIterator[Pair]:
     """A primary with an asynchronous standby, and an open coordinator."""
-    with EmbeddedServer(UNSAFE_BUT_QUICK) as primary:
+    with EmbeddedServer(NO_FSYNC) as primary:
         clean_database(primary)
         with Standby(primary) as standby:
             await until(standby.follows)
-            bank = LastingBank(tmp_path, standby.url_of_either(DATABASE), database)
+            bank = DurableBank(tmp_path, standby.url_of_either(DATABASE), database)
             async with bank.coordinator:
                 yield Pair(primary, standby, bank)
 
@@ -58,12 +58,12 @@ async def synchronous(pair: Pair) -> AsyncIterator[Pair]:
     yield pair
 
 
-async def test_a_synchronous_standby_that_is_away_when_preparing_aborts(pair: Pair) -> None:
+async def test_sync_standby_down_at_prepare_aborts(pair: Pair) -> None:
     async with synchronous(pair):
         await asyncio.to_thread(pair.standby.stop)
         transfer = asyncio.create_task(pair.bank.transfer())
         while not transfer.done():  # PREPARE waits, and then ROLLBACK PREPARED
-            for process in waiting(pair.on_primary):
+            for process in sessions_waiting_for_standby(pair.on_primary):
                 query(pair.on_primary, f"SELECT pg_cancel_backend({process})")
             await asyncio.sleep(0.01)
         with pytest.raises(TransactionAborted, match="no synchronous standby") as raised:
@@ -75,7 +75,7 @@ async def test_a_synchronous_standby_that_is_away_when_preparing_aborts(pair: Pa
     assert pair.bank.balances() == (70, 130)
 
 
-async def test_a_synchronous_standby_that_is_away_when_committing_keeps_the_decision(
+async def test_sync_standby_down_at_commit_keeps_decision(
     pair: Pair, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It is committed on the primary only; the standby, promoted, has it prepared still."""
@@ -88,7 +88,7 @@ async def test_a_synchronous_standby_that_is_away_when_committing_keeps_the_deci
 
         transfer = asyncio.create_task(pair.transfer_while(stop))
         await until(lambda: stopped)  # from now on it is COMMIT PREPARED that waits
-        await end_the_wait(pair.on_primary)
+        await interrupt_standby_wait(pair.on_primary)
         await until(lambda: transfer.done() or confirming(pair.on_primary))
         assert not transfer.done()
         assert "no synchronous standby has confirmed it" in caplog.text
@@ -100,7 +100,7 @@ async def test_a_synchronous_standby_that_is_away_when_committing_keeps_the_deci
     assert await pair.bank.incidents() == []
 
 
-async def test_a_synchronous_standby_promoted_in_doubt_commits(pair: Pair) -> None:
+async def test_sync_standby_promoted_in_doubt_commits(pair: Pair) -> None:
     async with synchronous(pair):
         await pair.transfer_while(pair.standby.replace_origin)
     assert query(pair.on_standby, "SELECT pg_is_in_recovery()") == [(False,)]
@@ -108,7 +108,7 @@ async def test_a_synchronous_standby_promoted_in_doubt_commits(pair: Pair) -> No
     assert await pair.bank.incidents() == []
 
 
-async def test_an_asynchronous_standby_promoted_in_doubt_may_lose_the_branch(pair: Pair) -> None:
+async def test_async_standby_promoted_in_doubt_may_lose_branch(pair: Pair) -> None:
     """The acknowledged PREPARE is lost. The caller and the log both receive the evidence."""
     await pair.standby.catch_up()
     await asyncio.to_thread(pair.standby.stop)
@@ -125,7 +125,7 @@ async def test_an_asynchronous_standby_promoted_in_doubt_may_lose_the_branch(pai
     assert await pair.bank.coordinator.status(error.transaction_id) is Status.COMMITTED
 
 
-async def test_an_asynchronous_standby_promoted_after_the_commit_commits_again(pair: Pair) -> None:
+async def test_async_standby_promoted_after_commit_commits_again(pair: Pair) -> None:
     """The acknowledged COMMIT PREPARED is lost, and is repeated as long as its record exists."""
     with ThreadPoolExecutor(1) as thread:
 
@@ -142,10 +142,10 @@ async def test_an_asynchronous_standby_promoted_after_the_commit_commits_again(p
     assert await pair.bank.incidents() == []
 
 
-async def test_a_person_who_rolls_back_what_is_decided_is_told_about(
+async def test_manual_rollback_of_committed_branch_is_reported(
     tmp_path: Path, database: str, second_database: str
 ) -> None:
-    bank = LastingBank(tmp_path, database, second_database)
+    bank = DurableBank(tmp_path, database, second_database)
 
     def roll_back_by_hand() -> None:
         (gid,) = gids(database)
@@ -153,7 +153,7 @@ async def test_a_person_who_rolls_back_what_is_decided_is_told_about(
 
     async with bank.coordinator:
         with (
-            once_at("commit:before", roll_back_by_hand),
+            once_at_failpoint("commit:before", roll_back_by_hand),
             pytest.raises(HeuristicOutcome, match="heuristic rollback") as raised,
         ):
             await bank.transfer()

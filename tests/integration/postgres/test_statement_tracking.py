@@ -110,7 +110,7 @@ async def test_ddl_in_pipeline_does_not_break_next_transaction(shop, commits):
                 assert await cursor.fetchone() == (7,)
 
 
-async def test_new_option_of_wait_does_not_break_leases(shop):
+async def test_new_option_of_wait_does_not_break_managed_connections(shop):
     def execute(self, query, params=None):
         return self.connection.wait(self._execute_gen(query, params), future_option=True)
 

@@ -13,7 +13,7 @@ from syncpoint.testing import coordinator as make_coordinator
 from tests.support.postgres import gids, query
 
 POINTS = [("prepare:before", 2), ("prepare:after", 3), ("decide:after", 1), ("commit:before", 2)]
-AT_ONCE = 6
+CONCURRENCY = 6
 
 
 @pytest.fixture
@@ -29,7 +29,7 @@ def check_agree(database: str, second_database: str) -> None:
 
 
 @pytest.mark.parametrize(("point", "occurrence"), POINTS)
-async def test_tasks(
+async def test_crash_with_concurrent_tasks_is_atomic(
     participants: tuple[PostgreSQL, PostgreSQL],
     database: str,
     second_database: str,
@@ -45,7 +45,7 @@ async def test_tasks(
             await connection.execute("INSERT INTO entry (note) VALUES (%s)", (note,))
 
     async with coordinator, crash_at(coordinator, point, occurrence=occurrence):
-        tasks = [write(str(number)) for number in range(2 * AT_ONCE)]
+        tasks = [write(str(number)) for number in range(2 * CONCURRENCY)]
         results = await asyncio.gather(*tasks, return_exceptions=True)
     assert Crashed in {type(result) for result in results}
     await assert_atomic(coordinator)
@@ -53,7 +53,7 @@ async def test_tasks(
 
 
 @pytest.mark.parametrize(("point", "occurrence"), POINTS)
-def test_threads(
+def test_crash_with_concurrent_threads_is_atomic(
     participants: tuple[PostgreSQL, PostgreSQL],
     database: str,
     second_database: str,
@@ -70,9 +70,9 @@ def test_threads(
 
     with (
         crash_at(coordinator, point, occurrence=occurrence),
-        ThreadPoolExecutor(AT_ONCE) as threads,
+        ThreadPoolExecutor(CONCURRENCY) as threads,
     ):
-        results = [threads.submit(write, str(number)) for number in range(2 * AT_ONCE)]
+        results = [threads.submit(write, str(number)) for number in range(2 * CONCURRENCY)]
     assert Crashed in {type(result.exception()) for result in results}
     assert_atomic_blocking(coordinator)
     check_agree(database, second_database)

@@ -124,7 +124,7 @@ MISTAKES = [
 ]
 
 
-async def test_half_a_transfer_never_commits(database: str, second_database: str) -> None:
+async def test_missing_await_aborts_transaction(database: str, second_database: str) -> None:
     shop = Shop(database, second_database)
     async with shop.coordinator:
         for name in MISTAKES:

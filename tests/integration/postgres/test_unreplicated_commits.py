@@ -16,12 +16,12 @@ from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.integration.postgres.test_barriers import ROW, take
 from tests.support.branches import (
     UPDATE,
-    end_the_wait,
+    interrupt_standby_wait,
     missing_standby,
+    run_in_branch,
+    sessions_waiting_for_standby,
     until,
     vote_after,
-    waiting,
-    work,
 )
 from tests.support.confirmations import confirming
 from tests.support.pgbouncer import Pgbouncer
@@ -52,10 +52,10 @@ async def assert_waits_for_confirmation(task: asyncio.Future, url: str) -> None:
 
 @pytest.mark.parametrize("quiet", ["direct", "transaction"], indirect=True)
 async def test_one_phase_commit_waits_after_cancelled_wait(quiet, database: str) -> None:
-    branch = await work(quiet)
+    branch = await run_in_branch(quiet)
     async with missing_standby(database):
         commit = asyncio.create_task(quiet.commit_one_phase(branch))
-        await end_the_wait(database)
+        await interrupt_standby_wait(database)
         await assert_waits_for_confirmation(commit, database)
     assert (await commit)[0] is Verdict.COMMIT
 
@@ -65,10 +65,10 @@ async def test_commit_prepared_is_not_finished_while_unconfirmed(quiet, database
     branch, _ = await vote_after(quiet, UPDATE)
     async with missing_standby(database):
         commit = asyncio.create_task(quiet.commit(branch))
-        await end_the_wait(database)
+        await interrupt_standby_wait(database)
         for _ in ("after its own COMMIT PREPARED", "after finding the branch gone"):
             await assert_waits_for_confirmation(commit, database)
-            await end_the_wait(database)
+            await interrupt_standby_wait(database)
             with pytest.raises(DatabaseUnavailable, match="no synchronous standby"):
                 await commit
             commit = asyncio.create_task(quiet.commit(branch))
@@ -101,7 +101,7 @@ async def test_commit_prepared_notices_configuration_reload(database, setting, p
             else:
                 commit = asyncio.create_task(participant.commit(branch))
             if name == "client_min_messages":
-                await end_the_wait(database)
+                await interrupt_standby_wait(database)
             if path == "fast":
                 assert await commit is None
                 commit = asyncio.create_task(participant.commit(branch))
@@ -128,7 +128,7 @@ async def test_confirmation_terminates_abandoned_confirmation(
         second = asyncio.create_task(quiet.commit(branch))
         with pytest.raises(DatabaseUnavailable):
             await first
-        await until(lambda: len(waiting(database)) == 1)
+        await until(lambda: len(sessions_waiting_for_standby(database)) == 1)
     assert await second == FINISHED
 
 
@@ -147,7 +147,7 @@ async def test_barrier_row_is_not_trusted_while_unconfirmed(quiet, database: str
             lambda: quiet.barriers.close(ROW),
         ):
             task = asyncio.ensure_future(attempt())
-            await end_the_wait(database)
+            await interrupt_standby_wait(database)
             errors = (psycopg.OperationalError, DatabaseUnavailable)
             with pytest.raises(errors, match="no synchronous standby") as raised:
                 await task

@@ -20,10 +20,10 @@ from syncpoint.participants.postgres.diagnostics.lock_waits import LockWaitRow, 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.bank import wait_until
-from tests.support.left import leave
+from tests.support.left import leave_prepared
 from tests.support.postgres import DATABASE, clean_database, new_database, query
-from tests.support.stage import ACCOUNT, DatabaseStage
-from tests.support.versions import server_of
+from tests.support.stage import ACCOUNT, DatabaseEnvironment
+from tests.support.versions import server_for_version
 
 ALICE = "UPDATE account SET balance = balance + 1 WHERE id = 'alice'"
 BOB = "UPDATE account SET balance = balance + 1 WHERE id = 'bob'"
@@ -84,19 +84,19 @@ def prepared(url: str, *branches: tuple[Branch, tuple[str, ...]]) -> Iterator[Se
             query(url, f"ROLLBACK PREPARED '{entry.xid}'")
 
 
-def ask(url: str, *branches: Branch) -> list[BlockedSession]:
+def list_blocked(url: str, *branches: Branch) -> list[BlockedSession]:
     """Return the blocked sessions that a participant reports. It need not be open."""
     participant = PostgreSQL("accounts", url)
     assert isinstance(participant, BlockedSessionReporter)
     return list(asyncio.run(participant.waiting(branches)))
 
 
-def line(waiters: list[BlockedSession]) -> dict[int, int | None]:
+def blockers_by_session(waiters: list[BlockedSession]) -> dict[int, int | None]:
     """Map each session to the session that it is queued behind."""
     return {entry.session: entry.behind for entry in waiters}
 
 
-def test_who_waits_for_a_row_a_table_an_advisory_lock_and_who_queues_behind(
+def test_waiting_lists_row_table_advisory_and_queued_waiters(
     database: str,
 ) -> None:
     one, other = branch(1), branch(2)
@@ -104,32 +104,38 @@ def test_who_waits_for_a_row_a_table_an_advisory_lock_and_who_queues_behind(
         row = sessions.wait(ALICE)
         second = sessions.wait(ALICE)
         advisory = sessions.wait(ADVISORY)
-        blocked = ask(database, one)
-        assert line(blocked) == {row: None, second: row, advisory: None}
+        blocked = list_blocked(database, one)
+        assert blockers_by_session(blocked) == {row: None, second: row, advisory: None}
         assert [entry.session for entry in blocked] == [row, second, advisory], "longest first"
         assert {entry.query for entry in blocked} == {ALICE, ADVISORY}
         assert all(entry.seconds is not None and 0 <= entry.seconds < 60 for entry in blocked)
         assert {entry.branch for entry in blocked} == {one.id}
-        assert ask(database, other) == [] == ask(database)
+        assert list_blocked(database, other) == [] == list_blocked(database)
         table = sessions.wait(ALTER)
         reader = sessions.wait(READ)
-        both = ask(database, one, other)
+        both = list_blocked(database, one, other)
         of_other = [entry for entry in both if entry.branch == other.id]
-        assert line(of_other) == {table: None, reader: table}
+        assert blockers_by_session(of_other) == {table: None, reader: table}
         of_one = [entry for entry in both if entry.branch == one.id]
-        assert line(of_one) == {row: None, second: row, advisory: None, table: None, reader: table}
+        assert blockers_by_session(of_one) == {
+            row: None,
+            second: row,
+            advisory: None,
+            table: None,
+            reader: table,
+        }
 
 
-def test_who_waits_for_somebody_else_is_not_named(database: str) -> None:
+def test_waiting_omits_sessions_blocked_by_others(database: str) -> None:
     one = branch(1)
     with psycopg.connect(database) as user:
         user.execute(BOB.encode())
         with prepared(database, (one, (ALICE,))) as sessions:
             elsewhere = sessions.wait(BOB)
             behind = sessions.wait(BOB)
-            assert ask(database, one) == []
+            assert list_blocked(database, one) == []
             mine = sessions.wait(ALICE)
-            assert line(ask(database, one)) == {mine: None}
+            assert blockers_by_session(list_blocked(database, one)) == {mine: None}
             assert len({elsewhere, behind, mine}) == 3
 
 
@@ -140,12 +146,12 @@ def test_only_a_conflicting_lock_is_blamed(database: str) -> None:
     reading = "SELECT 1 FROM account FOR KEY SHARE LIMIT 1"
     with prepared(database, (reader, (reading,)), (writer, (BOB,))) as sessions:
         waiter = sessions.wait(f"BEGIN; {share}")
-        blocked = ask(database, reader, writer)
+        blocked = list_blocked(database, reader, writer)
         assert [(entry.branch, entry.session) for entry in blocked] == [(writer.id, waiter)]
 
 
 @pytest.fixture
-def poor_role(postgres_server: EmbeddedServer) -> Iterator[str]:
+def unprivileged_role(postgres_server: EmbeddedServer) -> Iterator[str]:
     """The URL of a role with only the default privileges."""
     clean = clean_database(postgres_server)
     query(clean, "CREATE ROLE poor LOGIN PASSWORD 'poor'")
@@ -155,60 +161,58 @@ def poor_role(postgres_server: EmbeddedServer) -> Iterator[str]:
         query(clean, "DROP ROLE poor")
 
 
-def test_a_role_that_may_not_see_the_query_gets_the_rest(database: str, poor_role: str) -> None:
+def test_waiting_omits_query_for_unprivileged_role(database: str, unprivileged_role: str) -> None:
     one = branch(1)
     with prepared(database, (one, (ALICE,))) as sessions:
         first = sessions.wait(ALICE)
         second = sessions.wait(ALICE)
-        blocked = ask(poor_role, one)
-        assert line(blocked) == {first: None, second: first}
+        blocked = list_blocked(unprivileged_role, one)
+        assert blockers_by_session(blocked) == {first: None, second: first}
         for entry in blocked:
             assert entry.query == "" and "pg_read_all_stats" in entry.note
             assert entry.seconds is not None
 
 
-def test_a_long_query_is_shortened(database: str) -> None:
+def test_waiting_truncates_long_query(database: str) -> None:
     one = branch(1)
     with prepared(database, (one, (ALICE,))) as sessions:
         sessions.wait(f"/* {'long ' * 100} */\n\n  {ALICE}")
-        (waiter,) = ask(database, one)
+        (waiter,) = list_blocked(database, one)
         assert waiter.query.startswith("/* long long") and waiter.query.endswith("…")
         assert len(waiter.query) == 120 and "\n" not in waiter.query
 
 
-def test_after_a_restart_the_branch_still_blocks(
-    postgres_server: EmbeddedServer, database: str
-) -> None:
+def test_waiting_works_after_restart(postgres_server: EmbeddedServer, database: str) -> None:
     one = branch(1)
     with prepared(database, (one, (ALICE,))) as sessions:
         postgres_server.stop()
         postgres_server.start()
         sessions.url = postgres_server.url(DATABASE)
         waiter = sessions.wait(ALICE)
-        assert line(ask(sessions.url, one)) == {waiter: None}
+        assert blockers_by_session(list_blocked(sessions.url, one)) == {waiter: None}
 
 
-def test_a_server_of_version_13_tells_too() -> None:
-    with server_of(13) as server:
+def test_waiting_works_on_version_13() -> None:
+    with server_for_version(13) as server:
         url = new_database(server)
         one = branch(1)
         with prepared(url, (one, (ALICE,))) as sessions:
             first = sessions.wait(ALICE)
             second = sessions.wait(ALICE)
-            blocked = ask(url, one)
-            assert line(blocked) == {first: None, second: first}
+            blocked = list_blocked(url, one)
+            assert blockers_by_session(blocked) == {first: None, second: first}
             assert all(entry.seconds is not None for entry in blocked)
 
 
-def test_a_server_that_does_not_answer_raises_without_the_password(database: str) -> None:
+def test_waiting_error_hides_password(database: str) -> None:
     gone = psycopg.conninfo.make_conninfo(database, port=1, password="secret")
     with pytest.raises(DatabaseUnavailable) as raised:
-        ask(gone, branch(1))
+        list_blocked(gone, branch(1))
     assert "could not list the waiting sessions of accounts" in str(raised.value)
     assert "secret" not in str(raised.value)
 
 
-def test_a_queue_that_bites_its_tail_comes_to_an_end() -> None:
+def test_cyclic_wait_queue_terminates() -> None:
     """Sessions can seem to block each other when parallel workers count as their leader."""
     gid = str(branch(1).xid)
     held = [(gid, "ExclusiveLock")]
@@ -219,13 +223,13 @@ def test_a_queue_that_bites_its_tail_comes_to_an_end() -> None:
         LockWaitRow(4, "ShareLock", [9], 1.0, "four"),
         LockWaitRow(5, "SIReadLock", [0], 1.0, "five", held),
     ]
-    assert line(list(_blocked_by(queue, gid, branch(1).id))) == {1: None, 2: 1, 3: 2}
+    assert blockers_by_session(list(_blocked_by(queue, gid, branch(1).id))) == {1: None, 2: 1, 3: 2}
 
 
-def test_show_tells_whom_it_blocks(
-    config: Path, stage: DatabaseStage, capsys: pytest.CaptureFixture[str]
+def test_show_lists_blocked_sessions(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (xid,) = leave(config, stage.ledger, account=ACCOUNT)
+    (xid,) = leave_prepared(config, stage.ledger, account=ACCOUNT)
     update = f"UPDATE account SET balance = balance + 1 WHERE id = {ACCOUNT}"
     arguments = ["show", xid.transaction, "--config", str(config)]
     assert main(arguments) == 0
@@ -257,13 +261,13 @@ def test_show_tells_whom_it_blocks(
     assert stage.prepared() == []
 
 
-def test_show_goes_on_where_a_participant_cannot_tell(
+def test_show_continues_when_participant_cannot_list_waiters(
     config: Path,
-    stage: DatabaseStage,
+    stage: DatabaseEnvironment,
     capsys: pytest.CaptureFixture[str],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    (xid,) = leave(config, stage.ledger, account=ACCOUNT)
+    (xid,) = leave_prepared(config, stage.ledger, account=ACCOUNT)
 
     async def refused(*_: object) -> list[BlockedSession]:
         raise DatabaseUnavailable("too many connections")

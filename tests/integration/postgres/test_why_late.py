@@ -88,7 +88,7 @@ def by_a_threads_session(accounts: PostgreSQL, url: str) -> None:
     session.execute(BY_NAME, {"amount": SECRET})
 
 
-WAYS: tuple[Callable[[PostgreSQL, str], Any], ...] = (
+BODIES: tuple[Callable[[PostgreSQL, str], Any], ...] = (
     by_connection,
     by_client_cursor,
     by_many,
@@ -101,7 +101,7 @@ WAYS: tuple[Callable[[PostgreSQL, str], Any], ...] = (
 )
 
 
-def told(url: str, body: Callable[[PostgreSQL, str], Any], **options: Any) -> str:
+def get_timeout_message(url: str, body: Callable[[PostgreSQL, str], Any], **options: Any) -> str:
     """Run `body` in a transaction that times out, and return the error message."""
     accounts = PostgreSQL("accounts", url, **options)
     coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])
@@ -122,16 +122,16 @@ def told(url: str, body: Callable[[PostgreSQL, str], Any], **options: Any) -> st
     return asyncio.run(run())
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_a_row_that_somebody_has_locked(database: str, way: Any) -> None:
+@pytest.mark.parametrize("way", BODIES)
+def test_timeout_names_row_lock_holder(database: str, way: Any) -> None:
     with forgotten_in_psql(database) as holder:
-        message = told(database, way)
+        message = get_timeout_message(database, way)
     assert message.startswith("the deadline of 0.5 s passed: accounts waited for a lock in `UPDATE")
     assert f"held by {holder}" in message and "FOR UPDATE`)" in message
     assert str(SECRET) not in message and "\n" not in message
 
 
-async def test_a_step_of_a_saga_that_waits_for_the_row(database: str) -> None:
+async def test_saga_step_timeout_names_lock_holder(database: str) -> None:
     accounts = PostgreSQL("accounts", database)
     coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])
     sagas = Sagas(coordinator)
@@ -152,7 +152,7 @@ async def test_a_step_of_a_saga_that_waits_for_the_row(database: str) -> None:
 
 
 @pytest.mark.parametrize("values", [None, (SECRET,)])
-def test_a_copy_that_waits_for_its_table(database: str, values: tuple[int] | None) -> None:
+def test_timeout_names_blocked_copy(database: str, values: tuple[int] | None) -> None:
     condition = "true" if values is None else "balance <> %s"
     statement = f"COPY (SELECT * FROM account WHERE {condition}) TO STDOUT".encode()
 
@@ -163,39 +163,39 @@ def test_a_copy_that_waits_for_its_table(database: str, values: tuple[int] | Non
 
     with psycopg.connect(database) as session:
         session.execute("LOCK TABLE account")
-        message = told(database, copy)
+        message = get_timeout_message(database, copy)
     shown = "COPY" if values else statement.decode()
     assert f"accounts waited for a lock in `{shown}`, held by " in message
 
 
-def test_a_row_that_a_prepared_transaction_has_locked(database: str) -> None:
+def test_timeout_names_prepared_lock_holder(database: str) -> None:
     with psycopg.connect(database, autocommit=True) as session:
         session.execute("BEGIN")
         session.execute("UPDATE account SET balance = 0 WHERE id = 'alice'")
         session.execute("PREPARE TRANSACTION 'by hand'")
     try:
-        message = told(database, by_connection)
+        message = get_timeout_message(database, by_connection)
     finally:
         query(database, "ROLLBACK PREPARED 'by hand'")
     assert "held by the prepared transaction 'by hand', " in message
     assert "only COMMIT PREPARED or ROLLBACK PREPARED ends" in message
 
 
-def test_behind_a_pooler_that_shares_its_sessions(database: str) -> None:
+def test_timeout_names_lock_holder_behind_transaction_pooler(database: str) -> None:
     settings = {"pool_mode": "transaction"}
     with Pgbouncer([database], settings) as pooler, forgotten_in_psql(database) as holder:
-        assert f"held by {holder}" in told(pooler.urls[0], by_connection)
+        assert f"held by {holder}" in get_timeout_message(pooler.urls[0], by_connection)
 
 
-def test_a_statement_that_takes_long(database: str) -> None:
+def test_timeout_names_slow_statement(database: str) -> None:
     async def slow(accounts: PostgreSQL, url: str) -> None:
         await (await accounts.connection()).execute("SELECT pg_sleep(%s)", (9,))
 
     expected = "the deadline of 0.5 s passed: accounts was still running `SELECT pg_sleep(%s)`"
-    assert told(database, slow).startswith(expected)
+    assert get_timeout_message(database, slow).startswith(expected)
 
 
-async def test_a_lock_that_the_vote_waits_for(database: str, second_database: str) -> None:
+async def test_timeout_names_lock_that_blocks_prepare(database: str, second_database: str) -> None:
     accounts, ledger = PostgreSQL("accounts", database), PostgreSQL("ledger", second_database)
     both = [accounts, ledger]
     async with Coordinator("memory:", cluster="shop", participants=both) as coordinator:
@@ -208,7 +208,7 @@ async def test_a_lock_that_the_vote_waits_for(database: str, second_database: st
     assert gids(database) == gids(second_database) == []
 
 
-async def test_a_lock_that_the_only_commit_waits_for(database: str) -> None:
+async def test_timeout_names_lock_that_blocks_one_phase_commit(database: str) -> None:
     accounts = PostgreSQL("accounts", database)
     async with Coordinator("memory:", cluster="shop", participants=[accounts]) as coordinator:
         with psycopg.connect(database) as other, pytest.raises(OutcomeUnknown) as raised:
@@ -218,16 +218,16 @@ async def test_a_lock_that_the_only_commit_waits_for(database: str) -> None:
     assert "0.5 s: accounts waited for a lock in `COMMIT`, held by " in str(raised.value)
 
 
-def test_a_loop_that_stood_still_while_the_server_had_answered(database: str) -> None:
+def test_timeout_names_blocked_event_loop(database: str) -> None:
     async def block(accounts: PostgreSQL, url: str) -> None:
         await (await accounts.connection()).execute(TAKE, (1,))
         time.sleep(SECONDS + 0.2)  # noqa: ASYNC251  # as users do it
 
-    message = told(database, block)
+    message = get_timeout_message(database, block)
     assert message.startswith("the deadline of 0.5 s passed: the event loop was blocked")
 
 
-async def test_a_server_that_does_not_answer() -> None:
+async def test_timeout_without_diagnosis_names_statement() -> None:
     async def silent(question: bytes) -> PostgresReply:
         return await asyncio.get_running_loop().create_future()
 

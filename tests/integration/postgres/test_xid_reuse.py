@@ -18,8 +18,15 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.bank import wait_until
-from tests.support.branches import BALANCE, UPDATE, until, until_ended, vote_after, work
-from tests.support.copies import UNSAFE_BUT_QUICK, BaseBackup, Standby
+from tests.support.branches import (
+    BALANCE,
+    UPDATE,
+    retry_until_completed,
+    run_in_branch,
+    until,
+    vote_after,
+)
+from tests.support.copies import NO_FSYNC, BaseBackup, Standby
 from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import DATABASE, clean_database, gids, query
 from tests.support.proxy import Fault, Proxy
@@ -33,7 +40,7 @@ SLEEPING = "SELECT pid, backend_xid::text FROM pg_stat_activity WHERE wait_event
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[EmbeddedServer]:
-    with EmbeddedServer(UNSAFE_BUT_QUICK) as server:
+    with EmbeddedServer(NO_FSYNC) as server:
         yield server
 
 
@@ -101,7 +108,7 @@ async def test_one_phase_outcome_is_unknown_when_xid_is_reused(
     server: EmbeddedServer, route: str, crash: str
 ) -> None:
     async with opened(server, route) as (participant, proxy):
-        branch = await work(participant, NO_WAL, SLOW_END)
+        branch = await run_in_branch(participant, NO_WAL, SLOW_END)
         commit = asyncio.create_task(participant.commit_one_phase(branch))
         await crash_and_reuse_xid(server, proxy, crash)
         with pytest.raises(DatabaseUnavailable, match="may now belong to another transaction"):
@@ -113,16 +120,18 @@ async def test_one_phase_resolves_cut_connection_after_earlier_restart(
     server: EmbeddedServer, route: str
 ) -> None:
     async with opened(server, route) as (participant, proxy):
-        assert (await participant.commit_one_phase(await work(participant)))[0] is Verdict.COMMIT
+        assert (await participant.commit_one_phase(await run_in_branch(participant)))[
+            0
+        ] is Verdict.COMMIT
         server.stop("immediate")
         server.start()
         proxy.cut()
-        await until_ended(participant.recover)
+        await retry_until_completed(participant.recover)
         for fault, verdict in (
             (Fault.LOSE_ANSWER, Verdict.COMMIT),
             (Fault.LOSE_REQUEST, Verdict.ABORT),
         ):
-            branch = await work(participant)
+            branch = await run_in_branch(participant)
             proxy.on(b"COMMIT", fault)
             assert (await participant.commit_one_phase(branch))[0] is verdict
             assert proxy.fired[-1] is fault
@@ -131,7 +140,7 @@ async def test_one_phase_resolves_cut_connection_after_earlier_restart(
 
 async def test_one_phase_abort_is_definite_when_xid_survives_crash(server: EmbeddedServer) -> None:
     async with opened(server, "direct") as (participant, _):
-        branch = await work(participant, UPDATE, SLOW_END)
+        branch = await run_in_branch(participant, UPDATE, SLOW_END)
         commit = asyncio.create_task(participant.commit_one_phase(branch))
         await until(lambda: query(server.url(), SLEEPING))
         query(server.url(), "CHECKPOINT")
@@ -150,7 +159,7 @@ async def test_phase_two_reports_restore_that_a_checkpoint_hides(
             commit_xids_through(copy, PostgresBranchToken.decode(branch.token).xid8)
             query(copy.url(), "CHECKPOINT")
             proxy.lead_to(copy.port)
-            outcome = await until_ended(lambda: participant.commit(branch))
+            outcome = await retry_until_completed(lambda: participant.commit(branch))
     assert (
         outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD and "from a backup" in outcome.evidence
     )
@@ -162,7 +171,7 @@ async def test_phase_two_trusts_prepared_xid_after_crash(server: EmbeddedServer)
         query(server.url(DATABASE), f"COMMIT PREPARED '{branch.xid}'")
         server.stop("immediate")
         server.start()
-        assert await until_ended(lambda: participant.commit(branch)) == FINISHED
+        assert await retry_until_completed(lambda: participant.commit(branch)) == FINISHED
 
 
 async def test_pooler_switch_to_promoted_standby_is_recorded_in_vote(
@@ -172,7 +181,7 @@ async def test_pooler_switch_to_promoted_standby_is_recorded_in_vote(
         with Standby(server) as standby:
             query(standby.url(), "SELECT pg_promote()")
             # Last, so that the idle connection is still open at the switch.
-            await participant.commit_one_phase(await work(participant))
+            await participant.commit_one_phase(await run_in_branch(participant))
             proxy.lead_to(standby.port)
             await until_pooler_reconnects(participant)
             branch, _ = await vote_after(participant, UPDATE)
@@ -188,7 +197,7 @@ async def test_pooler_switch_to_another_cluster_is_refused(
     query(server.start().url(), f"ALTER ROLE postgres PASSWORD '{other.password}'")
     server.password = other.password
     async with opened(server, "transaction") as (participant, proxy):
-        await participant.commit_one_phase(await work(participant))
+        await participant.commit_one_phase(await run_in_branch(participant))
         proxy.lead_to(other.port)
         await until_pooler_reconnects(participant)
         _, vote = await vote_after(participant, UPDATE)

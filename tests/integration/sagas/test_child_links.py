@@ -11,9 +11,9 @@ import pytest
 from syncpoint import CompensationFailed, Coordinator, Sagas
 from syncpoint.coordinator.cli.commands import saga_show
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.saga_family import Family
+from tests.support.saga_family import ParentChildSagas
 from tests.support.saga_journals import JournalFile
-from tests.support.visiting import House
+from tests.support.visiting import ServerHarness
 
 PARENT = "<b>[red]order</b>/1"
 CHILD = '"><script>[bold]ship/1?x'
@@ -62,7 +62,7 @@ async def test_links_are_shown_both_ways_as_text(journals, tmp_path, capsys):
         assert f"child         {CHILD} (shipping, COMPLETED" in await show(journals, capsys, PARENT)
         assert f"parent        {PARENT} (order, COMPLETED" in await show(journals, capsys, CHILD)
 
-        house = House(tmp_path, coordinator, per_second=1e6)
+        house = ServerHarness(tmp_path, coordinator, per_second=1e6)
         client = house.visitor(house.token(Role.OPERATOR))
         for saga, shown, other in ((PARENT, parent, CHILD), (CHILD, child, PARENT)):
             path = f"/sagas/{quote(saga, safe='')}"
@@ -77,7 +77,7 @@ async def test_links_are_shown_both_ways_as_text(journals, tmp_path, capsys):
 
 
 async def test_show_names_the_child_that_blocks_its_parent(journals, capsys):
-    family = Family(f"sqlite:///{journals.log}")
+    family = ParentChildSagas(f"sqlite:///{journals.log}")
     family.unpack_fails = True
     async with family.coordinator:
         parent = await family.place("start")

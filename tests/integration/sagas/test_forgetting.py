@@ -21,7 +21,7 @@ from tests.support.postgres import query
 DAY_MS = 86_400_000
 
 
-async def test_what_has_ended_long_ago_is_forgotten_everywhere(
+async def test_purge_removes_expired_sagas_and_barrier_rows(
     database: str, second_database: str, tmp_path: Path
 ) -> None:
     query(database, f"DROP TABLE IF EXISTS {TABLE}")
@@ -39,20 +39,20 @@ async def test_what_has_ended_long_ago_is_forgotten_everywhere(
         old, long, late = [
             RunId(id_floor(now_ms() - days * DAY_MS)) for days in (5, 4, 3)
         ]  # `long` is still running
-        await begin(journal, accounts, [old, long, late])
+        await start_sagas(journal, accounts, [old, long, late])
         for run in (old, late):
             await journal.append(run, 0, b"done", ended_ms=now_ms() - 2 * DAY_MS)
         assert await purge_sagas(coordinator, journal) == SagaPurgeResult(2, {})
-        assert rows(database) == [long, late], "a long saga holds up the rows of later ones"
+        assert barrier_runs(database) == [long, late], "a long saga holds up the rows of later ones"
         assert await accounts.barriers.close(BarrierRow(long, "book", "step")) is None
         await journal.append(long, 0, b"done", ended_ms=now_ms() - DAY_MS - 1)
         assert await purge_sagas(coordinator, journal) == SagaPurgeResult(1, {})
-        assert rows(database) == []
+        assert barrier_runs(database) == []
         with pytest.raises(TransactionError, match="have been purged"):
             await accounts.barriers.close(BarrierRow(late, "book", "step"))
 
 
-async def test_many_go_in_steps_and_a_database_that_is_away_is_named(
+async def test_purge_works_in_batches_and_reports_failing_database(
     database: str, tmp_path: Path
 ) -> None:
     query(database, f"DROP TABLE IF EXISTS {TABLE}")
@@ -62,7 +62,7 @@ async def test_many_go_in_steps_and_a_database_that_is_away_is_named(
         journal = cast(Journal, coordinator.engine().log)
         await accounts.barriers.create()
         runs = [RunId(id_floor(now_ms() - 2 * DAY_MS + n)) for n in range(PURGE_BATCH_SIZE + 5)]
-        await begin(journal, accounts, runs)
+        await start_sagas(journal, accounts, runs)
         for run in runs:
             await journal.append(run, 0, b"done", ended_ms=now_ms() - 2 * DAY_MS)
         query(database, f"ALTER TABLE {TABLE} RENAME TO away")
@@ -72,16 +72,16 @@ async def test_many_go_in_steps_and_a_database_that_is_away_is_named(
         query(database, f"DROP VIEW {TABLE}")
         query(database, f"ALTER TABLE away RENAME TO {TABLE}")
         assert await purge_sagas(coordinator, journal) == SagaPurgeResult(0, {})
-    assert rows(database) == []
+    assert barrier_runs(database) == []
 
 
-async def begin(journal: Journal, accounts: PostgreSQL, runs: Sequence[RunId]) -> None:
+async def start_sagas(journal: Journal, accounts: PostgreSQL, runs: Sequence[RunId]) -> None:
     """Start sagas, and fence one step of each."""
     for run in runs:
         await journal.start_saga(SagaStart(run, run, "place_order"))
         await accounts.barriers.close(BarrierRow(run, "book", "step"))
 
 
-def rows(url: str) -> list[str]:
+def barrier_runs(url: str) -> list[str]:
     records = query(url, f"SELECT run::text FROM {TABLE} WHERE operation <> '' ORDER BY run")
     return [str(run) for (run,) in records]

@@ -43,7 +43,7 @@ from syncpoint.saga.core.protocol import DEADLINE
 from syncpoint.saga.journal import codec
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
 from tests.support.saga_journals import JournalFile, returned, started
-from tests.support.stage import make_log
+from tests.support.stage import create_log
 
 RESERVE, CHARGE = StepId("reserve:1:0"), StepId("charge:1:0")
 
@@ -53,7 +53,7 @@ def journals(tmp_path: Path) -> JournalFile:
     return JournalFile(tmp_path)
 
 
-class Told:
+class SagasCommand:
     """Runs `syncpoint sagas` and captures its output."""
 
     def __init__(self, journals: JournalFile, capsys: pytest.CaptureFixture[str]) -> None:
@@ -73,8 +73,8 @@ class Told:
 
 
 @pytest.fixture
-def sagas(journals: JournalFile, capsys: pytest.CaptureFixture[str]) -> Told:
-    return Told(journals, capsys)
+def sagas(journals: JournalFile, capsys: pytest.CaptureFixture[str]) -> SagasCommand:
+    return SagasCommand(journals, capsys)
 
 
 def ended(step: StepId = RESERVE) -> StepEnded:
@@ -85,8 +85,8 @@ def failed(step: StepId, operation: OperationKind = OperationKind.STEP) -> Attem
     return AttemptFailed(step, operation, StepFailure("OSError", "no answer"))
 
 
-def test_nothing_to_show(sagas: Told, journals: JournalFile) -> None:
-    make_log(journals.config)
+def test_empty_list_and_unknown_saga(sagas: SagasCommand, journals: JournalFile) -> None:
+    create_log(journals.config)
     assert sagas("list") == 0
     assert sagas.output.startswith("There is no saga to show")
     assert sagas.json("list") == {"sagas": []}
@@ -101,7 +101,7 @@ def test_nothing_to_show(sagas: Told, journals: JournalFile) -> None:
         ) and "never started" in output["why"]
 
 
-def test_a_running_saga(sagas: Told, journals: JournalFile) -> None:
+def test_list_shows_running_saga(sagas: SagasCommand, journals: JournalFile) -> None:
     run = journals.write("order-42", started("reserve"), failed(RESERVE), failed(RESERVE))
     (view,) = sagas.json("list")["sagas"]
     assert (view["saga"], view["run"], view["function"]) == ("order-42", run, "place_order")
@@ -112,7 +112,7 @@ def test_a_running_saga(sagas: Told, journals: JournalFile) -> None:
         assert cell in sagas.output
 
 
-def test_an_id_fakes_no_line_and_moves_nothing(sagas: Told, journals: JournalFile) -> None:
+def test_saga_id_control_characters_are_escaped(sagas: SagasCommand, journals: JournalFile) -> None:
     odd = "a\n[red]:bug:\x1b[2K\u202eb\u2028it's"
     failure = StepFailure("OSError", "no\n answer\x9b1A")
     journals.write(
@@ -138,8 +138,8 @@ def test_an_id_fakes_no_line_and_moves_nothing(sagas: Told, journals: JournalFil
     assert sagas("show", "a\udcff") == 2 and r"a\udcff is not UTF-8" in sagas.errors
 
 
-def test_a_list_reads_the_journals_that_it_shows(
-    sagas: Told, journals: JournalFile, monkeypatch: pytest.MonkeyPatch
+def test_list_reads_only_displayed_journals(
+    sagas: SagasCommand, journals: JournalFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(saga_list, "MAX_ROWS", 2)
     monkeypatch.setattr("syncpoint.coordinator.admin.sagas.MAX_CONCURRENT_READS", 2)
@@ -159,7 +159,7 @@ def test_a_list_reads_the_journals_that_it_shows(
     assert len(sagas.json("list")["sagas"]) == 9
 
 
-def test_lists_by_state(sagas: Told, journals: JournalFile) -> None:
+def test_list_filters_by_state(sagas: SagasCommand, journals: JournalFile) -> None:
     journals.write("one", started("reserve"))
     journals.write("two", started("reserve"), ended(), SagaFinished(SagaState.COMPLETED, b'"r-1"'))
     journals.write("three", started("reserve"), SagaParked("the saga function has changed"))
@@ -186,7 +186,7 @@ def test_lists_by_state(sagas: Told, journals: JournalFile) -> None:
     assert "failed-to-compensate, parked" in sagas.errors
 
 
-def test_what_a_saga_waits_for_and_what_was_sent(sagas: Told, journals: JournalFile) -> None:
+def test_send_and_display_of_events(sagas: SagasCommand, journals: JournalFile) -> None:
     until = 1_900_000_000_000
     waits = (EventAwaited(StepId("event:approved:0"), "approved"), SagaIdle(("approved",), until))
     journals.write(
@@ -222,7 +222,7 @@ def test_what_a_saga_waits_for_and_what_was_sent(sagas: Told, journals: JournalF
     assert "order-45 has ended, COMPLETED: it no longer accepts events" in sagas.errors
 
 
-def test_a_saga_that_takes_too_long_past_its_pivot(sagas: Told, journals: JournalFile) -> None:
+def test_show_reports_deadline_after_pivot(sagas: SagasCommand, journals: JournalFile) -> None:
     late = CancelRequested(DEADLINE, "it took longer than 60 s")
     journals.write("order-42", started("charge", pivot=True), ended(CHARGE), late)
     assert sagas("show", "order-42") == 0
@@ -230,7 +230,7 @@ def test_a_saga_that_takes_too_long_past_its_pivot(sagas: Told, journals: Journa
     assert "it took longer than 60 s" in sagas.output
 
 
-def test_the_timeline_of_one(sagas: Told, journals: JournalFile) -> None:
+def test_show_prints_timeline(sagas: SagasCommand, journals: JournalFile) -> None:
     declared = DeclaredErrorCodec([KeyError], "charge()").encode(KeyError("no funds"))
     journals.write(
         "order-42",
@@ -268,7 +268,9 @@ def test_the_timeline_of_one(sagas: Told, journals: JournalFile) -> None:
     assert shown["commands"] == []
 
 
-def test_a_step_that_is_undone_does_not_run(sagas: Told, journals: JournalFile) -> None:
+def test_compensating_step_is_not_shown_as_running(
+    sagas: SagasCommand, journals: JournalFile
+) -> None:
     compensating = (
         SagaCompensating(CompensationCause("E", "e")),
         CompensationStarted(RESERVE, None),
@@ -280,7 +282,7 @@ def test_a_step_that_is_undone_does_not_run(sagas: Told, journals: JournalFile) 
     assert (step["state"], step["compensation"]["state"]) == ("given up", "running")
 
 
-def test_cancelling(sagas: Told, journals: JournalFile) -> None:
+def test_cancel_records_request(sagas: SagasCommand, journals: JournalFile) -> None:
     journals.write("order-42", started("reserve"))
     assert sagas("cancel", "order-42", "--reason", "the customer\ncalled") == 0
     assert sagas.output == "Saga order-42 has been asked to cancel.\n"
@@ -309,8 +311,8 @@ def test_cancelling(sagas: Told, journals: JournalFile) -> None:
         ([started("reserve")], "resume", 0, "is not parked: there is nothing"),
     ],
 )
-def test_what_cannot_be_had_is_told(
-    sagas: Told, journals: JournalFile, events: list[Any], verb: str, code: int, why: str
+def test_inapplicable_intervention_is_explained(
+    sagas: SagasCommand, journals: JournalFile, events: list[Any], verb: str, code: int, why: str
 ) -> None:
     journals.write("order-42", *events)
     before = journals.events("order-42")
@@ -319,7 +321,9 @@ def test_what_cannot_be_had_is_told(
     assert journals.events("order-42") == before
 
 
-def test_a_parked_saga(sagas: Told, journals: JournalFile) -> None:
+def test_parked_saga_can_be_resumed_or_compensated(
+    sagas: SagasCommand, journals: JournalFile
+) -> None:
     journals.write("order-42", started("reserve"), SagaParked("the saga function has changed"))
     shown = sagas.json("show", "order-42")
     assert shown["parked"] == "the saga function has changed"
@@ -337,7 +341,7 @@ def test_a_parked_saga(sagas: Told, journals: JournalFile) -> None:
     assert event.cause.message.endswith(": too old")
 
 
-def test_what_is_to_be_typed_names_any_saga(sagas: Told, journals: JournalFile) -> None:
+def test_suggested_commands_quote_saga_id(sagas: SagasCommand, journals: JournalFile) -> None:
     saga = "order 42; rm -r '*'"
     journals.write(saga, started("reserve"), SagaParked("the saga function has changed"))
     (command, _) = sagas.json("show", saga)["commands"]
@@ -346,7 +350,7 @@ def test_what_is_to_be_typed_names_any_saga(sagas: Told, journals: JournalFile) 
     assert isinstance(journals.events(saga)[-1], SagaResumed)
 
 
-def test_skipping_a_compensation(sagas: Told, journals: JournalFile) -> None:
+def test_skip_compensation(sagas: SagasCommand, journals: JournalFile) -> None:
     journals.write(
         "order-42",
         (started("reserve"), ended()),
@@ -366,8 +370,8 @@ def test_skipping_a_compensation(sagas: Told, journals: JournalFile) -> None:
     assert sagas.json("show", "order-42")["steps"][0]["compensation"]["state"] == "skipped"
 
 
-def test_a_damaged_journal_is_named_and_the_others_shown(
-    sagas: Told, journals: JournalFile, monkeypatch: pytest.MonkeyPatch
+def test_damaged_journal_is_reported_and_others_are_listed(
+    sagas: SagasCommand, journals: JournalFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     journals.write("order-42", started("reserve"))
     monkeypatch.setattr(codec, "FORMAT_VERSION", 9)
@@ -380,7 +384,7 @@ def test_a_damaged_journal_is_named_and_the_others_shown(
     assert "saga order-43 cannot be shown: entry 0" in sagas.errors
 
 
-def test_as_a_program_of_its_own(journals: JournalFile) -> None:
+def test_command_runs_as_subprocess(journals: JournalFile) -> None:
     journals.write("order-42", started("reserve"))
     command = [sys.executable, "-m", "syncpoint", "sagas", "list"]
     done = subprocess.run(

@@ -59,7 +59,7 @@ asyncio.run(main())
 """
 
 
-def test_each_service_goes_on_with_its_own(tmp_path: Path) -> None:
+def test_each_service_resumes_only_its_own_sagas(tmp_path: Path) -> None:
     log = f"sqlite:///{tmp_path}/syncpoint.db"
 
     def program(folder: str, doing: str) -> subprocess.Popen[str]:

@@ -21,7 +21,7 @@ from tests.support.etcd import new_prefix
 
 APP = "tests.support.saga_service:coordinator"
 ROOT = Path(__file__).parents[3]
-SECONDS_MAX = 60
+TIMEOUT_SECONDS = 60
 
 
 class Service:
@@ -43,7 +43,7 @@ class Service:
     def done(self) -> list[str]:
         return (self.folder / "done").read_text().split()
 
-    def say(self, verb: str, *arguments: str) -> str:
+    def run_command(self, verb: str, *arguments: str) -> str:
         """Run `syncpoint sagas`, assert that it succeeds, and return its output."""
         code = main(["sagas", verb, *arguments, "--config", str(self.config)])
         output, errors = self._capsys.readouterr()
@@ -51,12 +51,12 @@ class Service:
         return output
 
     def show(self, saga: str) -> dict[str, Any]:
-        view: dict[str, Any] = json.loads(self.say("show", saga, "--json"))
+        view: dict[str, Any] = json.loads(self.run_command("show", saga, "--json"))
         return view
 
     def until(self, saga: str, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
         """Wait until the output of `show` satisfies the condition."""
-        deadline = time.monotonic() + SECONDS_MAX
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while not condition(view := self.show(saga)):
             assert time.monotonic() < deadline, view
             time.sleep(0.05)
@@ -78,7 +78,7 @@ class Service:
             yield process
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM)
-                _, errors = process.communicate(timeout=SECONDS_MAX)
+                _, errors = process.communicate(timeout=TIMEOUT_SECONDS)
                 assert process.returncode == 0, errors
         finally:
             process.kill()
@@ -105,7 +105,7 @@ def has_ended(view: dict[str, Any]) -> bool:
 
 
 @pytest.mark.parametrize("step", ["reserve", "charge", "ship"])
-def test_a_worker_goes_on_where_a_process_was_killed(service: Service, step: str) -> None:
+def test_worker_resumes_saga_of_killed_process(service: Service, step: str) -> None:
     start_and_kill(service, "order-1", step)
     with service.worker():
         view = service.until("order-1", has_ended)
@@ -113,17 +113,19 @@ def test_a_worker_goes_on_where_a_process_was_killed(service: Service, step: str
     assert service.done == ["reserve", "charge", "ship"], "no step is repeated that had ended"
 
 
-def test_on_etcd(service: Service, etcd: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_worker_on_etcd(
+    service: Service, etcd: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
     log = etcd.url(new_prefix())
     monkeypatch.setenv("SAGA_LOG", log)
     service.use_log(log)
     start_and_kill(service, "order-1", "charge")
-    assert json.loads(service.say("list", "--json"))["sagas"][0]["doing"] == ["charge"]
+    assert json.loads(service.run_command("list", "--json"))["sagas"][0]["doing"] == ["charge"]
     with service.worker():
         assert service.until("order-1", has_ended)["state"] == "COMPLETED"
 
 
-def test_another_worker_takes_over_from_a_killed_one(service: Service) -> None:
+def test_worker_takes_over_from_killed_worker(service: Service) -> None:
     start_and_kill(service, "order-1", "reserve")
     service.put("stuck", "charge")
     with service.worker() as first:
@@ -135,18 +137,18 @@ def test_another_worker_takes_over_from_a_killed_one(service: Service) -> None:
         assert service.until("order-1", has_ended)["state"] == "COMPLETED"
 
 
-def test_a_sleeping_saga_is_cancelled(service: Service) -> None:
+def test_sleeping_saga_is_cancelled(service: Service) -> None:
     start_and_kill(service, "order-1", "reserve", seconds=86_400)
     with service.worker():
         service.until("order-1", lambda view: view["steps"][0]["state"] == "succeeded")
-        service.say("cancel", "order-1", "--reason", "no longer wanted")
+        service.run_command("cancel", "order-1", "--reason", "no longer wanted")
         view = service.until("order-1", has_ended)
     assert view["state"] == "COMPENSATED"
     assert view["cause"].endswith(": no longer wanted")
     assert service.done == ["reserve", "release"]
 
 
-def test_a_changed_function_is_parked_until_a_person_decides(service: Service) -> None:
+def test_changed_function_parks_saga_until_resumed(service: Service) -> None:
     start_and_kill(service, "order-1", "charge")
     service.put("code", "2")
     with service.worker():
@@ -154,38 +156,38 @@ def test_a_changed_function_is_parked_until_a_person_decides(service: Service) -
         assert "the saga function has changed" in view["parked"]
         assert "weigh" in view["parked"] and "charge" in view["parked"]
     service.put("code", "")
-    service.say("resume", "order-1", "--reason", "the old code is back")
+    service.run_command("resume", "order-1", "--reason", "the old code is back")
     with service.worker():
         assert service.until("order-1", has_ended)["state"] == "COMPLETED"
 
 
-def test_a_compensation_that_cannot_work_is_skipped(service: Service) -> None:
+def test_failing_compensation_is_skipped(service: Service) -> None:
     service.put("failing", "release")
     start_and_kill(service, "order-1", "reserve", seconds=86_400)
     with service.worker():
         service.until("order-1", lambda view: view["steps"][0]["state"] == "succeeded")
-        service.say("cancel", "order-1", "--reason", "no longer wanted")
+        service.run_command("cancel", "order-1", "--reason", "no longer wanted")
         service.until(
             "order-1", lambda view: (view["steps"][0]["compensation"] or {}).get("failures")
         )
-        service.say("skip", "order-1", "reserve", "--reason", "by hand")
+        service.run_command("skip", "order-1", "reserve", "--reason", "by hand")
         view = service.until("order-1", has_ended)
     assert view["state"] == "FAILED_TO_COMPENSATE"
     assert view["said"][-1]["reason"] == "by hand"
 
 
-def test_a_parked_saga_goes_back_by_its_journal(service: Service) -> None:
+def test_parked_saga_is_compensated_from_its_journal(service: Service) -> None:
     start_and_kill(service, "order-1", "reserve", seconds=86_400)
     with service.worker():
         service.until("order-1", lambda view: view["steps"][0]["state"] == "succeeded")
     service.put("code", "3")
     with service.worker():
         service.until("order-1", lambda view: view["parked"])
-        service.say("compensate", "order-1", "--reason", "too old")
+        service.run_command("compensate", "order-1", "--reason", "too old")
         assert service.until("order-1", has_ended)["state"] == "COMPENSATED"
     assert service.done == ["reserve", "release"]
 
 
-def test_a_worker_needs_sagas(service: Service, capsys: pytest.CaptureFixture[str]) -> None:
+def test_worker_requires_sagas(service: Service, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["worker", "--config", str(service.config)]) == 2
     assert "no saga is defined on this coordinator" in capsys.readouterr().err

@@ -13,20 +13,20 @@ import trustme
 from playwright.sync_api import expect, sync_playwright
 
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.browser import chromium, page_of
-from tests.support.daemon import SECONDS_MAX, Daemon, daemon
+from tests.support.browser import chromium, open_page
+from tests.support.daemon import DAEMON_TIMEOUT, Daemon, daemon
 from tests.support.reverse_proxies import Caddy, Nginx, ReverseProxy
 
 PAGE = (Path(__file__).parents[3] / "docs/security.md").read_text("utf-8")
 BLOCKS = dict(re.findall(r"^```(toml|nginx|caddy)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL))
-FILE = 'cluster = "shop"\nlog = "sqlite:///syncpoint.db"\n'
+CONFIG = 'cluster = "shop"\nlog = "sqlite:///syncpoint.db"\n'
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     """Run a daemon with the documented configuration."""
     directory = tmp_path_factory.mktemp("documented")
-    (directory / "syncpoint.toml").write_text(FILE + BLOCKS["toml"])
+    (directory / "syncpoint.toml").write_text(CONFIG + BLOCKS["toml"])
     with daemon(directory) as started:
         yield started
 
@@ -55,7 +55,7 @@ def caddy(running: Daemon, certificates: Path) -> Caddy:
     return Caddy(text.replace("127.0.0.1:7979", running.url.removeprefix("http://")))
 
 
-def visitor(proxy: ReverseProxy, authority: trustme.CA) -> httpx.Client:
+def browser_client(proxy: ReverseProxy, authority: trustme.CA) -> httpx.Client:
     """Return a client that acts like a browser on another machine showing a dashboard page."""
     context = ssl.create_default_context()
     authority.configure_trust(context)
@@ -64,7 +64,7 @@ def visitor(proxy: ReverseProxy, authority: trustme.CA) -> httpx.Client:
         transport=httpx.HTTPTransport(verify=context, local_address="127.0.0.2"),
         base_url=f"https://{proxy[0].address}",
         headers={"Host": name, "Origin": f"https://{name}", "Sec-Fetch-Site": "same-origin"},
-        timeout=SECONDS_MAX,
+        timeout=DAEMON_TIMEOUT,
     )
     client.event_hooks["request"] = [
         lambda request: request.extensions.update(sni_hostname="sync.example")
@@ -73,11 +73,11 @@ def visitor(proxy: ReverseProxy, authority: trustme.CA) -> httpx.Client:
 
 
 @pytest.mark.parametrize("kind", [nginx, caddy])
-def test_what_is_documented_lets_people_in(
+def test_documented_proxy_configuration_allows_login(
     kind: type[ReverseProxy], running: Daemon, authority: tuple[trustme.CA, Path]
 ) -> None:
     signed, certificates = authority
-    with kind(running, certificates) as proxy, visitor(proxy, signed) as client:
+    with kind(running, certificates) as proxy, browser_client(proxy, signed) as client:
         assert client.get("/metrics").status_code == 401
         assert client.get("/readyz").json().keys() == {"ready"}
         name = kind.__name__
@@ -93,16 +93,16 @@ def test_what_is_documented_lets_people_in(
             assert next(events.iter_lines()).startswith("id:"), "held back"
 
 
-def test_a_proxy_that_says_nothing_lets_no_stranger_in(
+def test_proxy_without_forwarding_headers_still_requires_login(
     tmp_path: Path, authority: tuple[trustme.CA, Path]
 ) -> None:
     """The proxy rewrites `Host`, and the daemon has no proxy configured."""
-    (tmp_path / "syncpoint.toml").write_text(FILE)
+    (tmp_path / "syncpoint.toml").write_text(CONFIG)
     text = "".join(line for line in BLOCKS["nginx"].splitlines(True) if "_header" not in line)
     with (
         daemon(tmp_path) as alone,
         nginx(alone, authority[1], text) as proxy,
-        visitor(proxy, authority[0]) as client,
+        browser_client(proxy, authority[0]) as client,
     ):
         assert client.get("/healthz").status_code == 200
         for path in ("/metrics", "/", "/api/v1/overview", "/participants"):
@@ -114,11 +114,11 @@ def test_a_proxy_that_says_nothing_lets_no_stranger_in(
         assert rejected.status_code == 403 and "to `hosts` of the table [serve]" in rejected.text
 
 
-def test_a_browser_below_a_path_behind_a_login_of_the_proxy(
+def test_dashboard_works_under_path_prefix_with_proxy_login(
     tmp_path: Path, authority: tuple[trustme.CA, Path]
 ) -> None:
     lines = BLOCKS["toml"] + 'path = "/syncpoint"\n'
-    (tmp_path / "syncpoint.toml").write_text(FILE + lines)
+    (tmp_path / "syncpoint.toml").write_text(CONFIG + lines)
     (tmp_path / "people").write_text("ann:{PLAIN}secret\n")
     login = f'location /syncpoint/ {{ auth_basic "shop"; auth_basic_user_file {tmp_path}/people;'
     text = BLOCKS["nginx"].replace("location / {", login)
@@ -132,7 +132,7 @@ def test_a_browser_below_a_path_behind_a_login_of_the_proxy(
             executable_path=chromium(), args=[resolving, "--ignore-certificate-errors"]
         )
         url = f"https://sync.example:{proxy[0].port}/syncpoint/"
-        with page_of(browser, url) as page:
+        with open_page(browser, url) as page:
             page.context.set_http_credentials({"username": "ann", "password": "secret"})
             page.goto(url + "transactions")
             page.get_by_label("Token").fill(below.token("ann", Role.OPERATOR))

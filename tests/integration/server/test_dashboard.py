@@ -21,15 +21,15 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.server.access.principal import Role
 from tests.support import dashboard_saga
-from tests.support.browser import MILLISECONDS_MAX, browser, log_in, log_in_anew, page_of
+from tests.support.browser import PAGE_TIMEOUT_MS, browser, log_in, open_page, switch_user
 from tests.support.daemon import Daemon, daemon
-from tests.support.left import leave
-from tests.support.stage import ACCOUNT, DatabaseStage, service
+from tests.support.left import leave_prepared
+from tests.support.stage import ACCOUNT, DatabaseEnvironment, service
 
 __all__ = ["browser"]
 
 pytestmark = pytest.mark.timeout(400)  # browsers are slow on a busy machine
-expect.set_options(timeout=MILLISECONDS_MAX)
+expect.set_options(timeout=PAGE_TIMEOUT_MS)
 
 QUERY = f"UPDATE account SET balance = balance + 1 WHERE id = {ACCOUNT}"
 PAGES = ("/", "/transactions", "/needs", "/sagas", "/participants", "/members", "/locks", "/audit")
@@ -43,7 +43,7 @@ def running(config: Path) -> Iterator[Daemon]:
 
 
 @pytest.fixture
-def aside() -> Iterator[ThreadPoolExecutor]:
+def executor() -> Iterator[ThreadPoolExecutor]:
     """Threads for calls that block or must not run on the browser's event loop."""
     with ThreadPoolExecutor() as threads:
         yield threads
@@ -55,7 +55,7 @@ def update(url: str) -> None:
         connection.execute(QUERY.encode())
 
 
-def forget_until_now(config: Path) -> None:
+def raise_horizon_to_now(config: Path) -> None:
     """Simulate the end of the retention period: no older transaction can be decided any more."""
 
     async def raise_horizon() -> None:
@@ -67,7 +67,7 @@ def forget_until_now(config: Path) -> None:
     asyncio.run(raise_horizon())
 
 
-def update_live(page: Page) -> None:
+def trigger_live_update(page: Page) -> None:
     """Trigger a live update and wait until it is rendered."""
     page.evaluate("""() => {
         const drawn = () => { document.body.dataset.drawn = "yes"; };
@@ -87,22 +87,22 @@ def tab_to(page: Page, name: str) -> None:
     raise AssertionError(f"{name!r} cannot be reached with the keyboard")
 
 
-def test_what_a_killed_service_left_is_seen_at_once_and_resolved(
+def test_dashboard_shows_and_resolves_transaction_of_killed_service(
     config: Path,
-    stage: DatabaseStage,
+    stage: DatabaseEnvironment,
     running: Daemon,
     browser: Browser,
-    aside: ThreadPoolExecutor,
+    executor: ThreadPoolExecutor,
 ) -> None:
     blocked: Future[None]
-    with page_of(browser, running.url) as page:
+    with open_page(browser, running.url) as page:
         log_in(page, running.token("ann", Role.RESOLVER))
         page.goto("/transactions")
         expect(page.get_by_text("Nothing is in flight or in doubt")).to_be_visible()
         with stopped_at(*service(config, BEFORE_DECISION)):
             expect(page.locator("td .state")).to_have_text("in flight")
-            aside.submit(forget_until_now, config).result()
-            blocked = aside.submit(update, stage.accounts.url)
+            executor.submit(raise_horizon_to_now, config).result()
+            blocked = executor.submit(update, stage.accounts.url)
         # The process was killed, and the page was not reloaded.
         expect(page.locator("td .state")).to_have_text("needs attention")
         page.locator("td a.id").click()
@@ -131,11 +131,11 @@ def test_what_a_killed_service_left_is_seen_at_once_and_resolved(
         expect(line).to_contain_text("resolve")
 
 
-def test_a_service_that_hangs_is_aborted_with_the_keyboard_alone(
-    config: Path, stage: DatabaseStage, running: Daemon, browser: Browser
+def test_dashboard_aborts_hung_transaction_by_keyboard(
+    config: Path, stage: DatabaseEnvironment, running: Daemon, browser: Browser
 ) -> None:
     token = running.token("ann", Role.RESOLVER)
-    with stopped_at(*service(config, BEFORE_DECISION)), page_of(browser, running.url) as page:
+    with stopped_at(*service(config, BEFORE_DECISION)), open_page(browser, running.url) as page:
         page.goto("/login?next=/transactions")
         expect(page.get_by_label("Token")).to_be_focused()
         page.keyboard.type(token)
@@ -147,7 +147,7 @@ def test_a_service_that_hangs_is_aborted_with_the_keyboard_alone(
         page.wait_for_url(f"**/{transaction}")
         tab_to(page, "Reason")
         page.keyboard.type("it hangs")
-        update_live(page)
+        trigger_live_update(page)
         expect(page.get_by_label("Reason")).to_have_value("it hangs")  # after a live update
         tab_to(page, "Abort")
         page.keyboard.press("Enter")
@@ -176,10 +176,10 @@ def saga_service(config: Path) -> Iterator[None]:
         process.kill()
 
 
-def test_a_saga_is_watched_going_back_and_its_texts_do_nothing(
+def test_dashboard_follows_saga_compensation_and_escapes_text(
     config: Path, running: Daemon, browser: Browser
 ) -> None:
-    with saga_service(config), page_of(browser, running.url) as page:
+    with saga_service(config), open_page(browser, running.url) as page:
         page.on("dialog", lambda dialog: pytest.fail(f"a script ran: {dialog.message}"))
         log_in(page, running.token("ann", Role.OPERATOR))
         page.goto("/sagas")
@@ -193,24 +193,26 @@ def test_a_saga_is_watched_going_back_and_its_texts_do_nothing(
         expect(page.locator(".lead .state")).to_have_text("compensated")
         expect(page.locator(".undo .state")).to_have_text("compensated")
 
-        log_in_anew(page, running.token("bob", Role.READER))
+        switch_user(page, running.token("bob", Role.READER))
         page.goto("/sagas?ended=true")
         page.get_by_role("link", name=dashboard_saga.SAGA).click()
         expect(page.get_by_text("shown to operators").first).to_be_visible()
         assert dashboard_saga.ARGUMENT not in page.inner_text("main")
 
 
-def test_who_only_looks_on_gets_no_action_and_a_phone_is_wide_enough(
+def test_dashboard_fits_mobile_viewport_and_hides_actions_from_reader(
     config: Path,
-    stage: DatabaseStage,
+    stage: DatabaseEnvironment,
     running: Daemon,
     browser: Browser,
-    aside: ThreadPoolExecutor,
+    executor: ThreadPoolExecutor,
 ) -> None:
-    leaving = aside.submit(leave, config, *stage.databases, account=ACCOUNT, forgotten=True)
+    leaving = executor.submit(
+        leave_prepared, config, *stage.databases, account=ACCOUNT, forgotten=True
+    )
     (xid, _) = leaving.result()
     pages = (*PAGES, f"/transactions/{xid.transaction}")
-    with page_of(browser, running.url, width=390, height=800) as page:
+    with open_page(browser, running.url, width=390, height=800) as page:
         log_in(page, running.token("bob", Role.READER))
         page.goto("/needs")
         expect(page.locator(".needs li")).to_have_count(2)
@@ -218,7 +220,7 @@ def test_who_only_looks_on_gets_no_action_and_a_phone_is_wide_enough(
             page.goto(path)
             assert page.evaluate("document.documentElement.scrollWidth") <= 390, path
             assert page.locator("main button:not(.filter button)").count() == 0, path
-        log_in_anew(page, running.token("ann", Role.RESOLVER))
+        switch_user(page, running.token("ann", Role.RESOLVER))
         page.goto(pages[-1])
         assert page.locator("main button").count() == 4
         page.get_by_label("Reason").fill("it hangs")

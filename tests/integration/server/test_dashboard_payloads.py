@@ -7,7 +7,7 @@ import pytest
 from syncpoint import Coordinator
 from syncpoint.coordinator.server.access.principal import Role
 from tests.support.encryption import OLD_KEY, aes_codec
-from tests.support.visiting import House
+from tests.support.visiting import ServerHarness
 from tests.unit.test_payload_codec import Clinic, stored_values
 from tests.unit.test_secret_masking import CLEAR, run_service
 
@@ -18,7 +18,7 @@ async def test_daemon_reads_and_sends_payloads_only_with_codec(tmp_path, has_cod
     codec = aes_codec(OLD_KEY) if has_codec else None
     log = f"sqlite:///{tmp_path}/log.db"
     async with Coordinator(log, cluster="clinic", payload_codec=codec) as coordinator:
-        house = House(tmp_path, coordinator, per_second=1e6)
+        house = ServerHarness(tmp_path, coordinator, per_second=1e6)
         browser, api = await house.browser(Role.RESOLVER), house.visitor(house.token(Role.RESOLVER))
         for response in (await browser.get("/sagas/t1"), await api.get("/api/v1/sagas/t1")):
             assert response.status_code == 200
@@ -35,7 +35,7 @@ async def test_daemon_reads_and_sends_payloads_only_with_codec(tmp_path, has_cod
 async def test_secrets_are_masked_for_every_role(tmp_path):
     await run_service(tmp_path)
     async with Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="bank") as coordinator:
-        house = House(tmp_path, coordinator, per_second=1e6)
+        house = ServerHarness(tmp_path, coordinator, per_second=1e6)
         for role in Role:
             browser, api = await house.browser(role), house.visitor(house.token(role))
             for path in ("/sagas/done", "/sagas/failed", "/sagas?ended=true"):

@@ -33,7 +33,7 @@ from syncpoint.saga.core.model import (
 )
 from syncpoint.saga.serialization.schemas import encode_schema
 from tests.support.saga_journals import OWNER, JournalFile, started
-from tests.support.visiting import House
+from tests.support.visiting import ServerHarness
 
 PARKED = [f"order/{number}" for number in range(3)]
 
@@ -48,16 +48,14 @@ def journals(tmp_path: Path) -> JournalFile:
 
 
 @pytest.fixture
-async def house(journals: JournalFile, tmp_path: Path) -> AsyncIterator[House]:
+async def house(journals: JournalFile, tmp_path: Path) -> AsyncIterator[ServerHarness]:
     coordinator = Coordinator.from_config(journals.config)
     await coordinator.open(sweep=False)
-    yield House(tmp_path, coordinator, per_second=1e6)
+    yield ServerHarness(tmp_path, coordinator, per_second=1e6)
     await coordinator.close()
 
 
-async def test_parked_sagas_go_on_together_as_the_preview_said(
-    house: House, journals: JournalFile
-) -> None:
+async def test_bulk_resume_matches_preview(house: ServerHarness, journals: JournalFile) -> None:
     operator = house.visitor(house.token(Role.OPERATOR))
     request = {"state": "parked", "reason": "the old function is back"}
 
@@ -79,8 +77,8 @@ async def test_parked_sagas_go_on_together_as_the_preview_said(
     assert ("ann", request["reason"]) in written
 
 
-async def test_what_cannot_go_back_refuses_and_stops_no_other(
-    house: House, journals: JournalFile
+async def test_bulk_cancel_continues_past_rejected_sagas(
+    house: ServerHarness, journals: JournalFile
 ) -> None:
     browser = await house.browser(Role.RESOLVER)
     page = await browser.get("/sagas")
@@ -98,7 +96,7 @@ async def test_what_cannot_go_back_refuses_and_stops_no_other(
     assert isinstance((await asyncio.to_thread(journals.events, "runs"))[-1], CancelRequested)
 
 
-async def test_what_needs_nothing_is_not_counted_as_done(house: House) -> None:
+async def test_bulk_resume_counts_unaffected_sagas_separately(house: ServerHarness) -> None:
     resolver = house.visitor(house.token(Role.RESOLVER))
     preview = (await resolver.post("/api/v1/sagas/resume", json={"reason": "why"})).json()
     assert (preview["matching"], preview["done"], preview["needless"]) == (4, 3, 1)
@@ -112,8 +110,8 @@ async def test_what_needs_nothing_is_not_counted_as_done(house: House) -> None:
     assert "3 of 4 would be processed; 1 need no action." in page.text
 
 
-async def test_a_journal_that_cannot_be_read_stops_no_other(
-    house: House, journals: JournalFile
+async def test_bulk_resume_continues_past_unreadable_journal(
+    house: ServerHarness, journals: JournalFile
 ) -> None:
     never_began = StepEnded(StepId("reserve:1:0"), StepResult(b"1"), 0)
     await asyncio.to_thread(journals.write, "odd", never_began)
@@ -123,13 +121,15 @@ async def test_a_journal_that_cannot_be_read_stops_no_other(
 
 
 @pytest.mark.parametrize("field", ["limit", "after", "ended"])
-async def test_who_acts_on_all_gives_no_page(house: House, field: str) -> None:
+async def test_bulk_action_rejects_paging_fields(house: ServerHarness, field: str) -> None:
     operator = house.visitor(house.token(Role.OPERATOR))
     response = await operator.post("/api/v1/sagas/resume", json={"reason": "why", field: 1})
     assert response.status_code == 400 and f"`{field}`" in response.json()["detail"]
 
 
-async def test_any_id_has_a_page(house: House, journals: JournalFile) -> None:
+async def test_saga_id_with_special_characters_has_page(
+    house: ServerHarness, journals: JournalFile
+) -> None:
     odd = "two\nlines/?#%\n"
     await asyncio.to_thread(journals.write, odd, started("reserve"))
     reader = house.visitor(house.token(Role.READER))
@@ -137,8 +137,8 @@ async def test_any_id_has_a_page(house: House, journals: JournalFile) -> None:
     assert response.status_code == 200 and response.json()["saga"] == odd
 
 
-async def test_a_direction_in_an_id_turns_no_page_round(
-    house: House, journals: JournalFile
+async def test_bidi_and_control_characters_are_escaped(
+    house: ServerHarness, journals: JournalFile
 ) -> None:
     odd = "a\u202eb\x1b\nשלם"
     await asyncio.to_thread(journals.write, odd, started("reserve"), SagaParked("\u2066why"))
@@ -154,7 +154,7 @@ async def test_a_direction_in_an_id_turns_no_page_round(
     assert 'name="reason" value="why\u202e"' in preview.text, "the form must bring it back whole"
 
 
-async def test_a_page_goes_on_after_one_that_there_was(house: House) -> None:
+async def test_saga_list_pagination(house: ServerHarness) -> None:
     reader = house.visitor(house.token(Role.READER))
     page = (await reader.get("/api/v1/sagas?limit=3")).json()
     rest = (await reader.get(f"/api/v1/sagas?after={page['after']}")).json()
@@ -163,7 +163,7 @@ async def test_a_page_goes_on_after_one_that_there_was(house: House) -> None:
     assert response.status_code == 400 and "after" in response.json()["detail"]
 
 
-async def test_a_member_is_not_drained_while_it_runs_sagas(house: House) -> None:
+async def test_member_with_sagas_is_not_drained(house: ServerHarness) -> None:
     drained = Heartbeat(now_ms() - 60_000, 1, obeys=DrainOrder(1, drains=True))
     snapshot = ClusterSnapshot(members={OWNER: drained})
     poller = house.desk.poller
@@ -177,13 +177,13 @@ async def test_a_member_is_not_drained_while_it_runs_sagas(house: House) -> None
     assert member.work is MemberWorkState.DRAINED
 
 
-async def test_a_state_that_there_is_not_is_refused(house: House) -> None:
+async def test_bulk_action_rejects_unknown_state(house: ServerHarness) -> None:
     operator = house.visitor(house.token(Role.OPERATOR))
     response = await operator.post("/api/v1/sagas/resume", json={"state": "x", "reason": "why"})
     assert (response.status_code, response.json()["detail"]) == (400, "state is 'x'")
 
 
-async def test_a_service_and_a_person_send_events(house: House, journals: JournalFile) -> None:
+async def test_send_event_by_api_and_dashboard(house: ServerHarness, journals: JournalFile) -> None:
     awaited = EventAwaited(StepId("event:approved:0"), "approved", encode_schema(dict[str, str]))
     waits = (ProgressReported(b'"in the <b>office</b>"'), awaited, SagaIdle(("approved",)))
     await asyncio.to_thread(journals.write, "42", waits)

@@ -9,9 +9,9 @@ import httpx
 import pytest
 
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.daemon import SECONDS_MAX, Daemon, daemon
+from tests.support.daemon import DAEMON_TIMEOUT, Daemon, daemon
 from tests.support.etcd import new_prefix
-from tests.support.told_service import told_service
+from tests.support.told_service import remote_service
 
 API = "/api/v1/members"
 
@@ -34,21 +34,23 @@ class Operator:
         member: dict[str, Any] = self._running.get(f"{API}/{name}", self._token).json()
         return member
 
-    def ask(self, name: str, action: str, version: str, *, dry_run: bool = False) -> httpx.Response:
+    def request(
+        self, name: str, action: str, version: str, *, dry_run: bool = False
+    ) -> httpx.Response:
         return httpx.post(
             f"{self._running.url}{API}/{name}/{action}",
             json={"reason": "a new release", "version": version, "dry_run": dry_run},
             headers={"Authorization": f"Bearer {self._token}"},
-            timeout=SECONDS_MAX,
+            timeout=DAEMON_TIMEOUT,
             trust_env=False,
         )
 
 
-def test_a_drained_service_ends_what_it_has_begun_and_begins_nothing(
+def test_drained_service_finishes_running_and_rejects_new_transactions(
     log: str, tmp_path: Path
 ) -> None:
     (tmp_path / "syncpoint.toml").write_text(f'cluster = "shop"\nlog = "{log}"\n')
-    with told_service(log) as service, daemon(tmp_path) as running:
+    with remote_service(log) as service, daemon(tmp_path) as running:
         running.wait_until_ready()
         operator, name = Operator(running), service.member
         assert service.do("sell") == "done"
@@ -56,11 +58,11 @@ def test_a_drained_service_ends_what_it_has_begun_and_begins_nothing(
         running.wait_for(lambda: operator.member(name).get("working"))
         version = operator.member(name)["version"]
 
-        preview = operator.ask(name, "drain", version, dry_run=True).json()
+        preview = operator.request(name, "drain", version, dry_run=True).json()
         assert "would reject new transactions" in preview["said"]
         assert service.do("sell") == "done", "a dry run has drained it"
 
-        assert operator.ask(name, "drain", version).status_code == 200
+        assert operator.request(name, "drain", version).status_code == 200
         running.wait_for(lambda: operator.member(name)["work"] == "draining")
         assert service.do("sell") == "again elsewhere"
         member = operator.member(name)
@@ -69,7 +71,7 @@ def test_a_drained_service_ends_what_it_has_begun_and_begins_nothing(
         assert service.do("let go") == "done", "what it had begun must come to its end"
         running.wait_for(lambda: operator.member(name)["work"] == "drained")
 
-        assert operator.ask(name, "resume", version).status_code == 409
-        assert operator.ask(name, "resume", member["version"]).status_code == 200
+        assert operator.request(name, "resume", version).status_code == 409
+        assert operator.request(name, "resume", member["version"]).status_code == 200
         running.wait_for(lambda: operator.member(name)["work"] == "serving")
         assert service.do("sell") == "done"

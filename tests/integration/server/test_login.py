@@ -8,12 +8,12 @@ import pytest
 from playwright.sync_api import Browser, expect
 
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.browser import MILLISECONDS_MAX, browser, chromium, log_in, page_of
+from tests.support.browser import PAGE_TIMEOUT_MS, browser, chromium, log_in, open_page
 from tests.support.daemon import Daemon, daemon
 
 __all__ = ["browser"]
 
-expect.set_options(timeout=MILLISECONDS_MAX)
+expect.set_options(timeout=PAGE_TIMEOUT_MS)
 
 
 @pytest.fixture(scope="module")
@@ -25,9 +25,9 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
         yield started
 
 
-def test_a_token_lets_in(running: Daemon, browser: Browser) -> None:
+def test_login_with_token(running: Daemon, browser: Browser) -> None:
     token = running.token("ann", Role.ADMIN)
-    with page_of(browser, running.url, expected="404") as page:
+    with open_page(browser, running.url, expected="404") as page:
         log_in(page, token)
         (cookie,) = page.context.cookies()
         assert cookie["httpOnly"] and cookie["sameSite"] == "Strict"
@@ -39,9 +39,9 @@ def test_a_token_lets_in(running: Daemon, browser: Browser) -> None:
         page.wait_for_url(f"{running.url}/healthz")
 
 
-def test_a_wrong_token_is_told_and_can_be_mended(running: Daemon, browser: Browser) -> None:
+def test_login_reports_wrong_token_and_allows_retry(running: Daemon, browser: Browser) -> None:
     token = running.token("bob", Role.READER)
-    with page_of(browser, running.url, width=360, height=640, expected="401") as page:
+    with open_page(browser, running.url, width=360, height=640, expected="401") as page:
         page.goto("/login?next=/healthz")
         assert page.evaluate("document.activeElement.id") == "token"
         assert page.evaluate("document.documentElement.scrollWidth") <= 360
@@ -54,10 +54,8 @@ def test_a_wrong_token_is_told_and_can_be_mended(running: Daemon, browser: Brows
         page.wait_for_url(f"{running.url}/healthz")  # "**/healthz" would be the first page too
 
 
-def test_a_link_that_is_over_says_so_and_a_token_leads_on(
-    running: Daemon, browser: Browser
-) -> None:
-    with page_of(browser, running.url, expected="401") as page:
+def test_expired_login_link_offers_token_login(running: Daemon, browser: Browser) -> None:
+    with open_page(browser, running.url, expected="401") as page:
         page.goto("/login?once=used")
         expect(page.get_by_role("alert")).to_contain_text("it works once, within ten minutes")
         page.get_by_label("Token").fill(running.token("ann", Role.READER))
@@ -65,10 +63,10 @@ def test_a_link_that_is_over_says_so_and_a_token_leads_on(
         page.wait_for_url(f"{running.url}/")
 
 
-def test_a_link_on_a_page_elsewhere_finds_who_is_in(running: Daemon, browser: Browser) -> None:
+def test_cross_site_link_keeps_session(running: Daemon, browser: Browser) -> None:
     """Browsers withhold the cookie from navigations started by another site, such as a chat."""
     target = f"{running.url}/transactions?state=in-doubt"
-    with page_of(browser, running.url) as page:
+    with open_page(browser, running.url) as page:
         page.route(
             "http://chat.example/",
             lambda route: route.fulfill(
@@ -86,9 +84,9 @@ def test_a_link_on_a_page_elsewhere_finds_who_is_in(running: Daemon, browser: Br
         page.get_by_role("heading", name="Transactions").wait_for()
 
 
-def test_many_tabs_are_all_kept_up_to_date(running: Daemon, browser: Browser) -> None:
+def test_live_updates_reach_many_tabs(running: Daemon, browser: Browser) -> None:
     """A browser allows six connections to the daemon; one stream per tab would use them all."""
-    with page_of(browser, running.url) as page:
+    with open_page(browser, running.url) as page:
         log_in(page, running.token("ann", Role.READER))
         tabs = [page, *(page.context.new_page() for _ in range(7))]
         for tab in tabs:
@@ -102,11 +100,11 @@ def test_many_tabs_are_all_kept_up_to_date(running: Daemon, browser: Browser) ->
 
 
 @pytest.mark.parametrize("status", [404, 503])
-def test_a_page_that_cannot_be_loaded_again_stays_and_says_why(
+def test_failed_reload_keeps_page_and_shows_reason(
     running: Daemon, browser: Browser, status: int
 ) -> None:
     missing = f"{running.url}/members/gone"
-    with page_of(browser, running.url, expected=f"status of {status}") as page:
+    with open_page(browser, running.url, expected=f"status of {status}") as page:
         log_in(page, running.token("ann", Role.READER))
         page.goto("/transactions")
         page.get_by_label("Owner").fill("typed")
@@ -123,10 +121,8 @@ def test_a_page_that_cannot_be_loaded_again_stays_and_says_why(
         expect(page.get_by_label("Owner")).to_have_value("typed")
 
 
-def test_a_narrow_window_tells_that_the_connection_is_lost(
-    running: Daemon, browser: Browser
-) -> None:
-    with page_of(browser, running.url, width=390, height=800) as page:
+def test_lost_connection_is_shown_in_narrow_window(running: Daemon, browser: Browser) -> None:
+    with open_page(browser, running.url, width=390, height=800) as page:
         log_in(page, running.token("ann", Role.READER))
         page.locator("html[data-live=yes]").wait_for(state="attached")
         expect(page.locator(".pulse")).to_be_hidden()
@@ -135,8 +131,8 @@ def test_a_narrow_window_tells_that_the_connection_is_lost(
 
 
 @pytest.mark.parametrize("width", [390, 900, 1100, 1280])
-def test_no_window_is_too_narrow_for_a_table(running: Daemon, browser: Browser, width: int) -> None:
-    with page_of(browser, running.url, width=width) as page:
+def test_tables_fit_every_window_width(running: Daemon, browser: Browser, width: int) -> None:
+    with open_page(browser, running.url, width=width) as page:
         log_in(page, running.token("a-name-as-long-as-that-of-a-whole-team", Role.OPERATOR))
         page.request.post(
             f"{running.url}/api/v1/sagas/{'x' * 120}/cancel",
@@ -149,19 +145,19 @@ def test_no_window_is_too_narrow_for_a_table(running: Daemon, browser: Browser, 
             assert page.evaluate("document.documentElement.scrollWidth") <= width, path
 
 
-def test_what_the_page_must_never_do_is_noticed(running: Daemon, browser: Browser) -> None:
+def test_harness_detects_csp_violation(running: Daemon, browser: Browser) -> None:
     """The test harness fails on an inline script, which the page must not have."""
     add = "document.body.append(document.createElement('script')); document.scripts[0].text = '1'"
     with (
         pytest.raises(AssertionError, match="Content Security Policy"),
-        page_of(browser, running.url) as page,
+        open_page(browser, running.url) as page,
     ):
         page.goto("/login")
         with page.expect_console_message():
             page.evaluate(add)
 
 
-def test_a_machine_without_chromium_says_how_to_get_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_chromium_prints_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SYNCPOINT_CHROMIUM", "no-such-program")
     with pytest.raises(pytest.fail.Exception, match="apt-get install chromium"):
         chromium()

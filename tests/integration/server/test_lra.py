@@ -15,26 +15,26 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.cli.commands import list_transactions, saga_show, show
 from syncpoint.coordinator.lra.callbacks import MAX_CALLS_PER_HOST
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.lra import BASE, Coordinating, Participants, coordinating
+from tests.support.lra import BASE, LRATestClient, MockParticipants, lra_coordinator
 from tests.support.services import serving, until
 
 
 @pytest.fixture
-async def shop() -> AsyncIterator[Participants]:
-    participants = Participants()
+async def shop() -> AsyncIterator[MockParticipants]:
+    participants = MockParticipants()
     async with serving(participants) as participants.url:
         yield participants
 
 
 @pytest.fixture
-async def lras(tmp_path: Path) -> AsyncIterator[Coordinating]:
-    async with coordinating(tmp_path) as client:
+async def lras(tmp_path: Path) -> AsyncIterator[LRATestClient]:
+    async with lra_coordinator(tmp_path) as client:
         yield client
 
 
 @pytest.mark.parametrize("way", ["close", "cancel"])
-async def test_participants_are_called_in_turn_with_what_they_need(
-    lras: Coordinating, shop: Participants, way: str
+async def test_lra_calls_participants_in_order_with_headers(
+    lras: LRATestClient, shop: MockParticipants, way: str
 ) -> None:
     lra = await lras.begin()
     for name in ("stock", "orders"):
@@ -64,8 +64,8 @@ async def test_participants_are_called_in_turn_with_what_they_need(
     assert len(shop.calls) == 4
 
 
-async def test_a_participant_that_takes_its_time_is_asked_and_not_called_again(
-    lras: Coordinating, shop: Participants
+async def test_lra_polls_status_of_slow_participant(
+    lras: LRATestClient, shop: MockParticipants
 ) -> None:
     shop.answers["stock complete"] = [(202, "")]
     shop.answers["stock status"] = [(200, "Completing"), (503, ""), (200, "Completed")]
@@ -78,8 +78,8 @@ async def test_a_participant_that_takes_its_time_is_asked_and_not_called_again(
     assert await lras.status(lra) == "Closed"
 
 
-async def test_one_without_a_status_names_a_place_to_ask_or_is_called_again(
-    lras: Coordinating, shop: Participants
+async def test_lra_participant_without_status_link_is_polled_or_retried(
+    lras: LRATestClient, shop: MockParticipants
 ) -> None:
     shop.answers["stock compensate"] = [(202, "/stock/how")]
     shop.answers["stock how"] = [(200, "Compensated")]
@@ -94,8 +94,8 @@ async def test_one_without_a_status_names_a_place_to_ask_or_is_called_again(
     assert sorted(shop.said) == called
 
 
-async def test_a_failure_is_kept_until_a_person_has_seen_it(
-    lras: Coordinating, shop: Participants
+async def test_lra_failure_is_retained_until_acknowledged(
+    lras: LRATestClient, shop: MockParticipants
 ) -> None:
     shop.answers["stock complete"] = [(503, "")]
     shop.answers["stock status"] = [(500, ""), (200, "FailedToComplete")]
@@ -118,7 +118,7 @@ async def test_a_failure_is_kept_until_a_person_has_seen_it(
     assert (line.action, line.target) == ("forget-lra", lra.rpartition("/")[2])
 
 
-async def test_nested_actions_end_with_their_parent(lras: Coordinating, shop: Participants) -> None:
+async def test_nested_lra_ends_with_parent(lras: LRATestClient, shop: MockParticipants) -> None:
     for way, remaining in (("close", ["forget", "after"]), ("cancel", ["compensate", "after"])):
         shop.calls.clear()
         outer = await lras.begin()
@@ -146,8 +146,8 @@ async def test_nested_actions_end_with_their_parent(lras: Coordinating, shop: Pa
     assert (await lras.post("/start", params={"ParentLRA": outer})).status_code == 412
 
 
-async def test_a_nested_action_that_cancels_leaves_its_parent_alone(
-    lras: Coordinating, shop: Participants
+async def test_nested_lra_cancel_does_not_affect_parent(
+    lras: LRATestClient, shop: MockParticipants
 ) -> None:
     outer = await lras.begin()
     inner = await lras.begin(ParentLRA=outer)
@@ -158,8 +158,8 @@ async def test_a_nested_action_that_cancels_leaves_its_parent_alone(
     assert shop.said == ["inner complete", "inner compensate", "inner after"]
 
 
-async def test_a_time_limit_cancels_and_can_be_extended(
-    lras: Coordinating, shop: Participants
+async def test_lra_time_limit_cancels_and_can_be_renewed(
+    lras: LRATestClient, shop: MockParticipants
 ) -> None:
     late, renewed, joined = [await lras.begin(TimeLimit=limit) for limit in (50, 50, 0)]
     assert (await lras.put(f"{renewed}/renew", params={"TimeLimit": 60_000})).status_code == 200
@@ -173,7 +173,9 @@ async def test_a_time_limit_cancels_and_can_be_extended(
     assert (await lras.put(f"{late}/close")).status_code == 404
 
 
-async def test_leaving_joining_again_and_moving(lras: Coordinating, shop: Participants) -> None:
+async def test_lra_participant_leaves_rejoins_and_moves(
+    lras: LRATestClient, shop: MockParticipants
+) -> None:
     lra = await lras.begin()
     first = await lras.join(lra, shop.link("stock"))
     assert (await lras.join(lra, shop.link("stock"))).text == first.text
@@ -191,7 +193,9 @@ async def test_leaving_joining_again_and_moving(lras: Coordinating, shop: Partic
     assert shop.said == ["shelf complete", "shelf after"]
 
 
-async def test_what_cannot_be_had_says_why(lras: Coordinating, shop: Participants) -> None:
+async def test_lra_invalid_requests_report_reason(
+    lras: LRATestClient, shop: MockParticipants
+) -> None:
     lra = await lras.begin()
     unknown = f"{BASE}/01a2a6f4-73d4-7539-b43c-d393c0fb7207"
     for method, path, status, message in (
@@ -216,7 +220,9 @@ async def test_what_cannot_be_had_says_why(lras: Coordinating, shop: Participant
     assert await lras.status(lra) == "Active"
 
 
-async def test_it_speaks_as_its_clients_do(lras: Coordinating, shop: Participants) -> None:
+async def test_lra_negotiates_json_and_api_version(
+    lras: LRATestClient, shop: MockParticipants
+) -> None:
     json = {"Accept": "application/json"}
     started = await lras.post("/start", headers={**json, "Narayana-LRA-API-version": "2.0"})
     assert started.headers["narayana-lra-api-version"] == "2.0"
@@ -235,23 +241,23 @@ async def test_it_speaks_as_its_clients_do(lras: Coordinating, shop: Participant
     assert ended.headers["location"] == f"{lra}/status"
 
 
-async def test_who_has_no_token_is_let_in_only_where_the_settings_say_so(tmp_path: Path) -> None:
-    async with coordinating(tmp_path, is_open=False) as lras:
+async def test_lra_requires_token_unless_open(tmp_path: Path) -> None:
+    async with lra_coordinator(tmp_path, is_open=False) as lras:
         assert (await lras.post("/start")).status_code == 401
         assert (await lras.post("/start", headers=lras.token(Role.READER))).status_code == 403
         started = await lras.post("/start", headers=lras.token(Role.APP))
         assert started.status_code == 201
         detail = await lras.get(f"{started.text}/status", headers=lras.token(Role.READER))
         assert detail.text == "Active"
-    async with coordinating(tmp_path) as lras:
+    async with lra_coordinator(tmp_path) as lras:
         page = {"Origin": "http://evil.example", "Sec-Fetch-Site": "cross-site"}
         assert (await lras.post("/start", headers=page)).status_code == 403
         responses = await asyncio.gather(*(lras.post("/start") for _ in range(500)))
         assert {item.status_code for item in responses} == {201}, "services are not slowed down"
 
 
-async def test_a_service_that_hangs_holds_up_no_other(
-    lras: Coordinating, shop: Participants
+async def test_hung_lra_participant_does_not_block_others(
+    lras: LRATestClient, shop: MockParticipants
 ) -> None:
     shop.hanging.add("stock")
     async with serving(shop) as elsewhere:  # the same participants, at another address
@@ -270,12 +276,12 @@ async def test_a_service_that_hangs_holds_up_no_other(
         await asyncio.wait(closing)
 
 
-async def test_another_daemon_goes_on_for_a_dead_one(tmp_path: Path, shop: Participants) -> None:
+async def test_another_daemon_takes_over_lra(tmp_path: Path, shop: MockParticipants) -> None:
     log = f"sqlite:///{tmp_path}/log.db"
     shop.answers["stock compensate"] = shop.answers["orders compensate"] = [(503, "")]
     shop.answers["stock status"] = [(503, "")]
-    async with coordinating(tmp_path, log) as successor:
-        async with coordinating(tmp_path, log) as first:
+    async with lra_coordinator(tmp_path, log) as successor:
+        async with lra_coordinator(tmp_path, log) as first:
             lra = await first.begin()
             await first.join(lra, shop.link("stock"))
             await first.join(lra, shop.link("orders", "compensate"))
@@ -290,12 +296,12 @@ async def test_another_daemon_goes_on_for_a_dead_one(tmp_path: Path, shop: Parti
         assert "stock compensate" not in shop.said, "it was asked how it stands first"
 
 
-async def test_a_scan_has_participants_called_whichever_daemon_is_asked(
-    tmp_path: Path, shop: Participants
+async def test_lra_recovery_scan_works_from_any_daemon(
+    tmp_path: Path, shop: MockParticipants
 ) -> None:
     log = f"sqlite:///{tmp_path}/log.db"
     shop.answers["stock complete"] = [(503, "")]
-    async with coordinating(tmp_path, log) as first, coordinating(tmp_path, log) as second:
+    async with lra_coordinator(tmp_path, log) as first, lra_coordinator(tmp_path, log) as second:
         lra = await first.begin()
         await first.join(lra, shop.link("stock", "complete compensate"))
         assert await first.close_action(lra) == "Closing"
@@ -304,8 +310,8 @@ async def test_a_scan_has_participants_called_whichever_daemon_is_asked(
         assert await first.status(lra) == "Closed"
 
 
-async def test_commands_show_actions_by_their_urls(
-    tmp_path: Path, shop: Participants, capsys: pytest.CaptureFixture[str]
+async def test_commands_show_lra_by_url(
+    tmp_path: Path, shop: MockParticipants, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log = f"sqlite:///{tmp_path}/log.db"
 
@@ -315,7 +321,7 @@ async def test_commands_show_actions_by_their_urls(
         assert await asyncio.to_thread(run) == 0
         return json.loads(capsys.readouterr().out)
 
-    async with coordinating(tmp_path, log) as lras:
+    async with lra_coordinator(tmp_path, log) as lras:
         shop.answers["stock compensate"] = [(503, "")]
         lra, other = await lras.begin(), await lras.begin()
         await lras.join(lra, shop.link("stock", "compensate"))

@@ -36,22 +36,22 @@ from syncpoint.participants.lra.protocol import Links, ParticipantStatus
 from syncpoint.participants.lra.tls import create_tls_context
 from syncpoint.saga.core.interventions import cancel
 from tests.support.encryption import OLD_KEY, aes_codec
-from tests.support.lra import BASE, Coordinating, Participants, coordinating
+from tests.support.lra import BASE, LRATestClient, MockParticipants, lra_coordinator
 from tests.support.services import serving, until
 
 API = "http://127.0.0.1:7979/api/v1"
 
 
 @pytest.fixture
-async def shop() -> AsyncIterator[Participants]:
-    participants = Participants()
+async def shop() -> AsyncIterator[MockParticipants]:
+    participants = MockParticipants()
     async with serving(participants) as participants.url:
         yield participants
 
 
 @pytest.fixture
-async def lras(tmp_path: Path) -> AsyncIterator[Coordinating]:
-    async with coordinating(tmp_path) as client:
+async def lras(tmp_path: Path) -> AsyncIterator[LRATestClient]:
+    async with lra_coordinator(tmp_path) as client:
         yield client
 
 
@@ -60,8 +60,8 @@ async def lras(tmp_path: Path) -> AsyncIterator[Coordinating]:
     ("first", "second", "status"),
     [("cancel", "close", "Cancelling"), ("close", "cancel", "Closing")],
 )
-async def test_ending_the_other_way_is_refused_while_participants_are_pending(
-    lras: Coordinating, shop: Participants, first: str, second: str, status: str, version: str
+async def test_opposite_outcome_is_rejected_while_participants_are_pending(
+    lras: LRATestClient, shop: MockParticipants, first: str, second: str, status: str, version: str
 ) -> None:
     shop.answers["stock complete"] = shop.answers["stock compensate"] = [(503, "")]
     lra = await lras.begin()
@@ -72,10 +72,10 @@ async def test_ending_the_other_way_is_refused_while_participants_are_pending(
 
 
 async def test_failure_reported_with_200_is_kept_and_its_acknowledgement_audited(
-    tmp_path: Path, shop: Participants
+    tmp_path: Path, shop: MockParticipants
 ) -> None:
     shop.answers["stock compensate"] = [(200, "FailedToCompensate")]
-    async with coordinating(tmp_path, is_open=False) as lras:
+    async with lra_coordinator(tmp_path, is_open=False) as lras:
         lras.headers.update(lras.token(Role.APP))
         lra = await lras.begin()
         await lras.join(lra, shop.link("stock"))
@@ -95,7 +95,7 @@ async def test_failure_reported_with_200_is_kept_and_its_acknowledgement_audited
 
 
 async def test_link_queries_are_hidden_from_readers_and_logs(
-    lras: Coordinating, shop: Participants, caplog: pytest.LogCaptureFixture
+    lras: LRATestClient, shop: MockParticipants, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "syncpoint")
     shop.answers["down compensate"] = [(503, "")]
@@ -117,8 +117,8 @@ async def test_link_queries_are_hidden_from_readers_and_logs(
     assert records and "DE99" not in str(records)
 
 
-async def test_loopback_setting_refuses_joins(tmp_path: Path, shop: Participants) -> None:
-    async with coordinating(tmp_path, loopback=False, callbacks=[f"{shop.url}/stock"]) as lras:
+async def test_loopback_setting_rejects_joins(tmp_path: Path, shop: MockParticipants) -> None:
+    async with lra_coordinator(tmp_path, loopback=False, callbacks=[f"{shop.url}/stock"]) as lras:
         lra = await lras.begin()
         assert (await lras.join(lra, shop.link("stock"))).status_code == 200
         assert (await lras.join(lra, shop.link("admin"))).status_code == 403
@@ -150,7 +150,7 @@ async def test_private_ca_is_trusted_for_callbacks(
 
     async with (
         await asyncio.start_server(respond, "127.0.0.1", 0, ssl=context) as server,
-        coordinating(tmp_path, ca=pem if trust == "setting" else "") as lras,
+        lra_coordinator(tmp_path, ca=pem if trust == "setting" else "") as lras,
     ):
         lra, port = await lras.begin(), server.sockets[0].getsockname()[1]
         await lras.join(lra, f"<https://127.0.0.1:{port}/undo>; rel=compensate")
@@ -165,7 +165,7 @@ def test_unusable_ca_file_names_the_setting(tmp_path: Path) -> None:
 
 
 async def test_ids_have_the_scheme_that_the_client_used(tmp_path: Path) -> None:
-    async with coordinating(tmp_path, hosts=("sync.example",)) as lras:
+    async with lra_coordinator(tmp_path, hosts=("sync.example",)) as lras:
         for host, headers, scheme in (
             ("127.0.0.1:7979", {}, "http"),
             ("sync.example:7979", {}, "http"),
@@ -180,10 +180,10 @@ async def test_ids_have_the_scheme_that_the_client_used(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("is_stored", [False, True])
 async def test_forbidden_location_repeats_the_callback(
-    tmp_path: Path, shop: Participants, *, is_stored: bool
+    tmp_path: Path, shop: MockParticipants, *, is_stored: bool
 ) -> None:
     shop.answers["stock compensate"] = [(202, "/admin/status"), (200, "")]
-    async with coordinating(tmp_path, loopback=False, callbacks=[f"{shop.url}/stock"]) as lras:
+    async with lra_coordinator(tmp_path, loopback=False, callbacks=[f"{shop.url}/stock"]) as lras:
         lra = await lras.begin()
         await lras.join(lra, shop.link("stock", "compensate"))
         if is_stored:  # as 0.2.0 recorded it
@@ -199,11 +199,11 @@ async def test_forbidden_location_repeats_the_callback(
 
 @pytest.mark.parametrize("through", ["command", "api"])
 async def test_vanished_participant_is_logged_and_can_be_skipped(
-    tmp_path: Path, shop: Participants, caplog: pytest.LogCaptureFixture, through: str
+    tmp_path: Path, shop: MockParticipants, caplog: pytest.LogCaptureFixture, through: str
 ) -> None:
     log = f"sqlite:///{tmp_path}/log.db"
     shop.answers["gone compensate"] = shop.answers["gone status"] = [(404, "")]
-    async with coordinating(tmp_path, log) as lras:
+    async with lra_coordinator(tmp_path, log) as lras:
         lra, resolver = await lras.begin(), lras.token(Role.RESOLVER)
         run = parse_run_id(lra)
         for name in ("stock", "gone"):
@@ -236,7 +236,7 @@ async def test_vanished_participant_is_logged_and_can_be_skipped(
 
 
 async def test_failing_status_link_repeats_the_callback(
-    lras: Coordinating, shop: Participants
+    lras: LRATestClient, shop: MockParticipants
 ) -> None:
     shop.answers["stock complete"] = [(503, ""), (200, "")]
     shop.answers["stock status"] = [(500, "")]
@@ -249,7 +249,7 @@ async def test_failing_status_link_repeats_the_callback(
     assert shop.said == ["stock complete", "stock status", "stock status", "stock complete"]
 
 
-async def test_limits_reject_with_the_limit(lras: Coordinating, shop: Participants) -> None:
+async def test_lra_limit_errors_name_the_limit(lras: LRATestClient, shop: MockParticipants) -> None:
     lra = await lras.begin()
     long = f"<{shop.url}/a/b?{'x' * MAX_LINK_BYTES}>; rel=compensate"
     for request in ({"headers": {"Link": long}}, {"content": long}, {"content": 100 * long}):
@@ -274,8 +274,8 @@ async def test_limits_reject_with_the_limit(lras: Coordinating, shop: Participan
         assert rejected.status_code == 409 and "1000 participants" in rejected.text
 
 
-async def test_work_is_linear_in_participants(
-    lras: Coordinating, shop: Participants, monkeypatch: pytest.MonkeyPatch
+async def test_lra_work_is_linear_in_participants(
+    lras: LRATestClient, shop: MockParticipants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     operations = 0
 
@@ -301,7 +301,7 @@ async def test_work_is_linear_in_participants(
     assert costs[1] < 6 * costs[0]
 
 
-async def test_cached_action_is_dropped_if_the_journal_differs(lras: Coordinating) -> None:
+async def test_cached_action_is_dropped_if_the_journal_differs(lras: LRATestClient) -> None:
     run, actions = parse_run_id(await lras.begin()), lras.keeper.actions
     stored = await lras.keeper.find(run)
     assert (
@@ -315,7 +315,7 @@ async def test_cached_action_is_dropped_if_the_journal_differs(lras: Coordinatin
 
 
 async def test_text_appended_to_a_nested_id_is_understood(
-    lras: Coordinating, shop: Participants
+    lras: LRATestClient, shop: MockParticipants
 ) -> None:
     outer = await lras.begin(ParentLRA=await lras.begin())
     limited, closed, cancelled = [await lras.begin(ParentLRA=outer) for _ in range(3)]
@@ -331,7 +331,7 @@ async def test_text_appended_to_a_nested_id_is_understood(
 
 
 async def test_http2_upgrade_offer_is_declined_silently(
-    lras: Coordinating, caplog: pytest.LogCaptureFixture
+    lras: LRATestClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     server = DaemonHTTPServer(lras.app, None)
     server.config.port = 0
@@ -351,11 +351,11 @@ async def test_http2_upgrade_offer_is_declined_silently(
 
 @pytest.mark.parametrize("through", ["command", "api"])
 async def test_interventions_keep_the_journal_readable_under_a_payload_codec(
-    tmp_path: Path, shop: Participants, through: str
+    tmp_path: Path, shop: MockParticipants, through: str
 ) -> None:
     log, payload_codec = f"sqlite:///{tmp_path}/log.db", aes_codec(OLD_KEY)
     shop.answers["gone compensate"] = [(404, "")]
-    async with coordinating(tmp_path, log, payload_codec=payload_codec) as lras:
+    async with lra_coordinator(tmp_path, log, payload_codec=payload_codec) as lras:
         lra, resolver = await lras.begin(), lras.token(Role.RESOLVER)
         run, page = parse_run_id(lra), f"{API}/sagas/{parse_run_id(lra)}"
         await lras.join(lra, shop.link("gone", "compensate"))

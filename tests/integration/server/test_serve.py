@@ -12,15 +12,15 @@ from pathlib import Path
 from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
 from syncpoint._demo.kill import kill_at
 from tests.support.daemon import Daemon, daemon
-from tests.support.left import leave
+from tests.support.left import leave_prepared
 from tests.support.postgres import query
-from tests.support.stage import ACCOUNT, DatabaseStage, service
+from tests.support.stage import ACCOUNT, DatabaseEnvironment, service
 
 PAGE = (Path(__file__).parents[3] / "docs/metrics.md").read_text("utf-8")
 
 
 @contextmanager
-def without_its_standby(stage: DatabaseStage) -> Iterator[Callable[[], None]]:
+def missing_standby(stage: DatabaseEnvironment) -> Iterator[Callable[[], None]]:
     """Block commits in the ledger until the block ends or the yielded function is called."""
     url = stage.ledger.server.url()
 
@@ -37,21 +37,21 @@ def without_its_standby(stage: DatabaseStage) -> Iterator[Callable[[], None]]:
         wait_for("")
 
 
-def wait_for_the_ledger(running: Daemon, stage: DatabaseStage) -> None:
+def wait_for_ledger_branch(running: Daemon, stage: DatabaseEnvironment) -> None:
     """Wait until only the ledger's branch remains; another would outlive a daemon killed now."""
     running.wait_for(lambda: running.metrics().get("in_flight") == 1)
     running.wait_for(lambda: len(stage.prepared()) == 1)
 
 
-def names_of(running: Daemon) -> set[str]:
+def metric_names(running: Daemon) -> set[str]:
     """Return the name of every exported metric, as the documentation spells it."""
     text = running.get("/metrics", running.reader).text
     matches = re.findall(r"^# TYPE (\w+) (\w+)$", text, re.MULTILINE)
     return {name for name, _ in matches}
 
 
-def test_what_a_killed_service_left_is_ended_within_seconds_and_told(
-    config: Path, stage: DatabaseStage
+def test_daemon_recovers_killed_service_and_exports_metrics(
+    config: Path, stage: DatabaseEnvironment
 ) -> None:
     before = stage.total()
     with daemon(config.parent) as running:
@@ -63,7 +63,7 @@ def test_what_a_killed_service_left_is_ended_within_seconds_and_told(
         assert recovered["outcome"] == "committed"
         assert stage.total() == before
 
-        leave(config, *stage.databases, account=ACCOUNT)
+        leave_prepared(config, *stage.databases, account=ACCOUNT)
         running.wait_for(lambda: running.metrics()['recovered_total{outcome="aborted"}'] == 1)
         running.wait_for(
             lambda: running.metrics()['prepared_slots_used{participant="ledger"}'] == 0
@@ -74,30 +74,34 @@ def test_what_a_killed_service_left_is_ended_within_seconds_and_told(
         assert metrics['in_doubt_oldest_seconds{participant="ledger"}'] == 0
         assert metrics['prepared_slots{participant="ledger"}'] > 0
 
-        assert names_of(running) == set(re.findall(r"`((?:syncpoint|process)_\w+)`", PAGE))
+        assert metric_names(running) == set(re.findall(r"`((?:syncpoint|process)_\w+)`", PAGE))
         assert running.stop() == 0
     assert [record["what"] for record in running.records()][-2:] == ["closed", "stopped"]
 
 
-def test_two_run_beside_each_other_and_one_is_enough(config: Path, stage: DatabaseStage) -> None:
+def test_two_daemons_coexist_and_survivor_recovers(
+    config: Path, stage: DatabaseEnvironment
+) -> None:
     with daemon(config.parent) as first, daemon(config.parent) as second:
         for running in (first, second):
             running.wait_until_ready()
         for running in (first, second):
             running.wait_for(lambda running=running: running.metrics()["members"] == 2)
-        leave(config, *stage.databases, account=ACCOUNT, commit=True)
+        leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
         first.wait_for(lambda: not stage.prepared())
         first.process.kill()
-        leave(config, *stage.databases, account=ACCOUNT)
+        leave_prepared(config, *stage.databases, account=ACCOUNT)
         second.wait_for(lambda: not stage.prepared())
         second.wait_for(lambda: second.metrics()["members"] == 1)
         assert second.stop(signal.SIGINT) == 0
 
 
-def test_a_signal_lets_it_end_what_it_drives(config: Path, stage: DatabaseStage) -> None:
-    leave(config, *stage.databases, account=ACCOUNT, commit=True)
-    with without_its_standby(stage) as heal, daemon(config.parent) as running:
-        wait_for_the_ledger(running, stage)
+def test_daemon_finishes_running_recovery_on_signal(
+    config: Path, stage: DatabaseEnvironment
+) -> None:
+    leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
+    with missing_standby(stage) as heal, daemon(config.parent) as running:
+        wait_for_ledger_branch(running, stage)
         running.process.send_signal(signal.SIGTERM)
         running.wait_for(lambda: running.said("draining"))
         response = running.get("/readyz", running.reader)
@@ -107,29 +111,31 @@ def test_a_signal_lets_it_end_what_it_drives(config: Path, stage: DatabaseStage)
         assert stage.prepared() == [] and not running.said("left")
 
 
-def test_what_does_not_end_in_time_is_left_to_others(config: Path, stage: DatabaseStage) -> None:
-    leave(config, *stage.databases, account=ACCOUNT, commit=True)
+def test_daemon_exits_after_drain_timeout(config: Path, stage: DatabaseEnvironment) -> None:
+    leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
     with config.open("a") as file:
         file.write("\n[settings]\ndrain_timeout = 0.2\n")
-    with without_its_standby(stage), daemon(config.parent) as running:
-        wait_for_the_ledger(running, stage)
+    with missing_standby(stage), daemon(config.parent) as running:
+        wait_for_ledger_branch(running, stage)
         assert running.stop() == 0
         assert running.said("left")
 
 
-def test_a_second_signal_ends_it_at_once(config: Path, stage: DatabaseStage) -> None:
-    leave(config, *stage.databases, account=ACCOUNT, commit=True)
-    with without_its_standby(stage), daemon(config.parent) as running:
-        wait_for_the_ledger(running, stage)
+def test_daemon_exits_immediately_on_second_signal(
+    config: Path, stage: DatabaseEnvironment
+) -> None:
+    leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
+    with missing_standby(stage), daemon(config.parent) as running:
+        wait_for_ledger_branch(running, stage)
         running.process.send_signal(signal.SIGINT)
         running.wait_for(lambda: running.said("draining"))
         assert running.stop() == -signal.SIGTERM
 
 
-def test_a_database_that_is_away_at_the_start_takes_part_later(
-    config: Path, stage: DatabaseStage
+def test_daemon_recovers_database_unreachable_at_start(
+    config: Path, stage: DatabaseEnvironment
 ) -> None:
-    leave(config, *stage.databases, account=ACCOUNT, commit=True)
+    leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
     stage.ledger.server.stop()
     try:
         with daemon(config.parent) as running:
@@ -150,7 +156,7 @@ def test_a_database_that_is_away_at_the_start_takes_part_later(
         stage.ledger.server.start()
 
 
-def test_a_log_that_is_away_at_the_start_and_later_is_waited_for(config: Path) -> None:
+def test_daemon_waits_for_unavailable_log(config: Path) -> None:
     with (config.parent / "syncpoint.db.lock").open("w") as held:
         fcntl.flock(held, fcntl.LOCK_EX)
         with daemon(config.parent) as running:

@@ -21,25 +21,25 @@ from syncpoint.coordinator.server.access import http_protocol, limits
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.server.listener import listen
-from tests.support.daemon import SECONDS_MAX, Daemon, daemon
-from tests.support.visiting import House
+from tests.support.daemon import DAEMON_TIMEOUT, Daemon, daemon
+from tests.support.visiting import ServerHarness
 
-FILE = 'cluster = "shop"\nlog = "sqlite:///syncpoint.db"\n'
+CONFIG = 'cluster = "shop"\nlog = "sqlite:///syncpoint.db"\n'
 
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
     directory = tmp_path_factory.mktemp("access")
-    (directory / "syncpoint.toml").write_text(FILE)
+    (directory / "syncpoint.toml").write_text(CONFIG)
     with daemon(directory) as started:
         yield started
 
 
-def raw(running: Daemon, text: bytes) -> bytes:
+def send_raw(running: Daemon, text: bytes) -> bytes:
     """Send bytes and return everything received until the daemon closes the connection."""
     host, _, port = running.url.removeprefix("http://").partition(":")
     response = b""
-    with socket.create_connection((host, int(port)), SECONDS_MAX) as connection:
+    with socket.create_connection((host, int(port)), DAEMON_TIMEOUT) as connection:
         connection.sendall(text)
         while chunk := connection.recv(65_536):
             response += chunk
@@ -71,8 +71,8 @@ CLOSE = b"Connection: close\r\n\r\n"
     ],
     ids=lambda value: str(value) if isinstance(value, int) else "sent",
 )
-def test_requests_that_no_browser_sends(request_text: bytes, status: int, running: Daemon) -> None:
-    response = raw(running, request_text)
+def test_malformed_http_requests(request_text: bytes, status: int, running: Daemon) -> None:
+    response = send_raw(running, request_text)
     assert response.startswith(b"HTTP/1.1 %d " % status), response
     head = response.partition(b"\r\n\r\n")[0].lower()
     assert b"set-cookie" not in head and b"evil" not in head
@@ -80,7 +80,7 @@ def test_requests_that_no_browser_sends(request_text: bytes, status: int, runnin
 
 
 @pytest.mark.parametrize(("body", "status"), [("whole", 413), ("in chunks", 401)])
-def test_who_sends_too_much_hears_an_answer(body: str, status: int, running: Daemon) -> None:
+def test_oversized_request_receives_response(body: str, status: int, running: Daemon) -> None:
     """Closing the connection while the client still sends would reset it and lose the response."""
     size, part = 8 * limits.MAX_BODY_BYTES, b"x" * 65_536
     head = b"POST /api/v1/transactions/retry" + HOST + b"Connection: close\r\n"
@@ -90,10 +90,10 @@ def test_who_sends_too_much_hears_an_answer(body: str, status: int, running: Dae
         chunks = b"10000\r\n" + part + b"\r\n"
         text = head + b"Transfer-Encoding: chunked\r\n\r\n" + chunks * (size // len(part))
         text += b"0\r\n\r\n"
-    assert raw(running, text).startswith(b"HTTP/1.1 %d " % status)
+    assert send_raw(running, text).startswith(b"HTTP/1.1 %d " % status)
 
 
-async def end_of(reader: asyncio.StreamReader) -> bytes:
+async def read_until_closed(reader: asyncio.StreamReader) -> bytes:
     """Read until the daemon closes or resets the connection."""
     try:
         return await reader.read()
@@ -101,13 +101,11 @@ async def end_of(reader: asyncio.StreamReader) -> bytes:
         return b""
 
 
-async def test_who_sends_slowly_is_not_waited_for(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_request_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The timeout covers the first headers on a connection, later headers, and a body."""
     head = b"GET /healthz" + HOST
     with listen("127.0.0.1", 0) as listener:
-        server = DaemonHTTPServer(House(tmp_path).app, None)
+        server = DaemonHTTPServer(ServerHarness(tmp_path).app, None)
         serving = asyncio.create_task(server.serve(sockets=[listener]))
 
         reader, writer = await asyncio.open_connection(*listener.getsockname())
@@ -115,19 +113,19 @@ async def test_who_sends_slowly_is_not_waited_for(
         await reader.readuntil(b"alive\n")
         monkeypatch.setattr(http_protocol, "HEADER_TIMEOUT", 0.1)
         writer.write(head)
-        assert await end_of(reader) == b""
+        assert await read_until_closed(reader) == b""
         writer.close()
 
         reader, writer = await asyncio.open_connection(*listener.getsockname())
         writer.write(head)
-        assert await end_of(reader) == b""
+        assert await read_until_closed(reader) == b""
         writer.close()
 
         monkeypatch.undo()
         monkeypatch.setattr(limits, "BODY_TIMEOUT", 0.1)
         reader, writer = await asyncio.open_connection(*listener.getsockname())
         writer.write(b"POST /login" + HOST + b"Content-Length: 9\r\n\r\ntoken")
-        assert (await end_of(reader)).startswith(b"HTTP/1.1 408 ")
+        assert (await read_until_closed(reader)).startswith(b"HTTP/1.1 408 ")
         writer.close()
 
         server.should_exit = True
@@ -145,13 +143,13 @@ def certificate(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, trustme
     return directory, authority
 
 
-def test_other_machines_are_answered_by_tls_and_only_who_may_see_the_metrics(
+def test_public_address_uses_tls_and_protects_metrics(
     certificate: tuple[Path, trustme.CA], tmp_path: Path
 ) -> None:
     directory, authority = certificate
     lines = ['[serve]', 'host = "0.0.0.0"', f'certificate = "{directory}/certificate.pem"',
              f'key = "{directory}/key.pem"']  # fmt: skip
-    (tmp_path / "syncpoint.toml").write_text("\n".join((FILE, *lines)))
+    (tmp_path / "syncpoint.toml").write_text("\n".join((CONFIG, *lines)))
     with daemon(tmp_path) as running:
         assert running.url.startswith("https://0.0.0.0:")
         running.url = running.url.replace("0.0.0.0", "127.0.0.1")
@@ -167,7 +165,7 @@ def test_other_machines_are_answered_by_tls_and_only_who_may_see_the_metrics(
         assert "syncpoint_members" in running.get("/metrics", token).text
         plain = running.url.replace("https", "http")
         with pytest.raises(httpx.HTTPError):
-            httpx.get(f"{plain}/healthz", timeout=SECONDS_MAX, trust_env=False)
+            httpx.get(f"{plain}/healthz", timeout=DAEMON_TIMEOUT, trust_env=False)
         login = httpx.post(
             f"{running.url}/login", data={"token": token}, verify=running.verify, trust_env=False
         )
@@ -176,8 +174,8 @@ def test_other_machines_are_answered_by_tls_and_only_who_may_see_the_metrics(
         assert running.stop() == 0
 
 
-def test_a_terminal_is_shown_a_link_that_works_once(tmp_path: Path) -> None:
-    (tmp_path / "syncpoint.toml").write_text(FILE)
+def test_terminal_shows_one_time_login_link(tmp_path: Path) -> None:
+    (tmp_path / "syncpoint.toml").write_text(CONFIG)
     primary, secondary = pty.openpty()
     command = [sys.executable, "-m", "syncpoint", "serve", "--port", "0"]
     process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.DEVNULL, stderr=secondary)
@@ -188,7 +186,7 @@ def test_a_terminal_is_shown_a_link_that_works_once(tmp_path: Path) -> None:
             output += os.read(primary, 65_536)
         match = re.search(r"open (http://127\.0\.0\.1:\d+)(/login\?once=\S+)", output.decode())
         assert match is not None
-        with httpx.Client(base_url=match[1], timeout=SECONDS_MAX, trust_env=False) as client:
+        with httpx.Client(base_url=match[1], timeout=DAEMON_TIMEOUT, trust_env=False) as client:
             assert "You are logged in" in client.get(match[2]).text
             assert client.post("/logout").status_code == 403, (
                 "the client is not logged in, or CSRF is not checked"
@@ -201,12 +199,12 @@ def test_a_terminal_is_shown_a_link_that_works_once(tmp_path: Path) -> None:
         os.close(primary)
 
 
-def test_secrets_are_in_nothing_that_comes_out(tmp_path: Path) -> None:
+def test_secrets_never_appear_in_output(tmp_path: Path) -> None:
     """No log, page, error or metric contains a database password, token or cookie."""
     canaries = ["canary-3391", "canary-8127"]
     (tmp_path / "secret").write_text(f"postgresql://app:{canaries[0]}@127.0.0.1:1/accounts\n")
     lines = [
-        FILE, "[participants.accounts]", 'kind = "postgresql"', 'url = "file:secret"',
+        CONFIG, "[participants.accounts]", 'kind = "postgresql"', 'url = "file:secret"',
         "[participants.ledger]", 'kind = "postgresql"',
         f'url = "postgresql://app:{canaries[1]}@127.0.0.1:1/ledger?connect_timeout=1"',
     ]  # fmt: skip
@@ -217,7 +215,7 @@ def test_secrets_are_in_nothing_that_comes_out(tmp_path: Path) -> None:
         (record,) = running.said("no-tokens")
         assert "syncpoint token create" in record["message"]
         token = running.token("ann", Role.ADMIN)
-        with httpx.Client(base_url=running.url, timeout=SECONDS_MAX, trust_env=False) as client:
+        with httpx.Client(base_url=running.url, timeout=DAEMON_TIMEOUT, trust_env=False) as client:
             login = client.post("/login", data={"token": token})
             (cookie,) = client.cookies.values()
             out.append(login.text)

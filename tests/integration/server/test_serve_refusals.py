@@ -19,7 +19,7 @@ LOOPBACK = "127.0.0.1"
 
 
 @pytest.fixture
-def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Change into a directory with a configuration file whose log is never opened."""
     (tmp_path / "syncpoint.toml").write_text('cluster = "shop"\nlog = "sqlite:///log.db"\n')
     monkeypatch.chdir(tmp_path)
@@ -27,7 +27,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def refusal(folder: Path, capsys: pytest.CaptureFixture[str], *options: str) -> str:
+def startup_error(folder: Path, capsys: pytest.CaptureFixture[str], *options: str) -> str:
     assert main(["serve", *options]) == 2
     output, errors = capsys.readouterr()
     assert output == "" and errors.startswith("syncpoint: ") and errors.count("\n") == 1
@@ -35,20 +35,22 @@ def refusal(folder: Path, capsys: pytest.CaptureFixture[str], *options: str) -> 
     return errors
 
 
-def test_a_port_that_is_taken(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_serve_rejects_port_in_use(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with socket.create_server((LOOPBACK, 0)) as other:
         port = str(other.getsockname()[1])
-        assert f"port {port} of {LOOPBACK} is taken" in refusal(folder, capsys, "--port", port)
-        file = folder / "syncpoint.toml"
+        assert f"port {port} of {LOOPBACK} is taken" in startup_error(
+            directory, capsys, "--port", port
+        )
+        file = directory / "syncpoint.toml"
         file.write_text(f"{file.read_text()}\n[serve]\nport = {port}\n")
-        assert "give another with --port" in refusal(folder, capsys)
+        assert "give another with --port" in startup_error(directory, capsys)
 
 
 @pytest.mark.parametrize("host", ["0.0.0.0", "::", "", "192.0.2.1"])
-def test_an_address_that_others_can_reach(
-    host: str, folder: Path, capsys: pytest.CaptureFixture[str]
+def test_serve_requires_tls_on_public_address(
+    host: str, directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    errors = refusal(folder, capsys, "--host", host)
+    errors = startup_error(directory, capsys, "--host", host)
     assert "name `certificate` and `key` in the table [serve]" in errors
 
 
@@ -71,71 +73,73 @@ def test_an_address_that_others_can_reach(
         ),
     ],
 )
-def test_what_makes_no_sense(
-    options: tuple[str, ...], said: str, folder: Path, capsys: pytest.CaptureFixture[str]
+def test_serve_rejects_invalid_options(
+    options: tuple[str, ...], said: str, directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert said in refusal(folder, capsys, *options)
+    assert said in startup_error(directory, capsys, *options)
 
 
-def test_settings_for_a_proxy_are_looked_at_by_check_too(
-    folder: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+def test_check_validates_proxy_settings(
+    directory: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
 ) -> None:
-    file = folder / "syncpoint.toml"
+    file = directory / "syncpoint.toml"
     text = file.read_text()
     file.write_text(f'{text}[serve]\nhosts = ["*.example"]\nproxies = ["127.0.0.1"]\n')
     assert main(["check"]) == 0
     output = " ".join(capsys.readouterr().out.split())
     assert "'*.example'" in output and "Fix: write each name in full" in output
-    refusal(folder, capsys, "--port", "70000")
+    startup_error(directory, capsys, "--port", "70000")
     assert [getattr(record, "what", "") for record in caplog.records] == ["set-up"]
     file.write_text(f'{text}[serve]\nproxies = ["nginx"]\n')
-    assert "give the address of the proxy" in refusal(folder, capsys)
+    assert "give the address of the proxy" in startup_error(directory, capsys)
 
 
-def test_the_daemon_of_a_coordinator_in_code_has_settings_too(
-    folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_app_coordinator_uses_serve_settings_from_config(
+    directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop = ModuleType("shop_in_code")
     shop.coordinator = Coordinator("sqlite:///log.db", cluster="shop")  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, shop.__name__, shop)
     options = ("--app", "shop_in_code:coordinator", "--config", "daemon.toml")
-    (folder / "daemon.toml").write_text('[serve]\nhosts = ["*.example"]\nfolder = "people"\n')
+    (directory / "daemon.toml").write_text('[serve]\nhosts = ["*.example"]\nfolder = "people"\n')
     assert main(["check", *options]) == 0
     assert "'*.example'" in capsys.readouterr().out
     assert main(["token", "create", "ann", "--role", "reader", *options]) == 0
-    assert capsys.readouterr().out and (folder / "people/tokens.json").exists()
-    (folder / "daemon.toml").write_text("hosts = []\n")
-    assert "it belongs to the table [serve]" in refusal(folder, capsys, *options)
+    assert capsys.readouterr().out and (directory / "people/tokens.json").exists()
+    (directory / "daemon.toml").write_text("hosts = []\n")
+    assert "it belongs to the table [serve]" in startup_error(directory, capsys, *options)
 
 
-def test_tokens_that_cannot_be_read(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (folder / "log.db.access").mkdir(mode=0o700)
-    (folder / "log.db.access/tokens.json").write_text("[")
-    assert "every login is refused" in refusal(folder, capsys, "--port", "0")
-    (folder / "log.db.access").chmod(0o777)
-    assert "`chmod go-w " in refusal(folder, capsys, "--port", "0")
+def test_serve_rejects_unreadable_token_file(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (directory / "log.db.access").mkdir(mode=0o700)
+    (directory / "log.db.access/tokens.json").write_text("[")
+    assert "every login is refused" in startup_error(directory, capsys, "--port", "0")
+    (directory / "log.db.access").chmod(0o777)
+    assert "`chmod go-w " in startup_error(directory, capsys, "--port", "0")
 
 
-def test_a_package_that_is_missing(
-    folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+def test_serve_reports_missing_package(
+    directory: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delitem(sys.modules, "syncpoint.coordinator.server.daemon", raising=False)
     monkeypatch.delattr("syncpoint.coordinator.server.daemon", raising=False)
     monkeypatch.setitem(sys.modules, "uvicorn", None)
-    assert install_command("serve") in refusal(folder, capsys)
+    assert install_command("serve") in startup_error(directory, capsys)
 
 
-def test_the_unit_for_systemd_starts_what_is_there(
-    folder: Path, capsys: pytest.CaptureFixture[str]
+def test_systemd_unit_has_valid_command(
+    directory: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     unit = (Path(__file__).parents[3] / "docker/systemd/syncpoint.service").read_text("utf-8")
     (line,) = re.findall(r"^ExecStart=(.+)$", unit, re.MULTILINE)
     program, command, *options = line.replace("/etc/syncpoint", "absent").split()
     assert (Path(program).name, command) == ("syncpoint", "serve")
-    assert "syncpoint.toml: no such file" in refusal(folder, capsys, *options)
+    assert "syncpoint.toml: no such file" in startup_error(directory, capsys, *options)
 
 
-def test_the_other_commands_need_none_of_its_packages() -> None:
+def test_other_commands_do_not_import_server_packages() -> None:
     code = (
         "import sys, syncpoint.coordinator.cli, syncpoint.coordinator.cli.commands.recover\n"
         "print(*{'uvicorn', 'starlette', 'prometheus_client'} & sys.modules.keys())"

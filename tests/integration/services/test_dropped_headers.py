@@ -24,7 +24,7 @@ from syncpoint.participants.http.messages import (
     MessageSigner,
     VotesMessage,
 )
-from tests.support.dropping import dropping
+from tests.support.dropping import lossy_proxy
 from tests.support.services import SECRET, SETTINGS, Payments, Shop, open_shop, serving
 
 Transfer = Callable[..., Awaitable[None]]
@@ -36,7 +36,7 @@ async def shop(tmp_path: Path, database: str, second_database: str) -> AsyncIter
         yield shop
 
 
-def through(shop: Shop, url: str) -> None:
+def route_through(shop: Shop, url: str) -> None:
     """Call the service at this address from now on."""
     shop.services._urls = (httpx.URL(url + "/"),)
     shop.client.base_url = httpx.URL(url)
@@ -45,7 +45,7 @@ def through(shop: Shop, url: str) -> None:
 @pytest.mark.parametrize(
     "happens", ["nothing", "an error answer", "another error", "swallowed", "a lost answer"]
 )
-async def test_who_was_called_without_the_header_has_worked_alone(shop: Shop, happens: str) -> None:
+async def test_dropped_call_header_raises_outcome_unknown(shop: Shop, happens: str) -> None:
     calls = []
 
     @shop.coordinator.transactional(attempts=3)
@@ -63,8 +63,8 @@ async def test_who_was_called_without_the_header_has_worked_alone(shop: Shop, ha
             raise TransactionAborted("busy", retryable=True) from None
 
     assert await shop.call() is not None  # an earlier response proves nothing
-    async with dropping(shop.url, CALL_HEADER) as (proxy, url):
-        through(shop, url)
+    async with lossy_proxy(shop.url, CALL_HEADER) as (proxy, url):
+        route_through(shop, url)
         proxy.loses_answers = happens == "a lost answer"
         with pytest.raises(OutcomeUnknown, match=f"{url}.* committed its work outside") as unknown:
             await transfer()
@@ -74,9 +74,11 @@ async def test_who_was_called_without_the_header_has_worked_alone(shop: Shop, ha
 
 
 @pytest.mark.parametrize("is_there", [True, False])
-async def test_a_lost_answer_may_be_that_of_work_alone(shop: Shop, is_there: bool) -> None:
+async def test_lost_response_with_dropped_header_is_outcome_unknown(
+    shop: Shop, is_there: bool
+) -> None:
     async def transfer(url: str) -> None:
-        through(shop, url)
+        route_through(shop, url)
         shop.wire.lost = 1
         async with shop.coordinator.transaction():
             await shop.take()
@@ -85,7 +87,7 @@ async def test_a_lost_answer_may_be_that_of_work_alone(shop: Shop, is_there: boo
             if not is_there:
                 proxy.refuses_orders = True
 
-    async with dropping(shop.url, CALL_HEADER) as (proxy, url):
+    async with lossy_proxy(shop.url, CALL_HEADER) as (proxy, url):
         with pytest.raises(OutcomeUnknown, match=f"{url}.* committed its work outside"):
             await transfer(url)
         assert await shop.settled() == (100, 130)
@@ -94,14 +96,14 @@ async def test_a_lost_answer_may_be_that_of_work_alone(shop: Shop, is_there: boo
             await shop.call()
 
 
-async def test_what_changes_nothing_or_never_arrived_is_an_abort(shop: Shop) -> None:
+async def test_safe_or_undelivered_request_aborts(shop: Shop) -> None:
     async def transfer(method: str = "POST") -> None:
         async with shop.coordinator.transaction():
             await shop.take()
             await shop.client.request(method, "/give", params={"amount": 30})
 
-    async with dropping(shop.url, CALL_HEADER) as (proxy, url):
-        through(shop, url)
+    async with lossy_proxy(shop.url, CALL_HEADER) as (proxy, url):
+        route_through(shop, url)
         with pytest.raises(TransactionAborted, match="without its votes"):
             await transfer("GET")
         proxy.dropped = set()
@@ -120,7 +122,7 @@ async def test_what_changes_nothing_or_never_arrived_is_an_abort(shop: Shop) -> 
     assert await shop.settled() == (70, 130)
 
 
-async def test_a_thread_hears_of_it_too(shop: Shop) -> None:
+async def test_dropped_header_is_detected_by_sync_client(shop: Shop) -> None:
     def transfer(url: str) -> None:
         with (
             httpx.Client(transport=shop.services.blocking.transport(), base_url=url) as client,
@@ -128,17 +130,17 @@ async def test_a_thread_hears_of_it_too(shop: Shop) -> None:
         ):
             client.post("/give", params={"amount": 30})
 
-    async with dropping(shop.url, CALL_HEADER) as (_, url):
-        through(shop, url)
+    async with lossy_proxy(shop.url, CALL_HEADER) as (_, url):
+        route_through(shop, url)
         with pytest.raises(OutcomeUnknown, match="committed its work outside"):
             await asyncio.to_thread(transfer, url)
 
 
-async def test_it_is_heard_through_a_service_in_the_middle(
+async def test_dropped_header_is_reported_through_intermediate_service(
     shop: Shop, tmp_path: Path, database: str
 ) -> None:
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
-    async with dropping(shop.url, CALL_HEADER) as (_, downstream):
+    async with lossy_proxy(shop.url, CALL_HEADER) as (_, downstream):
         services = Services("more services", downstream, secret=SECRET)
         middle = Payments(log, database, services, name="middle")
         client = httpx.AsyncClient(transport=services.transport(), base_url=downstream, timeout=60)
@@ -167,9 +169,7 @@ class Ended(msgspec.Struct):
     endings: dict[str, str]
 
 
-async def test_check_sees_which_header_is_dropped(
-    shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_check_identifies_dropped_header(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(_WIRE_KINDS, Ended, "Ended")
 
     async def old(scope: Any, receive: Any, send: Any) -> None:
@@ -179,9 +179,9 @@ async def test_check_sees_which_header_is_dropped(
 
     log = shop.coordinator.engine().identity.id
     async with (
-        dropping(shop.url, CALL_HEADER) as (_, no_calls),
-        dropping(shop.url, VOTES_HEADER) as (_, no_votes),
-        dropping(shop.url) as (_, nothing),
+        lossy_proxy(shop.url, CALL_HEADER) as (_, no_calls),
+        lossy_proxy(shop.url, VOTES_HEADER) as (_, no_votes),
+        lossy_proxy(shop.url) as (_, nothing),
         serving(old) as legacy,
     ):
         urls = [no_calls, no_votes, nothing, legacy]

@@ -200,7 +200,7 @@ async def test_barrier_compensates_and_never_repeats_work_of_0_2_0(service, data
     assert service.count() == 10
 
 
-async def test_barrier_refuses_a_repeat_whose_blocks_it_cannot_match(service, database):
+async def test_barrier_rejects_repeat_with_unmatched_blocks(service, database):
     @service.fastapi.post("/available")
     @service.stock.action
     def take_available(has_keys: bool):

@@ -18,7 +18,7 @@ from werkzeug.serving import make_server
 
 from syncpoint import ConfigurationError, Coordinator, SagaCompensated, Sagas, Unknown, lra
 from syncpoint.lra import Action, LRAMiddleware, Participant, WSGILRAMiddleware
-from tests.support.lra import Coordinating, coordinating
+from tests.support.lra import LRATestClient, lra_coordinator
 from tests.support.postgres import query
 from tests.support.services import serving, until
 
@@ -35,7 +35,7 @@ def threaded(app: Any) -> Iterator[str]:
         thread.join()
 
 
-class Late:
+class DeferredApp:
     """An application that is created once its address is known."""
 
     app: Any = None
@@ -48,7 +48,7 @@ class Shop:
     """The FastAPI service `orders` calls the Flask service `stock`, which writes to a database."""
 
     def __init__(self, coordinator: str, orders: str, stock: str, database: str) -> None:
-        self.told: list[str] = []
+        self.callbacks: list[str] = []
         self.database = database
         self.stock_url = stock
         self.orders = Participant("orders", coordinator=coordinator, url=orders)
@@ -82,13 +82,13 @@ class Shop:
         raise AssertionError("it needs an action")
 
     async def confirm(self, action: Action) -> None:
-        self.told.append(f"complete {action.id}")
+        self.callbacks.append(f"complete {action.id}")
 
     async def undo(self, action: Action) -> None:
-        self.told.append(f"compensate {action.id}")
+        self.callbacks.append(f"compensate {action.id}")
 
     async def ended(self, action: Action) -> None:
-        self.told.append(f"{action.status} {action.id}")
+        self.callbacks.append(f"{action.status} {action.id}")
 
     def take(self) -> str:
         count = int(request.args["count"])
@@ -104,24 +104,24 @@ class Shop:
             conn.execute(f"UPDATE stock SET count = count + ({taken})", (action.id,))
 
     @property
-    def left(self) -> object:
+    def remaining(self) -> object:
         return query(self.database, "SELECT count FROM stock")[0][0]
 
 
 @pytest.fixture
-async def coordinator(tmp_path: Path) -> AsyncIterator[Coordinating]:
-    async with coordinating(tmp_path) as client:
+async def coordinator(tmp_path: Path) -> AsyncIterator[LRATestClient]:
+    async with lra_coordinator(tmp_path) as client:
         yield client
 
 
 @pytest.fixture
-async def shop(coordinator: Coordinating, database: str) -> AsyncIterator[Shop]:
+async def shop(coordinator: LRATestClient, database: str) -> AsyncIterator[Shop]:
     query(database, "DROP TABLE IF EXISTS stock, taken, syncpoint_lra")
     query(database, "CREATE TABLE stock AS SELECT 10 AS count")
     query(database, "CREATE TABLE taken (action text, count int)")
     for statement in lra.TABLE.split(";"):
         query(database, statement)
-    fast, flask = Late(), Flask("not yet")
+    fast, flask = DeferredApp(), Flask("not yet")
     async with AsyncExitStack() as stack:
         url = await stack.enter_async_context(serving(coordinator.app))
         orders = await stack.enter_async_context(serving(fast))
@@ -132,23 +132,23 @@ async def shop(coordinator: Coordinating, database: str) -> AsyncIterator[Shop]:
             yield shop
 
 
-async def ask(shop: Shop, **query: object) -> httpx.Response:
+async def post_order(shop: Shop, **query: object) -> httpx.Response:
     url = shop.orders.links.complete.partition("/.lra")[0]
     async with httpx.AsyncClient(timeout=60) as client:
         return await client.post(f"{url}/orders", params={key: str(v) for key, v in query.items()})
 
 
-async def test_services_complete_together_or_undo_their_work(shop: Shop) -> None:
-    done = await ask(shop, count=3)
+async def test_lra_services_complete_or_compensate_together(shop: Shop) -> None:
+    done = await post_order(shop, count=3)
     action = done.json()["action"]
-    assert shop.told == [f"complete {action}", f"Closed {action}"] and shop.left == 7
-    shop.told.clear()
-    assert (await ask(shop, count=3, status=409)).status_code == 409
-    assert [item.split()[0] for item in shop.told] == ["compensate", "Cancelled"]
-    assert shop.left == 7
+    assert shop.callbacks == [f"complete {action}", f"Closed {action}"] and shop.remaining == 7
+    shop.callbacks.clear()
+    assert (await post_order(shop, count=3, status=409)).status_code == 409
+    assert [item.split()[0] for item in shop.callbacks] == ["compensate", "Cancelled"]
+    assert shop.remaining == 7
 
 
-async def test_a_compensation_happens_once_and_work_after_it_is_refused(shop: Shop) -> None:
+async def test_compensation_runs_once_and_rejects_later_work(shop: Shop) -> None:
     def postpone(action: Action) -> None:
         raise OSError("the action stays cancelling")
 
@@ -159,11 +159,11 @@ async def test_a_compensation_happens_once_and_work_after_it_is_refused(shop: Sh
         for count in (1, 3, 3):
             taken = await client.post(f"{shop.stock_url}/take", params={"count": count})
             assert taken.text == "taken"
-        assert shop.left == 6
+        assert shop.remaining == 6
         assert await shop.orders.cancel(started.id) == "Cancelling"
         undone = [client.put(shop.stock.links.compensate) for _ in range(3)]
         statuses = {item.status_code for item in await asyncio.gather(*undone)}
-        assert statuses <= {200, 202} and shop.left == 10
+        assert statuses <= {200, 202} and shop.remaining == 10
         assert (await client.put(shop.stock.links.compensate)).text == "Compensated"
     async with shop.stock.within(started):  # work that joined in time, and was then delayed
         with (
@@ -172,10 +172,10 @@ async def test_a_compensation_happens_once_and_work_after_it_is_refused(shop: Sh
             lra.barrier(conn),
         ):
             conn.execute("UPDATE stock SET count = 0")
-    assert (late.value.status, shop.left) == (410, 10)
+    assert (late.value.status, shop.remaining) == (410, 10)
 
 
-async def test_an_endpoint_without_its_action_answers_why(shop: Shop) -> None:
+async def test_mandatory_endpoint_rejects_missing_or_ended_action(shop: Shop) -> None:
     url = shop.orders.links.complete.partition("/.lra")[0]
     started = await shop.orders.begin()
     assert await shop.orders.close(started.id) == await shop.orders.close(started.id) == "Closed"
@@ -185,11 +185,11 @@ async def test_an_endpoint_without_its_action_answers_why(shop: Shop) -> None:
             assert (alone.status_code, "the request has none" in alone.text) == (412, True)
             ended = await client.post(endpoint, headers={"Long-Running-Action": started.id})
             assert (ended.status_code, "not active any more" in ended.text) == (412, True)
-    assert shop.left == 10
+    assert shop.remaining == 10
 
 
-async def test_what_a_function_raises_is_tried_again_unless_it_can_never_be(
-    shop: Shop, coordinator: Coordinating
+async def test_callback_is_retried_until_permanent_failure(
+    shop: Shop, coordinator: LRATestClient
 ) -> None:
     errors: list[Exception] = [OSError("later"), lra.PermanentFailure("sold")]
 
@@ -204,7 +204,7 @@ async def test_what_a_function_raises_is_tried_again_unless_it_can_never_be(
     assert await shop.orders.status(started.id) == "FailedToCancel"
 
 
-async def test_a_saga_has_an_action_as_a_step(shop: Shop) -> None:
+async def test_saga_step_runs_lra(shop: Shop) -> None:
     coordinator = Coordinator("memory:", cluster="shop")
     sagas = Sagas(coordinator)
 
@@ -237,14 +237,14 @@ async def test_a_saga_has_an_action_as_a_step(shop: Shop) -> None:
 
     async with coordinator:
         await order(3)
-        assert [item.split()[0] for item in shop.told] == ["complete", "Closed"]
+        assert [item.split()[0] for item in shop.callbacks] == ["complete", "Closed"]
         with pytest.raises(SagaCompensated):
             await order(4)
-    assert [item.split()[0] for item in shop.told[2:]] == ["compensate", "Cancelled"]
-    assert shop.left == 7
+    assert [item.split()[0] for item in shop.callbacks[2:]] == ["compensate", "Cancelled"]
+    assert shop.remaining == 7
 
 
-async def test_a_cancelled_endpoint_cancels_its_action(shop: Shop) -> None:
+async def test_cancelled_endpoint_cancels_action(shop: Shop) -> None:
     action_ids: list[str] = []
 
     @shop.orders.action
@@ -260,8 +260,8 @@ async def test_a_cancelled_endpoint_cancels_its_action(shop: Shop) -> None:
             await until(lambda: action_ids)
             limit.reschedule(asyncio.get_running_loop().time())
             await waiting
-    await until(lambda: shop.told)
-    assert shop.told[0] == f"compensate {action_ids[0]}"
+    await until(lambda: shop.callbacks)
+    assert shop.callbacks[0] == f"compensate {action_ids[0]}"
 
 
 @pytest.mark.parametrize(
@@ -272,7 +272,7 @@ async def test_a_cancelled_endpoint_cancels_its_action(shop: Shop) -> None:
         ({"coordinator": "localhost"}, "give its URL"),
     ],
 )
-def test_mistakes_are_answered_at_once(options: dict[str, str], told: str) -> None:
+def test_participant_rejects_invalid_options(options: dict[str, str], told: str) -> None:
     usual = {"name": "orders", "coordinator": "http://c/lra-coordinator", "url": "http://o"}
     with pytest.raises(ConfigurationError, match=told):
         Participant(**usual | options)

@@ -44,7 +44,7 @@ async def test_both_services_abort_together(shop: Shop) -> None:
     assert await shop.settled() == (100, 100)
 
 
-async def test_a_commit_takes_one_request_more(shop: Shop) -> None:
+async def test_commit_takes_one_extra_request(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         await shop.take()
         await shop.call(30)
@@ -53,7 +53,7 @@ async def test_a_commit_takes_one_request_more(shop: Shop) -> None:
     assert shop.balances() == (70, 130)
 
 
-async def test_a_service_that_does_not_answer_in_time_is_named(shop: Shop) -> None:
+async def test_timeout_names_unresponsive_service(shop: Shop) -> None:
     proceed = asyncio.Event()
     shop.payments.before = proceed.wait
     with pytest.raises(TransactionAborted) as raised:
@@ -65,7 +65,7 @@ async def test_a_service_that_does_not_answer_in_time_is_named(shop: Shop) -> No
     assert await shop.settled() == (100, 100)
 
 
-async def test_a_called_service_that_cannot_commit_aborts_all(shop: Shop) -> None:
+async def test_called_service_failure_aborts_transaction(shop: Shop) -> None:
     with pytest.raises(TransactionAborted, match=r"cannot commit: .*account_balance_check"):
         async with shop.coordinator.transaction():
             await shop.take()
@@ -74,7 +74,7 @@ async def test_a_called_service_that_cannot_commit_aborts_all(shop: Shop) -> Non
     assert await shop.settled() == (100, 100)
 
 
-async def test_an_error_answer_after_work_aborts_all(shop: Shop) -> None:
+async def test_error_response_after_work_aborts_transaction(shop: Shop) -> None:
     with pytest.raises(TransactionAborted, match="answered 503 after it had begun to work"):
         async with shop.coordinator.transaction():
             await shop.take()
@@ -82,13 +82,13 @@ async def test_an_error_answer_after_work_aborts_all(shop: Shop) -> None:
     assert await shop.settled() == (100, 100)
 
 
-async def test_without_a_transaction_a_call_commits_by_itself(shop: Shop) -> None:
+async def test_call_without_transaction_commits_alone(shop: Shop) -> None:
     response = await shop.call()
     assert response.status_code == 200
     assert shop.balances() == (100, 130)
 
 
-async def test_a_function_in_a_thread_joins_too(shop: Shop) -> None:
+async def test_sync_handler_joins_transaction(shop: Shop) -> None:
     payments = shop.payments
 
     @payments.coordinator.transactional
@@ -106,7 +106,7 @@ async def test_a_function_in_a_thread_joins_too(shop: Shop) -> None:
     assert shop.balances() == (70, 130)
 
 
-async def test_a_connection_of_the_handler_is_its_own_again(shop: Shop) -> None:
+async def test_enlisted_connection_is_released_after_handler(shop: Shop) -> None:
     payments = shop.payments
     async with await AsyncConnection.connect(shop.databases[1], autocommit=True) as own:
 
@@ -122,7 +122,7 @@ async def test_a_connection_of_the_handler_is_its_own_again(shop: Shop) -> None:
         assert shop.balances() == (70, 130)
 
 
-async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
+async def test_stale_idle_connection_is_not_reused(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Applies both to calls and to the second phase."""
@@ -142,7 +142,7 @@ async def test_a_link_that_was_forgotten_while_it_rested_is_not_waited_for(
     assert shop.balances() == (100, 160)
 
 
-async def test_a_called_service_may_call_another(shop: Shop, tmp_path: Path, database: str) -> None:
+async def test_called_service_can_call_another(shop: Shop, tmp_path: Path, database: str) -> None:
     """The intermediate service forwards both votes, and later the decision."""
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
     services = Services("more services", shop.url, secret=SECRET)
@@ -167,7 +167,7 @@ async def test_a_called_service_may_call_another(shop: Shop, tmp_path: Path, dat
     assert shop.balances() == (100, 130)
 
 
-async def test_locks_last_to_the_decision_without_a_write(shop: Shop) -> None:
+async def test_locks_are_held_until_decision_without_write(shop: Shop) -> None:
     payments = shop.payments
 
     @payments.coordinator.transactional
@@ -186,7 +186,7 @@ async def test_locks_last_to_the_decision_without_a_write(shop: Shop) -> None:
         assert shop.in_doubt() == []
 
 
-async def test_a_lost_answer_is_rolled_back_by_the_called_service(shop: Shop) -> None:
+async def test_called_service_rolls_back_after_lost_response(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         await shop.take()
         shop.wire.lost = 1
@@ -196,7 +196,7 @@ async def test_a_lost_answer_is_rolled_back_by_the_called_service(shop: Shop) ->
     assert await shop.settled() == (70, 100)
 
 
-async def test_a_repeated_call_counts_once(shop: Shop) -> None:
+async def test_retried_call_takes_effect_once(shop: Shop) -> None:
     """The first call's branch is rolled back before the second call needs the same row."""
     async with shop.coordinator.transaction():
         await shop.take()
@@ -207,7 +207,7 @@ async def test_a_repeated_call_counts_once(shop: Shop) -> None:
     assert await shop.settled() == (70, 130)
 
 
-async def test_an_order_that_comes_late_undoes_nothing_else(shop: Shop) -> None:
+async def test_late_rollback_request_affects_only_abandoned_calls(shop: Shop) -> None:
     """The request names the abandoned calls, not the transaction."""
     async with shop.coordinator.transaction():
         await shop.take()
@@ -222,7 +222,7 @@ async def test_an_order_that_comes_late_undoes_nothing_else(shop: Shop) -> None:
     assert shop.balances() == (70, 130)
 
 
-async def test_a_request_that_a_proxy_repeats_is_served_once(shop: Shop) -> None:
+async def test_request_repeated_by_proxy_is_served_once(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         await shop.take()
         shop.wire.repeats = True
@@ -231,7 +231,7 @@ async def test_a_request_that_a_proxy_repeats_is_served_once(shop: Shop) -> None
     assert shop.balances() == (70, 130)
 
 
-async def test_a_call_that_still_runs_at_the_commit_is_rolled_back(shop: Shop) -> None:
+async def test_call_running_at_commit_is_rolled_back(shop: Shop) -> None:
     started, proceed = asyncio.Event(), asyncio.Event()
 
     async def wait() -> None:
@@ -249,7 +249,7 @@ async def test_a_call_that_still_runs_at_the_commit_is_rolled_back(shop: Shop) -
     assert await shop.settled() == (70, 100)
 
 
-async def test_a_finish_that_does_not_arrive_is_made_up_for(
+async def test_lost_second_phase_is_recovered_by_sweep(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The called service's own sweep commits the branches named in the record."""
@@ -267,7 +267,7 @@ async def test_a_finish_that_does_not_arrive_is_made_up_for(
     assert await shop.settled() == (70, 130)
 
 
-async def test_a_transaction_outlives_the_looks_of_the_sweep(shop: Shop) -> None:
+async def test_sweep_leaves_running_remote_transaction_alone(shop: Shop) -> None:
     """A branch that waits for the caller's decision is not treated as abandoned."""
     recovery = shop.payments.coordinator._recovery
     assert recovery is not None
@@ -282,7 +282,7 @@ async def test_a_transaction_outlives_the_looks_of_the_sweep(shop: Shop) -> None
     assert await shop.settled() == (70, 130)
 
 
-async def test_a_service_refuses_a_caller_that_has_lost_its_lock(shop: Shop) -> None:
+async def test_service_rejects_caller_that_lost_its_lock(shop: Shop) -> None:
     async with shop.coordinator.lock("stock 17, é"), shop.coordinator.transaction():
         await shop.take()
         assert (await shop.call()).text == "given 30"

@@ -77,7 +77,7 @@ HEADERS: dict[str, tuple[Callable[[Shop], str], int, str]] = {
 
 
 @pytest.mark.parametrize("name", HEADERS)
-async def test_a_header_is_refused_before_anything_runs(shop: Shop, name: str) -> None:
+async def test_invalid_call_header_is_rejected_before_handler(shop: Shop, name: str) -> None:
     make_header, status, message = HEADERS[name]
     async with httpx.AsyncClient(base_url=shop.url, trust_env=False) as client:
         response = await client.post(
@@ -89,7 +89,7 @@ async def test_a_header_is_refused_before_anything_runs(shop: Shop, name: str) -
     assert shop.in_doubt() == []
 
 
-async def test_a_stranger_cannot_end_a_branch(shop: Shop) -> None:
+async def test_forged_second_phase_is_rejected(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         await shop.take()
         await shop.call()
@@ -100,7 +100,7 @@ async def test_a_stranger_cannot_end_a_branch(shop: Shop) -> None:
     assert await shop.settled() == (70, 130)
 
 
-async def test_the_header_goes_to_listed_services_only(shop: Shop) -> None:
+async def test_call_header_is_sent_only_to_listed_services(shop: Shop) -> None:
     received: list[str | None] = []
 
     async def unlisted(scope: dict[str, object], receive: object, send: object) -> None:
@@ -116,7 +116,7 @@ async def test_the_header_goes_to_listed_services_only(shop: Shop) -> None:
     assert shop.balances() == (70, 100)
 
 
-async def test_an_answer_that_a_proxy_has_stripped_aborts_all(shop: Shop) -> None:
+async def test_stripped_votes_header_aborts_transaction(shop: Shop) -> None:
     shop.payments.strip = "Syncpoint-Votes"
     with pytest.raises(TransactionAborted, match="a proxy on the way drops the header"):
         async with shop.coordinator.transaction():
@@ -125,7 +125,7 @@ async def test_an_answer_that_a_proxy_has_stripped_aborts_all(shop: Shop) -> Non
     assert await shop.settled() == (100, 100)
 
 
-async def test_services_with_other_secrets_say_so(
+async def test_secret_mismatch_is_reported(
     shop: Shop, tmp_path: Path, second_database: str
 ) -> None:
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
@@ -140,7 +140,7 @@ async def test_services_with_other_secrets_say_so(
     assert await shop.settled() == (100, 100)
 
 
-async def test_check_says_who_would_take_part(shop: Shop) -> None:
+async def test_check_reports_state_of_each_service(shop: Shop) -> None:
     async def other(scope: object, receive: object, send: Callable[..., Awaitable[None]]) -> None:
         await send({"type": "http.response.start", "status": 404, "headers": []})
         await send({"type": "http.response.body", "body": b"not found"})
@@ -158,7 +158,7 @@ async def test_check_says_who_would_take_part(shop: Shop) -> None:
     assert wrong_secret.level is Level.MUST_CHANGE and "same secret" in wrong_secret.fix
 
 
-async def test_an_answer_may_be_streamed_but_not_without_end(shop: Shop) -> None:
+async def test_streamed_response_is_size_limited(shop: Shop) -> None:
     async def stream(parts: int) -> StreamingResponse:
         await shop.payments.give(10)
 
@@ -179,7 +179,7 @@ async def test_an_answer_may_be_streamed_but_not_without_end(shop: Shop) -> None
     assert await shop.settled() == (100, 110)
 
 
-async def test_a_cycle_on_one_row_says_what_it_waits_for(shop: Shop) -> None:
+async def test_self_deadlock_across_calls_is_explained(shop: Shop) -> None:
     """The second call needs the row that the first one has prepared."""
     with pytest.raises(
         TransactionAborted, match="transaction itself may hold that lock, in another call"
@@ -199,6 +199,6 @@ async def test_a_cycle_on_one_row_says_what_it_waits_for(shop: Shop) -> None:
         ((), SECRET, "names no service"),
     ],
 )
-def test_wrong_settings_are_named(urls: tuple[str, ...], secret: str, why: str) -> None:
+def test_services_rejects_invalid_settings(urls: tuple[str, ...], secret: str, why: str) -> None:
     with pytest.raises(ConfigurationError, match=why):
         Services("services", urls, secret=secret)

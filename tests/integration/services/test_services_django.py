@@ -47,7 +47,9 @@ def listens(port: int) -> bool:
 @pytest.mark.parametrize(
     ("kind", "view"), [("asgi", "give"), ("asgi", "give_async"), ("wsgi", "give")]
 )
-async def test_a_view_joins(kind: str, view: str, tmp_path: Path, database: str) -> None:
+async def test_django_view_joins_transaction(
+    kind: str, view: str, tmp_path: Path, database: str
+) -> None:
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
     async with django(kind, log, database) as url:
         services = Services("services", url, secret=SECRET)

@@ -52,7 +52,7 @@ async def test_both_services_are_in_one_trace(shop: Shop, spans: InMemorySpanExp
     assert names.count("branch") == 3  # the caller has one for what the other service prepared
 
 
-async def test_a_saga_is_a_span_with_its_steps(spans: InMemorySpanExporter) -> None:
+async def test_saga_span_contains_step_spans(spans: InMemorySpanExporter) -> None:
     coordinator = Coordinator("memory:", cluster="shop")
     sagas = Sagas(coordinator)
 

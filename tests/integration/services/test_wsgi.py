@@ -130,7 +130,7 @@ def test_both_services_abort_together(shop: Shop) -> None:
     assert shop.settled() == [100, 100]
 
 
-def test_a_called_service_that_fails_aborts_all(shop: Shop) -> None:
+def test_called_service_failure_aborts_transaction(shop: Shop) -> None:
     with pytest.raises(TransactionAborted, match="account_balance_check"):  # noqa: SIM117
         with shop.coordinator.blocking.transaction():
             shop.take(30)
@@ -138,7 +138,7 @@ def test_a_called_service_that_fails_aborts_all(shop: Shop) -> None:
     assert shop.settled() == [100, 100]
 
 
-def test_a_request_without_a_transaction_does_as_declared(shop: Shop) -> None:
+def test_request_without_transaction_follows_propagation(shop: Shop) -> None:
     assert shop.client.post("/give", params={"amount": 30}).text == "130"
     assert shop.client.post("/mandatory", params={"amount": 30}).status_code == 500
     assert shop.settled() == [100, 130]
@@ -147,7 +147,7 @@ def test_a_request_without_a_transaction_does_as_declared(shop: Shop) -> None:
     assert shop.settled() == [100, 160]
 
 
-def test_a_retried_request_is_answered_from_what_stands(shop: Shop, payments: Payments) -> None:
+def test_retried_request_returns_recorded_result(shop: Shop, payments: Payments) -> None:
     order = {"params": {"amount": 30}, "headers": {"Idempotency-Key": "order 7"}}
     responses = {shop.client.post("/once", **order).text for _ in range(3)}  # type: ignore[arg-type]
     assert responses == {"130"}
@@ -155,7 +155,7 @@ def test_a_retried_request_is_answered_from_what_stands(shop: Shop, payments: Pa
     assert shop.settled() == [100, 130]
 
 
-def test_a_doomed_transaction_calls_nobody(shop: Shop, payments: Payments) -> None:
+def test_rollback_only_transaction_sends_no_request(shop: Shop, payments: Payments) -> None:
     with pytest.raises(TransactionAborted, match="enough"):  # noqa: SIM117
         with shop.coordinator.blocking.transaction() as transaction:
             transaction.abort("enough")

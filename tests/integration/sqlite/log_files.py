@@ -17,7 +17,7 @@ import apsw
 from syncpoint.coordinator.log.base import DecisionRecord, LogIdentity, Proposal, UndecodableRecord
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor
-from tests.conformance.log_suite import KEY, Place
+from tests.conformance.log_suite import KEY, LogHarness
 
 _Result = TypeVar("_Result")
 
@@ -33,7 +33,7 @@ def edit(path: Path, *statements: str) -> None:
     connection.close()
 
 
-def ask(path: Path, statement: str) -> Any:
+def query_file(path: Path, statement: str) -> Any:
     """Query the file directly, bypassing the log."""
     connection = apsw.Connection(str(path))
     try:
@@ -42,11 +42,11 @@ def ask(path: Path, statement: str) -> Any:
         connection.close()
 
 
-def with_log(path: Path, use: Callable[[Place, Any], Awaitable[_Result]]) -> _Result:
+def with_log(path: Path, use: Callable[[LogHarness, Any], Awaitable[_Result]]) -> _Result:
     """Open the log, use it, and close it."""
 
     async def run() -> _Result:
-        harness = Place(lambda: SQLiteLog(path))
+        harness = LogHarness(lambda: SQLiteLog(path))
         try:
             return await use(harness, await harness.open())
         finally:
@@ -55,17 +55,17 @@ def with_log(path: Path, use: Callable[[Place, Any], Awaitable[_Result]]) -> _Re
     return asyncio.run(run())
 
 
-def identity_of(path: Path) -> LogIdentity:
-    async def read(harness: Place, log: SQLiteLog) -> LogIdentity:
+def read_identity(path: Path) -> LogIdentity:
+    async def read(harness: LogHarness, log: SQLiteLog) -> LogIdentity:
         return await log.open()
 
     return with_log(path, read)
 
 
-def make(path: Path, commits: int = 3, aborts: int = 1) -> list[TransactionId]:
+def create_log(path: Path, commits: int = 3, aborts: int = 1) -> list[TransactionId]:
     """Create a log with unfinished commits, the last with a claim, followed by aborts."""
 
-    async def fill(harness: Place, log: SQLiteLog) -> list[TransactionId]:
+    async def fill(harness: LogHarness, log: SQLiteLog) -> list[TransactionId]:
         ids = [harness.draw() for _ in range(commits + aborts)]
         decisions = [
             harness.commit(transaction, "orders", "stock") for transaction in ids[:commits]
@@ -81,23 +81,23 @@ def make(path: Path, commits: int = 3, aborts: int = 1) -> list[TransactionId]:
     return with_log(path, fill)
 
 
-def records_of(path: Path) -> tuple[DecisionRecord | UndecodableRecord, ...]:
+def read_records(path: Path) -> tuple[DecisionRecord | UndecodableRecord, ...]:
     async def scan(
-        harness: Place, log: SQLiteLog
+        harness: LogHarness, log: SQLiteLog
     ) -> tuple[DecisionRecord | UndecodableRecord, ...]:
         return (await log.scan(None, 10_000, unfinished_only=False)).records
 
     return with_log(path, scan)
 
 
-def horizon_of(path: Path) -> TransactionId:
-    async def read(harness: Place, log: SQLiteLog) -> TransactionId:
+def read_horizon(path: Path) -> TransactionId:
+    async def read(harness: LogHarness, log: SQLiteLog) -> TransactionId:
         return (await log.read(id_floor(0))).horizon
 
     return with_log(path, read)
 
 
-async def above_all(log: SQLiteLog) -> TransactionId:
+async def id_above_all(log: SQLiteLog) -> TransactionId:
     """Return an id later than all those that `create_log` generates."""
     return id_floor((await log.open()).created_ms + 60_000)
 
@@ -115,7 +115,7 @@ def start_child(work: Callable[[], object]) -> int:
     return child
 
 
-def end_of(child: int) -> int:
+def wait_for_child(child: int) -> int:
     """Return the child's exit code: 0 on success, 1 if it raised, -9 if it was killed."""
     _, status = os.waitpid(child, 0)
     return os.waitstatus_to_exitcode(status)
@@ -131,7 +131,7 @@ def in_child(work: Callable[[], object], kill_before: int) -> int:
         _kill_before(kill_before)
         work()
 
-    return end_of(start_child(killed))
+    return wait_for_child(start_child(killed))
 
 
 def _kill_before(step: int) -> None:

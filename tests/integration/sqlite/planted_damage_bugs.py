@@ -29,7 +29,7 @@ def _is_readable(row: RecordRow | None) -> bool:
     return True
 
 
-def proposes_anew(patch: pytest.MonkeyPatch) -> None:
+def overwrites_unreadable_record(patch: pytest.MonkeyPatch) -> None:
     """An unreadable record is presumed absent, and replaced by the next proposal."""
     propose = SQLiteStore.propose
 
@@ -94,7 +94,7 @@ def stops_the_scan(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(log.SQLiteLog, "scan", planted)
 
 
-def is_passed_over_by_scans(patch: pytest.MonkeyPatch) -> None:
+def is_skipped_by_scans(patch: pytest.MonkeyPatch) -> None:
     scan = SQLiteStore.scan
 
     def planted(
@@ -110,7 +110,7 @@ def is_forgotten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(store, "is_finished", lambda row, log: True)
 
 
-def holds_up_forgetting(patch: pytest.MonkeyPatch) -> None:
+def blocks_purging(patch: pytest.MonkeyPatch) -> None:
     def planted(self: SQLiteStore, limit: int) -> int:
         rows = self._connection.execute(
             "SELECT id, decision, unmarked, answer FROM record "
@@ -145,14 +145,14 @@ def accepts_foreign_marks(patch: pytest.MonkeyPatch) -> None:
 
 
 BUGS: dict[Bug, str] = {
-    proposes_anew: "unreadable_record_is_never_decided_again",
+    overwrites_unreadable_record: "unreadable_record_is_never_decided_again",
     refuses_below_the_horizon: "unreadable_record_is_never_decided_again",
     reads_absence: "unreadable_record_is_an_error_and_not_absent",
     reads_an_abort: "unreadable_record_is_an_error_and_not_absent",
     stops_the_scan: "scans_include_unreadable_record",
-    is_passed_over_by_scans: "scans_include_unreadable_record",
+    is_skipped_by_scans: "scans_include_unreadable_record",
     is_forgotten: "purge_skips_unreadable_record",
-    holds_up_forgetting: "purge_skips_unreadable_record",
+    blocks_purging: "purge_skips_unreadable_record",
     checksum_is_not_compared: "unreadable_record_is_an_error_and_not_absent",
     accepts_foreign_marks: "unreadable_record_is_an_error_and_not_absent",
 }

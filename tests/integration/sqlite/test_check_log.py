@@ -38,14 +38,14 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "log.db"
 
 
-def look(path: Path, settings: Settings | None = None) -> dict[str, Finding]:
+def run_check(path: Path, settings: Settings | None = None) -> dict[str, Finding]:
     findings = check_log(path, settings or Settings()).findings
     assert len({finding.subject for finding in findings}) == len(findings)
     assert all(finding.fix or finding.level is OK for finding in findings)
     return {finding.subject: finding for finding in findings}
 
 
-def wrong(findings: dict[str, Finding]) -> set[str]:
+def must_change(findings: dict[str, Finding]) -> set[str]:
     return {finding.subject for finding in findings.values() if finding.level is MUST}
 
 
@@ -77,13 +77,13 @@ async def commit(log: SQLiteLog, identity: LogId, created_ms: int) -> None:
     await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, (branch,))))
 
 
-async def test_a_log_that_is_not_there_yet_is_not_created(path: Path) -> None:
-    findings = look(path)
-    assert wrong(findings) == set() and "not there yet" in findings["file"].message
+async def test_check_does_not_create_missing_log(path: Path) -> None:
+    findings = run_check(path)
+    assert must_change(findings) == set() and "not there yet" in findings["file"].message
     assert list(path.parent.iterdir()) == []
 
 
-async def test_a_closed_log_is_read_and_left_as_it_was(path: Path) -> None:
+async def test_check_leaves_closed_log_unchanged(path: Path) -> None:
     identity = await create(path)
     before = contents(path.parent)
     checked = check_log(path, Settings())
@@ -93,18 +93,18 @@ async def test_a_closed_log_is_read_and_left_as_it_was(path: Path) -> None:
     assert await create(path) == identity
 
 
-async def test_a_log_in_use_is_read_as_it_is_now(path: Path) -> None:
+async def test_check_reads_current_state_of_open_log(path: Path) -> None:
     log = SQLiteLog(path)
     identity = (await log.open()).id
     for number in (1, 2):
         await commit(log, identity, time.time_ns() // 1_000_000 + number * 1000)
         before = contents(path.parent)
-        assert f"{number} decisions" in look(path)["unfinished"].message
+        assert f"{number} decisions" in run_check(path)["unfinished"].message
         assert contents(path.parent) == before
     await log.close()
 
 
-async def test_what_is_left_unfinished_for_long(path: Path) -> None:
+async def test_check_notes_old_unfinished_decisions(path: Path) -> None:
     identity = await create(path)
     two_hours_ago = time.time_ns() // 1_000_000 - 7_200_000
     horizon = pack_transaction(id_floor(0)).hex()
@@ -114,31 +114,34 @@ async def test_what_is_left_unfinished_for_long(path: Path) -> None:
     await commit(log, identity, two_hours_ago)
     await log.report(Incident("gid", "accounts", None, "prepared", two_hours_ago))
     await log.close()
-    findings = look(path)
-    assert wrong(findings) == set()
+    findings = run_check(path)
+    assert must_change(findings) == set()
     assert findings["unfinished"].level is findings["incidents"].level is NOTE
     assert (
         "1 decisions" in findings["unfinished"].message
         and "2:00:" in findings["unfinished"].message
     )
     assert "syncpoint recover" in findings["unfinished"].fix
-    assert look(path, Settings(timeout_max=8000))["unfinished"].level is OK
+    assert run_check(path, Settings(timeout_max=8000))["unfinished"].level is OK
 
 
-async def test_a_clock_behind_the_horizon(path: Path) -> None:
+async def test_check_reports_clock_behind_horizon(path: Path) -> None:
     await create(path)
     log = SQLiteLog(path)
     await log.open()
     await log.raise_horizon(id_floor(time.time_ns() // 1_000_000 + 3_600_000))
     await log.close()
-    findings = look(path)
-    assert wrong(findings) == {"clock"} and "behind the log's horizon" in findings["clock"].message
+    findings = run_check(path)
+    assert (
+        must_change(findings) == {"clock"}
+        and "behind the log's horizon" in findings["clock"].message
+    )
 
 
-def test_a_missing_directory_and_a_directory(path: Path) -> None:
-    absent = look(path / "absent" / "log.db")
-    assert wrong(absent) == {"place"} and "no directory" in absent["place"].message
-    assert wrong(look(path.parent)) == {"place"}
+def test_check_reports_invalid_path(path: Path) -> None:
+    absent = run_check(path / "absent" / "log.db")
+    assert must_change(absent) == {"place"} and "no directory" in absent["place"].message
+    assert must_change(run_check(path.parent)) == {"place"}
 
 
 @pytest.mark.parametrize(
@@ -150,24 +153,24 @@ def test_a_missing_directory_and_a_directory(path: Path) -> None:
         (("DELETE FROM log",), "damaged"),
     ],
 )
-async def test_files_that_are_not_as_they_must_be(
+async def test_check_reports_invalid_file(
     path: Path, statements: tuple[str, ...], said: str
 ) -> None:
     if "mine" not in statements[0]:
         await create(path)
     edit(path, *statements)
     before = contents(path.parent)
-    findings = look(path)
+    findings = run_check(path)
     finding = findings["durability"] if "journal" in said else findings["file"]
     assert said in finding.message and finding.level is (NOTE if "journal" in said else MUST)
     assert contents(path.parent) == before
 
 
-def test_what_is_no_database(path: Path) -> None:
+def test_check_reports_non_database_file(path: Path) -> None:
     path.write_bytes(b"no database " * 1000)
-    assert "not an SQLite database" in look(path)["file"].message
+    assert "not an SQLite database" in run_check(path)["file"].message
     path.write_bytes(b"")
-    assert "empty" in look(path)["file"].message and wrong(look(path)) == set()
+    assert "empty" in run_check(path)["file"].message and must_change(run_check(path)) == set()
 
 
 @contextmanager
@@ -182,7 +185,7 @@ def as_nobody() -> Iterator[None]:
         os.seteuid(user)
 
 
-async def test_rights_that_are_missing(tmp_path: Path) -> None:
+async def test_check_reports_missing_permissions(tmp_path: Path) -> None:
     public = Path("/tmp") / f"syncpoint-check-{os.getpid()}"
     public.mkdir(mode=0o777)
     try:
@@ -191,27 +194,29 @@ async def test_rights_that_are_missing(tmp_path: Path) -> None:
         os.chmod(path, 0o444)
         os.chmod(public, 0o555)
         with as_nobody():
-            findings = look(path)
-        assert "rights" in wrong(findings)
+            findings = run_check(path)
+        assert "rights" in must_change(findings)
         message = findings["rights"].message
         assert f"{path}, " in message and message.endswith(str(public)) and ".lock" in message
-        assert look(path)["rights"].level is (OK if os.geteuid() == 0 else MUST)
+        assert run_check(path)["rights"].level is (OK if os.geteuid() == 0 else MUST)
     finally:
         os.chmod(public, 0o755)
         shutil.rmtree(public)
 
 
-def test_a_disk_that_is_nearly_full(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert look(path)["space"].level is OK
-    free = int(look(path)["space"].message.partition(" ")[0])
+def test_check_reports_low_disk_space(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert run_check(path)["space"].level is OK
+    free = int(run_check(path)["space"].message.partition(" ")[0])
     monkeypatch.setattr(check, "RECOMMENDED_FREE_MEGABYTES", free * 2)
-    assert look(path)["space"].level is NOTE
+    assert run_check(path)["space"].level is NOTE
     monkeypatch.setattr(check, "MIN_FREE_MEGABYTES", free * 2)
-    assert wrong(look(path)) == {"space"}
+    assert must_change(run_check(path)) == {"space"}
 
 
-def test_file_systems_that_do_not_keep_a_log(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_reports_unsuitable_file_system(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(check, "find_file_system_type", lambda path, mounts: "tmpfs")
-    assert look(path)["place"].level is NOTE and "in memory" in look(path)["place"].message
+    assert (
+        run_check(path)["place"].level is NOTE and "in memory" in run_check(path)["place"].message
+    )
     monkeypatch.setattr(check, "network_file_system", lambda path: "nfs4")
-    assert wrong(look(path)) == {"place"} and "nfs4" in look(path)["place"].message
+    assert must_change(run_check(path)) == {"place"} and "nfs4" in run_check(path)["place"].message

@@ -11,25 +11,27 @@ import pytest
 from syncpoint.coordinator.log.base import Proposal, ProposalResult
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, TransactionId
-from tests.conformance.log_suite import Place, stands
+from tests.conformance.log_suite import LogHarness, assert_recorded
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
-    return Place(lambda: SQLiteLog(tmp_path / "log.db"))
+def harness(tmp_path: Path) -> LogHarness:
+    return LogHarness(lambda: SQLiteLog(tmp_path / "log.db"))
 
 
-def ask(log: SQLiteLog, ids: Sequence[TransactionId]) -> list[asyncio.Future[ProposalResult]]:
+def propose_aborts(
+    log: SQLiteLog, ids: Sequence[TransactionId]
+) -> list[asyncio.Future[ProposalResult]]:
     return [log.propose(Proposal(transaction, ABORT)) for transaction in ids]
 
 
-async def opened(harness: Place) -> tuple[SQLiteLog, list[TransactionId]]:
+async def opened(harness: LogHarness) -> tuple[SQLiteLog, list[TransactionId]]:
     log = await harness.open()
     assert isinstance(log, SQLiteLog)
     return log, [harness.draw() for _ in range(100)]
 
 
-async def all_stand(harness: Place, ids: Sequence[TransactionId]) -> None:
+async def assert_all_recorded(harness: LogHarness, ids: Sequence[TransactionId]) -> None:
     """Assert that a newly opened handle finds all the records."""
     log = await harness.open()
     assert [(await log.read(transaction)).record is not None for transaction in ids] == [
@@ -38,41 +40,47 @@ async def all_stand(harness: Place, ids: Sequence[TransactionId]) -> None:
     await harness.close()
 
 
-async def test_what_is_asked_during_a_write_shares_the_next_one(place: Place) -> None:
-    log, ids = await opened(place)
+async def test_proposals_during_write_share_next_write(harness: LogHarness) -> None:
+    log, ids = await opened(harness)
     before = log.statistics.write_transactions
-    assert all(stands(result).created for result in await asyncio.gather(*ask(log, ids)))
+    assert all(
+        assert_recorded(result).created
+        for result in await asyncio.gather(*propose_aborts(log, ids))
+    )
     assert log.statistics.write_transactions - before == 2, (
         "the first proposal is written without delay"
     )
-    await place.close()
+    await harness.close()
 
 
-async def test_closing_waits_for_what_waits_for_others(place: Place) -> None:
-    log, ids = await opened(place)
-    await asyncio.gather(*ask(log, ids[:50]))
-    waiting = ask(log, ids[50:])
+async def test_close_flushes_delayed_proposals(harness: LogHarness) -> None:
+    log, ids = await opened(harness)
+    await asyncio.gather(*propose_aborts(log, ids[:50]))
+    waiting = propose_aborts(log, ids[50:])
     await log.close()
-    assert all(future.done() and stands(future.result()).created for future in waiting)
-    await all_stand(place, ids)
+    assert all(future.done() and assert_recorded(future.result()).created for future in waiting)
+    await assert_all_recorded(harness, ids)
 
 
-async def test_what_was_asked_is_written_though_its_caller_went(place: Place) -> None:
-    log, ids = await opened(place)
-    await asyncio.gather(*ask(log, ids[:50]))
-    for future in ask(log, ids[50:]):
+async def test_cancelled_proposals_are_still_written(harness: LogHarness) -> None:
+    log, ids = await opened(harness)
+    await asyncio.gather(*propose_aborts(log, ids[:50]))
+    for future in propose_aborts(log, ids[50:]):
         future.cancel()
-    await place.close()
-    await all_stand(place, ids)
+    await harness.close()
+    await assert_all_recorded(harness, ids)
 
 
-def test_one_log_on_several_event_loops_in_turn(place: Place) -> None:
-    log, ids = asyncio.run(opened(place))
+def test_log_works_on_successive_event_loops(harness: LogHarness) -> None:
+    log, ids = asyncio.run(opened(harness))
 
     async def propose(part: Sequence[TransactionId]) -> None:
-        assert all(stands(result).created for result in await asyncio.gather(*ask(log, part)))
+        assert all(
+            assert_recorded(result).created
+            for result in await asyncio.gather(*propose_aborts(log, part))
+        )
 
     asyncio.run(propose(ids[:50]))
     asyncio.run(propose(ids[50:]))
-    asyncio.run(place.close())
-    asyncio.run(all_stand(place, ids))
+    asyncio.run(harness.close())
+    asyncio.run(assert_all_recorded(harness, ids))

@@ -37,8 +37,8 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.participants.memory import Memory, MemoryStore
-from tests.conformance.log_suite import KEY, MEMBER, OTHER_KEY, Place, stands
-from tests.integration.sqlite.log_files import above_all, ask, edit, make, with_log
+from tests.conformance.log_suite import KEY, MEMBER, OTHER_KEY, LogHarness, assert_recorded
+from tests.integration.sqlite.log_files import create_log, edit, id_above_all, query_file, with_log
 from tests.integration.sqlite.planted_damage_bugs import BUGS, Bug
 
 COMMITS, ABORTS = 3, 3
@@ -59,7 +59,7 @@ DAMAGES = {
 }
 
 
-class Sound(NamedTuple):
+class IntactLog(NamedTuple):
     """A log with commits and aborts, as bytes."""
 
     ids: list[TransactionId]
@@ -67,22 +67,22 @@ class Sound(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def sound(tmp_path_factory: pytest.TempPathFactory) -> Sound:
+def intact(tmp_path_factory: pytest.TempPathFactory) -> IntactLog:
     path = tmp_path_factory.mktemp("sound") / "log.db"
-    ids = make(path, COMMITS, ABORTS)
-    return Sound(ids, path.read_bytes())
+    ids = create_log(path, COMMITS, ABORTS)
+    return IntactLog(ids, path.read_bytes())
 
 
-class Damaged:
+class DamagedLog:
     """A log with a commit and an abort that cannot be read, among others that can."""
 
-    def __init__(self, path: Path, sound: Sound, damage: str) -> None:
+    def __init__(self, path: Path, sound: IntactLog, damage: str) -> None:
         self.path, self.ids = path, sound.ids
         path.write_bytes(sound.content)
         self.commit, self.abort = self.ids[1], self.ids[COMMITS]
         self.bad = {self.commit, self.abort}
         connection = apsw.Connection(str(path))
-        connection.create_scalar_function("changed", changed)
+        connection.create_scalar_function("changed", flip_bit)
         for transaction in self.bad:
             connection.execute(f"UPDATE record SET {damage} WHERE id = ?", (packed(transaction),))
         connection.close()
@@ -90,7 +90,7 @@ class Damaged:
 
     def stored(self) -> list[object]:
         return [
-            ask(
+            query_file(
                 self.path,
                 f"SELECT hex(decision) FROM record WHERE id = x'{packed(transaction).hex()}'",
             )
@@ -102,12 +102,12 @@ def packed(transaction: TransactionId) -> bytes:
     return bytes.fromhex(transaction.replace("-", ""))
 
 
-def changed(data: bytes, index: int) -> bytes:
+def flip_bit(data: bytes, index: int) -> bytes:
     index %= len(data)
     return data[:index] + bytes([data[index] ^ 1]) + data[index + 1 :]
 
 
-Check = Callable[[Damaged, Place, SQLiteLog], Awaitable[None]]
+Check = Callable[[DamagedLog, LogHarness, SQLiteLog], Awaitable[None]]
 CHECKS: dict[str, Check] = {}
 
 
@@ -118,9 +118,9 @@ def check(function: Check) -> Check:
 
 @check
 async def unreadable_record_is_never_decided_again(
-    damaged: Damaged, harness: Place, log: SQLiteLog
+    damaged: DamagedLog, harness: LogHarness, log: SQLiteLog
 ) -> None:
-    for horizon in (None, await above_all(log)):
+    for horizon in (None, await id_above_all(log)):
         if horizon is not None:
             await log.raise_horizon(horizon)
         for transaction in damaged.bad:
@@ -135,12 +135,12 @@ async def unreadable_record_is_never_decided_again(
                     await log.propose(proposal)
     assert (await log.read_key(OTHER_KEY)).holder is None
     for transaction in set(damaged.ids) - damaged.bad:
-        assert not stands(await log.propose(Proposal(transaction, ABORT))).created
+        assert not assert_recorded(await log.propose(Proposal(transaction, ABORT))).created
 
 
 @check
 async def unreadable_record_is_an_error_and_not_absent(
-    damaged: Damaged, harness: Place, log: SQLiteLog
+    damaged: DamagedLog, harness: LogHarness, log: SQLiteLog
 ) -> None:
     for transaction in damaged.ids:
         if transaction in damaged.bad:
@@ -151,7 +151,9 @@ async def unreadable_record_is_an_error_and_not_absent(
 
 
 @check
-async def scans_include_unreadable_record(damaged: Damaged, harness: Place, log: SQLiteLog) -> None:
+async def scans_include_unreadable_record(
+    damaged: DamagedLog, harness: LogHarness, log: SQLiteLog
+) -> None:
     page = await log.scan(None, 100, unfinished_only=False)
     assert [record.transaction for record in page.records] == damaged.ids
     unreadable = [record for record in page.records if isinstance(record, UndecodableRecord)]
@@ -162,7 +164,9 @@ async def scans_include_unreadable_record(damaged: Damaged, harness: Place, log:
 
 
 @check
-async def purge_skips_unreadable_record(damaged: Damaged, harness: Place, log: SQLiteLog) -> None:
+async def purge_skips_unreadable_record(
+    damaged: DamagedLog, harness: LogHarness, log: SQLiteLog
+) -> None:
     records = (await log.scan(None, 100)).records
     marks = [
         CompletionMark(record.transaction, branch.id)
@@ -171,7 +175,7 @@ async def purge_skips_unreadable_record(damaged: Damaged, harness: Place, log: S
         for branch in record.decision.branches
     ]
     await log.finish(marks)
-    horizon = await above_all(log)
+    horizon = await id_above_all(log)
     assert await log.raise_horizon(horizon) == horizon, "it holds up no horizon"
     readable = len(damaged.ids) - len(damaged.bad)
     forgotten = [await log.forget(1, claims_before_ms=1 << 46) for _ in range(readable + 1)]
@@ -182,27 +186,27 @@ async def purge_skips_unreadable_record(damaged: Damaged, harness: Place, log: S
 
 
 @pytest.mark.parametrize("damage", list(DAMAGES))
-def test_a_record_that_cannot_be_read(tmp_path: Path, sound: Sound, damage: str) -> None:
+def test_unreadable_record_is_isolated(tmp_path: Path, intact: IntactLog, damage: str) -> None:
     for name, function in CHECKS.items():
-        damaged = Damaged(tmp_path / f"{name}.db", sound, DAMAGES[damage])
+        damaged = DamagedLog(tmp_path / f"{name}.db", intact, DAMAGES[damage])
         with_log(damaged.path, lambda harness, log: function(damaged, harness, log))  # noqa: B023
         assert damaged.stored() == damaged.bytes, "nothing was written over it"
 
 
 @pytest.mark.parametrize("bug", list(BUGS))
-def test_the_checks_find_a_log_where(
-    tmp_path: Path, sound: Sound, bug: Bug, monkeypatch: pytest.MonkeyPatch
+def test_damage_checks_detect_planted_bug(
+    tmp_path: Path, intact: IntactLog, bug: Bug, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wrong = {"accepts_foreign_marks": "open branches of another"}
     damage = DAMAGES[wrong.get(bug.__name__, "one changed bit")]
-    damaged = Damaged(tmp_path / "log.db", sound, damage)
+    damaged = DamagedLog(tmp_path / "log.db", intact, damage)
     function = CHECKS[BUGS[bug]]
     bug(monkeypatch)
     with pytest.raises((AssertionError, LogUnavailable, pytest.fail.Exception)):
         with_log(damaged.path, lambda harness, log: function(damaged, harness, log))
 
 
-class Left:
+class Leftovers:
     """Prepared branches of a dead service: decided commits, and one that outlived its abort."""
 
     def __init__(self, path: Path) -> None:
@@ -240,22 +244,22 @@ class Left:
 
 
 @pytest.fixture
-async def left(tmp_path: Path) -> Left:
-    left = Left(tmp_path / "log.db")
+async def leftovers(tmp_path: Path) -> Leftovers:
+    left = Leftovers(tmp_path / "log.db")
     await left.leave()
     return left
 
 
-async def test_recovery_and_lists_go_on_around_it(left: Left) -> None:
-    bad = left.damage(1, 3)
-    coordinator = left.coordinator()
+async def test_recovery_and_list_continue_past_unreadable_records(leftovers: Leftovers) -> None:
+    bad = leftovers.damage(1, 3)
+    coordinator = leftovers.coordinator()
     await coordinator.open(sweep=False)
     try:
         for _ in range(2):
             report = await coordinator.recover()
             assert report.unreadable.keys() == bad and not report.clean
-        assert left.store.committed == {"order 0": 0, "order 2": 2}
-        still = {xid.transaction for xid, _ in left.store.prepared.values()}
+        assert leftovers.store.committed == {"order 0": 0, "order 2": 2}
+        still = {xid.transaction for xid, _ in leftovers.store.prepared.values()}
         assert still == bad, "their decisions are unknown"
         for transaction in bad:
             for call in (coordinator.status(transaction), coordinator.abort(transaction)):
@@ -265,7 +269,7 @@ async def test_recovery_and_lists_go_on_around_it(left: Left) -> None:
             pass
     finally:
         await coordinator.close()
-    coordinator = left.coordinator()
+    coordinator = leftovers.coordinator()
     async with coordinator:
         snapshot = await take_snapshot(coordinator, include_finished=True)
         views = iter_all_views(coordinator.engine().log, snapshot, backwards=False)
@@ -273,14 +277,14 @@ async def test_recovery_and_lists_go_on_around_it(left: Left) -> None:
     assert {states[transaction] for transaction in bad} == {
         (TransactionViewState.NEEDS_PERSON, "unreadable")
     }
-    assert {states[transaction][0] for transaction in set(left.ids) - bad} == {
+    assert {states[transaction][0] for transaction in set(leftovers.ids) - bad} == {
         TransactionViewState.FINISHED
     }
 
 
-def test_a_damaged_file_is_told_with_the_way_out(tmp_path: Path) -> None:
+def test_damaged_file_error_names_restore_command(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
-    make(path)
+    create_log(path)
     sound = path.read_bytes()
     for broken in (
         b"\xff" * 100 + sound[100:],  # no header
@@ -299,11 +303,11 @@ def test_a_damaged_file_is_told_with_the_way_out(tmp_path: Path) -> None:
         with_log(path, lambda harness, log: log.open())
 
 
-def test_a_file_that_is_damaged_while_it_is_open(tmp_path: Path) -> None:
+def test_file_damaged_while_open_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
-    make(path, commits=300)
+    create_log(path, commits=300)
 
-    async def use(harness: Place, log: SQLiteLog) -> None:
+    async def use(harness: LogHarness, log: SQLiteLog) -> None:
         edit(path, "DELETE FROM incident")  # so that no page is kept in memory any more
         with path.open("r+b") as opened:
             opened.seek(4096)
@@ -325,23 +329,25 @@ def test_a_file_that_is_damaged_while_it_is_open(tmp_path: Path) -> None:
         with_log(path, lambda harness, log: log.open())
 
 
-async def test_the_horizon_passes_it(left: Left, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_horizon_advances_past_unreadable_record(
+    leftovers: Leftovers, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The record is kept below the horizon, so the transaction cannot be decided again."""
     monkeypatch.setattr(recovery, "HOUSEKEEPING_SECONDS", 0.0)
-    bad = left.damage(1, 3)
-    coordinator = left.coordinator()
+    bad = leftovers.damage(1, 3)
+    coordinator = leftovers.coordinator()
     await coordinator.open(sweep=False)
     try:
         log = coordinator.engine().log
-        remaining = set(left.ids)
+        remaining = set(leftovers.ids)
         async with asyncio.timeout(20):
             while remaining != bad:
                 coordinator.engine().generate_id()
                 await coordinator.recover()
                 page = await log.scan(None, 10, unfinished_only=False)
                 remaining = {record.transaction for record in page.records}
-        assert (await log.read(left.ids[0])).horizon > min(bad)
-        assert {xid.transaction for xid, _ in left.store.prepared.values()} == bad
+        assert (await log.read(leftovers.ids[0])).horizon > min(bad)
+        assert {xid.transaction for xid, _ in leftovers.store.prepared.values()} == bad
         assert await log.incidents() == (), "it is parked and not quarantined"
     finally:
         await coordinator.close()

@@ -16,7 +16,7 @@ from syncpoint.coordinator.log.sqlite.check import check_log
 from syncpoint.coordinator.log.sqlite.mounts import find_file_system_type, find_mount
 from syncpoint.coordinator.model import id_floor, id_time_ms
 from syncpoint.coordinator.participant import Level
-from tests.integration.sqlite.log_files import horizon_of, make, with_log
+from tests.integration.sqlite.log_files import create_log, read_horizon, with_log
 
 MOUNTS = r"""22 28 0:21 / /proc rw,nosuid shared:12 - proc proc rw
 28 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw
@@ -37,11 +37,11 @@ MOUNTS = r"""22 28 0:21 / /proc rw,nosuid shared:12 - proc proc rw
         ("/mnt/far/log.db", "fuse.sshfs"),
     ],
 )
-def test_the_file_system_of_a_path(place: str, kind: str) -> None:
+def test_file_system_type_of_path(place: str, kind: str) -> None:
     assert find_file_system_type(place, MOUNTS) == kind
 
 
-OF_MACOS = """/dev/disk3s1s1 on / (apfs, sealed, local, read-only, journaled)
+MACOS_MOUNTS = """/dev/disk3s1s1 on / (apfs, sealed, local, read-only, journaled)
 //ann@nas/share on /Volumes/ann's share (smbfs, nodev, nosuid, mounted by ann)
 rclone:x on /Users/ann/cloud (macfuse, nodev, nosuid, mounted by ann)
 """
@@ -52,8 +52,8 @@ rclone:x on /Users/ann/cloud (macfuse, nodev, nosuid, mounted by ann)
     [("/Users/log.db", "apfs"), ("/Volumes/ann's share/log.db", "smbfs"),
      ("/Users/ann/cloud/log.db", "macfuse: rclone")],
 )  # fmt: skip
-def test_the_file_system_of_a_path_on_macos(place: str, kind: str) -> None:
-    mount = find_mount(place, OF_MACOS)
+def test_file_system_type_of_path_on_macos(place: str, kind: str) -> None:
+    mount = find_mount(place, MACOS_MOUNTS)
     assert str(mount) == kind and mount.is_network is (kind != "apfs")
 
 
@@ -71,7 +71,7 @@ fuse.mergerfs fuse.bindfs fuse.gocryptfs fuse.shfs fuse:/usr/bin/mergerfs
 UNKNOWN = "fuse.newfs fuse:/dev/fuse fuse:ann@host: fakeowner"
 
 
-def test_where_a_log_cannot_be_kept(
+def test_network_file_systems_are_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     path, mounts = tmp_path / "log.db", tmp_path / "mountinfo"
@@ -91,29 +91,29 @@ def test_where_a_log_cannot_be_kept(
     with pytest.raises(
         ConfigurationError, match=r"network file system \(fuse: sshfs\).*; put it on a local disk"
     ):
-        open_it(path)
+        open_and_close_log(path)
     assert levels(LOCAL) == {Level.OK}
-    open_it(path)
+    open_and_close_log(path)
     assert "unknown-file-system" not in {getattr(record, "what", "") for record in caplog.records}
     assert levels(UNKNOWN) == {Level.NOTE}
-    open_it(path)
+    open_and_close_log(path)
     assert [getattr(record, "kind", "") for record in caplog.records] == ["fakeowner: something"]
 
 
-def test_an_older_copy_in_place_of_the_log_is_refused(tmp_path: Path) -> None:
+def test_older_copy_of_log_is_rejected(tmp_path: Path) -> None:
     path, older = tmp_path / "log.db", tmp_path / "log.db.older"
 
     def raise_horizon() -> None:
-        later = id_floor(id_time_ms(horizon_of(path)) + 10)
+        later = id_floor(id_time_ms(read_horizon(path)) + 10)
         assert with_log(path, lambda place, log: log.raise_horizon(later)) == later
 
-    make(path)
+    create_log(path)
     shutil.copy(path, older)
     raise_horizon()
     raise_horizon()  # the present one is opened again and again
     shutil.copy(older, path)
     with pytest.raises(ConfigurationError, match="older copy of the log") as refused:
-        horizon_of(path)
+        read_horizon(path)
     findings = asyncio.run(SQLiteLog(path).check(Settings())).findings
     assert [finding.subject for finding in findings if finding.level is Level.MUST_CHANGE] == [
         "file"
@@ -124,7 +124,7 @@ def test_an_older_copy_in_place_of_the_log_is_refused(tmp_path: Path) -> None:
     raise_horizon()
 
 
-def open_it(path: Path) -> None:
+def open_and_close_log(path: Path) -> None:
     async def open_and_close() -> None:
         log = SQLiteLog(path)
         await log.open()

@@ -23,38 +23,38 @@ from syncpoint.coordinator.log.sqlite.backup import back_up
 from syncpoint.coordinator.log.sqlite.restore import RestoreResult
 from syncpoint.coordinator.model import ABORT, Status, TransactionId, id_floor, id_time_ms
 from syncpoint.participants.memory import Memory
-from tests.conformance.log_suite import Place, stands
+from tests.conformance.log_suite import LogHarness, assert_recorded
 from tests.crash.test_sqlite_crash import Process
 from tests.integration.sqlite.log_files import (
+    create_log,
     edit,
-    horizon_of,
-    identity_of,
     kill_at_every_step,
-    make,
-    records_of,
+    read_horizon,
+    read_identity,
+    read_records,
     with_log,
 )
 
 
-def silent(done: int, total: int) -> None:
+def no_progress(done: int, total: int) -> None:
     """Ignore progress reports."""
 
 
-class Stage:
+class RestoreScenario:
     """A log, a backup of it, and what was recorded after the backup."""
 
     def __init__(self, directory: Path) -> None:
         self.path = directory / "service" / "log.db"
         self.backup = directory / "backup.db"
         self.path.parent.mkdir()
-        self.known = make(self.path)
-        back_up(self.path, self.backup, force=False, progress=silent)
-        self.horizon = horizon_of(self.path)
-        self.identity = identity_of(self.path)
+        self.known = create_log(self.path)
+        back_up(self.path, self.backup, force=False, progress=no_progress)
+        self.horizon = read_horizon(self.path)
+        self.identity = read_identity(self.path)
         self.lost = self.record_more()
 
     def record_more(self) -> list[TransactionId]:
-        async def record(harness: Place, log: SQLiteLog) -> list[TransactionId]:
+        async def record(harness: LogHarness, log: SQLiteLog) -> list[TransactionId]:
             now_ms = time.time_ns() // 1_000_000
             ids = [id_floor(now_ms + number) for number in range(2)]
             for transaction in ids:
@@ -65,18 +65,18 @@ class Stage:
         return with_log(self.path, record)
 
     def restore(self, *, force: bool = True) -> RestoreResult:
-        return restore.restore(self.path, self.backup, force=force, progress=silent)
+        return restore.restore(self.path, self.backup, force=force, progress=no_progress)
 
-    def beside(self) -> list[str]:
+    def list_files(self) -> list[str]:
         return sorted(name for name in os.listdir(self.path.parent) if not name.endswith(".lock"))
 
 
 @pytest.fixture
-def stage(tmp_path: Path) -> Stage:
-    return Stage(tmp_path)
+def stage(tmp_path: Path) -> RestoreScenario:
+    return RestoreScenario(tmp_path)
 
 
-def check_served(stage: Stage, crashed: bool = False) -> str:
+def check_served(stage: RestoreScenario, crashed: bool = False) -> str:
     """Report which log a service would now open: the previous one, the backup, or none.
 
     `crashed` means that part of the previous log was only in its write-ahead log.
@@ -84,7 +84,7 @@ def check_served(stage: Stage, crashed: bool = False) -> str:
     if not stage.path.exists():
         return "nothing"
 
-    async def inspect(harness: Place, log: SQLiteLog) -> str:
+    async def inspect(harness: LogHarness, log: SQLiteLog) -> str:
         assert (await log.open()).id == stage.identity.id
         page = await log.scan(None, 1_000, unfinished_only=False)
         stored = [record.transaction for record in page.records]
@@ -96,7 +96,7 @@ def check_served(stage: Stage, crashed: bool = False) -> str:
             result = await log.propose(Proposal(transaction, ABORT))
             assert isinstance(result, BelowHorizon), "it had committed"
             assert (await log.read(transaction)).record is None
-        assert not stands(await log.propose(Proposal(stage.known[0], ABORT))).created
+        assert not assert_recorded(await log.propose(Proposal(stage.known[0], ABORT))).created
         return "the backup"
 
     try:
@@ -105,27 +105,27 @@ def check_served(stage: Stage, crashed: bool = False) -> str:
         return "refused"
 
 
-def check_restored(stage: Stage) -> None:
+def check_restored(stage: RestoreScenario) -> None:
     before_ms = time.time_ns() // 1_000_000
     done = stage.restore()
     assert done.summary.log == stage.identity.id and done.summary.records == len(stage.known)
-    assert id_time_ms(horizon_of(stage.path)) > before_ms
+    assert id_time_ms(read_horizon(stage.path)) > before_ms
     check_served(stage)
     assert done.replaced_path is not None
-    kept = [record.transaction for record in records_of(done.replaced_path)]
+    kept = [record.transaction for record in read_records(done.replaced_path)]
     assert kept == stage.known + stage.lost, "what was replaced is all there"
-    assert horizon_of(done.replaced_path) == stage.horizon
+    assert read_horizon(done.replaced_path) == stage.horizon
     assert stage.path.stat().st_mode & 0o777 == 0o600
 
 
-def crash_service(stage: Stage) -> None:
+def crash_service(stage: RestoreScenario) -> None:
     """A process that is killed leaves records in the write-ahead log only."""
     with Process("endless", stage.path, 0) as process:
         for _ in range(5):
             process.line()
 
 
-def damage_service(stage: Stage) -> None:
+def damage_service(stage: RestoreScenario) -> None:
     """What is in the write-ahead log makes the file unreadable; without that it looks sound."""
     program = """
 import apsw, os, sys
@@ -137,7 +137,9 @@ os._exit(0)
     subprocess.run([sys.executable, "-c", program, str(stage.path)], check=True)
 
 
-def check_killed(stage: Stage, spoil: Callable[[Stage], None], expected: set[str]) -> None:
+def check_killed(
+    stage: RestoreScenario, spoil: Callable[[RestoreScenario], None], expected: set[str]
+) -> None:
     """Kill a restore at each step, and compare the outcomes."""
     directory, outcomes = stage.path.parent, set()
     seen: list[list[bytes]] = []
@@ -163,21 +165,21 @@ def check_killed(stage: Stage, spoil: Callable[[Stage], None], expected: set[str
     assert check_served(stage) == "the backup"
 
 
-def check_killed_before_a_crashed_one_is_replaced(stage: Stage) -> None:
+def check_killed_replacing_crashed_log(stage: RestoreScenario) -> None:
     check_killed(stage, crash_service, {"the former", "the backup"})
 
 
-def check_killed_before_a_damaged_one_is_replaced(stage: Stage) -> None:
+def check_killed_replacing_damaged_log(stage: RestoreScenario) -> None:
     check_killed(stage, damage_service, {"refused", "nothing", "the backup"})
 
 
-def check_kept(stage: Stage) -> None:
+def check_kept(stage: RestoreScenario) -> None:
     """Check that the replaced log is kept unchanged, even if it is damaged or incomplete."""
     crash_service(stage)
     done = stage.restore()
     assert done.replaced_path is not None
-    assert stage.beside() == ["log.db", done.replaced_path.name]
-    kept = {record.transaction for record in records_of(done.replaced_path)}
+    assert stage.list_files() == ["log.db", done.replaced_path.name]
+    kept = {record.transaction for record in read_records(done.replaced_path)}
     assert kept > set(stage.known + stage.lost)
     done.replaced_path.unlink()
 
@@ -195,10 +197,10 @@ def check_kept(stage: Stage) -> None:
     stage.path.unlink()
     stage.restore(force=False)
     assert check_served(stage) == "the backup"
-    assert any(name.endswith("-wal") for name in stage.beside()), "it is kept all the same"
+    assert any(name.endswith("-wal") for name in stage.list_files()), "it is kept all the same"
 
 
-def check_in_use(stage: Stage) -> None:
+def check_in_use(stage: RestoreScenario) -> None:
     with Process("endless", stage.path, 0) as process:
         process.line()
         with pytest.raises(ConfigurationError, match="another process has it open"):
@@ -209,21 +211,21 @@ def check_in_use(stage: Stage) -> None:
     with pytest.raises(ConfigurationError, match="another process has it open"):
         stage.restore()
     other_connection.close()
-    assert stage.beside() == ["log.db"]
-    assert len(records_of(stage.path)) > len(stage.known + stage.lost)
+    assert stage.list_files() == ["log.db"]
+    assert len(read_records(stage.path)) > len(stage.known + stage.lost)
 
 
 CHECKS = (
     check_restored,
-    check_killed_before_a_crashed_one_is_replaced,
-    check_killed_before_a_damaged_one_is_replaced,
+    check_killed_replacing_crashed_log,
+    check_killed_replacing_damaged_log,
     check_kept,
     check_in_use,
 )
 
 
 @pytest.mark.parametrize("check", CHECKS)
-def test_a_restore(stage: Stage, check: Callable[[Stage], None]) -> None:
+def test_restore_safety(stage: RestoreScenario, check: Callable[[RestoreScenario], None]) -> None:
     check(stage)
 
 
@@ -231,11 +233,11 @@ def keeps_the_old_horizon(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(restore, "id_floor", lambda unix_ms: id_floor(0))
 
 
-def raises_it_after_the_rename(patch: pytest.MonkeyPatch) -> None:
+def raises_horizon_after_rename(patch: pytest.MonkeyPatch) -> None:
     replace = restore._replace
 
     def planted(path: Path, temporary: Path, previous: object) -> Path | None:
-        late = horizon_of(temporary)
+        late = read_horizon(temporary)
         edit(temporary, f"UPDATE log SET horizon = x'{'0' * 32}'")
         kept = replace(path, temporary, previous)  # type: ignore[arg-type]
         edit(path, f"UPDATE log SET horizon = x'{late.replace('-', '')}'")
@@ -248,7 +250,7 @@ def leaves_the_write_ahead_log(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(restore, "remove_with_suffixes", lambda *names: None)
 
 
-def takes_the_damaged_for_whole(patch: pytest.MonkeyPatch) -> None:
+def treats_damaged_log_as_intact(patch: pytest.MonkeyPatch) -> None:
     """Its write-ahead log goes first, and what is left looks sound."""
     close = restore._checkpoint_replaced_log
     patch.setattr(
@@ -258,7 +260,7 @@ def takes_the_damaged_for_whole(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-def does_not_look_whether_it_is_open(patch: pytest.MonkeyPatch) -> None:
+def skips_in_use_check(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(restore, "_checkpoint_replaced_log", lambda path: restore._ReplacedLog())
 
 
@@ -275,27 +277,29 @@ def keeps_nothing(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("syncpoint.coordinator.log.sqlite.restore.os.link", lambda previous, kept: None)
 
 
-BUGS: dict[Callable[[pytest.MonkeyPatch], None], Callable[[Stage], None]] = {
+BUGS: dict[Callable[[pytest.MonkeyPatch], None], Callable[[RestoreScenario], None]] = {
     keeps_the_old_horizon: check_restored,
-    raises_it_after_the_rename: check_killed_before_a_crashed_one_is_replaced,
+    raises_horizon_after_rename: check_killed_replacing_crashed_log,
     leaves_the_write_ahead_log: check_kept,
-    takes_the_damaged_for_whole: check_killed_before_a_damaged_one_is_replaced,
-    does_not_look_whether_it_is_open: check_in_use,
-    writes_into_the_log_itself: check_killed_before_a_crashed_one_is_replaced,
+    treats_damaged_log_as_intact: check_killed_replacing_damaged_log,
+    skips_in_use_check: check_in_use,
+    writes_into_the_log_itself: check_killed_replacing_crashed_log,
     keeps_nothing: check_kept,
 }
 
 
 @pytest.mark.parametrize("bug", list(BUGS))
-def test_the_checks_find_a_restore_that(
-    stage: Stage, bug: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+def test_restore_checks_detect_planted_bug(
+    stage: RestoreScenario,
+    bug: Callable[[pytest.MonkeyPatch], None],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bug(monkeypatch)
     with pytest.raises((AssertionError, ConfigurationError, pytest.fail.Exception)):
         BUGS[bug](stage)
 
 
-def test_services_can_begin_at_once(stage: Stage) -> None:
+def test_transactions_can_begin_immediately_after_restore(stage: RestoreScenario) -> None:
     async def use() -> None:
         stock = Memory("stock")
         url = f"sqlite:///{stage.path}"
@@ -308,29 +312,29 @@ def test_services_can_begin_at_once(stage: Stage) -> None:
             assert await coordinator.status(stage.known[0]) is Status.COMMITTED
 
     stage.restore()
-    horizon_before = horizon_of(stage.path)
+    horizon_before = read_horizon(stage.path)
     asyncio.run(use())
 
 
-def test_a_kept_log_can_be_restored_with_what_is_beside_it(stage: Stage) -> None:
+def test_restore_includes_write_ahead_log_of_source(stage: RestoreScenario) -> None:
     crash_service(stage)
     moved = stage.path.with_name("moved.db")
     for end in ("", "-wal"):
         os.rename(f"{stage.path}{end}", f"{moved}{end}")
     before = moved.read_bytes()
-    restore.restore(stage.path, moved, force=False, progress=silent)
-    restored = {record.transaction for record in records_of(stage.path)}
+    restore.restore(stage.path, moved, force=False, progress=no_progress)
+    restored = {record.transaction for record in read_records(stage.path)}
     assert restored > set(stage.known + stage.lost), "what was in the write-ahead log too"
     assert moved.read_bytes() == before
 
 
-def test_what_it_refuses(stage: Stage, tmp_path: Path) -> None:
+def test_restore_rejects_invalid_backup(stage: RestoreScenario, tmp_path: Path) -> None:
     def refused(match: str, backup: Path, force: bool = True) -> None:
         before = stage.path.read_bytes()
         with pytest.raises(ConfigurationError, match=match) as caught:
-            restore.restore(stage.path, backup, force=force, progress=silent)
+            restore.restore(stage.path, backup, force=force, progress=no_progress)
         assert "\n" not in str(caught.value)
-        assert stage.beside() == ["log.db"]
+        assert stage.list_files() == ["log.db"]
         after = stage.path.read_bytes()
         assert (before[:18], before[100:]) == (after[:18], after[100:])
 
@@ -359,18 +363,18 @@ def test_what_it_refuses(stage: Stage, tmp_path: Path) -> None:
         other.write_bytes(content)
         edit(other, statement)
         refused(match, other)
-    assert [record.transaction for record in records_of(stage.path)] == stage.known + stage.lost
+    assert [record.transaction for record in read_records(stage.path)] == stage.known + stage.lost
 
 
-def test_another_applications_file_is_not_replaced(stage: Stage) -> None:
+def test_restore_does_not_replace_foreign_file(stage: RestoreScenario) -> None:
     stage.path.unlink()
     edit(stage.path, "CREATE TABLE theirs (x)")
     with pytest.raises(ConfigurationError, match="another application"):
         stage.restore()
-    assert stage.beside() == ["log.db"]
+    assert stage.list_files() == ["log.db"]
 
 
-def test_the_owner_stays(stage: Stage) -> None:
+def test_restore_keeps_file_owner(stage: RestoreScenario) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root may give files away")
     os.chown(stage.path, 65534, 65534)

@@ -17,8 +17,8 @@ from syncpoint.coordinator import config
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Xid
 from syncpoint.postgres import PostgreSQL
-from tests.support.copies import once_at
-from tests.support.stage import DatabaseStage
+from tests.support.copies import once_at_failpoint
+from tests.support.stage import DatabaseEnvironment
 
 AMOUNT = 100
 EARLY, LATE = 5, 6
@@ -55,7 +55,7 @@ class Service:
         """Run a command in the middle of the second phase, then close the coordinator."""
         await self.coordinator.open(sweep=False)
         reached = asyncio.Event()
-        with once_at("commit:after", reached.set):
+        with once_at_failpoint("commit:after", reached.set):
             transfer = asyncio.create_task(self.transfer(account))
             await reached.wait()
         transfer.cancel()
@@ -68,8 +68,8 @@ class Service:
         return finished
 
 
-def test_unfinished_commits_are_finished_and_later_ones_are_quarantined(
-    stage: DatabaseStage, config: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_restore_completes_earlier_commits_and_quarantines_later_ones(
+    stage: DatabaseEnvironment, config: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     backup, for_log = str(tmp_path / "kept.db"), ("--config", str(config))
     money = stage.total()

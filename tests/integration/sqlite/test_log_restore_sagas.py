@@ -11,24 +11,24 @@ from tests.crash.saga_shop import EFFECTS, Shop, read_effects
 from tests.support.postgres import query
 
 ROOT = Path(__file__).parents[3]
-SECONDS_MAX = 100.0
+TIMEOUT = 100.0
 
 
-class HeldShop(Shop):
+class PausingShop(Shop):
     """A shop whose first step pauses after doing its work."""
 
     def __init__(self, log: str, urls: dict[str, str]) -> None:
         super().__init__(log, **urls)
-        self.has_reserved, self.may_go_on = asyncio.Event(), asyncio.Event()
+        self.has_reserved, self.may_continue = asyncio.Event(), asyncio.Event()
 
     async def _plainly(self, saga: str, what: str) -> None:
         await super()._plainly(saga, what)
         if what == "reserve":
             self.has_reserved.set()
-            await self.may_go_on.wait()
+            await self.may_continue.wait()
 
 
-async def test_steps_since_the_backup_run_again_but_those_behind_a_barrier_do_nothing(
+async def test_restore_reruns_steps_except_those_with_barrier(
     database: str, second_database: str, tmp_path: Path
 ) -> None:
     urls, log = {"accounts": database, "ledger": second_database}, f"sqlite:///{tmp_path}/sagas.db"
@@ -44,18 +44,18 @@ async def test_steps_since_the_backup_run_again_but_those_behind_a_barrier_do_no
 
     for url in urls.values():
         query(url, EFFECTS)
-    shop = HeldShop(log, urls)
-    async with shop.coordinator, asyncio.timeout(SECONDS_MAX):
+    shop = PausingShop(log, urls)
+    async with shop.coordinator, asyncio.timeout(TIMEOUT):
         await shop.accounts.barriers.create()
         handle = await shop.order.with_id("order-1").start("order-1", False)
         await shop.has_reserved.wait()
         await command("backup", backup)
-        shop.may_go_on.set()
+        shop.may_continue.set()
         assert await handle.result() == "seat 7"
     await command("restore", backup, "--force")
 
     after = Shop(log, **urls)
-    async with after.coordinator, asyncio.timeout(SECONDS_MAX):
+    async with after.coordinator, asyncio.timeout(TIMEOUT):
         handle = await after.order.with_id("order-1").start("order-1", False)
         assert await handle.result() == "seat 7"
     effects = read_effects(urls)["order-1"]

@@ -37,13 +37,13 @@ from syncpoint.coordinator.log.memory import MemoryLog
         ("", "no scheme"),
     ],
 )
-def test_a_wrong_url_says_what_is_wrong(url: str, match: str) -> None:
+def test_invalid_log_url_is_explained(url: str, match: str) -> None:
     with pytest.raises(ConfigurationError, match=match) as caught:
         open_log(url)
     assert "secret" not in str(caught.value)
 
 
-async def test_urls_of_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sqlite_urls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     relative, _ = open_log("sqlite:///log.db")
     absolute, members = open_log(f"sqlite:///{tmp_path}/log.db")
@@ -54,7 +54,7 @@ async def test_urls_of_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     await absolute.close()
 
 
-async def test_urls_of_memory() -> None:
+async def test_memory_urls() -> None:
     logs = [open_log(url)[0] for url in ("memory:", "memory:", "memory:a", "memory:a", "memory:b")]
     assert all(isinstance(log, MemoryLog) for log in logs)
     identities = [await log.open() for log in logs]

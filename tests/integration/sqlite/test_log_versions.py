@@ -13,35 +13,37 @@ from syncpoint.coordinator.log.base import CompletionMark, Proposal, Undecodable
 from syncpoint.coordinator.log.sqlite import SQLiteLog, file, schema
 from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.participant import Level
-from tests.conformance.log_suite import Place
+from tests.conformance.log_suite import LogHarness
 from tests.integration.sqlite.log_files import (
-    above_all,
-    ask,
+    create_log,
     edit,
+    id_above_all,
     in_child,
-    make,
-    records_of,
+    query_file,
+    read_records,
     with_log,
 )
 
-PRESENT = schema.VERSION
-BEFORE = r"made before the first release.*choose another path"
-AFTER = rf"newer version of Syncpoint, and this one reads version {PRESENT}; upgrade Syncpoint"
+CURRENT_VERSION = schema.VERSION
+TOO_OLD = r"made before the first release.*choose another path"
+TOO_NEW = (
+    rf"newer version of Syncpoint, and this one reads version {CURRENT_VERSION}; upgrade Syncpoint"
+)
 
 
 @pytest.mark.parametrize(
     ("version", "why"),
     [
-        (1, BEFORE),
-        (2, BEFORE),
-        (PRESENT + 1, AFTER),
-        (99, AFTER),
+        (1, TOO_OLD),
+        (2, TOO_OLD),
+        (CURRENT_VERSION + 1, TOO_NEW),
+        (99, TOO_NEW),
         (-1, "which never existed; .*restore"),
     ],
 )
-def test_another_version_is_refused_and_untouched(tmp_path: Path, version: int, why: str) -> None:
+def test_other_schema_version_is_rejected_unchanged(tmp_path: Path, version: int, why: str) -> None:
     path = tmp_path / "log.db"
-    make(path)
+    create_log(path)
     edit(path, f"PRAGMA user_version = {version}")
     before = path.read_bytes()
     with pytest.raises(ConfigurationError, match=rf"version {version}\b.*{why}") as caught:
@@ -56,22 +58,24 @@ def test_another_version_is_refused_and_untouched(tmp_path: Path, version: int, 
     assert path.read_bytes() == before
 
 
-def test_killed_at_any_step_of_its_creation_it_can_be_opened(tmp_path: Path) -> None:
+def test_log_creation_is_crash_safe(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
     killed = 0
     while in_child(lambda: file.open_file(path), kill_before=killed) == -9:
         killed += 1
         if path.exists():
-            assert ask(path, "PRAGMA user_version") in (0, PRESENT), "all of it or nothing"
-        assert not records_of(path)
+            assert query_file(path, "PRAGMA user_version") in (0, CURRENT_VERSION), (
+                "all of it or nothing"
+            )
+        assert not read_records(path)
         for entry in tmp_path.iterdir():
             entry.unlink()
     assert killed > 5, "it makes the tables, sets the version and commits, among others"
 
 
-def test_a_record_of_a_later_format_parks_its_own_transaction_only(tmp_path: Path) -> None:
+def test_newer_record_format_parks_only_its_transaction(tmp_path: Path) -> None:
     path = tmp_path / "log.db"
-    ids = make(path, commits=2, aborts=4)
+    ids = create_log(path, commits=2, aborts=4)
     later = [ids[0], ids[2], ids[3]]
     for transaction in later:
         edit(
@@ -79,7 +83,7 @@ def test_a_record_of_a_later_format_parks_its_own_transaction_only(tmp_path: Pat
             f"UPDATE record SET decision = x'02c1' WHERE id = x'{transaction.replace('-', '')}'",
         )
 
-    async def inspect(harness: Place, log: SQLiteLog) -> None:
+    async def inspect(harness: LogHarness, log: SQLiteLog) -> None:
         page = await log.scan(None, 10, unfinished_only=False)
         records = {record.transaction: record for record in page.records}
         assert {
@@ -91,7 +95,7 @@ def test_a_record_of_a_later_format_parks_its_own_transaction_only(tmp_path: Pat
         await log.finish(
             [CompletionMark(ids[1], record.id) for record in records[ids[1]].decision.branches]
         )
-        await log.raise_horizon(await above_all(log))
+        await log.raise_horizon(await id_above_all(log))
         assert await log.forget(1, claims_before_ms=0) == 1, "those in front hold it up"
         assert await log.forget(10, claims_before_ms=0) == 2
         remaining = (await log.scan(None, 10, unfinished_only=False)).records

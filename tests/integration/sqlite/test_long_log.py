@@ -56,9 +56,7 @@ def test_no_statement_reads_the_whole_log(path: Path, steps: dict[str, int]) -> 
     assert len(steps) > 20 and not grown
 
 
-async def test_forgetting_does_not_pass_over_what_is_left(
-    path: Path, steps: dict[str, int]
-) -> None:
+async def test_purge_does_not_scan_unfinished_records(path: Path, steps: dict[str, int]) -> None:
     """A long database outage leaves the oldest commits unfinished."""
     connection = apsw.Connection(str(path))
     later = connection.execute("SELECT id FROM record LIMIT 1 OFFSET ?", (ROWS * 9 // 10,)).get
@@ -88,7 +86,7 @@ def read(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return counts
 
 
-def test_a_list_reads_little_more_than_it_shows(
+def test_list_reads_little_more_than_it_shows(
     path: Path, read: list[int], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = path.with_name("syncpoint.toml")

@@ -15,9 +15,15 @@ from syncpoint.coordinator.log.sqlite.backup import back_up
 from syncpoint.coordinator.log.sqlite.restore import restore
 from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import RunId
-from tests.conformance.journal_suite import WholeLog, ended, opened, start_of, started
-from tests.conformance.journal_suite_commits import step_taken
-from tests.conformance.log_suite import KEY, Place
+from tests.conformance.journal_suite import (
+    LogWithJournal,
+    create_finished_saga,
+    create_running_saga,
+    new_start,
+    open_with_journal,
+)
+from tests.conformance.journal_suite_commits import commit_step
+from tests.conformance.log_suite import KEY, LogHarness
 from tests.integration.sqlite.log_files import with_log
 
 LATER_THAN_ALL = 1 << 47
@@ -28,10 +34,13 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "log.db"
 
 
-async def test_appends_of_many_sagas_and_decisions_share_a_write(path: Path) -> None:
-    harness = Place(lambda: SQLiteLog(path))
+async def test_appends_and_decisions_share_writes(path: Path) -> None:
+    harness = LogHarness(lambda: SQLiteLog(path))
     log = cast(SQLiteLog, await harness.open())
-    runs = [await started(harness, cast(WholeLog, log), f"{number}") for number in range(200)]
+    runs = [
+        await create_running_saga(harness, cast(LogWithJournal, log), f"{number}")
+        for number in range(200)
+    ]
     ids = [harness.draw() for _ in range(200)]
     before = log.statistics.write_transactions
     appends = [log.append(run, 0, b"first") for run in runs]
@@ -46,22 +55,22 @@ async def test_appends_of_many_sagas_and_decisions_share_a_write(path: Path) -> 
     await harness.close()
 
 
-def test_a_backup_has_the_journals_as_they_were(path: Path, tmp_path: Path) -> None:
-    async def begin(harness: Place, log: WholeLog) -> RunId:
-        return await started(harness, log, "17", b"first")
+def test_backup_contains_journals(path: Path, tmp_path: Path) -> None:
+    async def begin(harness: LogHarness, log: LogWithJournal) -> RunId:
+        return await create_running_saga(harness, log, "17", b"first")
 
     run = with_log(path, begin)
     target = tmp_path / "backup.db"
     back_up(path, target, force=False, progress=lambda done, of: None)
 
-    async def write_more(harness: Place, log: WholeLog) -> None:
+    async def write_more(harness: LogHarness, log: LogWithJournal) -> None:
         await log.append(run, 1, b"lost")
-        await log.start_saga(start_of(harness, "18"))
+        await log.start_saga(new_start(harness, "18"))
 
     with_log(path, write_more)
     restore(path, target, force=True, progress=lambda done, of: None)
 
-    async def inspect(harness: Place, log: WholeLog) -> None:
+    async def inspect(harness: LogHarness, log: LogWithJournal) -> None:
         assert await log.entries(run, 0, 10) == (b"first",)
         assert await log.append(run, 1, b"second") == b"second"
         assert await log.find_saga("18") is None
@@ -69,7 +78,7 @@ def test_a_backup_has_the_journals_as_they_were(path: Path, tmp_path: Path) -> N
     with_log(path, inspect)
 
 
-async def tables_read_whole(path: Path) -> dict[str, list[str]]:
+async def find_full_scans(path: Path) -> dict[str, list[str]]:
     """Return the statements of a purge that scan a whole table, with their plans."""
     statements: set[tuple[str, int]] = set()
 
@@ -81,14 +90,14 @@ async def tables_read_whole(path: Path) -> dict[str, list[str]]:
     def listen(connection: apsw.Connection) -> None:
         connection.exec_trace = traced
 
-    harness = Place(lambda: SQLiteLog(path))
+    harness = LogHarness(lambda: SQLiteLog(path))
     apsw.connection_hooks.append(listen)
     try:
-        log = await opened(harness)
+        log = await open_with_journal(harness)
     finally:
         apsw.connection_hooks.remove(listen)
-    run = await ended(harness, log, "17", 10)
-    await step_taken(harness, log, run, KEY)
+    run = await create_finished_saga(harness, log, "17", 10)
+    await commit_step(harness, log, run, KEY)
     await log.raise_horizon(harness.draw())
     await log.forget(10, claims_before_ms=LATER_THAN_ALL)
     await log.sagas(None, 10)
@@ -111,14 +120,12 @@ async def tables_read_whole(path: Path) -> dict[str, list[str]]:
     }
 
 
-async def test_forgetting_never_reads_a_whole_table(path: Path) -> None:
+async def test_purge_never_scans_whole_table(path: Path) -> None:
     """A log keeps a day of keys and of sagas."""
-    assert await tables_read_whole(path) == {}
+    assert await find_full_scans(path) == {}
 
 
-async def test_that_finds_a_deletion_which_does(
-    path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_plan_check_detects_full_scan(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     forget = SQLiteStore.forget
 
     def in_one_statement(self: SQLiteStore, limit: int, *, claims_before_ms: int) -> int:
@@ -130,5 +137,5 @@ async def test_that_finds_a_deletion_which_does(
         return forget(self, limit, claims_before_ms=claims_before_ms)
 
     monkeypatch.setattr(SQLiteStore, "forget", in_one_statement)
-    (statement,) = await tables_read_whole(path)
+    (statement,) = await find_full_scans(path)
     assert statement.startswith("DELETE FROM claim")

@@ -23,7 +23,7 @@ from syncpoint.coordinator.log.base import (
 )
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, Claim, Decision, TransactionId, Verdict
-from tests.conformance.log_suite import KEY, MEMBER, Place, stands
+from tests.conformance.log_suite import KEY, MEMBER, LogHarness, assert_recorded
 
 ROOT = Path(__file__).parents[3]
 
@@ -41,7 +41,7 @@ def edit(path: Path, *statements: str) -> None:
     connection.close()
 
 
-def refused(path: Path, match: str) -> None:
+def assert_open_fails(path: Path, match: str) -> None:
     """Opening fails with an error that names the file; nothing in it is changed."""
     before = path.read_bytes() if path.is_file() else None
     with pytest.raises(ConfigurationError, match=match) as caught:
@@ -50,11 +50,11 @@ def refused(path: Path, match: str) -> None:
     assert (path.read_bytes() if path.is_file() else None) == before
 
 
-def made(path: Path) -> None:
+def create_log(path: Path) -> None:
     """Create a log with one record, and close it."""
 
     async def make() -> None:
-        harness = Place(lambda: SQLiteLog(path))
+        harness = LogHarness(lambda: SQLiteLog(path))
         log = await harness.open()
         transaction = harness.draw()
         await log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
@@ -63,7 +63,7 @@ def made(path: Path) -> None:
     asyncio.run(make())
 
 
-async def test_the_file_is_its_owners_alone(path: Path) -> None:
+async def test_log_files_are_private(path: Path) -> None:
     log = SQLiteLog(path)
     await log.open()
     for suffix in ("", "-wal", "-shm", ".lock"):
@@ -72,50 +72,50 @@ async def test_the_file_is_its_owners_alone(path: Path) -> None:
     assert set(os.listdir(path.parent)) == {"log.db", "log.db.lock"}
 
 
-def test_a_missing_directory(path: Path) -> None:
-    refused(path.parent / "absent" / "log.db", "no directory")
+def test_open_rejects_missing_directory(path: Path) -> None:
+    assert_open_fails(path.parent / "absent" / "log.db", "no directory")
 
 
-def test_a_directory_in_place_of_the_file(path: Path) -> None:
+def test_open_rejects_directory(path: Path) -> None:
     path.mkdir()
-    refused(path, "is a directory")
+    assert_open_fails(path, "is a directory")
 
 
-def test_what_is_no_database(path: Path) -> None:
+def test_open_rejects_non_database_file(path: Path) -> None:
     path.write_bytes(b"These are a person's notes, and must stay. " * 100)
-    refused(path, "not an SQLite database")
+    assert_open_fails(path, "not an SQLite database")
 
 
-def test_another_applications_database(path: Path) -> None:
+def test_open_rejects_foreign_database(path: Path) -> None:
     edit(path, "CREATE TABLE theirs (x)")
-    refused(path, "another application")
+    assert_open_fails(path, "another application")
     edit(path, "DROP TABLE theirs", "PRAGMA application_id = 7")
-    refused(path, "another application")
+    assert_open_fails(path, "another application")
 
 
-def test_an_empty_file_becomes_a_log(path: Path) -> None:
+def test_open_initializes_empty_file(path: Path) -> None:
     path.touch()
-    made(path)
+    create_log(path)
 
 
-def test_a_file_that_was_cut_off(path: Path) -> None:
-    made(path)
+def test_open_rejects_truncated_file(path: Path) -> None:
+    create_log(path)
     os.truncate(path, path.stat().st_size - 4096)
-    refused(path, "damaged.*restore a backup")
+    assert_open_fails(path, "damaged.*restore a backup")
 
 
-def test_a_page_that_was_overwritten(path: Path) -> None:
-    made(path)
+def test_open_rejects_overwritten_page(path: Path) -> None:
+    create_log(path)
     with path.open("r+b") as opened:
         opened.seek(2 * 4096)
         opened.write(b"\xff" * 4096)
-    refused(path, "damaged")
+    assert_open_fails(path, "damaged")
 
 
-def test_a_log_without_its_identity(path: Path) -> None:
-    made(path)
+def test_open_rejects_log_without_identity(path: Path) -> None:
+    create_log(path)
     edit(path, "DELETE FROM log")
-    refused(path, "id is missing")
+    assert_open_fails(path, "id is missing")
 
 
 OPEN = """
@@ -135,7 +135,7 @@ asyncio.run(main())
 """
 
 
-def open_without_rights(path: Path) -> str:
+def open_unprivileged(path: Path) -> str:
     """Return the error that an unprivileged user gets, even if the tests run as root."""
     command = [sys.executable, "-c", OPEN, str(path)]
     done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, check=False)
@@ -143,26 +143,26 @@ def open_without_rights(path: Path) -> str:
     return done.stdout
 
 
-def test_a_file_or_a_directory_without_the_right_to_write() -> None:
+def test_open_reports_missing_write_permission() -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         directory.chmod(0o755)
         path, lock = directory / "log.db", directory / "log.db.lock"
-        made(path)
+        create_log(path)
         path.chmod(0o444)
         lock.chmod(0o666)
-        assert "can only be read" in open_without_rights(path)
+        assert "can only be read" in open_unprivileged(path)
         path.chmod(0o666)
         directory.chmod(0o555)
-        assert "permission to write the file and its directory" in open_without_rights(path)
+        assert "permission to write the file and its directory" in open_unprivileged(path)
         lock.chmod(0o444)
-        assert "log.db.lock cannot be opened for writing" in open_without_rights(path)
-        assert "new.db" in open_without_rights(directory / "new.db")
+        assert "log.db.lock cannot be opened for writing" in open_unprivileged(path)
+        assert "new.db" in open_unprivileged(directory / "new.db")
         directory.chmod(0o755)
 
 
 async def test_one_unreadable_record_parks_only_itself(path: Path) -> None:
-    harness = Place(lambda: SQLiteLog(path))
+    harness = LogHarness(lambda: SQLiteLog(path))
     log = await harness.open()
     ids = [harness.draw() for _ in range(3)]
     for transaction in ids:
@@ -178,7 +178,7 @@ async def test_one_unreadable_record_parks_only_itself(path: Path) -> None:
     for call in (log.propose(Proposal(ids[1], ABORT)), log.read(ids[1])):
         with pytest.raises(LogUnavailable, match=ids[1]):
             await call
-    assert not stands(await log.propose(Proposal(ids[0], ABORT))).created
+    assert not assert_recorded(await log.propose(Proposal(ids[0], ABORT))).created
     await log.register("stock", "old", 0)
     with pytest.raises(ConfigurationError):
         await log.register("stock", "new", 0)
@@ -187,8 +187,8 @@ async def test_one_unreadable_record_parks_only_itself(path: Path) -> None:
     await harness.close()
 
 
-async def test_what_cannot_be_stored_is_refused_and_harms_nobody(path: Path) -> None:
-    harness = Place(lambda: SQLiteLog(path))
+async def test_invalid_write_does_not_affect_its_batch(path: Path) -> None:
+    harness = LogHarness(lambda: SQLiteLog(path))
     log = await harness.open()
     transaction, other = harness.draw(), harness.draw()
     commit = harness.commit(transaction, "orders")
@@ -207,14 +207,14 @@ async def test_what_cannot_be_stored_is_refused_and_harms_nobody(path: Path) -> 
     for result in results:
         assert isinstance(result, ProtocolError), result
     assert isinstance(no_text, UnicodeEncodeError)
-    assert stands(fine).created
+    assert assert_recorded(fine).created
     assert (await log.read(transaction)).record is None
     assert await log.read_key(KEY) == KeyState()
     await harness.close()
 
 
 async def test_concurrent_decisions_share_a_write(path: Path) -> None:
-    harness = Place(lambda: SQLiteLog(path))
+    harness = LogHarness(lambda: SQLiteLog(path))
     logs = [SQLiteLog(path), SQLiteLog(path)]
     for log in logs:
         await log.open()
@@ -224,7 +224,7 @@ async def test_concurrent_decisions_share_a_write(path: Path) -> None:
 
     async def propose(log: SQLiteLog, number: int) -> None:
         for transaction in ids[number::64]:
-            assert stands(await log.propose(Proposal(transaction, ABORT))).created
+            assert assert_recorded(await log.propose(Proposal(transaction, ABORT))).created
 
     await asyncio.gather(*(propose(logs[number % 2], number) for number in range(64)))
     assert logs[0].statistics.proposals == 640
@@ -237,7 +237,7 @@ async def test_concurrent_decisions_share_a_write(path: Path) -> None:
 
 
 async def test_the_write_ahead_log_stays_short(path: Path) -> None:
-    harness = Place(lambda: SQLiteLog(path))
+    harness = LogHarness(lambda: SQLiteLog(path))
     log = await harness.open()
     attachment = b"x" * 20_000
     for _ in range(30):
@@ -253,7 +253,7 @@ async def test_the_write_ahead_log_stays_short(path: Path) -> None:
 
 
 def test_event_loops_of_several_threads_share_the_writer(path: Path) -> None:
-    harness = Place(lambda: SQLiteLog(path))
+    harness = LogHarness(lambda: SQLiteLog(path))
     asyncio.run(harness.open())
     ids = [harness.draw() for _ in range(50)]
     won: list[int] = []
@@ -278,8 +278,8 @@ def test_event_loops_of_several_threads_share_the_writer(path: Path) -> None:
 
 @pytest.mark.parametrize("quiet", [False, True])
 @pytest.mark.parametrize("suffix", ["", ".lock"])
-async def test_a_file_that_was_replaced_while_open(path: Path, suffix: str, quiet: bool) -> None:
-    harness = Place(lambda: SQLiteLog(path))
+async def test_file_replaced_while_open_is_detected(path: Path, suffix: str, quiet: bool) -> None:
+    harness = LogHarness(lambda: SQLiteLog(path))
     log = await harness.open()
     if quiet:  # if the directory has not changed for long, only its timestamp is checked
         os.utime(path.parent, (1, 1))
@@ -292,12 +292,12 @@ async def test_a_file_that_was_replaced_while_open(path: Path, suffix: str, quie
     await log.close()
 
 
-def test_importing_the_port_does_not_load_sqlite() -> None:
+def test_importing_log_interface_does_not_load_sqlite() -> None:
     script = "import sys, coordinator.log, coordinator.log.base; assert 'apsw' not in sys.modules"
     subprocess.run([sys.executable, "-c", script], check=True, cwd=ROOT)
 
 
-def test_a_program_that_forgets_to_close_ends_all_the_same(path: Path) -> None:
+def test_unclosed_log_is_closed_at_exit(path: Path) -> None:
     script = """
 import asyncio, sys
 from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -309,8 +309,8 @@ asyncio.run(SQLiteLog(sys.argv[1]).open())
     assert not Path(f"{path}-wal").exists(), "it was closed in order"
 
 
-async def test_a_delegated_decision_awaits_its_answer_whatever_is_marked(path: Path) -> None:
-    harness = Place(lambda: SQLiteLog(path))
+async def test_delegated_decision_is_kept_until_resolved(path: Path) -> None:
+    harness = LogHarness(lambda: SQLiteLog(path))
     log = await harness.open()
     transaction = harness.draw()
     await log.propose(Proposal(transaction, harness.delegated(transaction)))
@@ -321,11 +321,13 @@ async def test_a_delegated_decision_awaits_its_answer_whatever_is_marked(path: P
     await harness.close()
 
 
-async def test_a_commit_of_no_branches_is_finished(path: Path) -> None:
-    harness = Place(lambda: SQLiteLog(path))
+async def test_commit_without_branches_is_finished(path: Path) -> None:
+    harness = LogHarness(lambda: SQLiteLog(path))
     log = await harness.open()
     transaction = harness.draw()
-    record = stands(await log.propose(Proposal(transaction, Decision(Verdict.COMMIT)))).record
+    record = assert_recorded(
+        await log.propose(Proposal(transaction, Decision(Verdict.COMMIT)))
+    ).record
     assert record.finished
     assert (await log.scan(None, 10)).records == ()
     await harness.close()

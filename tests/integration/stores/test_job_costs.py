@@ -12,21 +12,21 @@ from syncpoint.coordinator.log.kv import backlog, tombstone_count, tombstones
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from syncpoint.coordinator.stores.paxos import sql
-from tests.conformance.journal_suite import ended, opened
-from tests.conformance.journal_suite_commits import keep
-from tests.conformance.log_suite import Place
+from tests.conformance.journal_suite import create_finished_saga, open_with_journal
+from tests.conformance.journal_suite_commits import make_tombstone
+from tests.conformance.log_suite import LogHarness
 from tests.support.clusters import shared_log
 from tests.support.job_costs import LOCK_SEARCH, History, grow, measure, write_in_bulk
-from tests.support.optimistic import OptimisticLog, Shelf
+from tests.support.optimistic import MemoryStoreState, OptimisticLog
 
 FOLDER_MS = 4096
 LISTING_STORES = ("zookeeper", "consul")
 
 
 @pytest.fixture
-async def place(store, request):
+async def harness(store, request):
     url = shared_log(store, request)
-    place = Place(lambda: open_log(url)[0])
+    place = LogHarness(lambda: open_log(url)[0])
     yield place
     await place.close()
 
@@ -49,8 +49,8 @@ async def test_job_cost_is_independent_of_log_size(store, request):
 
 @pytest.mark.parametrize("store", LISTING_STORES)
 @pytest.mark.parametrize("table", ["runs", "runs_by_end_time"])
-async def test_range_reads_see_keys_that_others_add_anywhere(place, table):
-    reader, writer = await place.open(), await place.open()
+async def test_range_reads_see_keys_that_others_add_anywhere(harness, table):
+    reader, writer = await harness.open(), await harness.open()
     rng, kept, now = random.Random(7), getattr(reader.layout, table), 1_800_000_000_000
 
     def key_at(folder: float) -> bytes:
@@ -77,8 +77,8 @@ async def test_range_reads_see_keys_that_others_add_anywhere(place, table):
 
 
 @pytest.mark.parametrize("store", ["zookeeper"])
-async def test_new_folders_do_not_cause_a_listing_of_the_table(place, monkeypatch):
-    log = await place.open()
+async def test_new_folders_do_not_cause_a_listing_of_the_table(harness, monkeypatch):
+    log = await harness.open()
     runs, lister, longest = log.layout.runs, log._client._lister, []
     keys = [runs.key(pack_transaction(id_floor(10**12 + n * FOLDER_MS))) for n in range(330)]
     await write_in_bulk(log, (Put(key, b"") for key in keys[:300]))
@@ -98,8 +98,8 @@ async def test_new_folders_do_not_cause_a_listing_of_the_table(place, monkeypatc
 
 
 @pytest.mark.parametrize("store", LISTING_STORES)
-async def test_claim_pages_are_in_order_with_and_without_slashes(place):
-    log = await place.open()
+async def test_claim_pages_are_in_order_with_and_without_slashes(harness):
+    log = await harness.open()
     claims = log.layout.claims
     keys = sorted(
         claims.key(b"key\0" + name) for name in (b"a/1", b"a/2", b"b", b"c", b"d/1", b"e")
@@ -111,9 +111,9 @@ async def test_claim_pages_are_in_order_with_and_without_slashes(place):
 
 
 @pytest.mark.parametrize("store", ["paxos"])
-async def test_paxos_trims_a_bounded_number_of_rows_at_a_time(place, monkeypatch):
+async def test_paxos_trims_a_bounded_number_of_rows_at_a_time(harness, monkeypatch):
     monkeypatch.setattr(sql, "MAX_TRIM_ROWS", 10)
-    log = await place.open()
+    log = await harness.open()
     for slot in range(8):
         puts = (Put(log.layout.metadata.key(b"%d %d" % (slot, row)), b"") for row in range(20))
         await write_in_bulk(log, puts)
@@ -128,14 +128,14 @@ async def test_id_limit_holds_across_segments_and_processes(monkeypatch):
     monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 10)
     monkeypatch.setattr(tombstone_count, "SEGMENT_SIZE", 4)
     monkeypatch.setattr(tombstone_count, "COUNT_PAGE_SIZE", 2)
-    shelf = Shelf()
-    harness = Place(lambda: OptimisticLog(shelf))
-    logs = [await opened(harness), await opened(harness)]
+    shelf = MemoryStoreState()
+    harness = LogHarness(lambda: OptimisticLog(shelf))
+    logs = [await open_with_journal(harness), await open_with_journal(harness)]
     for turn in range(6):
         log, end = logs[turn % 2], 5 * turn + 5
         for number in range(end - 5, end):
-            await ended(harness, log, f"{number}", number)
-        assert await log.forget_sagas(10, ended_before_ms=end, keep=keep) == 5
+            await create_finished_saga(harness, log, f"{number}", number)
+        assert await log.forget_sagas(10, ended_before_ms=end, keep=make_tombstone) == 5
         while await log.forget_ids(3, ended_before_ms=0):
             pass
         kept = [number for number in range(end) if await log.forgotten_saga(f"{number}")]
@@ -145,11 +145,11 @@ async def test_id_limit_holds_across_segments_and_processes(monkeypatch):
 
 async def test_read_ahead_survives_a_purge_by_another_process(monkeypatch):
     monkeypatch.setattr(backlog, "READ_AHEAD", 8)
-    shelf = Shelf()
-    harness = Place(lambda: OptimisticLog(shelf))
-    one, other = await opened(harness), await opened(harness)
+    shelf = MemoryStoreState()
+    harness = LogHarness(lambda: OptimisticLog(shelf))
+    one, other = await open_with_journal(harness), await open_with_journal(harness)
     for number in range(10):
-        await ended(harness, one, f"{number}", number)
+        await create_finished_saga(harness, one, f"{number}", number)
     assert await one.forget_sagas(2, ended_before_ms=10) == 2
     assert await other.forget_sagas(3, ended_before_ms=10) == 3
     while await one.forget_sagas(2, ended_before_ms=10):

@@ -13,18 +13,18 @@ from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.log.kv import orphans
 from syncpoint.coordinator.model import Claim, Decision, Verdict
 from syncpoint.coordinator.stores.chunked import INLINE
-from tests.conformance.journal_suite import opened, started
-from tests.conformance.log_suite import Place
+from tests.conformance.journal_suite import create_running_saga, open_with_journal
+from tests.conformance.log_suite import LogHarness
 from tests.support.clusters import shared_log
 
 LARGE = bytes(range(256)) * 250
 
 
 @pytest.fixture(params=["zookeeper", "consul"])
-async def place(request, monkeypatch):
+async def harness(request, monkeypatch):
     monkeypatch.setattr(orphans, "INTERVAL", 0)
     url = shared_log(request.param, request)
-    place = Place(lambda: open_log(url)[0])
+    place = LogHarness(lambda: open_log(url)[0])
     yield place
     await place.close()
 
@@ -36,23 +36,23 @@ async def collect(log) -> int:
 
 
 async def end_large_saga(harness, log):
-    run = await started(harness, log, "ended", LARGE)
+    run = await create_running_saga(harness, log, "ended", LARGE)
     await log.append(run, 1, LARGE, ended_ms=1)
     return run
 
 
-async def test_parts_are_deleted_with_their_keys(place):
-    log = await opened(place)
-    await end_large_saga(place, log)
-    running = await started(place, log, "running", LARGE)
+async def test_parts_are_deleted_with_their_keys(harness):
+    log = await open_with_journal(harness)
+    await end_large_saga(harness, log)
+    running = await create_running_saga(harness, log, "running", LARGE)
     assert await log.forget_sagas(10, ended_before_ms=2) == 1
     assert len(await log._client.list_parts()) == await collect(log) == 1
     assert await log.entries(running, 0, 1) == (LARGE,)
 
 
-async def test_parts_of_an_interrupted_deletion_are_collected(place, monkeypatch):
-    log, other = await opened(place), await opened(place)
-    await end_large_saga(place, log)
+async def test_parts_of_an_interrupted_deletion_are_collected(harness, monkeypatch):
+    log, other = await open_with_journal(harness), await open_with_journal(harness)
+    await end_large_saga(harness, log)
 
     async def cut(*_):
         raise LogUnavailable("the connection was cut")
@@ -63,9 +63,9 @@ async def test_parts_of_an_interrupted_deletion_are_collected(place, monkeypatch
     assert await collect(other) == 0
 
 
-async def test_write_starts_over_if_its_parts_were_collected(place, monkeypatch):
-    log, other = await opened(place), await opened(place)
-    run, change = await started(place, log, "order"), log._client._compare_and_write
+async def test_write_starts_over_if_its_parts_were_collected(harness, monkeypatch):
+    log, other = await open_with_journal(harness), await open_with_journal(harness)
+    run, change = await create_running_saga(harness, log, "order"), log._client._compare_and_write
 
     async def collect_first(*arguments):
         monkeypatch.setattr(log._client, "_compare_and_write", change)
@@ -77,9 +77,9 @@ async def test_write_starts_over_if_its_parts_were_collected(place, monkeypatch)
     assert await other.entries(run, 0, 1) == (LARGE,)
 
 
-async def test_read_during_a_purge_returns_no_truncated_value(place, monkeypatch):
-    log, other = await opened(place), await opened(place)
-    run, read_part = await end_large_saga(place, log), log._client._read_part
+async def test_read_during_a_purge_returns_no_truncated_value(harness, monkeypatch):
+    log, other = await open_with_journal(harness), await open_with_journal(harness)
+    run, read_part = await end_large_saga(harness, log), log._client._read_part
 
     async def purge_first(*arguments):
         await other.forget_sagas(10, ended_before_ms=2)
@@ -89,8 +89,8 @@ async def test_read_during_a_purge_returns_no_truncated_value(place, monkeypatch
     assert await log.entries(run, 0, 2) == ()
 
 
-async def test_orphans_of_0_2_0_are_collected_after_the_grace_period(place, monkeypatch):
-    old, log = await opened(place), await opened(place)
+async def test_orphans_of_0_2_0_are_collected_after_the_grace_period(harness, monkeypatch):
+    old, log = await open_with_journal(harness), await open_with_journal(harness)
 
     async def encode_as_0_2_0(pair, seconds):
         if len(pair.value) <= old._client.inline_bytes:
@@ -101,9 +101,9 @@ async def test_orphans_of_0_2_0_are_collected_after_the_grace_period(place, monk
 
     monkeypatch.setattr(old._client, "_encode", encode_as_0_2_0)
     monkeypatch.setattr(orphans, "_PAGE", 2)
-    run = await started(place, old, "running", *[LARGE] * 5)
+    run = await create_running_saga(harness, old, "running", *[LARGE] * 5)
     claims = Claim("key", "order"), step_claim(run, "1", "work")
-    await old.propose(Proposal(place.draw(), Decision(Verdict.COMMIT), claims, attachment=LARGE))
+    await old.propose(Proposal(harness.draw(), Decision(Verdict.COMMIT), claims, attachment=LARGE))
     used = len(await log._client.list_parts())
     await old._client._write_part("0" * 64, LARGE, 5)
     await old._client._write_part("not-ours", b"x", 5)

@@ -13,8 +13,8 @@ import pytest
 from syncpoint import Coordinator, LockTimeout
 from syncpoint.coordinator.admin.locks import list_held_locks
 from tests.support.etcd import new_prefix
-from tests.support.lock_holder import NAME, Resource
-from tests.support.pausing import stands_still
+from tests.support.lock_holder import NAME, FencedCounter
+from tests.support.pausing import is_process_stopped
 from tests.support.paxos import new_log as new_paxos_log
 from tests.support.postgres import new_log
 
@@ -35,17 +35,17 @@ class Holder:
         self._process = process
         self.pid = process.pid
 
-    async def tells(self) -> str:
+    async def read_line(self) -> str:
         assert self._process.stdout is not None
         return (await self._process.stdout.readline()).decode().strip()
 
-    def go_on(self) -> None:
+    def proceed(self) -> None:
         assert self._process.stdin is not None
         self._process.stdin.write(b"\n")
 
     async def stop(self) -> None:
         self._process.send_signal(signal.SIGSTOP)
-        while not stands_still(self._process.pid):
+        while not is_process_stopped(self._process.pid):
             await asyncio.sleep(0.001)
 
     def wake(self) -> None:
@@ -57,36 +57,36 @@ class Holder:
 
 
 @pytest.mark.parametrize("kind", list(LOGS))
-async def test_nothing_is_lost_where_the_token_is_compared(
+async def test_fencing_token_prevents_lost_update(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     url, number = LOGS[kind](request), tmp_path / "number"
     number.write_text("[0, 0]")
-    resource = Resource(number)
+    resource = FencedCounter(number)
     async with Coordinator(url, cluster="trial") as coordinator:
         program = (sys.executable, "-m", "tests.support.lock_holder", url, str(number))
         pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE}
         holder = Holder(await asyncio.create_subprocess_exec(*program, **pipes))
-        assert await holder.tells() == "read"
+        assert await holder.read_line() == "read"
         await holder.stop()
         async with coordinator.lock(NAME, wait=30) as lock:
             token, value = lock.token, resource.arrive(lock.token)
             assert value == 0
             assert resource.add_one(lock, value)
         holder.wake()
-        holder.go_on()
-        assert await holder.tells() == "refused"
+        holder.proceed()
+        assert await holder.read_line() == "refused"
         assert resource.arrive(token) == 1
-        holder.go_on()
-        assert await holder.tells() == "aborted", "the decision compares it too"
+        holder.proceed()
+        assert await holder.read_line() == "aborted", "the decision compares it too"
         async with coordinator.lock(NAME, wait=30) as lock:
             latest = lock.token
             resource.add_one(lock, 1)
-        holder.go_on()
-        assert await holder.tells() == "lost"
+        holder.proceed()
+        assert await holder.read_line() == "lost"
         assert resource.arrive(latest) == 1, "without the comparison an update is lost"
-        holder.go_on()
-        assert await holder.tells() == "held"
+        holder.proceed()
+        assert await holder.read_line() == "held"
         await holder.stop()
         engine = coordinator.engine()
         while kind != "sqlite" and len(await engine.read_members()) > 1:

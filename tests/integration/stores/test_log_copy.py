@@ -18,7 +18,7 @@ from syncpoint.coordinator.log.journal import SagaUndecided
 from syncpoint.coordinator.model import BranchOutcomeKind, Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance import test_journal_agreement, test_log_agreement
-from tests.conformance.log_suite import Place
+from tests.conformance.log_suite import LogHarness
 from tests.support.paxos import Servers
 from tests.support.paxos import new_log as new_paxos_log
 from tests.support.postgres import new_log
@@ -26,9 +26,9 @@ from tests.support.postgres import new_log
 CALLS = 300
 
 
-async def lived_in(url: str, agreement: object) -> tuple[object, list[object]]:
+async def populate(url: str, agreement: object) -> tuple[object, list[object]]:
     """Make many random calls; return their generator and the log's contents."""
-    harness = Place(lambda: open_log(url)[0])
+    harness = LogHarness(lambda: open_log(url)[0])
     log = await harness.open()
     generator = agreement.CallGenerator(harness, Random(7))  # type: ignore[attr-defined]
     for _ in range(CALLS):
@@ -40,12 +40,12 @@ async def lived_in(url: str, agreement: object) -> tuple[object, list[object]]:
         Incident("a gid", "accounts", BranchOutcomeKind.HEURISTIC_ROLLBACK, "evidence", 5)
     )
     await log.give_word(Word("a gid", Verdict.COMMIT, "seen", "ann", 6))
-    contents = await standing(log, generator, agreement)
+    contents = await read_contents(log, generator, agreement)
     await harness.close()
     return generator, contents
 
 
-async def standing(log: object, generator: object, agreement: object) -> list[object]:
+async def read_contents(log: object, generator: object, agreement: object) -> list[object]:
     resources, incidents, words = await asyncio.gather(
         log.resources(),
         log.incidents(),
@@ -55,35 +55,35 @@ async def standing(log: object, generator: object, agreement: object) -> list[ob
     return [*await agreement.read_all(log, generator), *kept]  # type: ignore[attr-defined]
 
 
-async def looked_at(url: str, generator: object, agreement: object) -> list[object]:
+async def open_and_read(url: str, generator: object, agreement: object) -> list[object]:
     log, _ = open_log(url)
     await log.open()
     try:
-        return await standing(log, generator, agreement)
+        return await read_contents(log, generator, agreement)
     finally:
         await log.close()
 
 
 @pytest.mark.parametrize("agreement", [test_log_agreement, test_journal_agreement])
-def test_a_file_goes_to_postgresql_to_several_databases_and_back(
+def test_log_copy_round_trip_through_postgresql_and_paxos(
     agreement: object, tmp_path: Path, postgres_server: EmbeddedServer, paxos: Servers
 ) -> None:
     file = f"sqlite:///{tmp_path}/log.db"
     urls = [file, new_log(postgres_server), new_paxos_log(paxos), f"{file}-new"]
-    generator, before = asyncio.run(lived_in(file, agreement))
+    generator, before = asyncio.run(populate(file, agreement))
     for old, new in pairwise(urls):
         assert cli.main(["log", "copy", old, new]) == 0
-        assert asyncio.run(looked_at(new, generator, agreement)) == before
+        assert asyncio.run(open_and_read(new, generator, agreement)) == before
         with pytest.raises(ConfigurationError, match="copied to another place"):
-            asyncio.run(looked_at(old, generator, agreement))
+            asyncio.run(open_and_read(old, generator, agreement))
 
 
-def test_a_copy_that_fails_leaves_the_log_as_it_was(
+def test_failed_log_copy_leaves_source_unchanged(
     tmp_path: Path, postgres_server: EmbeddedServer
 ) -> None:
     file, taken = f"sqlite:///{tmp_path}/log.db", new_log(postgres_server)
-    generator, before = asyncio.run(lived_in(file, test_log_agreement))
-    asyncio.run(lived_in(taken, test_log_agreement))
+    generator, before = asyncio.run(populate(file, test_log_agreement))
+    asyncio.run(populate(taken, test_log_agreement))
     assert cli.main(["log", "copy", file, taken]) == 2
     assert cli.main(["log", "copy", file, file]) == 2
-    assert asyncio.run(looked_at(file, generator, test_log_agreement)) == before
+    assert asyncio.run(open_and_read(file, generator, test_log_agreement)) == before

@@ -16,9 +16,9 @@ from syncpoint.coordinator.log.incidents import is_restore
 from syncpoint.coordinator.log.sqlite.restore import restore
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
-from tests.conformance.log_suite import Place
+from tests.conformance.log_suite import LogHarness
 from tests.support.etcd import new_prefix
-from tests.support.optimistic import OptimisticLog, Shelf
+from tests.support.optimistic import MemoryStoreState, OptimisticLog
 from tests.support.zookeeper import EmbeddedZooKeeper
 
 COMMIT = Decision(Verdict.COMMIT)
@@ -45,8 +45,8 @@ def consul_snapshot(consul, body=None):
 
 
 async def test_rollback_noticed_by_two_processes_is_one_incident():
-    shelf = Shelf()
-    harness = Place(lambda: OptimisticLog(shelf))
+    shelf = MemoryStoreState()
+    harness = LogHarness(lambda: OptimisticLog(shelf))
     logs = await harness.open(), await harness.open()
     backup = dict(shelf.pairs)
     lost = [await decide(harness, log) for log in reversed(logs)]
@@ -62,8 +62,8 @@ async def test_rollback_noticed_by_two_processes_is_one_incident():
 
 
 async def test_rollback_is_recorded_once_the_store_answers_again(monkeypatch, caplog):
-    shelf = Shelf()
-    harness = Place(lambda: OptimisticLog(shelf))
+    shelf = MemoryStoreState()
+    harness = LogHarness(lambda: OptimisticLog(shelf))
     log = await harness.open()
     backup = dict(shelf.pairs)
     lost = await decide(harness, log)
@@ -88,8 +88,8 @@ async def until_logged(caplog):
 
 
 async def test_rollback_is_not_mistaken_for_an_expired_decision():
-    shelf = Shelf()
-    harness = Place(lambda: OptimisticLog(shelf))
+    shelf = MemoryStoreState()
+    harness = LogHarness(lambda: OptimisticLog(shelf))
     log = await harness.open()
     await decide(harness, log)
     await log.raise_horizon(harness.draw())
@@ -100,7 +100,7 @@ async def test_rollback_is_not_mistaken_for_an_expired_decision():
 
 async def test_consul_snapshot_is_recorded_though_the_horizon_never_rose(consul):
     url = consul.url(new_prefix())
-    harness = Place(lambda: open_log(url)[0])
+    harness = LogHarness(lambda: open_log(url)[0])
     log = await harness.open()
     snapshot = await asyncio.to_thread(consul_snapshot, consul)
     lost = await decide(harness, log)
@@ -113,7 +113,7 @@ async def test_consul_snapshot_is_recorded_though_the_horizon_never_rose(consul)
 
 async def test_consul_snapshot_is_recorded_by_an_idle_process(consul, caplog):
     url = consul.url(new_prefix())
-    harness = Place(lambda: open_log(url)[0])
+    harness = LogHarness(lambda: open_log(url)[0])
     coordinator = Coordinator(url, cluster="shop", participants=[])
     await coordinator.open(sweep=False)
     snapshot = await asyncio.to_thread(consul_snapshot, consul)
@@ -132,7 +132,7 @@ async def test_zookeeper_backup_is_recorded_through_a_new_session(tmp_path):
     with EmbeddedZooKeeper() as zookeeper:
         server, url = zookeeper[0], zookeeper.url()
         data = server._directory / "data"
-        harness = Place(lambda: open_log(url)[0])
+        harness = LogHarness(lambda: open_log(url)[0])
         log = await harness.open()
         shutil.copytree(data, tmp_path / "backup")
         lost = [await decide(harness, log) for _ in range(20)][-1]
@@ -148,7 +148,7 @@ async def test_zookeeper_backup_is_recorded_through_a_new_session(tmp_path):
 
 async def test_sqlite_copy_in_place_of_an_open_log_stays_refused(tmp_path):
     path, copy, original = (tmp_path / name for name in ("log.db", "copy.db", "original.db"))
-    harness = Place(lambda: open_log(f"sqlite:///{path}")[0])
+    harness = LogHarness(lambda: open_log(f"sqlite:///{path}")[0])
     await harness.open()
     await harness.close()
     shutil.copy(path, copy)
@@ -171,7 +171,7 @@ async def test_sqlite_copy_in_place_of_an_open_log_stays_refused(tmp_path):
 
 async def test_sqlite_log_that_is_put_back_opens_again(tmp_path):
     path, aside = tmp_path / "log.db", tmp_path / "aside.db"
-    harness = Place(lambda: open_log(f"sqlite:///{path}")[0])
+    harness = LogHarness(lambda: open_log(f"sqlite:///{path}")[0])
     log = await harness.open()
     decided = await decide(harness, log)
     path.rename(aside)
@@ -186,7 +186,7 @@ async def test_sqlite_log_that_is_put_back_opens_again(tmp_path):
 @pytest.mark.parametrize("backend", ["consul", "zookeeper"])
 async def test_declared_restore_raises_the_horizon(backend, request):
     url = request.getfixturevalue(backend).url(new_prefix())
-    harness = Place(lambda: open_log(url)[0])
+    harness = LogHarness(lambda: open_log(url)[0])
     await harness.open()
     undecided = harness.draw()
     await harness.close()

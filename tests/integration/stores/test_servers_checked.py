@@ -22,7 +22,7 @@ from tests.support.etcd import new_prefix
 from tests.support.zookeeper import EmbeddedZooKeeper
 
 
-async def checked(url: str) -> list[Finding]:
+async def run_check(url: str) -> list[Finding]:
     log, _ = open_log(url)
     return (await log.check(Settings())).findings
 
@@ -31,19 +31,19 @@ def levels(findings: list[Finding]) -> dict[str, Level]:
     return {finding.subject: finding.level for finding in findings}
 
 
-async def test_a_single_zookeeper_is_told(zookeeper: EmbeddedZooKeeper) -> None:
-    findings = await checked(zookeeper.url(new_prefix()))
+async def test_check_notes_single_zookeeper_server(zookeeper: EmbeddedZooKeeper) -> None:
+    findings = await run_check(zookeeper.url(new_prefix()))
     assert any("a single server holds the log" in finding.message for finding in findings)
     assert Level.MUST_CHANGE not in levels(findings).values()
 
 
-async def test_a_single_consul_is_told(consul: EmbeddedConsul) -> None:
-    findings = await checked(consul.url(new_prefix()))
+async def test_check_notes_single_consul_server(consul: EmbeddedConsul) -> None:
+    findings = await run_check(consul.url(new_prefix()))
     assert any("1 Consul servers hold the log" in finding.message for finding in findings)
     assert Level.MUST_CHANGE not in levels(findings).values()
 
 
-async def test_a_zookeeper_that_lacks_a_request_is_too_old(zookeeper: EmbeddedZooKeeper) -> None:
+async def test_zookeeper_without_required_request_is_too_old(zookeeper: EmbeddedZooKeeper) -> None:
     client = ZooKeeperStore(ZooKeeperURL.parse(zookeeper.url(new_prefix())))
     await client.open()
     error, _ = await client._request(ZooKeeperOperation(222, b""), 5.0)
@@ -52,7 +52,7 @@ async def test_a_zookeeper_that_lacks_a_request_is_too_old(zookeeper: EmbeddedZo
     await client.close()
 
 
-def test_servers_of_zookeeper_that_need_something() -> None:
+def test_check_evaluates_zookeeper_statuses() -> None:
     response = (
         "Zookeeper version: 3.6.3--6401e4, built on 04/08/2021\nMode: leader\nNode count: 7\n"
     )
@@ -70,7 +70,7 @@ def test_servers_of_zookeeper_that_need_something() -> None:
     assert "1200 MB" in space.message
 
 
-def test_servers_of_consul_that_need_something() -> None:
+def test_check_evaluates_consul_servers() -> None:
     agent = {"Config": {"Version": "1.6.2"}, "DebugConfig": {"ConsulRaftElectionTimeout": "5s"}}
     three = ["10.0.0.1:8300", "10.0.0.2:8300", "10.0.0.3:8300"]
     servers, version, slow = of_consul.evaluate_servers(three, agent)

@@ -17,7 +17,7 @@ from tests.support.paxos import Servers, new_log
 from tests.support.postgres import query
 from tests.support.zookeeper import EmbeddedZooKeeper
 
-OF_POSTGRESQL: dict[str, Callable[[EmbeddedServer], str]] = {
+BAD_POSTGRESQL_URLS: dict[str, Callable[[EmbeddedServer], str]] = {
     "correct the user or the password": lambda each: each.url().replace(each.password, "wrong"),
     "write the password": lambda each: each.url().replace(f":{each.password}", ""),
     "create it, or correct": lambda each: each.url("nowhere"),
@@ -25,7 +25,7 @@ OF_POSTGRESQL: dict[str, Callable[[EmbeddedServer], str]] = {
 }
 
 
-def refused(url: str, match: str) -> None:
+def assert_open_fails(url: str, match: str) -> None:
     """Assert that opening fails with a matching error that hides the password."""
 
     async def opened() -> None:
@@ -38,45 +38,45 @@ def refused(url: str, match: str) -> None:
     assert "wrong" not in str(caught.value)
 
 
-@pytest.mark.parametrize("said", list(OF_POSTGRESQL))
-def test_a_login_that_postgresql_refuses(said: str, postgres_server: EmbeddedServer) -> None:
-    refused(OF_POSTGRESQL[said](postgres_server), said)
+@pytest.mark.parametrize("said", list(BAD_POSTGRESQL_URLS))
+def test_postgresql_login_error_names_fix(said: str, postgres_server: EmbeddedServer) -> None:
+    assert_open_fails(BAD_POSTGRESQL_URLS[said](postgres_server), said)
 
 
-def test_a_login_that_several_databases_refuse(paxos: Servers) -> None:
-    refused(new_log(paxos).replace(paxos[0].password, "wrong"), "correct the user")
+def test_paxos_login_error_names_fix(paxos: Servers) -> None:
+    assert_open_fails(new_log(paxos).replace(paxos[0].password, "wrong"), "correct the user")
 
 
-def test_tables_and_keys_of_something_else(
+def test_foreign_tables_and_keys_are_rejected(
     paxos: Servers, consul: EmbeddedConsul, zookeeper: EmbeddedZooKeeper
 ) -> None:
     schema = new_prefix()
     for server in paxos:
         tables = f"CREATE TABLE {schema}.log (id int); CREATE TABLE {schema}.acceptor (id int)"
         query(server.url(), f"CREATE SCHEMA {schema}; {tables}")
-    refused(f"{paxos[0].url()}?schema={schema}", "name another schema")
+    assert_open_fails(f"{paxos[0].url()}?schema={schema}", "name another schema")
     hosts = ",".join(server.address for server in paxos)
     login = f"postgres:{paxos[0].password}"
-    refused(f"paxos://{login}@{hosts}/postgres?schema={schema}", "name another schema")
+    assert_open_fails(f"paxos://{login}@{hosts}/postgres?schema={schema}", "name another schema")
     url = f"http://{consul[0].address}/v1/kv/{schema}/mine"
     urllib.request.urlopen(urllib.request.Request(url, b"1", method="PUT"), timeout=10).close()
-    refused(consul.url(schema), "use another location")
+    assert_open_fails(consul.url(schema), "use another location")
 
 
-def test_one_database_under_two_names(paxos: Servers) -> None:
+def test_paxos_rejects_one_database_under_two_names(paxos: Servers) -> None:
     again = paxos[0].address.replace("127.0.0.1", "localhost")
-    refused(new_log(paxos).replace(paxos[2].address, again), "name different ones")
+    assert_open_fails(new_log(paxos).replace(paxos[2].address, again), "name different ones")
 
 
-def test_a_port_of_another_program(
+def test_port_of_another_program_is_rejected(
     postgres_server: EmbeddedServer, consul: EmbeddedConsul, etcd: object
 ) -> None:
-    refused(f"zookeeper://{postgres_server.address}/shop", "is not ZooKeeper")
+    assert_open_fails(f"zookeeper://{postgres_server.address}/shop", "is not ZooKeeper")
     endpoint = etcd[0].address  # type: ignore[index]
-    refused(f"consul://{endpoint}/shop", "is not Consul")
+    assert_open_fails(f"consul://{endpoint}/shop", "is not Consul")
 
 
-def test_a_database_that_is_read_only_unless_told_otherwise(
+def test_log_opens_in_database_that_defaults_to_read_only(
     postgres_server: EmbeddedServer,
 ) -> None:
     name = new_prefix()

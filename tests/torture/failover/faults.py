@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import psycopg
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.pausing import children_of
+from tests.support.pausing import child_pids
 from tests.support.postgres import query
 from tests.torture.failover.model import COMMIT_GATE
 from tests.torture.failover.processes import Client, paused
@@ -127,7 +127,7 @@ def _kill_backend(server: EmbeddedServer, process_id: int) -> None:
     """SIGKILL a backend and wait until the server has finished crash recovery."""
     checkpointer = "SELECT pid FROM pg_stat_activity WHERE backend_type = 'checkpointer'"
     ((former,),) = query(server.url(), checkpointer)
-    assert process_id in children_of(server.process_id)
+    assert process_id in child_pids(server.process_id)
     os.kill(process_id, signal.SIGKILL)
     wait_for_row(server, f"{checkpointer} AND pid <> {former} AND NOT pg_is_in_recovery()")
 

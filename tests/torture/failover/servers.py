@@ -12,8 +12,8 @@ from contextlib import ExitStack, suppress
 import psycopg
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.copies import STANDBY, UNSAFE_BUT_QUICK, Standby
-from tests.support.paxos import url_of
+from tests.support.copies import NO_FSYNC, STANDBY, Standby
+from tests.support.paxos import build_paxos_url
 from tests.support.pgbouncer import Pgbouncer
 from tests.support.postgres import query
 from tests.torture.failover.model import SCHEMA
@@ -21,7 +21,7 @@ from tests.torture.failover.model import SCHEMA
 SETUPS = ("separate", "participant", "paxos")
 SERVER_TIMEOUT = 120.0
 SETTINGS = {
-    **UNSAFE_BUT_QUICK,
+    **NO_FSYNC,
     "max_connections": "200",
     "shared_buffers": "16MB",
     "wal_keep_size": "256MB",
@@ -166,7 +166,9 @@ class Topology(ExitStack):
 
     def log_url(self, *, pooled: bool, options: str = "failover=lossless") -> str:
         if self.log is None:
-            return url_of([member.address for member in self.members], self.members[0], "syncpoint")
+            return build_paxos_url(
+                [member.address for member in self.members], self.members[0], "syncpoint"
+            )
         if pooled:
             return f"{self.pooler.urls[0 if self.log is self.accounts else 2]}?{options}"
         return f"{self.log.url()}&{options}"
