@@ -11,20 +11,20 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from syncpoint.coordinator import log
-from tests.support.consul import consul
-from tests.support.etcd import etcd, etcd_servers, etcd_three, idle_etcd_is_paused
-from tests.support.kafka import broker, kafka_brokers, new_brokers, topic
-from tests.support.paxos import paxos, paxos_servers
-from tests.support.postgres import (
+from tests.support.coordinator.demo_databases import config, made_log, stage
+from tests.support.coordinator.log_records import records
+from tests.support.servers.consul import consul
+from tests.support.servers.etcd import etcd, etcd_servers, etcd_three, idle_etcd_is_paused
+from tests.support.servers.kafka import broker, kafka_brokers, new_brokers, topic
+from tests.support.servers.paxos import paxos, paxos_servers
+from tests.support.servers.postgres import (
     accounts,
     database,
     postgres_server,
     postgres_servers,
     second_database,
 )
-from tests.support.stage import config, made_log, stage
-from tests.support.told import records
-from tests.support.zookeeper import zookeeper
+from tests.support.servers.zookeeper import zookeeper
 
 # The same examples in every run, however slow the machine is just then.
 settings.register_profile(

@@ -24,9 +24,9 @@ from syncpoint.coordinator.log.sqlite.migrate import KEYSPACE, open_importer
 from syncpoint.coordinator.model import LogId, id_floor
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.log_speed import BigZooKeeper
-from tests.support.clusters import CLUSTERS, MEMBERS, POSTGRESQL_STORE, STORES
-from tests.support.job_costs import DAY_MS, Cost, History, grow, measure
-from tests.support.postgres import new_log
+from tests.support.coordinator.job_costs import DAY_MS, Cost, History, grow, measure
+from tests.support.servers.clusters import CLUSTERS, MEMBERS, POSTGRESQL_STORE, STORES
+from tests.support.servers.postgres import new_log
 
 DUE = 100
 ROUNDS = 3

@@ -16,10 +16,10 @@ from functools import partial
 from syncpoint._bench import runner
 from syncpoint._bench.cases import LOG, POSTGRESQL
 from syncpoint._bench.steps import LogFactory
-from tests.support.clusters import CLUSTERS, MEMBERS
-from tests.support.etcd import new_prefix
-from tests.support.paxos import EmbeddedDatabases
-from tests.support.zookeeper import EmbeddedZooKeeper
+from tests.support.servers.clusters import CLUSTERS, MEMBERS
+from tests.support.servers.etcd import new_prefix
+from tests.support.servers.paxos import EmbeddedDatabases
+from tests.support.servers.zookeeper import EmbeddedZooKeeper
 
 CLIENTS = 32
 

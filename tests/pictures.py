@@ -24,8 +24,8 @@ from syncpoint._demo.apps.transfer import build_service
 from syncpoint._demo.environment import ACCOUNTS, start_environment
 from syncpoint.coordinator.server.access.principal import Role
 from tests.support.browser import PAGE_TIMEOUT_MS, chromium, log_in, open_page
-from tests.support.daemon import Daemon, daemon
-from tests.support.left import leave_prepared
+from tests.support.coordinator.orphans import leave_prepared
+from tests.support.servers.daemon import Daemon, daemon
 
 OUTPUT_DIRECTORY = Path(__file__).parents[1] / "docs/dashboard"
 QUERY = "UPDATE account SET balance = balance + 1 WHERE id = 1 /* month-end interest */"

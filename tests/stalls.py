@@ -16,7 +16,7 @@ import sys
 import time
 from contextlib import suppress
 
-from tests.support.pausing import child_pids
+from tests.support.servers.signals import child_pids
 
 WORKERS = 2
 MAX_STALL_SECONDS = 0.5

@@ -2,7 +2,7 @@
 
 Transactions need only `running_loop`, which falls back to the public API. The rest serves the event
 loop of saga functions, which calls `verify` first. Importing this module never fails because a name
-is missing. The contract test is `tests/unit/test_asyncio_compat.py`.
+is missing. The contract test is `tests/unit/coordinator/runtime/test_asyncio_compat.py`.
 """
 
 from __future__ import annotations

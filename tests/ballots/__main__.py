@@ -17,7 +17,7 @@ from tests.ballots.rules import RULES
 from tests.ballots.world import find_violation, search
 from tests.conformance.journal_suite import JOURNAL_CHECKS
 from tests.conformance.log_suite import CHECKS, LogHarness
-from tests.support.paxos import EmbeddedDatabases, Servers, new_log, with_dead_acceptor
+from tests.support.servers.paxos import EmbeddedDatabases, Servers, new_log, with_dead_acceptor
 
 KILL_SECONDS = 7.0
 CHECK_SECONDS = 60.0

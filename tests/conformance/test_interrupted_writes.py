@@ -22,9 +22,9 @@ from syncpoint.coordinator.stores.zookeeper.client import ZooKeeperStore
 from tests.conformance.journal_suite import create_running_saga, new_start, open_with_journal
 from tests.conformance.journal_suite_commits import make_tombstone
 from tests.conformance.log_suite import LogHarness
-from tests.support.clusters import STORES, shared_log
-from tests.support.job_costs import write_in_bulk
-from tests.support.optimistic import MemoryStore, MemoryStoreState, OptimisticLog
+from tests.support.coordinator.job_costs import write_in_bulk
+from tests.support.coordinator.optimistic_store import MemoryStore, MemoryStoreState, OptimisticLog
+from tests.support.servers.clusters import STORES, shared_log
 
 COMMIT = Decision(Verdict.COMMIT)
 

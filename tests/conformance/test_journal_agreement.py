@@ -20,7 +20,7 @@ from tests.conformance.journal_suite_commits import make_tombstone
 from tests.conformance.log_suite import LogHarness
 from tests.conformance.test_log import IMPLEMENTATIONS
 from tests.conformance.test_log_agreement import HISTORIES
-from tests.support.comparing import assert_equal
+from tests.support.assertions import assert_equal
 
 CALLS = 400
 ENTRIES = [b"", b"\x00", b"an entry"]

@@ -27,12 +27,12 @@ from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import CHECKS, LogHarness
 from tests.conformance.planted_log_bugs import LOG_BUGS, STATE_BUGS
-from tests.support.consul import EmbeddedConsul
-from tests.support.etcd import new_prefix
-from tests.support.optimistic import MemoryStoreState, OptimisticLog
-from tests.support.paxos import new_log as new_paxos_log
-from tests.support.postgres import new_log
-from tests.support.zookeeper import EmbeddedZooKeeper
+from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
+from tests.support.servers.consul import EmbeddedConsul
+from tests.support.servers.etcd import new_prefix
+from tests.support.servers.paxos import new_log as new_paxos_log
+from tests.support.servers.postgres import new_log
+from tests.support.servers.zookeeper import EmbeddedZooKeeper
 
 
 def memory_harness(request: pytest.FixtureRequest) -> LogHarness:

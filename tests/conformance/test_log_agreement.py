@@ -16,7 +16,7 @@ from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import ABORT, Claim, HeldLock, Verdict, id_time_ms
 from tests.conformance.log_suite import MEMBER, LogHarness
 from tests.conformance.test_log import IMPLEMENTATIONS
-from tests.support.comparing import assert_equal
+from tests.support.assertions import assert_equal
 
 CALLS = 400
 KINDS = {"sqlite": 1, "etcd": 20, "postgresql": 20}

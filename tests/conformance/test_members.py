@@ -24,7 +24,7 @@ from syncpoint.coordinator.members.base import (
 from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.coordinator.model import MemberId, TransactionId
-from tests.support.clusters import STORES, shared_log
+from tests.support.servers.clusters import STORES, shared_log
 
 ONE, OTHER = MemberId("00000000000000a1"), MemberId("00000000000000a2")
 TRANSACTION = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")

@@ -12,10 +12,10 @@ from syncpoint.participants.conformance import Harness
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.memory import Memory, MemoryStore
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.copies import NO_FSYNC
-from tests.support.kafka_sending import KafkaHarness
-from tests.support.postgres import PostgresHarness, new_database
-from tests.support.secured import SecuredServer
+from tests.support.participants.kafka.sending import KafkaHarness
+from tests.support.servers.postgres import PostgresHarness, new_database
+from tests.support.servers.postgres_tls import SecuredServer
+from tests.support.servers.replicas import NO_FSYNC
 
 
 class MemoryHarness:

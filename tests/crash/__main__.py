@@ -12,17 +12,17 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.crash import kafka_planted
+from tests.crash import kafka_planted_bugs
 from tests.crash.batch import MAX_PROCESSES, Batch, batches
+from tests.crash.fork_server import ForkServer
+from tests.crash.harness import CrashHarness, two_servers
 from tests.crash.kafka_batch import KafkaBatch
+from tests.crash.kafka_harness import KafkaCrashHarness
 from tests.crash.kafka_matrix import KafkaCase, kafka_batches, kafka_cases
-from tests.crash.kafka_place import KafkaCrashHarness
 from tests.crash.matrix import Case, Fault, Scenario, all_cases
-from tests.crash.nursery import ForkServer
-from tests.crash.place import CrashHarness, two_servers
-from tests.crash.planted import PLANTED
-from tests.support.clusters import STORES, new_logs
-from tests.support.kafka import QUICK
+from tests.crash.planted_bugs import PLANTED
+from tests.support.servers.clusters import STORES, new_logs
+from tests.support.servers.kafka import QUICK
 
 MAX_PROCESSES_WITH_STORE = 12
 """Fewer processes, because the log's servers share the machine with them."""
@@ -121,7 +121,7 @@ def print_table(cases: list[Case], rounds: int, failed: Counter[tuple[Scenario, 
 def show_bugs(harness: CrashHarness) -> int:
     """Print a line for each planted bug. Return 1 if the expected check missed one."""
     missed = 0
-    bugs = kafka_planted.PLANTED if isinstance(harness, KafkaCrashHarness) else PLANTED
+    bugs = kafka_planted_bugs.PLANTED if isinstance(harness, KafkaCrashHarness) else PLANTED
     for name, bug in bugs.items():
         batch = Batch(harness, [bug.case], planted=name)
         if isinstance(harness, KafkaCrashHarness) and isinstance(bug.case, KafkaCase):

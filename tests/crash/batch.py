@@ -21,15 +21,15 @@ import msgspec
 
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.crash.accounting import CaseEvidence, CaseState, batch_violations, violations
-from tests.crash.fates import STATEMENT_BYTES
+from tests.crash.fault_injection import STATEMENT_BYTES
+from tests.crash.fork_server import ForkedProcess
+from tests.crash.harness import CrashHarness
+from tests.crash.invariants import CaseEvidence, CaseState, batch_violations, violations
 from tests.crash.matrix import NETWORK_FAULTS, PAUSES, SERVER_FAULTS, Case, Fault, Scenario
-from tests.crash.nursery import ForkedProcess
-from tests.crash.place import CrashHarness
 from tests.crash.process import Plan
-from tests.support.pausing import is_process_stopped, stopped
 from tests.support.proxy import Fault as LinkFault
 from tests.support.proxy import Proxy
+from tests.support.servers.signals import is_process_stopped, stopped
 
 MAX_PROCESSES = 40
 """Each process uses two of a server's three hundred connections."""

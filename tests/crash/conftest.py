@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import pytest
 
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.crash.kafka_place import KafkaCrashHarness
-from tests.crash.nursery import ForkServer
-from tests.crash.place import CrashHarness, two_servers
+from tests.crash.fork_server import ForkServer
+from tests.crash.harness import CrashHarness, two_servers
+from tests.crash.kafka_harness import KafkaCrashHarness
 
 
 @pytest.fixture(scope="session")

@@ -9,11 +9,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import msgspec
 
 from tests.crash.batch import LINK_FAULTS, Batch, BatchResult, cut_by_reset
+from tests.crash.kafka_harness import KafkaCrashHarness, new_topic_name
 from tests.crash.kafka_matrix import EVENTS, KafkaCase
-from tests.crash.kafka_place import KafkaCrashHarness, new_topic_name
 from tests.crash.matrix import NETWORK_FAULTS, PAUSES, Case, Fault
 from tests.crash.process import Plan
-from tests.support.kafka_sending import wait_for_markers
+from tests.support.participants.kafka.sending import wait_for_markers
 from tests.support.proxy import Proxy
 
 TRANSACTION_TIMEOUT = 50.0

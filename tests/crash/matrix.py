@@ -72,7 +72,9 @@ EXCLUDED_CASES = {
     "recorded",
     "rollback of a commit": "there is none, but where another fault makes the commit an abort",
     "a transaction that only reads, everywhere": "it leaves nothing that could be counted",
-    "report": "only after a person has ended a branch by hand: tests/crash/test_crash_report.py",
+    "report": (
+        "only after a person has ended a branch by hand: tests/crash/test_crash_heuristic_report.py"
+    ),
     "ask and record-answer of a last resource": "no database is one: tests/crash/kafka_matrix.py",
     "carry": "the log stands in no participant here: tests/crash/test_shared_log_crash.py",
 }

@@ -29,8 +29,8 @@ from syncpoint.coordinator.log import base
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
-from tests.crash import fates, kafka_planted, planted, saga_shop
-from tests.crash.fates import ControlChannel
+from tests.crash import fault_injection, kafka_planted_bugs, planted_bugs, saga_shop
+from tests.crash.fault_injection import ControlChannel
 from tests.crash.kafka_matrix import SENT
 from tests.crash.matrix import Scenario
 
@@ -100,11 +100,11 @@ def settings(timeout: float, at_once: int) -> Settings:
 def run(plan: Plan, wire: ControlChannel) -> None:
     """Run the plan's role in this process."""
     if plan.planted:
-        (planted.PLANTED | kafka_planted.PLANTED)[plan.planted].plant()
+        (planted_bugs.PLANTED | kafka_planted_bugs.PLANTED)[plan.planted].plant()
     if plan.page:
         vars(base)["PAGE_SIZE"] = plan.page
     if plan.proxied:
-        fates.go_by_proxy(plan.proxied)
+        fault_injection.route_brokers_through_proxy(plan.proxied)
     if plan.role == "recover":
         _recover(plan, wire)
     else:
@@ -128,7 +128,7 @@ class Service:
         self.accounts = PostgreSQL("accounts", plan.accounts, pool_size=at_once)
         self.ledger = PostgreSQL("ledger", plan.ledger, pool_size=at_once)
         self.events = Kafka("events", plan.brokers, mode=plan.mode) if plan.brokers else None
-        self.fate = fates.Fate("", 0, "", wire)
+        self.fate = fault_injection.FaultTrigger("", 0, "", wire)
         self.coordinator = Coordinator(
             plan.log,
             cluster="crash",
@@ -217,12 +217,14 @@ class Service:
 async def _serve(plan: Plan, wire: ControlChannel) -> None:
     service = Service(plan, wire)
     await service.coordinator.open(sweep=False)
-    trigger = service.fate = fates.Fate(plan.point, plan.occurrence, plan.fate, wire)
+    trigger = service.fate = fault_injection.FaultTrigger(
+        plan.point, plan.occurrence, plan.fate, wire
+    )
     if plan.by_hand:
-        fates.roll_back_by_hand_then(trigger, plan.accounts)
+        fault_injection.roll_back_manually_after_decision(trigger, plan.accounts)
     elif plan.point:
         urls = {"accounts": plan.accounts, "ledger": plan.ledger}
-        fates.install(trigger, urls, service.coordinator.engine().log)
+        fault_injection.install(trigger, urls, service.coordinator.engine().log)
     service.say("open")
     wire.wait()  # the deadline must not pass while other processes start
     started = time.monotonic()
@@ -244,7 +246,7 @@ async def _leave_in_doubt(plan: Plan, wire: ControlChannel) -> None:
     service = Service(plan, wire, at_once=count)
     await service.coordinator.open(sweep=False)
     log = service.coordinator.engine().log
-    waiting = fates.hold_decisions_and_commits(log, count)
+    waiting = fault_injection.hold_decisions_and_commits(log, count)
     all_have_worked = asyncio.Barrier(count)
 
     async def one(account: str) -> None:

@@ -24,7 +24,7 @@ from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core.model import SagaState
 
 if TYPE_CHECKING:
-    from tests.crash.fates import ControlChannel
+    from tests.crash.fault_injection import ControlChannel
     from tests.crash.process import Plan
 
 EFFECTS = "CREATE TABLE effect (saga text, what text, key text)"

@@ -9,8 +9,8 @@ from __future__ import annotations
 import pytest
 
 from tests.crash.batch import Batch, batches
+from tests.crash.harness import CrashHarness
 from tests.crash.matrix import NETWORK_FAULTS, SERVER_FAULTS, Case, all_cases
-from tests.crash.place import CrashHarness
 
 FAULTS = (*SERVER_FAULTS, *NETWORK_FAULTS)
 BATCHES = list(batches(each for each in all_cases() if each.is_always_run and each.fault in FAULTS))

@@ -11,13 +11,13 @@ import pytest
 from syncpoint.coordinator.model import Status
 from syncpoint.participants.kafka.config import KafkaMode
 from syncpoint.testing import POINTS
-from tests.crash.accounting import DELEGATED, CaseEvidence, violations
+from tests.crash.invariants import DELEGATED, CaseEvidence, violations
 from tests.crash.kafka_batch import KafkaBatch
+from tests.crash.kafka_harness import KafkaCrashHarness, pairs
 from tests.crash.kafka_matrix import MODES, KafkaCase, boundaries, kafka_batches, kafka_cases
-from tests.crash.kafka_place import KafkaCrashHarness, pairs
-from tests.crash.kafka_planted import PLANTED
+from tests.crash.kafka_planted_bugs import PLANTED
 from tests.crash.matrix import Fault, Scenario
-from tests.crash.test_crash_counting import committed_state
+from tests.crash.test_crash_invariants import committed_state
 
 BATCHES = list(kafka_batches(each for each in kafka_cases() if each.is_always_run))
 NEVER_MET = {"one-phase", "report", "carry"}

@@ -10,8 +10,8 @@ from __future__ import annotations
 import pytest
 
 from tests.crash.batch import Batch, batches
+from tests.crash.harness import CrashHarness
 from tests.crash.matrix import Case, Fault, all_cases
-from tests.crash.place import CrashHarness
 
 FAULTS = (Fault.KILLED, Fault.PAUSED)
 BATCHES = list(batches(each for each in all_cases() if each.is_always_run and each.fault in FAULTS))

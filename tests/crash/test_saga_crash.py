@@ -15,12 +15,12 @@ import pytest
 
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.worker.step_context import StepContext
+from tests.crash.fork_server import ForkedProcess
+from tests.crash.harness import CrashHarness
 from tests.crash.matrix import Scenario
-from tests.crash.nursery import ForkedProcess
-from tests.crash.place import CrashHarness
 from tests.crash.process import Plan
 from tests.crash.saga_shop import EFFECTS, Shop, read_effects
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 from tests.torture import sagas
 from tests.torture.saga_evidence import check
 

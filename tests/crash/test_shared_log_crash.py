@@ -14,12 +14,12 @@ import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from tests.crash.batch import Batch
+from tests.crash.harness import CrashHarness
 from tests.crash.matrix import BOUNDARIES, Case, Fault, Scenario
-from tests.crash.place import CrashHarness
 from tests.crash.process import AMOUNT, Plan
-from tests.crash.test_crash_many import balance_changes
-from tests.support.etcd import new_prefix
-from tests.support.postgres import new_log
+from tests.crash.test_crash_backlog import balance_changes
+from tests.support.servers.etcd import new_prefix
+from tests.support.servers.postgres import new_log
 
 SURVIVORS = 2
 CASES = [

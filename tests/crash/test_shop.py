@@ -8,9 +8,9 @@ from pathlib import Path
 import httpx
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.shop.town import ServiceProcesses, ShopSnapshot, open_shop_environment
+from tests.shop.environment import ServiceProcesses, ShopSnapshot, open_shop_environment
 from tests.shop.trial import Trial
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 
 KILLS = 6
 

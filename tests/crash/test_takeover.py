@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from tests.crash.place import CrashHarness
-from tests.support.etcd import new_prefix
+from tests.crash.harness import CrashHarness
+from tests.support.servers.etcd import new_prefix
 from tests.torture.takeover import daemons_on, kill_one, percentile
 
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docker.halves import (
+from tests.docker.partial_transfer import (
     balances,
     create_accounts,
     leave_partial_transfer,

@@ -9,7 +9,7 @@ import pytest
 from testcontainers.community.postgres import PostgresContainer
 
 from syncpoint.coordinator.cli import main
-from tests.docker.halves import (
+from tests.docker.partial_transfer import (
     balances,
     create_accounts,
     leave_partial_transfer,

@@ -15,9 +15,9 @@ import sys
 import time
 
 from tests.exhaustive.bounds import LARGE, SMALL, Bounds
-from tests.exhaustive.moves import SearchWorld
 from tests.exhaustive.planted import PLANTED
 from tests.exhaustive.search import search
+from tests.exhaustive.transitions import SearchWorld
 
 GIGABYTE = 2**30
 FOUND_NOTHING, FOUND, UNFINISHED, INTERRUPTED = 0, 1, 2, 130

@@ -26,11 +26,11 @@ from syncpoint.coordinator.log.base import DecisionRecord, Recorded
 from syncpoint.coordinator.model import ABORT, Branch
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.exhaustive.bounds import OTHER_LOG, SMALL, Bounds, Parts
-from tests.exhaustive.delivering import Served
-from tests.exhaustive.moves import SearchWorld
+from tests.exhaustive.delivery import Served
+from tests.exhaustive.recovery import SweepStage
 from tests.exhaustive.search import SearchResult, search
 from tests.exhaustive.state import COMMITTED, PREPARED, Draft, Message, State
-from tests.exhaustive.sweeping import SweepStage
+from tests.exhaustive.transitions import SearchWorld
 from tests.simulation.bugs import BY_NAME
 from tests.simulation.planting import mutant, without
 from tests.simulation.world import REAL

@@ -12,8 +12,8 @@ from array import array
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from tests.exhaustive.moves import SearchWorld
 from tests.exhaustive.state import State
+from tests.exhaustive.transitions import SearchWorld
 from tests.simulation.checkers import Violation
 
 

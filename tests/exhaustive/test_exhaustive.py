@@ -17,11 +17,11 @@ from typing import Any
 import pytest
 
 from tests.exhaustive.bounds import LOCAL, SMALL, Bounds, BranchSpec
-from tests.exhaustive.moves import SearchWorld
 from tests.exhaustive.planted import PLANTED, PlantedBug
+from tests.exhaustive.recovery import IDLE, SweepStage
 from tests.exhaustive.search import reached, search
 from tests.exhaustive.state import Draft, State
-from tests.exhaustive.sweeping import IDLE, SweepStage
+from tests.exhaustive.transitions import SearchWorld
 from tests.simulation.invariants import INVARIANTS
 
 ROOT = Path(__file__).parents[2]

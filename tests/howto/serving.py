@@ -20,7 +20,7 @@ import psycopg
 import pytest
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.postgres import gids, query
+from tests.support.servers.postgres import gids, query
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"

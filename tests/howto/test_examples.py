@@ -17,8 +17,8 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.clusters import STORES, shared_log
-from tests.support.postgres import gids, query
+from tests.support.servers.clusters import STORES, shared_log
+from tests.support.servers.postgres import gids, query
 
 ROOT = Path(__file__).parents[2]
 SNIPPET = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -20,7 +20,7 @@ import pytest
 
 from tests.howto.served import WORKER
 from tests.howto.serving import TIMEOUT, Server, Shop, command, serving, wait_until
-from tests.support.postgres import gids
+from tests.support.servers.postgres import gids
 
 UVICORN = command("fastapi", "fastapi_app:app", "tests.howto.served:fastapi")
 GUNICORN = command("flask", "flask_app:app", "tests.howto.served:flask")

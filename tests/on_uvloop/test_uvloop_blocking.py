@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-from tests.unit.test_blocking import *  # noqa: F403
+from tests.unit.coordinator.test_blocking import *  # noqa: F403

@@ -2,4 +2,4 @@
 
 from __future__ import annotations
 
-from tests.unit.test_sagas import *  # noqa: F403
+from tests.unit.saga.test_sagas import *  # noqa: F403

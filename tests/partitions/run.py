@@ -15,7 +15,7 @@ from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.participants.postgres.binaries import find_binaries
 from tests.partitions.network import Host, Link, Network
 from tests.partitions.servers import Cluster
-from tests.support.postgres import gids, query
+from tests.support.servers.postgres import gids, query
 from tests.torture.failover.checker import check, check_completion
 from tests.torture.failover.model import ClientPlan, Effect, Evidence, Kind
 from tests.torture.failover.processes import Client

@@ -8,8 +8,8 @@ from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.etcd import EtcdNode as Node
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.partitions.network import SUBNET, Host, Network
-from tests.support.paxos import build_paxos_url
-from tests.support.postgres import query
+from tests.support.servers.paxos import build_paxos_url
+from tests.support.servers.postgres import query
 from tests.torture.failover.model import DATABASES, SCHEMA
 from tests.torture.failover.servers import SETTINGS
 

@@ -78,7 +78,7 @@ from syncpoint.saga.core.model import (
     WriterToken,
 )
 from syncpoint.saga.core.protocol import SagaStateMachine
-from tests.support.saga_telling import format_saga_value
+from tests.support.saga.formatting import format_saga_value
 
 _COMMAND = re.compile(r"(?P<who>[a-z]*)> (?P<words>\S.*)")
 _INDENT = "    "

@@ -9,8 +9,8 @@ import pytest
 
 from tests.released.depot_scenario import Depot
 from tests.released.versions import SECOND, build_present, run, unpack_first, unpack_release
-from tests.support import paxos, postgres
-from tests.support.etcd import new_prefix
+from tests.support.servers import paxos, postgres
+from tests.support.servers.etcd import new_prefix
 
 PRINT_SCHEMA = """
 from syncpoint.participants.postgres import barrier_table, fence_table

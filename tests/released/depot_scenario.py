@@ -14,7 +14,7 @@ import pytest
 from tests.released.lra_scenario import Daemon, finish_actions, leave_actions, serve_participants
 from tests.released.processes import Process, RemoteError, until
 from tests.released.versions import SECOND, run
-from tests.support.postgres import gids, query
+from tests.support.servers.postgres import gids, query
 
 PROGRAM = SECOND / "depot.py"
 

@@ -20,7 +20,7 @@ from tests.released.versions import (
     run,
     unpack_data,
 )
-from tests.support.etcd import new_prefix
+from tests.support.servers.etcd import new_prefix
 
 
 class Shop:

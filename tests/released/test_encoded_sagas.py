@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 
 from tests.released import versions
-from tests.support.encryption import OLD_KEY, aes_codec
-from tests.unit.test_payload_codec import RESULT, Clinic, stored_values
+from tests.support.coordinator.encryption import OLD_KEY, aes_codec
+from tests.unit.coordinator.values.test_payload_codec import RESULT, Clinic, stored_values
 
 WORKER = """
 import asyncio, logging

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.released.versions import run
-from tests.support import postgres
+from tests.support.servers import postgres
 
 PROGRAM = """
 import asyncio, logging, os, sys, time

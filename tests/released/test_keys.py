@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.released.versions import run
-from tests.support.etcd import new_prefix
+from tests.support.servers.etcd import new_prefix
 
 PROGRAM = """
 import asyncio, sys

@@ -9,8 +9,8 @@ import pytest
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.released.versions import FIRST, run
-from tests.support.kafka import new_topic, read_committed
-from tests.support.postgres import new_database
+from tests.support.servers.kafka import new_topic, read_committed
+from tests.support.servers.postgres import new_database
 
 PROGRAMS = FIRST / "programs"
 PYTEST = ("-m", "pytest", "-q", "-c", "/dev/null", "--rootdir", ".", "-o", "asyncio_mode=auto")

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.released.versions import SECOND, run
-from tests.support import paxos, postgres
-from tests.support.etcd import new_prefix
+from tests.support.servers import paxos, postgres
+from tests.support.servers.etcd import new_prefix
 
 LOG_URLS = {
     "sqlite": lambda fixture: "sqlite:///shop.db",

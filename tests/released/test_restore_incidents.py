@@ -10,7 +10,7 @@ from syncpoint.coordinator.log.incidents import advance_timeline, promotion_inci
 from syncpoint.coordinator.stores.base import StoreRolledBack
 from tests.conformance.log_suite import LogHarness
 from tests.released.versions import run
-from tests.support.postgres import new_log
+from tests.support.servers.postgres import new_log
 
 OLD_PROCESS = """
 import asyncio, json, sys

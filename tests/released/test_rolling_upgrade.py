@@ -14,7 +14,7 @@ import pytest
 
 from tests.released.processes import until
 from tests.released.versions import FIRST, TIMEOUT, command, environment, run
-from tests.support.postgres import gids, new_database, query
+from tests.support.servers.postgres import gids, new_database, query
 
 BOOKINGS = "CREATE TABLE booking (name text PRIMARY KEY, amount int)"
 

@@ -9,7 +9,7 @@ import pytest
 from tests.released.depot_scenario import Depot, check_takeover, raises, waits_for
 from tests.released.lra_scenario import Daemon, serve_participants
 from tests.released.processes import Process
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 
 pytestmark = pytest.mark.parametrize("log_url", ["sqlite", "postgresql"], indirect=True)
 

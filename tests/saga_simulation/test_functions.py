@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.saga.core.commands import FunctionOutcome, FunctionReturned, SagaCommand
 from syncpoint.saga.replay.runner import FunctionRunner
-from tests.support.saga_history import START_MS, History, RecordedActivation, ReplayMismatch
-from tests.support.saga_programs import Call, Gather, Program, Sequence, perform, programs, sagas
+from tests.support.saga.history import START_MS, History, RecordedActivation, ReplayMismatch
+from tests.support.saga.programs import Call, Gather, Program, Sequence, perform, programs, sagas
 
 
 def arguments(program: Program) -> bytes:
@@ -65,7 +65,7 @@ def test_replay_is_independent_of_hash_seed(tmp_path: Path) -> None:
     file.write_bytes(pickle.dumps(recorded))
     for seed in "12":
         done = subprocess.run(
-            [sys.executable, "-m", "tests.support.saga_history", str(file)],
+            [sys.executable, "-m", "tests.support.saga.history", str(file)],
             cwd=Path(__file__).parents[2],
             env={**os.environ, "PYTHONHASHSEED": seed},
             capture_output=True,

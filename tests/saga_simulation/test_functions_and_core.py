@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from syncpoint.saga.core.model import SagaState, StepEnded, StepResult
 from syncpoint.saga.core.state import SagaJournalState
-from tests.support.saga_programs import Program, perform, programs, sagas
-from tests.support.saga_worker import SimulatedWorker
+from tests.support.saga.programs import Program, perform, programs, sagas
+from tests.support.saga.worker import SimulatedWorker
 
 randoms = st.integers(0, 2**32).map(Random)
 

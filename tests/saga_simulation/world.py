@@ -38,7 +38,7 @@ from tests.saga_simulation.function import SimulatedFunction
 from tests.saga_simulation.plans import Plan
 from tests.saga_simulation.services import Database, Services
 from tests.saga_simulation.worker import SAGA, Worker
-from tests.support.saga_telling import format_saga_value
+from tests.support.saga.formatting import format_saga_value
 
 EPOCH_MS = 1_760_000_000_000
 RECOVERY_SECONDS = 120.0

@@ -17,7 +17,7 @@ from pathlib import Path
 from syncpoint._demo.output import DemoReporter, build_comparison_table
 from syncpoint._demo.servers import run_two_servers
 from syncpoint.coordinator.cli.output import stdout_console
-from tests.shop.town import open_shop_environment
+from tests.shop.environment import open_shop_environment
 from tests.shop.trial import Result, Trial
 
 

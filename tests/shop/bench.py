@@ -19,7 +19,7 @@ import httpx
 from syncpoint._demo.output import DemoReporter, build_comparison_table
 from syncpoint._demo.servers import run_two_servers
 from syncpoint.coordinator.cli.output import stdout_console
-from tests.shop.town import ShopEnvironment, open_shop_environment
+from tests.shop.environment import ShopEnvironment, open_shop_environment
 
 CUSTOMERS = (1, 8, 32)
 ROUNDS = 3

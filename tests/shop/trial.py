@@ -13,8 +13,8 @@ from pathlib import Path
 import httpx
 import msgspec
 
+from tests.shop.environment import MANY, SERVICES, WAIT_TIMEOUT, ShopEnvironment, ShopSnapshot
 from tests.shop.serve import ANYWHERE
-from tests.shop.town import MANY, SERVICES, WAIT_TIMEOUT, ShopEnvironment, ShopSnapshot
 
 BEGINNING = ("prepare:before", "prepare:after", "decide:before", "decide:after")
 CALLED = ("prepare:before", "prepare:after", "answer:before", "second-phase:before",

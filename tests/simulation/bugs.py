@@ -31,10 +31,10 @@ from syncpoint.coordinator.model import (
     id_time_ms,
 )
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
-from tests.simulation import bugs_around as around
-from tests.simulation.bugs_of_sagas import SAGA_BUGS
-from tests.simulation.bugs_of_servers import SERVER_BUGS
+from tests.simulation import bugs_outside_core as around
 from tests.simulation.planting import Bug, mutant
+from tests.simulation.saga_bugs import SAGA_BUGS
+from tests.simulation.server_bugs import SERVER_BUGS
 from tests.simulation.world import REAL, Parts
 
 
@@ -371,12 +371,12 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "acknowledge-early",
         "committed is told after the log answered",
-        REAL._replace(teller=around.TellsEarly),
+        REAL._replace(teller=around.ReportsEarly),
     ),
     Bug(
         "unknown-is-aborted",
         "what is not known is told as unknown",
-        REAL._replace(teller=around.TellsUnknownAsAborted),
+        REAL._replace(teller=around.ReportsUnknownAsAborted),
     ),
     Bug(
         "key-by-lease",
@@ -396,7 +396,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "refused-key-runs-again",
         "after a refusal the claim is read, and a held key takes no name",
-        REAL._replace(caller=around.RunsAgainWhenRefused, register=around.NamesUnderHeldKeys),
+        REAL._replace(caller=around.RerunsWhenRejected, register=around.NamesUnderHeldKeys),
     ),
     Bug(
         "key-named-blindly",
@@ -411,7 +411,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "refusal-ignored",
         "what the log has forgotten is shown to a person",
-        REAL._replace(sweeper=around.IgnoresRefusal),
+        REAL._replace(sweeper=around.IgnoresRejection),
     ),
     Bug(
         "unknown-name-is-done",
@@ -431,7 +431,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "live-while-beating",
         "a transaction is live only within its deadline",
-        REAL._replace(watch=around.BeatingIsLive),
+        REAL._replace(watch=around.HeartbeatMeansLive),
     ),
     Bug("no-sweep", "the sweep is part of the protocol", REAL._replace(sweeper=around.NeverSweeps)),
     Bug(
@@ -452,7 +452,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "given-up-enlisted",
         "an answer to a request that was given up is dropped",
-        REAL._replace(remote=around.EnlistsGivenUp),
+        REAL._replace(remote=around.EnlistsAbandoned),
         first_seed=1_700,
     ),
     Bug(
@@ -468,7 +468,7 @@ BUGS: tuple[Bug, ...] = (
     Bug(
         "stranger-trusted",
         "who has not signed is not obeyed",
-        REAL._replace(remote=around.TrustsStrangers),
+        REAL._replace(remote=around.TrustsUnsignedOrders),
     ),
     Bug(
         "parked-hides-unnamed",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from tests.simulation.crossed import PAIRS
+from tests.simulation.deadlocks import PAIRS
 from tests.simulation.faults import Options
 from tests.simulation.runner import violation_of
 from tests.simulation.world import Parts, World

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from tests.simulation.checkers import ABORTED, Violation
-from tests.simulation.ending import Probe
 from tests.simulation.faults import ALL, RETENTION, Options
 from tests.simulation.sweeper import Sweeper
+from tests.simulation.termination import Probe
 from tests.simulation.world import REAL, Parts, World
 
 

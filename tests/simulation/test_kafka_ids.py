@@ -19,8 +19,12 @@ from syncpoint.participants.kafka.twophase.transactional_ids import (
     PooledTransactionalId,
     TransactionalIdPool,
 )
-from tests.support.kafka_ids import MAX_TIMEOUT_MS, IdSimulation, SimulatedProcess
-from tests.support.virtual import VirtualLoop, virtual
+from tests.support.participants.kafka.id_simulation import (
+    MAX_TIMEOUT_MS,
+    IdSimulation,
+    SimulatedProcess,
+)
+from tests.support.virtual_time import VirtualLoop, virtual
 
 SEEDS = 25
 MAX_TEST_EPOCH = 6

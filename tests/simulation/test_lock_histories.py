@@ -30,7 +30,7 @@ from syncpoint.coordinator.model import (
     id_floor,
     id_time_ms,
 )
-from tests.support.virtual import VirtualLoop
+from tests.support.virtual_time import VirtualLoop
 
 SEEDS = 40
 PROCESSES, ROUNDS = 4, 8

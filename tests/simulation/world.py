@@ -34,7 +34,7 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from syncpoint.coordinator.stores.postgresql.continuity import ContinuityChecker
 from syncpoint.participants.postgres.twophase.statements import VolatileXid
-from tests.simulation import clients, crossed, keys, services
+from tests.simulation import clients, deadlocks, keys, services
 from tests.simulation.checkers import COMMITTED, PREPARED, WORKING, Checker, GroundTruth, Violation
 from tests.simulation.disasters import DISASTERS
 from tests.simulation.drivers import Driver
@@ -67,7 +67,7 @@ class Parts(NamedTuple):
     clear_mark: Any = low_watermark
     horizon_candidate: Any = horizon_candidate
     driver: Any = Driver
-    teller: Any = clients.Teller
+    teller: Any = clients.OutcomeReporter
     caller: Any = keys.Caller
     remote: Any = services.RemoteClient
     sweeper: Any = Sweeper
@@ -344,7 +344,7 @@ class World:
             if options.only is None or number in options.only:
                 self.at(plan.start, clients.make(self, plan).start)
         if options.on("deadlock"):
-            for client in crossed.pairs(self, Random(f"deadlocks {options.seed}")):
+            for client in deadlocks.pairs(self, Random(f"deadlocks {options.seed}")):
                 if options.only is None or client.plan.number in options.only:
                     self.at(client.plan.start, client.start)
         self._schedule_faults(Random(f"faults {options.seed}"))
@@ -452,7 +452,7 @@ class World:
                 self.parts.sweeper(process).start()
 
     def _require_an_end(self) -> None:
-        from tests.simulation.ending import check_termination
+        from tests.simulation.termination import check_termination
 
         check_termination(self)
 

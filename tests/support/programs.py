@@ -17,10 +17,10 @@ from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.binaries import find_binaries
 from tests.released.dependencies import install_dependencies
 from tests.released.versions import COMMITS
-from tests.support import pgbouncer
-from tests.support.consul import EmbeddedConsul
-from tests.support.reverse_proxies import Caddy, Nginx
-from tests.support.zookeeper import EmbeddedZooKeeper
+from tests.support.servers import pgbouncer
+from tests.support.servers.consul import EmbeddedConsul
+from tests.support.servers.reverse_proxies import Caddy, Nginx
+from tests.support.servers.zookeeper import EmbeddedZooKeeper
 
 INSTALLERS: Mapping[str, Callable[[], object]] = {
     "etcd": EmbeddedEtcd().prepare,

@@ -26,8 +26,8 @@ from fastapi import FastAPI, HTTPException
 from fastapi.responses import PlainTextResponse
 
 from syncpoint.lra import Action, LRAMiddleware, Participant, Transport
-from tests.support.lra_replicas import replicas
-from tests.support.services import serving
+from tests.support.coordinator.lra.replicas import replicas
+from tests.support.participants.http.services import serving
 from tests.tck.clients import CHECKS, run_client
 from tests.tck.wildfly import prepare
 

@@ -14,7 +14,7 @@ from pathlib import Path
 import httpx
 
 from syncpoint.coordinator.embedded.process import free_ports
-from tests.support.lra_replicas import CONFIGURATION, Replica
+from tests.support.coordinator.lra.replicas import CONFIGURATION, Replica
 
 HERE = Path(__file__).parent
 TIMEOUT = 120.0

@@ -18,9 +18,9 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.support.clusters import STORES
+from tests.support.servers.clusters import STORES
+from tests.torture.model import Options
 from tests.torture.run import TortureReport, check_run, torture
-from tests.torture.values import Options
 
 VIOLATIONS_SHOWN = 20
 

@@ -28,7 +28,7 @@ from syncpoint._demo.servers import run_two_servers
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Branch, BranchId, Decision, MemberId, Verdict, Xid
 from syncpoint.postgres import PostgreSQL
-from tests.support.postgres import gids, query
+from tests.support.servers.postgres import gids, query
 
 DEAD = MemberId("d" * 16)
 NAMES = ("accounts", "ledger")

@@ -24,7 +24,7 @@ from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
 from syncpoint._bench.workload import BenchDatabases, measure
 from syncpoint._demo.servers import run_two_servers
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.daemon import daemon
+from tests.support.servers.daemon import daemon
 
 MIN_RATIO = 0.9
 CONFIDENCE = 0.95

@@ -14,8 +14,7 @@ from functools import cached_property
 import msgspec
 
 from syncpoint.coordinator.model import Xid
-from tests.torture.topic import check_records
-from tests.torture.values import (
+from tests.torture.model import (
     BALANCE,
     DATABASES,
     SETTINGS,
@@ -27,6 +26,7 @@ from tests.torture.values import (
     OutcomeLine,
     StatusLine,
 )
+from tests.torture.topic import check_records
 
 INVARIANTS = {
     "I1": "agreement: of an operation all rows are there or none",

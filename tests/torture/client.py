@@ -21,16 +21,8 @@ import msgspec
 
 from syncpoint import ConfigurationError, Coordinator, LogUnavailable, TransactionError
 from syncpoint.postgres import PostgreSQL
-from tests.torture.answers import outcome_fields
 from tests.torture.history import HistoryFile
-from tests.torture.operations import (
-    AsyncRunner,
-    Operation,
-    SyncRunner,
-    Topic,
-    draw_operation,
-)
-from tests.torture.values import (
+from tests.torture.model import (
     CLUSTER,
     DATABASES,
     SETTINGS,
@@ -40,6 +32,14 @@ from tests.torture.values import (
     Plan,
     StatusLine,
 )
+from tests.torture.operations import (
+    AsyncRunner,
+    Operation,
+    SyncRunner,
+    Topic,
+    draw_operation,
+)
+from tests.torture.outcomes import outcome_fields
 
 LOCK_TIMEOUT_SECONDS = 1.0
 MAX_THINK_SECONDS = 0.05

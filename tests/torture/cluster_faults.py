@@ -8,11 +8,11 @@ from __future__ import annotations
 import asyncio
 import signal
 
-from tests.support.postgres import gids
+from tests.support.servers.postgres import gids
 from tests.torture.faults import FaultContext, Kind, apply_rule, kill, lose, pause
+from tests.torture.model import DATABASES
 from tests.torture.network import OnRequest
 from tests.torture.slots import ClientSlot, DaemonSlot
-from tests.torture.values import DATABASES
 
 OUTAGE_SHARE = 2 / 3
 """The share of the longest fault that an outage lasts."""

@@ -7,8 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from tests.torture.story import OWN_GID, SCANS, transaction
-from tests.torture.values import (
+from tests.torture.model import (
     BALANCE,
     DATABASES,
     Ended,
@@ -23,6 +22,7 @@ from tests.torture.values import (
     Sent,
     StatusLine,
 )
+from tests.torture.sample_run import OWN_GID, SCANS, transaction
 
 T = TypeVar("T")
 

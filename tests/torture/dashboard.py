@@ -25,7 +25,7 @@ from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.server.listener import listen
-from tests.support.dashboard_place import API, DashboardHarness
+from tests.support.coordinator.dashboard import API, DashboardHarness
 
 SAMPLES = 40
 TICK_SECONDS = 0.1

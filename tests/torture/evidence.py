@@ -17,11 +17,11 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import LogId, Xid, id_floor
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
-from tests.support.kafka import read_visible, stable_offset_lag
-from tests.support.kafka_sending import ids_in_states, wait_for_markers
+from tests.support.participants.kafka.sending import ids_in_states, wait_for_markers
+from tests.support.servers.kafka import read_visible, stable_offset_lag
+from tests.torture.environment import TortureEnvironment
 from tests.torture.history import read_folder
-from tests.torture.stage import TortureEnvironment
-from tests.torture.values import (
+from tests.torture.model import (
     DATABASES,
     TOPIC,
     Evidence,

@@ -18,11 +18,11 @@ from typing import Any
 import psycopg
 
 from syncpoint.participants.kafka.embedded import Broker
-from tests.support.pausing import stopped
+from tests.support.servers.signals import stopped
+from tests.torture.environment import TortureEnvironment
+from tests.torture.model import DATABASES, POSTGRESQL_STORE
 from tests.torture.network import Network, OnRequest, Rule
 from tests.torture.slots import ClientSlot, Slot
-from tests.torture.stage import TortureEnvironment
-from tests.torture.values import DATABASES, POSTGRESQL_STORE
 
 REQUESTS = (b"PREPARE TRANSACTION", b"COMMIT PREPARED", b"ROLLBACK PREPARED", b"COMMIT")
 MAX_SLOTS_TO_FILL = 1000

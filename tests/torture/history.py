@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from tests.torture.values import Ended, History, Line
+from tests.torture.model import Ended, History, Line
 
 _encoder = msgspec.json.Encoder()
 _decoder: msgspec.json.Decoder[Line] = msgspec.json.Decoder(Line)

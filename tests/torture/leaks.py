@@ -27,7 +27,7 @@ from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
-from tests.support.kafka_sending import ids_in_states
+from tests.support.participants.kafka.sending import ids_in_states
 
 CHUNKS = 10
 SETTLE_TIMEOUT = 30.0

@@ -25,7 +25,7 @@ from pathlib import Path
 
 import httpx
 
-from tests.support.lra_replicas import Replicas, replicas
+from tests.support.coordinator.lra.replicas import Replicas, replicas
 
 CONCURRENCY = 16
 WAIT_TIMEOUT = 60.0

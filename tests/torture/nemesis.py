@@ -17,9 +17,9 @@ import msgspec
 import psycopg
 
 from tests.torture import cluster_faults, faults
+from tests.torture.environment import TortureEnvironment
 from tests.torture.faults import FaultContext
-from tests.torture.stage import TortureEnvironment
-from tests.torture.values import Fault, Options
+from tests.torture.model import Fault, Options
 
 DOUBLE_FAULT_PROBABILITY = 0.25
 """How often a second fault comes at the same moment."""
@@ -28,7 +28,7 @@ KINDS = {**faults.KINDS, **cluster_faults.KINDS}
 
 def applicable_faults(options: Options) -> tuple[str, ...]:
     """Return the faults that apply to a run. Without a topic, for example, there is no broker."""
-    missing = () if options.kafka else faults.OF_BROKERS
+    missing = () if options.kafka else faults.BROKER_FAULTS
     without = (*missing, *(() if options.is_replicated else cluster_faults.KINDS))
     return tuple(name for name in KINDS if name not in without)
 

@@ -19,7 +19,7 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
-from tests.torture.values import DATABASES, EVENTS, Change
+from tests.torture.model import DATABASES, EVENTS, Change
 
 KEY_SECONDS = 3.0
 """All clients use the same few keys for this long, along with those of the previous period."""

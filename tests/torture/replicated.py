@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.support.clusters import CLUSTERS, MEMBERS
+from tests.support.servers.clusters import CLUSTERS, MEMBERS
 from tests.torture.network import Network
 
 PREFIX = "torture"

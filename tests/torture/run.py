@@ -15,12 +15,12 @@ import msgspec
 import psycopg
 
 from tests.torture.checker import MAX_SCAN_GAP_SECONDS, Violation, check
+from tests.torture.environment import TortureEnvironment
 from tests.torture.evidence import Observer, collect, load, recovered_by_sweeps
 from tests.torture.faults import log_held
 from tests.torture.history import Tail
+from tests.torture.model import DATABASES, Evidence, Invoked, Options, OutcomeLine, StatusLine
 from tests.torture.nemesis import Nemesis, applicable_faults
-from tests.torture.stage import TortureEnvironment
-from tests.torture.values import DATABASES, Evidence, Invoked, Options, OutcomeLine, StatusLine
 
 PROGRESS_SECONDS = 5.0
 CALM_TIMEOUT = 20.0

@@ -27,11 +27,11 @@ from syncpoint.coordinator.cli.commands.saga_journals import open_journals
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.saga.core.model import SagaState
-from tests.crash.nursery import ForkedProcess, ForkServer
-from tests.crash.place import CrashHarness, two_servers
+from tests.crash.fork_server import ForkedProcess, ForkServer
+from tests.crash.harness import CrashHarness, two_servers
 from tests.crash.process import Plan
 from tests.crash.saga_shop import EFFECTS, Effects, Shop, is_declined, read_effects
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 from tests.torture.saga_evidence import Kill, Order, check, doubled, final_state, since_kill_ms
 from tests.torture.takeover import percentile
 

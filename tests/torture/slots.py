@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from tests.torture.values import TOPIC, Exit, Plan
+from tests.torture.model import TOPIC, Exit, Plan
 
 if TYPE_CHECKING:
-    from tests.torture.stage import TortureEnvironment
+    from tests.torture.environment import TortureEnvironment
 
 ROOT = Path(__file__).parents[2]
 _MEMBER = re.compile(rb"is member ([0-9a-f]{16})")

@@ -26,13 +26,13 @@ import msgspec
 import psycopg
 
 from syncpoint._demo.servers import run_two_servers
-from tests.crash.nursery import ForkServer
-from tests.crash.place import CrashHarness
+from tests.crash.fork_server import ForkServer
+from tests.crash.harness import CrashHarness
 from tests.crash.process import AMOUNT, Plan
-from tests.crash.test_crash_many import balance_changes
-from tests.support.clusters import STORES, new_logs
-from tests.support.daemon import daemon
-from tests.support.etcd import new_prefix
+from tests.crash.test_crash_backlog import balance_changes
+from tests.support.servers.clusters import STORES, new_logs
+from tests.support.servers.daemon import daemon
+from tests.support.servers.etcd import new_prefix
 
 TARGET_SECONDS = 2.0
 DEADLINE_SECONDS = 50.0

@@ -15,9 +15,9 @@ from pathlib import Path
 import msgspec
 
 from tests.torture import cluster_faults
+from tests.torture.model import Options
 from tests.torture.nemesis import applicable_faults
 from tests.torture.run import TortureReport, check_run, torture
-from tests.torture.values import Options
 
 OPTIONS = Options(
     seed=5, seconds=8.0, clients=9, clients_each=3, interval=(0.3, 0.6), longest=1.2, accounts=60

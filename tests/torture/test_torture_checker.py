@@ -12,8 +12,8 @@ from tests.torture.checker import INVARIANTS, MAX_SCAN_GAP_SECONDS, check
 from tests.torture.damage import DAMAGE, change, markers, records, with_final_state, without
 from tests.torture.evidence import load
 from tests.torture.history import HistoryFile, read, read_folder
-from tests.torture.story import SampleRun, transaction
-from tests.torture.values import Change, Ended, Invoked, OutcomeLine
+from tests.torture.model import Change, Ended, Invoked, OutcomeLine
+from tests.torture.sample_run import SampleRun, transaction
 
 
 class TestChecker:

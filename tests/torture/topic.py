@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
-from tests.torture.values import FinalState, Invoked, Marker, Sent
+from tests.torture.model import FinalState, Invoked, Marker, Sent
 
 Wrong = tuple[str, str]
 """The name of an invariant, and what breaks it."""

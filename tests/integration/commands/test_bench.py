@@ -31,7 +31,7 @@ from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, BenchDatabases,
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.maven import narayana_made
+from tests.support.servers.maven import narayana_made
 
 __all__ = ["narayana_made"]
 

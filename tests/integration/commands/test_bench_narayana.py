@@ -13,7 +13,7 @@ from syncpoint._bench.transfers import narayana
 from syncpoint._bench.workload import BenchDatabases, reset_databases
 from syncpoint.coordinator.cli import main
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.maven import narayana_made
+from tests.support.servers.maven import narayana_made
 
 __all__ = ["narayana_made"]
 

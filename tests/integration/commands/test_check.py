@@ -17,8 +17,8 @@ from syncpoint._demo.kill import kill_at, stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.postgres import PostgreSQL
-from tests.support.postgres import query
-from tests.support.stage import DatabaseEnvironment, service
+from tests.support.coordinator.demo_databases import DatabaseEnvironment, service
+from tests.support.servers.postgres import query
 
 PUBLIC_FUNCTIONS = (
     "pg_control_system, pg_backend_pid, pg_is_in_recovery, pg_current_wal_lsn, pg_walfile_name, "

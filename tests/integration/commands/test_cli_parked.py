@@ -16,8 +16,8 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.model import ABORT, TransactionId
-from tests.support.left import leave_prepared
-from tests.support.stage import ACCOUNT, DatabaseEnvironment
+from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
+from tests.support.coordinator.orphans import leave_prepared
 
 
 def run_json(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:

@@ -13,7 +13,7 @@ import pytest
 from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
 from syncpoint._demo.kill import kill_at
 from syncpoint.coordinator.cli import main
-from tests.support.stage import DatabaseEnvironment, service
+from tests.support.coordinator.demo_databases import DatabaseEnvironment, service
 
 
 @pytest.mark.parametrize("command", [("recover", "--wait"), ("drain", "--timeout")])

@@ -15,7 +15,7 @@ from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint._demo.kill import kill_at, stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Xid
-from tests.support.stage import ACCOUNT, AMOUNT, DatabaseEnvironment, service
+from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT, DatabaseEnvironment, service
 
 
 def drain(config: Path, *options: str) -> int:

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.cli import main
-from tests.support.left import leave_prepared, resolve_manually
-from tests.support.stage import ACCOUNT, DatabaseEnvironment
+from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
+from tests.support.coordinator.orphans import leave_prepared, resolve_manually
 
 REASON = ("--reason", "ticket 17: mended by hand")
 

@@ -19,8 +19,8 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import BranchId, Xid, id_floor
 from syncpoint.postgres import PostgreSQL
-from tests.support.left import leave_prepared, resolve_manually
-from tests.support.stage import DatabaseEnvironment, service
+from tests.support.coordinator.demo_databases import DatabaseEnvironment, service
+from tests.support.coordinator.orphans import leave_prepared, resolve_manually
 
 
 def list_transactions(

@@ -13,8 +13,8 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.lra.journal import build_start_record
 from syncpoint.participants.postgres.binaries import find_binaries
 from syncpoint.postgres import PostgreSQL
-from tests.support.paxos import new_log as new_paxos_log
-from tests.support.postgres import new_database, query
+from tests.support.servers.paxos import new_log as new_paxos_log
+from tests.support.servers.postgres import new_database, query
 
 
 class Rental:

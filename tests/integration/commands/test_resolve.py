@@ -17,8 +17,8 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Word
 from syncpoint.postgres import PostgreSQL
-from tests.support.left import leave_prepared, resolve_manually
-from tests.support.stage import ACCOUNT, DatabaseEnvironment
+from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
+from tests.support.coordinator.orphans import leave_prepared, resolve_manually
 
 REASON = ("--reason", "the other side says so")
 

@@ -34,7 +34,7 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from tests.support.told import CapturedRecords
+from tests.support.coordinator.log_records import CapturedRecords
 from tests.unit.scripted import ScriptedParticipant
 
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import Xid
 from syncpoint.postgres import PostgreSQL
-from tests.support.stage import ACCOUNT, DatabaseEnvironment, service
+from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service
 
 YOUNGEST = "ffffffff-ffff-7fff-bfff-ffffffffffff"
 OLDEST = "00000000-0000-7000-8000-000000000000"

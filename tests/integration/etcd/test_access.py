@@ -25,7 +25,7 @@ from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.testing import QUICK as QUICKLY
 from syncpoint.testing import Memory
-from tests.support.etcd import administer, connected, get_open_error
+from tests.support.servers.etcd import administer, connected, get_open_error
 
 
 class Files(NamedTuple):

@@ -23,7 +23,7 @@ from syncpoint.coordinator.stores.operations import (
     Put,
     PutResult,
 )
-from tests.support.etcd import connected, ensure_running, new_prefix
+from tests.support.servers.etcd import connected, ensure_running, new_prefix
 
 
 @pytest.fixture(params=["one", "old"])

@@ -11,7 +11,7 @@ from syncpoint.coordinator.embedded import etcd, process
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from tests.support.etcd import connected, new_prefix
+from tests.support.servers.etcd import connected, new_prefix
 
 
 async def test_acknowledged_write_survives_cluster_crash(etcd_three: EmbeddedEtcd) -> None:

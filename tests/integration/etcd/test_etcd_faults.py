@@ -17,8 +17,8 @@ from syncpoint.coordinator.stores.etcd import grpc
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.http import read_alarm
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
-from tests.support.etcd import administer, connected, get_open_error, new_prefix
 from tests.support.proxy import Fault, Proxy, has_keepalive
+from tests.support.servers.etcd import administer, connected, get_open_error, new_prefix
 
 WRITERS = 16
 

@@ -50,8 +50,8 @@ from syncpoint.coordinator.stores.operations import (
 from tests.conformance import test_journal_agreement as journals
 from tests.conformance import test_log_agreement as decisions
 from tests.conformance.log_suite import KEY, LogHarness, assert_recorded, finish_all
-from tests.support.etcd import administer, connected, new_prefix
 from tests.support.proxy import Fault, Proxy
+from tests.support.servers.etcd import administer, connected, new_prefix
 
 
 @pytest.fixture

@@ -18,7 +18,7 @@ from syncpoint.coordinator.members.base import Heartbeat, Membership
 from syncpoint.coordinator.members.kv import MIN_FAILURE_TIMEOUT
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.stores.operations import Get
-from tests.support.etcd import connected, new_prefix
+from tests.support.servers.etcd import connected, new_prefix
 
 ONE, OTHER = MemberId("00000000000000a1"), MemberId("00000000000000a2")
 FIRST = Heartbeat(clock_ms=1_000, count=1)

@@ -25,9 +25,9 @@ from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.conformance.log_suite import LogHarness
-from tests.support.etcd import connected, new_prefix
-from tests.support.stage import ACCOUNT, AMOUNT, DatabaseEnvironment, service
-from tests.support.told import CapturedRecords
+from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT, DatabaseEnvironment, service
+from tests.support.coordinator.log_records import CapturedRecords
+from tests.support.servers.etcd import connected, new_prefix
 
 SAGA_KEYS = "run/xyz", "going/xyz"
 FOREIGN = (

@@ -23,7 +23,7 @@ from syncpoint.participants.memory import Memory
 from tests.conformance.journal_suite import create_finished_saga, open_with_journal
 from tests.conformance.journal_suite_commits import make_tombstone
 from tests.conformance.log_suite import LogHarness, assert_recorded, finish_all
-from tests.support.etcd import administer, connected, new_prefix
+from tests.support.servers.etcd import administer, connected, new_prefix
 from tests.unit.scripted import FAST_SETTINGS
 
 QUOTA = 2 << 20

@@ -16,7 +16,7 @@ from syncpoint.coordinator.extras import install_command
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from tests.support.etcd import connected, new_prefix
+from tests.support.servers.etcd import connected, new_prefix
 
 STEP = KVTransaction(then=(Put(b"processes", b"value"), Get(b"processes")))
 

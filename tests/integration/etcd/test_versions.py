@@ -46,7 +46,7 @@ from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.conformance.log_suite import KEY, MEMBER, assert_recorded
-from tests.support.etcd import connected, new_prefix
+from tests.support.servers.etcd import connected, new_prefix
 
 SAMPLE = Path(__file__).parent / "testdata" / "log_format_1.json"
 LOG = LogId("00000000000000bb")

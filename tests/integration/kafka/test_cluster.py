@@ -23,7 +23,7 @@ from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.client.schema_types import define_message
 from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.integration.kafka.ids import (
+from tests.integration.kafka.transaction_states import (
     GENEROUS_TIMEOUT,
     MAX_LATENESS,
     assert_open_fails,
@@ -31,7 +31,7 @@ from tests.integration.kafka.ids import (
     pause,
     retry_unavailable,
 )
-from tests.support.kafka_secured import PASSWORD
+from tests.support.servers.kafka_secured import PASSWORD
 
 SASL = {
     "security_protocol": "SASL_PLAINTEXT",

@@ -15,7 +15,7 @@ from aiokafka import AIOKafkaProducer
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.support.kafka import (
+from tests.support.servers.kafka import (
     NewBrokers,
     new_topic,
     read_committed,

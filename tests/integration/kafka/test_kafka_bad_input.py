@@ -17,8 +17,8 @@ from syncpoint.kafka import Kafka
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.producer.state import ProducerState
-from tests.support.kafka import new_topic, read_committed
-from tests.support.kafka_sending import SendingService, values
+from tests.support.participants.kafka.sending import SendingService, values
+from tests.support.servers.kafka import new_topic, read_committed
 
 Send = Callable[[SendingService], Awaitable[Any]]
 

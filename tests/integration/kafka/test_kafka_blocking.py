@@ -16,9 +16,9 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.blocking import BlockingKafka
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.support.kafka import new_topic, read_committed
-from tests.support.kafka_sending import ENTER, SendingService, values
-from tests.support.postgres import query
+from tests.support.participants.kafka.sending import ENTER, SendingService, values
+from tests.support.servers.kafka import new_topic, read_committed
+from tests.support.servers.postgres import query
 
 
 @pytest.fixture

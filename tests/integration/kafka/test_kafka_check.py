@@ -26,10 +26,10 @@ from syncpoint.participants.kafka.diagnostics import check
 from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
-from tests.integration.kafka.commands import run_admin_commands, wait_for_findings
-from tests.integration.kafka.ids import GENEROUS_TIMEOUT
-from tests.support.kafka import NewBrokers, new_topic, read_committed
-from tests.support.kafka_sending import id_in_use, open_cluster
+from tests.integration.kafka.admin_commands import run_admin_commands, wait_for_findings
+from tests.integration.kafka.transaction_states import GENEROUS_TIMEOUT
+from tests.support.participants.kafka.sending import id_in_use, open_cluster
+from tests.support.servers.kafka import NewBrokers, new_topic, read_committed
 
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK

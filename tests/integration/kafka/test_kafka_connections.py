@@ -20,10 +20,10 @@ from syncpoint.participants.kafka.client.pool import BrokerConnectionPool, Kafka
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.integration.kafka.ids import GENEROUS_TIMEOUT, NAME, connected
-from tests.support.kafka import read_committed
-from tests.support.kafka_forms import ALTER_CLIENT_QUOTAS
+from tests.integration.kafka.transaction_states import GENEROUS_TIMEOUT, NAME, connected
+from tests.support.participants.kafka.admin_messages import ALTER_CLIENT_QUOTAS
 from tests.support.proxy import Proxy, has_keepalive
+from tests.support.servers.kafka import read_committed
 
 METADATA = requests.metadata([], create=False)
 SIZE = 500_000

@@ -17,7 +17,7 @@ from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
-from tests.support.kafka import stable_offset_lag
+from tests.support.servers.kafka import stable_offset_lag
 
 DEAD = MemberId("d" * 16)
 

@@ -17,14 +17,14 @@ from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.producer.offsets import GroupMembership
-from tests.integration.kafka.ids import pause
-from tests.support.kafka import new_topic, read_committed, stable_offset_lag
-from tests.support.kafka_sending import (
+from tests.integration.kafka.transaction_states import pause
+from tests.support.participants.kafka.sending import (
     WAIT_TIMEOUT,
     RequestRecorder,
     SendingService,
     wait_for_markers,
 )
+from tests.support.servers.kafka import new_topic, read_committed, stable_offset_lag
 
 
 @pytest.fixture

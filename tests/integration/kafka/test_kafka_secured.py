@@ -29,16 +29,16 @@ from syncpoint.participants.kafka.config import KafkaConnectionConfig, KafkaMode
 from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
-from tests.integration.kafka.commands import run_admin_commands, wait_for_findings
-from tests.integration.kafka.ids import (
+from tests.integration.kafka.admin_commands import run_admin_commands, wait_for_findings
+from tests.integration.kafka.transaction_states import (
     GENEROUS_TIMEOUT,
     NAME,
     BranchFactory,
     assert_open_fails,
     connected,
 )
-from tests.support.kafka import read_committed, read_visible
-from tests.support.kafka_secured import (
+from tests.support.servers.kafka import read_committed, read_visible
+from tests.support.servers.kafka_secured import (
     DESCRIBE,
     PASSWORD,
     TOPIC,

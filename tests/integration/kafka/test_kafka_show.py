@@ -27,8 +27,8 @@ from syncpoint.participants.kafka.diagnostics import blocked_consumers
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
-from tests.integration.kafka.ids import GENEROUS_TIMEOUT
-from tests.support.kafka import new_topic, read_committed
+from tests.integration.kafka.transaction_states import GENEROUS_TIMEOUT
+from tests.support.servers.kafka import new_topic, read_committed
 
 DEAD = MemberId("d" * 16)
 

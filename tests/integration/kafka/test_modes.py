@@ -17,14 +17,14 @@ from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
-from tests.support.kafka import read_committed
-from tests.support.kafka_sending import (
+from tests.support.participants.kafka.sending import (
     WAIT_TIMEOUT,
     SendingService,
     id_in_use,
     open_cluster,
     wait_for_markers,
 )
+from tests.support.servers.kafka import read_committed
 
 
 @pytest.fixture

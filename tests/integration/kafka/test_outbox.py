@@ -23,8 +23,14 @@ from syncpoint.participants.kafka.outbox import Outbox
 from syncpoint.participants.kafka.outbox_table import MAX_ROWS_PER_INSERT
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
-from tests.support.outbox import TABLE, UNREACHABLE_BROKER, Shop, create_outbox_table, rows
-from tests.support.postgres import query
+from tests.support.participants.kafka.outbox import (
+    TABLE,
+    UNREACHABLE_BROKER,
+    Shop,
+    create_outbox_table,
+    rows,
+)
+from tests.support.servers.postgres import query
 
 
 @pytest.fixture

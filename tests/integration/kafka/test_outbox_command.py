@@ -15,7 +15,7 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.support.outbox import (
+from tests.support.participants.kafka.outbox import (
     TABLE,
     UNREACHABLE_BROKER,
     Shop,
@@ -24,7 +24,7 @@ from tests.support.outbox import (
     rows,
     until_published,
 )
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 
 SENT = [("key", 1), ("key", 2)]
 

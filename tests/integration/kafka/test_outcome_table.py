@@ -11,10 +11,16 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import BranchOutcomeKind
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
-from tests.integration.kafka.ids import NAME, BranchFactory, connected, ended, get_producer
-from tests.integration.kafka.misreadings import PLANTED_BUGS
-from tests.integration.kafka.rows import ACTIONS, ROWS, check
-from tests.support.kafka import new_topic
+from tests.integration.kafka.outcome_table import ACTIONS, ROWS, check
+from tests.integration.kafka.planted_completion_bugs import PLANTED_BUGS
+from tests.integration.kafka.transaction_states import (
+    NAME,
+    BranchFactory,
+    connected,
+    ended,
+    get_producer,
+)
+from tests.support.servers.kafka import new_topic
 
 SHORT_TIMEOUT = 2.0
 """Request timeout for planted bugs that would retry indefinitely."""

@@ -11,14 +11,14 @@ from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client.cluster import KafkaUnavailable, TopicMetadata
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
-from tests.integration.kafka.ids import (
+from tests.integration.kafka.transaction_states import (
     BranchFactory,
     connected,
     ended,
     new_log,
     nothing_added,
 )
-from tests.support.kafka import read_committed
+from tests.support.servers.kafka import read_committed
 
 
 @pytest.fixture

@@ -14,9 +14,7 @@ from syncpoint.kafka import Kafka, Relay
 from syncpoint.participants.kafka import relay
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.outbox_table import LOCK, TAKE
-from tests.support.kafka import new_topic, read_committed
-from tests.support.kafka_sending import time_out_waits_early, wait_for_markers
-from tests.support.outbox import (
+from tests.support.participants.kafka.outbox import (
     QUICK,
     TABLE,
     WAIT_TIMEOUT,
@@ -27,7 +25,9 @@ from tests.support.outbox import (
     running_relay,
     until_published,
 )
-from tests.support.postgres import query
+from tests.support.participants.kafka.sending import time_out_waits_early, wait_for_markers
+from tests.support.servers.kafka import new_topic, read_committed
+from tests.support.servers.postgres import query
 
 
 @pytest.fixture

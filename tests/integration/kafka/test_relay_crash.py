@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.support.outbox import (
+from tests.support.participants.kafka.outbox import (
     Shop,
     check_exactly_once,
     create_outbox_table,
@@ -20,8 +20,8 @@ from tests.support.outbox import (
     running_relay,
     until_published,
 )
-from tests.support.postgres import gids, query
-from tests.support.relay_process import ROWS_MAX, RelayCrashPlan, RelayForkServer
+from tests.support.participants.kafka.relay_process import ROWS_MAX, RelayCrashPlan, RelayForkServer
+from tests.support.servers.postgres import gids, query
 
 POINTS = [
     ("sent", 1),

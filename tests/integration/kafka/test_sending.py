@@ -12,18 +12,18 @@ from aiokafka import AIOKafkaProducer
 
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.support.kafka import (
+from tests.support.participants.kafka.sending import (
+    RequestRecorder,
+    SendingService,
+    new_partitioned_topic,
+    values,
+)
+from tests.support.servers.kafka import (
     new_topic,
     read_committed,
     read_visible,
     read_written,
     stable_offset_lag,
-)
-from tests.support.kafka_sending import (
-    RequestRecorder,
-    SendingService,
-    new_partitioned_topic,
-    values,
 )
 
 

@@ -25,9 +25,13 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable
 from syncpoint.postgres import PostgreSQL as PostgreSQLParticipant
 from tests.conformance.log_suite import LogHarness
-from tests.support.branches import missing_standby, sessions_waiting_for_standby, until
-from tests.support.pgbouncer import Pgbouncer
-from tests.support.postgres import new_log, query
+from tests.support.participants.postgres.branches import (
+    missing_standby,
+    sessions_waiting_for_standby,
+    until,
+)
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import new_log, query
 
 COMMIT = Decision(Verdict.COMMIT)
 ATTEMPTS = 6

@@ -11,9 +11,9 @@ import pytest
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import TransactionId, id_floor
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.copies import NO_FSYNC, BaseBackup, once_at_failpoint
-from tests.support.lasting_bank import DurableBank
-from tests.support.postgres import DATABASE, clean_database, gids, query
+from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.servers.postgres import DATABASE, clean_database, gids, query
+from tests.support.servers.replicas import NO_FSYNC, BaseBackup, once_at_failpoint
 
 
 @pytest.fixture(scope="module")

@@ -21,7 +21,7 @@ from syncpoint.coordinator.model import RunId
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.barrier_table import TABLE, BarrierTable
 from syncpoint.postgres import PostgreSQL
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 
 SECONDS = 30.0
 EARLIER, LATER, LATEST = (RunId(f"0199f3c2-7a1{n}-7cc2-98a4-6c1c2f5d8a11") for n in range(3))

@@ -19,8 +19,8 @@ from psycopg.rows import dict_row
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.participants.postgres.blocking import BlockingPostgreSQL
 from syncpoint.postgres import PostgreSQL
-from tests.support.bank import GIVE, TAKE, Bank, blocking_bank
-from tests.support.postgres import query
+from tests.support.participants.postgres.bank import GIVE, TAKE, Bank, blocking_bank
+from tests.support.servers.postgres import query
 
 COUNT = "SELECT count(*) FROM account"
 

@@ -16,8 +16,15 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.participants.postgres.orm.session import find_engine_problem
 from syncpoint.postgres import PostgreSQL
-from tests.support.orm import Author, Book, Shop, create_tables, sqlalchemy_url, titles
-from tests.support.postgres import query
+from tests.support.participants.postgres.orm import (
+    Author,
+    Book,
+    Shop,
+    create_tables,
+    sqlalchemy_url,
+    titles,
+)
+from tests.support.servers.postgres import query
 
 
 @pytest.fixture

@@ -22,11 +22,11 @@ from syncpoint.participants.postgres.connection.exchanges import ExchangeTimeout
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
-from tests.support.bank import GIVE, TAKE, Bank
-from tests.support.branches import UPDATE, open_branch, until, vote_after
-from tests.support.holding import DelayingProxy
-from tests.support.postgres import query, sessions
-from tests.support.prompt import assert_participant_idle
+from tests.support.delaying_proxy import DelayingProxy
+from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
+from tests.support.participants.postgres.branches import UPDATE, open_branch, until, vote_after
+from tests.support.participants.postgres.fast_path import assert_participant_idle
+from tests.support.servers.postgres import query, sessions
 
 MEGABYTE = 1_000_000
 

@@ -15,7 +15,7 @@ import pytest
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.runtime.timers import get_deadline_timer
-from tests.support.bank import (
+from tests.support.participants.postgres.bank import (
     GIVE,
     SLOW,
     TAKE,
@@ -24,8 +24,11 @@ from tests.support.bank import (
     is_statement_running,
     wait_until,
 )
-from tests.support.branches import until
-from tests.support.prompt import assert_participant_idle, record_fast_path_use
+from tests.support.participants.postgres.branches import until
+from tests.support.participants.postgres.fast_path import (
+    assert_participant_idle,
+    record_fast_path_use,
+)
 
 
 async def _transfer(bank: Bank) -> None:
@@ -148,7 +151,7 @@ async def test_exchange_runs_in_caller_context(database: str, second_database: s
 PROGRAM = """
 import asyncio, os, sys, warnings
 warnings.simplefilter("ignore")
-from tests.support.bank import GIVE, TAKE, Bank
+from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
 
 bank = Bank(tuple(sys.argv[1:3]))
 

@@ -23,7 +23,7 @@ from syncpoint.participants.postgres.connection.factory import UrlConnectionFact
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.diagnostics.check import check_database
 from syncpoint.participants.postgres.twophase.statements import BeginOptions, PostgresBranchToken
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 
 PROTOCOL_3 = 3 << 16
 PARAMETERS = ("server_version", "client_encoding", "standard_conforming_strings", "TimeZone")

@@ -30,9 +30,9 @@ from syncpoint.participants.postgres.twophase import statements
 from syncpoint.participants.postgres.twophase.slots import RESERVE_FRACTION
 from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
-from tests.support.postgres import new_database, query
 from tests.support.proxy import Proxy
-from tests.support.versions import server_for_version
+from tests.support.servers.postgres import new_database, query
+from tests.support.servers.postgres_versions import server_for_version
 
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK

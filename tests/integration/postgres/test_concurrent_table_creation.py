@@ -11,9 +11,9 @@ import pytest
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.kafka import outbox_table
 from syncpoint.participants.postgres import barrier_table, fence_table
-from tests.support.branches import until
-from tests.support.outbox import Shop
-from tests.support.postgres import query
+from tests.support.participants.kafka.outbox import Shop
+from tests.support.participants.postgres.branches import until
+from tests.support.servers.postgres import query
 
 TABLES = {"fences": fence_table, "barriers": barrier_table, "outbox": outbox_table}
 BLOCKED = (

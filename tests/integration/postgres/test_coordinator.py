@@ -22,7 +22,7 @@ from syncpoint import (
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import id_floor
 from syncpoint.postgres import PostgreSQL
-from tests.support.postgres import gids, query
+from tests.support.servers.postgres import gids, query
 
 QUICK = Settings(
     timeout=10, max_timeout=20, retention=60, sweep_interval=0.05, heartbeat_interval=0.05

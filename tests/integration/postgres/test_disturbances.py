@@ -10,8 +10,8 @@ from collections.abc import Iterator
 import pytest
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.bank import wait_until
-from tests.support.disturbed import (
+from tests.support.participants.postgres.bank import wait_until
+from tests.support.participants.postgres.faulty_transfer import (
     ABORTED,
     API_VARIANTS,
     COMMITTED,
@@ -19,8 +19,8 @@ from tests.support.disturbed import (
     Step,
     transfer,
 )
-from tests.support.postgres import query
 from tests.support.proxy import Fault
+from tests.support.servers.postgres import query
 
 BOTH, NEITHER = (99, 101), (100, 100)
 PSYCOPG_APIS = [face for face in API_VARIANTS if "session" not in face]

@@ -19,9 +19,9 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
-from tests.support.bank import GIVE, TAKE, Bank, blocking_bank
-from tests.support.orm import sqlalchemy_url
-from tests.support.postgres import query
+from tests.support.participants.postgres.bank import GIVE, TAKE, Bank, blocking_bank
+from tests.support.participants.postgres.orm import sqlalchemy_url
+from tests.support.servers.postgres import query
 
 AnyEngine = Engine | AsyncEngine
 KINDS = [create_engine, create_async_engine]
@@ -210,7 +210,7 @@ async def _reopen(participant: PostgreSQL) -> None:
 FORKING = """
 import asyncio, gc, os, sys, warnings
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from tests.support.bank import Bank, GIVE, TAKE
+from tests.support.participants.postgres.bank import Bank, GIVE, TAKE
 
 warnings.simplefilter("error")
 warnings.filterwarnings("ignore", ".* use of fork")  # as this test does on purpose

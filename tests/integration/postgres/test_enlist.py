@@ -16,7 +16,7 @@ from psycopg.conninfo import make_conninfo
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.bank import (
+from tests.support.participants.postgres.bank import (
     GIVE,
     SLOW,
     TAKE,
@@ -25,8 +25,8 @@ from tests.support.bank import (
     is_statement_running,
     wait_until,
 )
-from tests.support.postgres import new_database, query
 from tests.support.proxy import Fault, Proxy
+from tests.support.servers.postgres import new_database, query
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import Session
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from tests.support.bank import SLOW, is_statement_running, wait_until
-from tests.support.orm import Author, Shop, sqlalchemy_url
+from tests.support.participants.postgres.bank import SLOW, is_statement_running, wait_until
+from tests.support.participants.postgres.orm import Author, Shop, sqlalchemy_url
 
 LEVEL = text("SELECT current_setting('transaction_isolation')")
 TENANT = text("SELECT current_setting('my.tenant', true)")

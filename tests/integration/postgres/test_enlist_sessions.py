@@ -25,8 +25,8 @@ from sqlalchemy.ext.asyncio import (
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from tests.support.orm import Author, Book, Shop, sqlalchemy_url
-from tests.support.postgres import query
+from tests.support.participants.postgres.orm import Author, Book, Shop, sqlalchemy_url
+from tests.support.servers.postgres import query
 
 
 class SharedShop(Shop):

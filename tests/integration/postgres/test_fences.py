@@ -27,7 +27,7 @@ from syncpoint.coordinator.log.base import KeyState, scan_all_records
 from syncpoint.coordinator.model import Claim, HeldLock
 from syncpoint.participants.postgres import fence_table, fencing
 from syncpoint.postgres import PostgreSQL
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 SET = "UPDATE account SET balance = %s WHERE id = 'alice'"

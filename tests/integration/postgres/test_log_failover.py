@@ -19,10 +19,10 @@ from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from tests.conformance.log_suite import KEY, MEMBER, LogHarness
 from tests.integration.postgres.test_coordinator import Bank
-from tests.support.branches import missing_standby, until
-from tests.support.copies import NO_FSYNC, STANDBY, BaseBackup, Standby
-from tests.support.pgbouncer import Pgbouncer
-from tests.support.postgres import new_log, new_server, query
+from tests.support.participants.postgres.branches import missing_standby, until
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import new_log, new_server, query
+from tests.support.servers.replicas import NO_FSYNC, STANDBY, BaseBackup, Standby
 
 COMMIT = Decision(Verdict.COMMIT)
 QUIET_SESSION = "options=-cclient_min_messages%3Derror%20-csynchronous_commit%3Doff"

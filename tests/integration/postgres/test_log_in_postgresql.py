@@ -25,10 +25,10 @@ from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import LogHarness
-from tests.support.answered import assert_acknowledged_decisions_survive
-from tests.support.copies import BaseBackup, Standby
-from tests.support.pgbouncer import Pgbouncer
-from tests.support.postgres import new_log, query
+from tests.support.coordinator.durability import assert_acknowledged_decisions_survive
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import new_log, query
+from tests.support.servers.replicas import BaseBackup, Standby
 
 COMMIT = Decision(Verdict.COMMIT)
 

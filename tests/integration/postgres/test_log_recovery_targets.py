@@ -21,10 +21,10 @@ from tests.integration.postgres.test_log_failover import (
     replace_server,
 )
 from tests.integration.stores.test_rollback import assert_fenced
-from tests.support.branches import missing_standby, until
-from tests.support.copies import NO_FSYNC, BaseBackup, Standby
-from tests.support.pgbouncer import Pgbouncer
-from tests.support.postgres import new_log, query
+from tests.support.participants.postgres.branches import missing_standby, until
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import new_log, query
+from tests.support.servers.replicas import NO_FSYNC, BaseBackup, Standby
 
 RECOVERY_TARGET = "recovery_target = 'immediate'\nrecovery_target_action = promote"
 

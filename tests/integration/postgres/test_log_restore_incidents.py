@@ -21,10 +21,10 @@ from syncpoint.coordinator.server.api.attention import list_attention_items
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.log_suite import LogHarness
 from tests.integration.stores.test_rollback import assert_fenced, decide
-from tests.support.branches import until
-from tests.support.copies import NO_FSYNC, BaseBackup, Standby
-from tests.support.lasting_bank import DurableBank
-from tests.support.postgres import DATABASE, clean_database, new_log, query
+from tests.support.participants.postgres.branches import until
+from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.servers.postgres import DATABASE, clean_database, new_log, query
+from tests.support.servers.replicas import NO_FSYNC, BaseBackup, Standby
 
 LOSSLESS = "&failover=lossless"
 

@@ -17,9 +17,9 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance.journal_suite import create_finished_saga, open_with_journal
 from tests.conformance.journal_suite_commits import make_tombstone
 from tests.conformance.log_suite import LogHarness
-from tests.support import paxos as several
-from tests.support import postgres as one
-from tests.support.postgres import query
+from tests.support.servers import paxos as several
+from tests.support.servers import postgres as one
+from tests.support.servers.postgres import query
 
 ROWS = 50_000
 OTHERS = f"SELECT ('other ' || each)::bytea, 1, 1, 'x'::bytea FROM generate_series(1, {ROWS}) each"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.support.bank import GIVE, Bank
-from tests.support.postgres import query
+from tests.support.participants.postgres.bank import GIVE, Bank
+from tests.support.servers.postgres import query
 
 READ = "SELECT * FROM account WHERE id = 'alice'"
 SESSIONS = 3

@@ -13,10 +13,10 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_barriers import LATER, ROW, UNDO, balance, take
-from tests.support.copies import once_at_failpoint
-from tests.support.lasting_bank import DurableBank
-from tests.support.postgres import new_database
-from tests.support.versions import server_for_version
+from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.servers.postgres import new_database
+from tests.support.servers.postgres_versions import server_for_version
+from tests.support.servers.replicas import once_at_failpoint
 
 
 @pytest.fixture(scope="module", params=[13, 15])

@@ -18,10 +18,10 @@ from syncpoint.coordinator.participant import Level
 from syncpoint.coordinator.stores.paxos.acceptor import Acceptor
 from syncpoint.coordinator.stores.paxos.messages import Append, ConfirmBallot, GetState, Promise
 from syncpoint.coordinator.stores.paxos.url import PaxosURL
-from tests.integration.postgres.test_log_in_several_databases import get_schema, opened
-from tests.support.paxos import new_log
-from tests.support.pgbouncer import Pgbouncer
-from tests.support.postgres import query
+from tests.integration.postgres.test_paxos_log_in_postgresql import get_schema, opened
+from tests.support.servers.paxos import new_log
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import query
 
 COMMIT, ABORT = Decision(Verdict.COMMIT), Decision(Verdict.ABORT)
 TABLES = ("acceptor", "entry", "peer")

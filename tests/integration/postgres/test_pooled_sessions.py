@@ -17,8 +17,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.postgres import PostgreSQL
-from tests.support.orm import sqlalchemy_url
-from tests.support.postgres import query
+from tests.support.participants.postgres.orm import sqlalchemy_url
+from tests.support.servers.postgres import query
 
 TENANT = "SELECT current_setting('app.tenant', true)"
 PROCESS = "SELECT pg_backend_pid()"

@@ -22,8 +22,8 @@ from syncpoint.participants.postgres.diagnostics import snapshot
 from syncpoint.participants.postgres.diagnostics.check import check_database
 from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
-from tests.support.pgbouncer import Pgbouncer
-from tests.support.postgres import gids, query
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import gids, query
 
 ROOT = Path(__file__).parents[3]
 TRANSFERS_PER_WORKER = 40
@@ -46,7 +46,7 @@ async def worker(log: Path, urls: list[str]) -> dict[str, object]:
     """A process whose pools are larger than the pooler's."""
     arguments = [f"sqlite:///{log}", str(TRANSFERS_PER_WORKER), "20", "20", *urls]
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "tests.support.pooled_worker", *arguments),
+        *(sys.executable, "-m", "tests.support.participants.postgres.pooled_worker", *arguments),
         cwd=ROOT,
         stdout=asyncio.subprocess.PIPE,
     )

@@ -15,9 +15,9 @@ from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, Verdict
 from syncpoint.participants.conformance import TrialTransaction, binding, trial
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
-from tests.support.branches import until
-from tests.support.postgres import gids, query
+from tests.support.participants.postgres.branches import until
 from tests.support.proxy import Fault, Proxy
+from tests.support.servers.postgres import gids, query
 
 UPDATE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"

@@ -20,7 +20,7 @@ from syncpoint.participants.postgres.connection.reset import SessionResetPlan
 from syncpoint.postgres import PostgreSQL
 from tests.integration.postgres.test_pooled_sessions import FUNCTIONS, PROCESS, STATE, WRITE, Shop
 from tests.support.changed_psycopg import ROOT, environment_with_renamed_internals
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 
 PREPARED = "SELECT count(*) FROM pg_prepared_statements"
 

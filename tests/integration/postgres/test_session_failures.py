@@ -12,8 +12,8 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, Oper
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from tests.support.orm import Author, Book, Shop, sqlalchemy_url
-from tests.support.postgres import query
+from tests.support.participants.postgres.orm import Author, Book, Shop, sqlalchemy_url
+from tests.support.servers.postgres import query
 
 
 @pytest.fixture

@@ -18,8 +18,15 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.participants.postgres.connection.channel import SocketChannel
 from syncpoint.postgres import PostgreSQL
-from tests.support.orm import Author, Book, Shop, create_tables, sqlalchemy_url, titles
-from tests.support.postgres import query
+from tests.support.participants.postgres.orm import (
+    Author,
+    Book,
+    Shop,
+    create_tables,
+    sqlalchemy_url,
+    titles,
+)
+from tests.support.servers.postgres import query
 
 
 @pytest.fixture

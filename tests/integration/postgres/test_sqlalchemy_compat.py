@@ -18,9 +18,9 @@ from sqlalchemy.orm import Session, SessionTransaction
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.participants.postgres.orm import sqlalchemy_compat as compat
 from syncpoint.postgres import PostgreSQL
-from tests.support.orm import Author, create_tables, names, sqlalchemy_url
-from tests.support.postgres import query
+from tests.support.participants.postgres.orm import Author, create_tables, names, sqlalchemy_url
 from tests.support.renaming import rename
+from tests.support.servers.postgres import query
 
 ROOT = Path(__file__).parents[3]
 
@@ -152,7 +152,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from syncpoint import Coordinator
 from syncpoint.postgres import PostgreSQL
 from syncpoint.participants.postgres.orm import unenlisted_sessions
-from tests.support.orm import Author
+from tests.support.participants.postgres.orm import Author
 
 engine = create_async_engine(sys.argv[1], poolclass=NullPool)
 

@@ -13,11 +13,15 @@ import pytest
 from syncpoint import HeuristicOutcome, Status, TransactionAborted
 from syncpoint.coordinator.model import BranchOutcomeKind, Outcome
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.branches import interrupt_standby_wait, sessions_waiting_for_standby, until
-from tests.support.confirmations import confirming
-from tests.support.copies import NO_FSYNC, STANDBY, Standby, once_at_failpoint
-from tests.support.lasting_bank import DurableBank
-from tests.support.postgres import DATABASE, clean_database, gids, query
+from tests.support.participants.postgres.branches import (
+    interrupt_standby_wait,
+    sessions_waiting_for_standby,
+    until,
+)
+from tests.support.participants.postgres.confirmations import confirming
+from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.servers.postgres import DATABASE, clean_database, gids, query
+from tests.support.servers.replicas import NO_FSYNC, STANDBY, Standby, once_at_failpoint
 
 
 class Pair:

@@ -11,7 +11,7 @@ import pytest
 from psycopg import sql
 
 from tests.integration.postgres.test_pooled_sessions import FUNCTIONS, STATE, WRITE, Shop
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 
 PREPARE = "PREPARE mine AS SELECT 1"
 

@@ -10,7 +10,7 @@ import pytest
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import Crashed, assert_atomic, assert_atomic_blocking, crash_at
 from syncpoint.testing import coordinator as make_coordinator
-from tests.support.postgres import gids, query
+from tests.support.servers.postgres import gids, query
 
 POINTS = [("prepare:before", 2), ("prepare:after", 3), ("decide:after", 1), ("commit:before", 2)]
 CONCURRENCY = 6

@@ -13,7 +13,7 @@ from sqlalchemy import NullPool, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from syncpoint import TransactionAborted
-from tests.support.orm import Author, Shop, sqlalchemy_url
+from tests.support.participants.postgres.orm import Author, Shop, sqlalchemy_url
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:.* was never awaited:RuntimeWarning"),

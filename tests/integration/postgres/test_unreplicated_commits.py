@@ -14,7 +14,7 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.twophase import replication
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.integration.postgres.test_barriers import ROW, take
-from tests.support.branches import (
+from tests.support.participants.postgres.branches import (
     UPDATE,
     interrupt_standby_wait,
     missing_standby,
@@ -23,9 +23,9 @@ from tests.support.branches import (
     until,
     vote_after,
 )
-from tests.support.confirmations import confirming
-from tests.support.pgbouncer import Pgbouncer
-from tests.support.postgres import DATABASE, query
+from tests.support.participants.postgres.confirmations import confirming
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import DATABASE, query
 
 
 @pytest.fixture

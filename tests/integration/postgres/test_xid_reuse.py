@@ -17,8 +17,8 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
-from tests.support.bank import wait_until
-from tests.support.branches import (
+from tests.support.participants.postgres.bank import wait_until
+from tests.support.participants.postgres.branches import (
     BALANCE,
     UPDATE,
     retry_until_completed,
@@ -26,10 +26,10 @@ from tests.support.branches import (
     until,
     vote_after,
 )
-from tests.support.copies import NO_FSYNC, BaseBackup, Standby
-from tests.support.pgbouncer import Pgbouncer
-from tests.support.postgres import DATABASE, clean_database, gids, query
 from tests.support.proxy import Fault, Proxy
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import DATABASE, clean_database, gids, query
+from tests.support.servers.replicas import NO_FSYNC, BaseBackup, Standby
 
 XID = "SELECT pg_current_xact_id()::text"
 # Assigns an xid without writing WAL, so that a crash certainly loses it.

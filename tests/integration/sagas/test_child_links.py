@@ -11,9 +11,9 @@ import pytest
 from syncpoint import CompensationFailed, Coordinator, Sagas
 from syncpoint.coordinator.cli.commands import saga_show
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.saga_family import ParentChildSagas
-from tests.support.saga_journals import JournalFile
-from tests.support.visiting import ServerHarness
+from tests.support.coordinator.server_app import ServerHarness
+from tests.support.saga.child_sagas import ParentChildSagas
+from tests.support.saga.journals import JournalFile
 
 PARENT = "<b>[red]order</b>/1"
 CHILD = '"><script>[bold]ship/1?x'

@@ -9,8 +9,8 @@ from psycopg import AsyncConnection
 
 from syncpoint import Coordinator, Sagas, StepFailed
 from syncpoint.postgres import PostgreSQL
-from tests.support.encryption import OLD_KEY, aes_codec
-from tests.support.postgres import query
+from tests.support.coordinator.encryption import OLD_KEY, aes_codec
+from tests.support.servers.postgres import query
 
 
 async def test_barrier_result_is_encoded_and_read_back(database):

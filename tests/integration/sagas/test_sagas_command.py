@@ -42,8 +42,8 @@ from syncpoint.saga.core.model import (
 from syncpoint.saga.core.protocol import DEADLINE
 from syncpoint.saga.journal import codec
 from syncpoint.saga.serialization.exceptions import DeclaredErrorCodec
-from tests.support.saga_journals import JournalFile, returned, started
-from tests.support.stage import create_log
+from tests.support.coordinator.demo_databases import create_log
+from tests.support.saga.journals import JournalFile, returned, started
 
 RESERVE, CHARGE = StepId("reserve:1:0"), StepId("charge:1:0")
 

@@ -17,9 +17,9 @@ import pytest
 from syncpoint._demo.kill import kill_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from tests.support.etcd import new_prefix
+from tests.support.servers.etcd import new_prefix
 
-APP = "tests.support.saga_service:coordinator"
+APP = "tests.support.saga.service:coordinator"
 ROOT = Path(__file__).parents[3]
 TIMEOUT_SECONDS = 60
 
@@ -96,7 +96,7 @@ def service(
 def start_and_kill(service: Service, saga: str, step: str, seconds: float = 0) -> None:
     """Start the saga in a process that is killed in `step`."""
     service.put("stuck", step)
-    kill_at("tests.support.saga_service", saga, str(seconds))
+    kill_at("tests.support.saga.service", saga, str(seconds))
     service.put("stuck", "")
 
 

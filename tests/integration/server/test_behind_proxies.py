@@ -14,8 +14,8 @@ from playwright.sync_api import expect, sync_playwright
 
 from syncpoint.coordinator.server.access.principal import Role
 from tests.support.browser import chromium, open_page
-from tests.support.daemon import DAEMON_TIMEOUT, Daemon, daemon
-from tests.support.reverse_proxies import Caddy, Nginx, ReverseProxy
+from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon
+from tests.support.servers.reverse_proxies import Caddy, Nginx, ReverseProxy
 
 PAGE = (Path(__file__).parents[3] / "docs/security.md").read_text("utf-8")
 BLOCKS = dict(re.findall(r"^```(toml|nginx|caddy)\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL))

@@ -20,11 +20,11 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support import dashboard_saga
 from tests.support.browser import PAGE_TIMEOUT_MS, browser, log_in, open_page, switch_user
-from tests.support.daemon import Daemon, daemon
-from tests.support.left import leave_prepared
-from tests.support.stage import ACCOUNT, DatabaseEnvironment, service
+from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service
+from tests.support.coordinator.orphans import leave_prepared
+from tests.support.saga import dashboard_service
+from tests.support.servers.daemon import Daemon, daemon
 
 __all__ = ["browser"]
 
@@ -170,7 +170,7 @@ def test_dashboard_aborts_hung_transaction_by_keyboard(
 
 @contextmanager
 def saga_service(config: Path) -> Iterator[None]:
-    command = [sys.executable, "-m", dashboard_saga.__name__, str(config), str(config.parent)]
+    command = [sys.executable, "-m", dashboard_service.__name__, str(config), str(config.parent)]
     with subprocess.Popen(command) as process:
         yield
         process.kill()
@@ -183,21 +183,21 @@ def test_dashboard_follows_saga_compensation_and_escapes_text(
         page.on("dialog", lambda dialog: pytest.fail(f"a script ran: {dialog.message}"))
         log_in(page, running.token("ann", Role.OPERATOR))
         page.goto("/sagas")
-        page.get_by_role("link", name=dashboard_saga.SAGA).click()
+        page.get_by_role("link", name=dashboard_service.SAGA).click()
         expect(page.locator(".lead .state")).to_have_text("running")
-        expect(page.get_by_text(dashboard_saga.ARGUMENT).first).to_be_visible()
-        (config.parent / dashboard_saga.REFUSE).touch()
+        expect(page.get_by_text(dashboard_service.ARGUMENT).first).to_be_visible()
+        (config.parent / dashboard_service.REFUSE).touch()
         expect(page.locator(".lead .state")).to_have_text("compensating")
-        expect(page.get_by_text(dashboard_saga.TEXT).first).to_be_visible()
-        (config.parent / dashboard_saga.UNDO).touch()
+        expect(page.get_by_text(dashboard_service.TEXT).first).to_be_visible()
+        (config.parent / dashboard_service.UNDO).touch()
         expect(page.locator(".lead .state")).to_have_text("compensated")
         expect(page.locator(".undo .state")).to_have_text("compensated")
 
         switch_user(page, running.token("bob", Role.READER))
         page.goto("/sagas?ended=true")
-        page.get_by_role("link", name=dashboard_saga.SAGA).click()
+        page.get_by_role("link", name=dashboard_service.SAGA).click()
         expect(page.get_by_text("shown to operators").first).to_be_visible()
-        assert dashboard_saga.ARGUMENT not in page.inner_text("main")
+        assert dashboard_service.ARGUMENT not in page.inner_text("main")
 
 
 def test_dashboard_fits_mobile_viewport_and_hides_actions_from_reader(

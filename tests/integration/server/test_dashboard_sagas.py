@@ -32,8 +32,8 @@ from syncpoint.saga.core.model import (
     StepResult,
 )
 from syncpoint.saga.serialization.schemas import encode_schema
-from tests.support.saga_journals import OWNER, JournalFile, started
-from tests.support.visiting import ServerHarness
+from tests.support.coordinator.server_app import ServerHarness
+from tests.support.saga.journals import OWNER, JournalFile, started
 
 PARKED = [f"order/{number}" for number in range(3)]
 

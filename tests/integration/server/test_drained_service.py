@@ -9,9 +9,9 @@ import httpx
 import pytest
 
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.daemon import DAEMON_TIMEOUT, Daemon, daemon
-from tests.support.etcd import new_prefix
-from tests.support.told_service import remote_service
+from tests.support.coordinator.remote_service import remote_service
+from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon
+from tests.support.servers.etcd import new_prefix
 
 API = "/api/v1/members"
 

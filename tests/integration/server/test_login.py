@@ -9,7 +9,7 @@ from playwright.sync_api import Browser, expect
 
 from syncpoint.coordinator.server.access.principal import Role
 from tests.support.browser import PAGE_TIMEOUT_MS, browser, chromium, log_in, open_page
-from tests.support.daemon import Daemon, daemon
+from tests.support.servers.daemon import Daemon, daemon
 
 __all__ = ["browser"]
 

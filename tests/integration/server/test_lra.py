@@ -15,8 +15,13 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.cli.commands import list_transactions, saga_show, show
 from syncpoint.coordinator.lra.callbacks import MAX_CALLS_PER_HOST
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.lra import BASE, LRATestClient, MockParticipants, lra_coordinator
-from tests.support.services import serving, until
+from tests.support.coordinator.lra.harness import (
+    BASE,
+    LRATestClient,
+    MockParticipants,
+    lra_coordinator,
+)
+from tests.support.participants.http.services import serving, until
 
 
 @pytest.fixture

@@ -35,9 +35,14 @@ from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.participants.lra.protocol import Links, ParticipantStatus
 from syncpoint.participants.lra.tls import create_tls_context
 from syncpoint.saga.core.interventions import cancel
-from tests.support.encryption import OLD_KEY, aes_codec
-from tests.support.lra import BASE, LRATestClient, MockParticipants, lra_coordinator
-from tests.support.services import serving, until
+from tests.support.coordinator.encryption import OLD_KEY, aes_codec
+from tests.support.coordinator.lra.harness import (
+    BASE,
+    LRATestClient,
+    MockParticipants,
+    lra_coordinator,
+)
+from tests.support.participants.http.services import serving, until
 
 API = "http://127.0.0.1:7979/api/v1"
 

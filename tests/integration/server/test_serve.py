@@ -11,10 +11,10 @@ from pathlib import Path
 
 from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
 from syncpoint._demo.kill import kill_at
-from tests.support.daemon import Daemon, daemon
-from tests.support.left import leave_prepared
-from tests.support.postgres import query
-from tests.support.stage import ACCOUNT, DatabaseEnvironment, service
+from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service
+from tests.support.coordinator.orphans import leave_prepared
+from tests.support.servers.daemon import Daemon, daemon
+from tests.support.servers.postgres import query
 
 PAGE = (Path(__file__).parents[3] / "docs/metrics.md").read_text("utf-8")
 

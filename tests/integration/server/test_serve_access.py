@@ -21,8 +21,8 @@ from syncpoint.coordinator.server.access import http_protocol, limits
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.server.listener import listen
-from tests.support.daemon import DAEMON_TIMEOUT, Daemon, daemon
-from tests.support.visiting import ServerHarness
+from tests.support.coordinator.server_app import ServerHarness
+from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon
 
 CONFIG = 'cluster = "shop"\nlog = "sqlite:///syncpoint.db"\n'
 

@@ -24,8 +24,15 @@ from syncpoint.participants.http.messages import (
     MessageSigner,
     VotesMessage,
 )
-from tests.support.dropping import lossy_proxy
-from tests.support.services import SECRET, SETTINGS, Payments, Shop, open_shop, serving
+from tests.support.participants.http.lossy_proxy import lossy_proxy
+from tests.support.participants.http.services import (
+    SECRET,
+    SETTINGS,
+    Payments,
+    Shop,
+    open_shop,
+    serving,
+)
 
 Transfer = Callable[..., Awaitable[None]]
 

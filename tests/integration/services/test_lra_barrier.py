@@ -11,8 +11,8 @@ import pytest
 from fastapi import Request
 
 from syncpoint import lra
-from tests.support.lra_service import running_service
-from tests.support.postgres import query
+from tests.support.coordinator.lra.service import running_service
+from tests.support.servers.postgres import query
 
 TAKE = "UPDATE stock SET count = count - 1"
 PUT_BACK = "UPDATE stock SET count = count + 1"

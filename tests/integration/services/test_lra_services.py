@@ -18,9 +18,9 @@ from werkzeug.serving import make_server
 
 from syncpoint import ConfigurationError, Coordinator, SagaCompensated, Sagas, Unknown, lra
 from syncpoint.lra import Action, LRAMiddleware, Participant, WSGILRAMiddleware
-from tests.support.lra import LRATestClient, lra_coordinator
-from tests.support.postgres import query
-from tests.support.services import serving, until
+from tests.support.coordinator.lra.harness import LRATestClient, lra_coordinator
+from tests.support.participants.http.services import serving, until
+from tests.support.servers.postgres import query
 
 
 @contextmanager

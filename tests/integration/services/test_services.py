@@ -15,8 +15,16 @@ from syncpoint.coordinator.locks import acquire
 from syncpoint.http import Services
 from syncpoint.participants.http import participant
 from syncpoint.participants.http.messages import SECOND_PHASE_PATH
+from tests.support.participants.http.services import (
+    SECRET,
+    SETTINGS,
+    Payments,
+    Shop,
+    open_shop,
+    serving,
+    until,
+)
 from tests.support.proxy import Proxy
-from tests.support.services import SECRET, SETTINGS, Payments, Shop, open_shop, serving, until
 
 
 @pytest.fixture

@@ -23,7 +23,14 @@ from syncpoint.participants.http.messages import (
     MessageSigner,
     VotesMessage,
 )
-from tests.support.services import SECRET, SETTINGS, Payments, Shop, open_shop, serving
+from tests.support.participants.http.services import (
+    SECRET,
+    SETTINGS,
+    Payments,
+    Shop,
+    open_shop,
+    serving,
+)
 
 
 @pytest.fixture

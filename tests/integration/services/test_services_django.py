@@ -16,8 +16,8 @@ import pytest
 from syncpoint import Coordinator
 from syncpoint.coordinator.embedded.process import free_ports
 from syncpoint.http import Services
-from tests.support.postgres import gids, query
-from tests.support.services import SECRET, SETTINGS, until
+from tests.support.participants.http.services import SECRET, SETTINGS, until
+from tests.support.servers.postgres import gids, query
 
 ROOT = Path(__file__).parents[3]
 
@@ -27,7 +27,7 @@ async def django(kind: str, log: str, database: str) -> AsyncIterator[str]:
     """Serve the Django application during the block, and yield its URL."""
     [port] = free_ports(1)
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "tests.support.django_payments", kind, str(port)),
+        *(sys.executable, "-m", "tests.support.participants.http.django_payments", kind, str(port)),
         env={**os.environ, "SYNCPOINT_LOG": log, "LEDGER_URL": database},
         cwd=ROOT,
     )

@@ -12,7 +12,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator import tracing
-from tests.support.services import Shop, open_shop, until
+from tests.support.participants.http.services import Shop, open_shop, until
 
 
 @pytest.fixture

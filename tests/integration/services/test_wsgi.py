@@ -17,8 +17,8 @@ from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.http import Services, WSGITransactionMiddleware
 from syncpoint.postgres import PostgreSQL
 from tests.howto.serving import wait_until
-from tests.support.postgres import gids, query
-from tests.support.services import SECRET, SETTINGS
+from tests.support.participants.http.services import SECRET, SETTINGS
+from tests.support.servers.postgres import gids, query
 
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 

@@ -17,8 +17,8 @@ from syncpoint.coordinator import config
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Xid
 from syncpoint.postgres import PostgreSQL
-from tests.support.copies import once_at_failpoint
-from tests.support.stage import DatabaseEnvironment
+from tests.support.coordinator.demo_databases import DatabaseEnvironment
+from tests.support.servers.replicas import once_at_failpoint
 
 AMOUNT = 100
 EARLY, LATE = 5, 6

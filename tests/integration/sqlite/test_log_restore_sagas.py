@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from tests.crash.saga_shop import EFFECTS, Shop, read_effects
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
 
 ROOT = Path(__file__).parents[3]
 TIMEOUT = 100.0

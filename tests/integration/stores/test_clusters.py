@@ -13,10 +13,10 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import ABORT
 from tests.conformance.log_suite import LogHarness
-from tests.support.answered import assert_acknowledged_decisions_survive
-from tests.support.consul import EmbeddedConsul
-from tests.support.etcd import new_prefix
-from tests.support.zookeeper import EmbeddedZooKeeper
+from tests.support.coordinator.durability import assert_acknowledged_decisions_survive
+from tests.support.servers.consul import EmbeddedConsul
+from tests.support.servers.etcd import new_prefix
+from tests.support.servers.zookeeper import EmbeddedZooKeeper
 
 
 @pytest.mark.parametrize("kind", [EmbeddedConsul, EmbeddedZooKeeper])

@@ -19,9 +19,9 @@ from syncpoint.coordinator.stores.consul.agents import MAX_CONNECTIONS
 from syncpoint.coordinator.stores.consul.client import MAX_CONCURRENT_TRANSACTIONS, ConsulStore
 from syncpoint.coordinator.stores.consul.url import ConsulURL
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
-from tests.support.consul import EmbeddedConsul
-from tests.support.etcd import new_prefix
 from tests.support.proxy import Proxy
+from tests.support.servers.consul import EmbeddedConsul
+from tests.support.servers.etcd import new_prefix
 
 ROOT_TOKEN = str(uuid.uuid4())
 

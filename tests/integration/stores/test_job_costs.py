@@ -15,9 +15,9 @@ from syncpoint.coordinator.stores.paxos import sql
 from tests.conformance.journal_suite import create_finished_saga, open_with_journal
 from tests.conformance.journal_suite_commits import make_tombstone
 from tests.conformance.log_suite import LogHarness
-from tests.support.clusters import shared_log
-from tests.support.job_costs import LOCK_SEARCH, History, grow, measure, write_in_bulk
-from tests.support.optimistic import MemoryStoreState, OptimisticLog
+from tests.support.coordinator.job_costs import LOCK_SEARCH, History, grow, measure, write_in_bulk
+from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
+from tests.support.servers.clusters import shared_log
 
 FOLDER_MS = 4096
 LISTING_STORES = ("zookeeper", "consul")

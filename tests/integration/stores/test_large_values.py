@@ -15,7 +15,7 @@ from syncpoint.coordinator.model import Claim, Decision, Verdict
 from syncpoint.coordinator.stores.chunked import INLINE
 from tests.conformance.journal_suite import create_running_saga, open_with_journal
 from tests.conformance.log_suite import LogHarness
-from tests.support.clusters import shared_log
+from tests.support.servers.clusters import shared_log
 
 LARGE = bytes(range(256)) * 250
 

@@ -12,11 +12,11 @@ import pytest
 
 from syncpoint import Coordinator, LockTimeout
 from syncpoint.coordinator.admin.locks import list_held_locks
-from tests.support.etcd import new_prefix
-from tests.support.lock_holder import NAME, FencedCounter
-from tests.support.pausing import is_process_stopped
-from tests.support.paxos import new_log as new_paxos_log
-from tests.support.postgres import new_log
+from tests.support.coordinator.lock_holder import NAME, FencedCounter
+from tests.support.servers.etcd import new_prefix
+from tests.support.servers.paxos import new_log as new_paxos_log
+from tests.support.servers.postgres import new_log
+from tests.support.servers.signals import is_process_stopped
 
 LOGS: dict[str, Callable[[pytest.FixtureRequest], str]] = {
     "sqlite": lambda request: f"sqlite:///{request.getfixturevalue('tmp_path')}/log.db",
@@ -29,7 +29,7 @@ LOGS: dict[str, Callable[[pytest.FixtureRequest], str]] = {
 
 
 class Holder:
-    """The other process; see `tests.support.lock_holder`."""
+    """The other process; see `tests.support.coordinator.lock_holder`."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self._process = process
@@ -64,7 +64,7 @@ async def test_fencing_token_prevents_lost_update(
     number.write_text("[0, 0]")
     resource = FencedCounter(number)
     async with Coordinator(url, cluster="trial") as coordinator:
-        program = (sys.executable, "-m", "tests.support.lock_holder", url, str(number))
+        program = (sys.executable, "-m", "tests.support.coordinator.lock_holder", url, str(number))
         pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE}
         holder = Holder(await asyncio.create_subprocess_exec(*program, **pipes))
         assert await holder.read_line() == "read"

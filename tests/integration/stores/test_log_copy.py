@@ -19,9 +19,9 @@ from syncpoint.coordinator.model import BranchOutcomeKind, Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.conformance import test_journal_agreement, test_log_agreement
 from tests.conformance.log_suite import LogHarness
-from tests.support.paxos import Servers
-from tests.support.paxos import new_log as new_paxos_log
-from tests.support.postgres import new_log
+from tests.support.servers.paxos import Servers
+from tests.support.servers.paxos import new_log as new_paxos_log
+from tests.support.servers.postgres import new_log
 
 CALLS = 300
 

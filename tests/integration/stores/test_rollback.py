@@ -17,9 +17,9 @@ from syncpoint.coordinator.log.sqlite.restore import restore
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
 from tests.conformance.log_suite import LogHarness
-from tests.support.etcd import new_prefix
-from tests.support.optimistic import MemoryStoreState, OptimisticLog
-from tests.support.zookeeper import EmbeddedZooKeeper
+from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
+from tests.support.servers.etcd import new_prefix
+from tests.support.servers.zookeeper import EmbeddedZooKeeper
 
 COMMIT = Decision(Verdict.COMMIT)
 

@@ -14,7 +14,7 @@ from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, 
 from syncpoint.coordinator.stores.zookeeper import messages
 from syncpoint.coordinator.stores.zookeeper.client import ZooKeeperStore
 from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
-from tests.support.etcd import new_prefix
+from tests.support.servers.etcd import new_prefix
 
 
 @asynccontextmanager

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 import psycopg
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.pausing import child_pids
-from tests.support.postgres import query
+from tests.support.servers.postgres import query
+from tests.support.servers.signals import child_pids
 from tests.torture.failover.model import COMMIT_GATE
 from tests.torture.failover.processes import Client, paused
 from tests.torture.failover.servers import (

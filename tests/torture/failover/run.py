@@ -14,7 +14,7 @@ from typing import get_args
 import msgspec
 
 from tests.released import versions
-from tests.support.postgres import gids, query
+from tests.support.servers.postgres import gids, query
 from tests.torture.failover.checker import check, check_completion
 from tests.torture.failover.faults import FAULTS, TAKEOVER_SECONDS, Context, crash_between_commits
 from tests.torture.failover.model import DATABASES, ClientPlan, Effect, Evidence, Kind

@@ -12,10 +12,10 @@ from contextlib import ExitStack, suppress
 import psycopg
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.copies import NO_FSYNC, STANDBY, Standby
-from tests.support.paxos import build_paxos_url
-from tests.support.pgbouncer import Pgbouncer
-from tests.support.postgres import query
+from tests.support.servers.paxos import build_paxos_url
+from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.servers.postgres import query
+from tests.support.servers.replicas import NO_FSYNC, STANDBY, Standby
 from tests.torture.failover.model import SCHEMA
 
 SETUPS = ("separate", "participant", "paxos")

@@ -1,0 +1,311 @@
+"""The consumer commits offsets and database writes together: each record takes effect once."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import secrets
+import signal
+import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+from aiokafka import AIOKafkaProducer, ConsumerRecord, TopicPartition
+
+from syncpoint import Coordinator
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError
+from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
+from syncpoint.kafka import Consumer, Kafka
+from syncpoint.participants.conformance import binding, trial
+from syncpoint.participants.kafka.embedded import Brokers
+from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
+from syncpoint.participants.kafka.producer.errors import GroupMembershipLost
+from syncpoint.postgres import PostgreSQL
+from tests.support.participants.postgres.branches import until
+from tests.support.servers.kafka import new_topic, read_committed
+
+# Detect members that leave silently without much delay.
+QUICK = {"session_timeout_ms": 6000, "heartbeat_interval_ms": 300, "metadata_max_age_ms": 1000}
+
+
+class Billing:
+    """A service that inserts each order into its database; `entered` reads them back."""
+
+    def __init__(self, servers: str, database: str) -> None:
+        self.group = f"billing-{secrets.token_hex(4)}"
+        self.ledger = PostgreSQL("ledger", database)
+        self.events = Kafka("events", servers)
+        self.coordinator = Coordinator(
+            "memory:", cluster="shop", participants=[self.ledger, self.events]
+        )
+        self._database = database
+
+    async def enter(self, record: ConsumerRecord) -> None:
+        conn = await self.ledger.connection()
+        await conn.execute("INSERT INTO bill (note) VALUES (%s)", (record.value.decode(),))
+
+    def consumer(self, topic: str, **options: Any) -> Consumer:
+        return Consumer(
+            self.coordinator, self.events, topic, self.group, timeout=20, **QUICK, **options
+        )
+
+    async def entered(self) -> list[str]:
+        async with await psycopg.AsyncConnection.connect(self._database) as conn:
+            rows = await (await conn.execute("SELECT note FROM bill ORDER BY note")).fetchall()
+        return [note for (note,) in rows]
+
+
+@pytest.fixture
+async def billing(broker: Brokers, database: str) -> AsyncIterator[Billing]:
+    with psycopg.connect(database, autocommit=True) as conn:
+        conn.execute("DROP TABLE IF EXISTS bill")
+        conn.execute("CREATE TABLE bill (note text)")  # allows duplicates
+    service = Billing(broker.bootstrap_servers, database)
+    async with service.coordinator:
+        yield service
+
+
+@asynccontextmanager
+async def running(consumer: Consumer, handle: Any) -> AsyncIterator[asyncio.Task[None]]:
+    task: asyncio.Task[None] = asyncio.ensure_future(consumer.run(handle))
+    try:
+        yield task
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError, Exception):
+            await task
+
+
+async def publish(servers: str, topic: str, notes: list[str]) -> None:
+    async with AIOKafkaProducer(bootstrap_servers=servers) as producer:
+        for note in notes:
+            await producer.send_and_wait(topic, note.encode(), key=note.encode())
+
+
+async def until_entered(billing: Billing, done: Callable[[list[str]], bool]) -> list[str]:
+    async with asyncio.timeout(60):
+        while not done(rows := await billing.entered()):
+            await asyncio.sleep(0.05)
+    return rows
+
+
+def notes(first: int, last: int) -> list[str]:
+    return [f"{number:03}" for number in range(first, last)]
+
+
+async def test_consumer_resumes_at_failed_record(
+    broker: Brokers, topic: str, billing: Billing
+) -> None:
+    await publish(broker.bootstrap_servers, topic, notes(0, 8))
+
+    async def enter(record: ConsumerRecord) -> None:
+        await billing.enter(record)
+        if record.value == b"005":
+            raise ZeroDivisionError("mine")
+
+    with pytest.raises(ZeroDivisionError, match="mine"):
+        async with asyncio.timeout(60):
+            await billing.consumer(topic).run(enter)
+    assert await billing.entered() == notes(0, 5)
+    async with running(billing.consumer(topic), billing.enter):
+        rows = await until_entered(billing, lambda rows: len(rows) >= 8)
+    assert rows == notes(0, 8)
+
+
+async def test_consumer_retries_retryable_abort(
+    broker: Brokers, topic: str, billing: Billing
+) -> None:
+    await publish(broker.bootstrap_servers, topic, notes(0, 3))
+    failed: list[bytes] = []
+
+    async def enter(record: ConsumerRecord) -> None:
+        await billing.enter(record)
+        if not failed:
+            failed.append(record.value)
+            raise psycopg.errors.SerializationFailure("mine")
+
+    async with running(billing.consumer(topic), enter):
+        rows = await until_entered(billing, lambda rows: len(rows) >= 3)
+    assert failed == [b"000"] and rows == notes(0, 3)
+
+
+async def test_rebalance_neither_duplicates_nor_skips_records(
+    broker: Brokers, billing: Billing
+) -> None:
+    topic = new_topic(broker, 4)
+    await publish(broker.bootstrap_servers, topic, notes(0, 60))
+    by: dict[str, int] = {"first": 0, "second": 0}
+
+    def handler(name: str) -> Any:
+        async def enter(record: ConsumerRecord) -> None:
+            await billing.enter(record)
+            by[name] += 1
+
+        return enter
+
+    async with running(billing.consumer(topic), handler("second")) as second:
+        await until(lambda: by["second"] >= 5)
+        async with running(billing.consumer(topic), handler("first")):
+            await publish(broker.bootstrap_servers, topic, notes(60, 120))
+            await until(lambda: by["first"] >= 5)
+            second.cancel()
+            await until_entered(billing, lambda found: len(set(found)) == 120)
+    assert await billing.entered() == notes(0, 120)
+
+
+async def test_consumer_that_lost_its_partition_commits_nothing(
+    broker: Brokers, topic: str, billing: Billing
+) -> None:
+    """The assignment goes by the members' names: the second one takes the only partition."""
+    await publish(broker.bootstrap_servers, topic, notes(0, 3))
+    started, may_continue = asyncio.Event(), asyncio.Event()
+
+    async def enter_late(record: ConsumerRecord) -> None:
+        await billing.enter(record)
+        started.set()
+        await may_continue.wait()
+
+    first = billing.consumer(topic, client_id="zz")
+    async with running(first, enter_late) as late:
+        await started.wait()
+        async with running(billing.consumer(topic, client_id="aa"), billing.enter):
+            assert await until_entered(billing, lambda found: len(found) >= 3) == notes(0, 3)
+            may_continue.set()
+            await until(lambda: not billing.coordinator.engine().drivers)
+            assert not late.done()
+    assert await billing.entered() == notes(0, 3)
+
+
+async def test_consumer_waits_for_in_doubt_offset(
+    broker: Brokers, topic: str, billing: Billing, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Another process has handled two records, and voted; its decision is not here yet."""
+    await publish(broker.bootstrap_servers, topic, notes(0, 4))
+    events, bound = Kafka("events", broker.bootstrap_servers), binding()
+    await events.open(bound)
+    try:
+        async with trial(bound) as transaction:
+            await events.send_offsets({TopicPartition(topic, 0): 2}, billing.group)
+        vote = await events.prepare(transaction.branch.xid)
+        assert vote.kind is VoteKind.PREPARED
+        branch = Branch(transaction.branch.xid, "events", vote.token)
+        caplog.set_level(logging.DEBUG, "syncpoint.consumer")
+        handled: list[bytes] = []
+
+        async def enter(record: ConsumerRecord) -> None:
+            handled.append(record.value)
+            await billing.enter(record)
+
+        async with running(billing.consumer(topic), enter):
+            cluster = await events.cluster()
+            with pytest.raises(Exception, match="not settled"):
+                await fetch_stable_offsets(cluster, billing.group, [TopicPartition(topic, 0)])
+            await until(lambda: caplog.text.count("not settled") >= 3)
+            assert handled == []
+            assert await events.commit(branch) == FINISHED
+            await until_entered(billing, lambda found: len(found) >= 2)
+        assert handled == [b"002", b"003"]
+    finally:
+        await events.close()
+
+
+async def test_offset_of_former_group_member_is_rejected(
+    broker: Brokers, topic: str, billing: Billing
+) -> None:
+    await publish(broker.bootstrap_servers, topic, notes(0, 2))
+    consumer = billing.consumer(topic)
+    memberships: list[Any] = []
+
+    async def enter(record: ConsumerRecord) -> None:
+        memberships.append(consumer._membership)
+        await billing.enter(record)
+
+    async with running(consumer, enter):
+        await until_entered(billing, lambda found: len(found) >= 2)
+    with pytest.raises(GroupMembershipLost, match="no longer a member of its group"):
+        async with billing.coordinator.transaction(timeout=20):
+            await billing.ledger.connection()
+            await billing.events.send_offsets({TopicPartition(topic, 0): 9}, memberships[0])
+
+
+async def test_consumer_rejects_invalid_arguments(broker: Brokers, billing: Billing) -> None:
+    unregistered = Kafka("other", broker.bootstrap_servers)
+    with pytest.raises(ConfigurationError, match="not a participant of this coordinator"):
+        Consumer(billing.coordinator, unregistered, "orders", "billing")
+    with pytest.raises(ConfigurationError, match="group must be the name"):
+        Consumer(billing.coordinator, billing.events, "orders", "")
+    with pytest.raises(ConfigurationError, match="'earliest' or 'latest'"):
+        Consumer(billing.coordinator, billing.events, "orders", "billing", start="first")
+    for topics in [[], "", b"orders", [b"orders"], None]:  # type: Any
+        with pytest.raises(ConfigurationError, match="topics is"):
+            Consumer(billing.coordinator, billing.events, topics, "billing")
+    for option, expected in {
+        "group_id": "set by the Consumer itself",
+        "bootstrap_servers": "set by the Consumer itself",
+        "max_pol_records": "did you mean 'max_poll_records'",
+    }.items():
+        with pytest.raises(ConfigurationError, match=f"{option} is .*{expected}"):
+            Consumer(billing.coordinator, billing.events, "orders", "billing", **{option: "x"})
+    outbox = Kafka("rows", "127.0.0.1:1", mode="outbox", outbox=billing.ledger)
+    shop = Coordinator("memory:", cluster="shop", participants=[billing.ledger, outbox])
+    with pytest.raises(ConfigurationError, match="cannot commit offsets"):
+        Consumer(shop, outbox, "orders", "billing")
+
+
+async def test_consumer_run_rejects_invalid_use(
+    broker: Brokers, topic: str, billing: Billing
+) -> None:
+    await publish(broker.bootstrap_servers, topic, ["000"])
+    consumer = Consumer(billing.coordinator, billing.events, topic, "billing")
+    with pytest.raises(ConfigurationError, match="is not a coroutine function: write `async def`"):
+        await consumer.run(lambda record: None)  # type: ignore[arg-type, return-value]
+    async with running(consumer, billing.enter):
+        await until_entered(billing, lambda found: found == ["000"])
+        with pytest.raises(ConfigurationError, match="is already running"):
+            await consumer.run(billing.enter)
+    closed = Coordinator("memory:", cluster="shop", participants=[billing.events])
+    with pytest.raises(TransactionError, match="open"):
+        await Consumer(closed, billing.events, topic, "billing").run(billing.enter)
+
+
+async def test_consume_example_stores_orders_and_forwards_invalid_ones(
+    broker: Brokers, database: str, tmp_path: Path
+) -> None:
+    servers = broker.bootstrap_servers
+    for name in ("orders", "booked", "orders.broken"):
+        broker.create_topic(name)
+    table = "entry (request text PRIMARY KEY, account text, amount int)"
+    with psycopg.connect(database, autocommit=True) as conn:
+        conn.execute("DROP TABLE IF EXISTS entry")
+        conn.execute(f"CREATE TABLE {table}")  # type: ignore[arg-type]
+    order = json.dumps({"request": "r1", "account": "bob", "amount": 3})
+    await publish(servers, "orders", [order, "no order", order.replace("r1", "r2")])
+    environment = {**os.environ, "LEDGER_URL": database, "KAFKA_SERVERS": servers}
+    example = Path(__file__).parents[3] / "examples" / "consume.py"
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, example, cwd=tmp_path, env=environment, stderr=asyncio.subprocess.PIPE,
+        # Tests that run in the background ignore SIGINT, and their children inherit that.
+        preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),
+    )  # fmt: skip
+    try:
+        async with asyncio.timeout(60):
+            while len(await read_committed(servers, "booked")) < 2 and process.returncode is None:
+                await asyncio.sleep(0.1)
+    finally:
+        with suppress(ProcessLookupError):
+            process.send_signal(signal.SIGINT)
+        _, stderr = await process.communicate()
+    assert process.returncode == 0 and b"Traceback" not in stderr, stderr.decode()
+    assert [record.value for record in await read_committed(servers, "orders.broken")] == [
+        b"no order"
+    ]
+    with psycopg.connect(database) as conn:
+        rows = conn.execute("SELECT request, amount FROM entry ORDER BY request").fetchall()
+    assert rows == [("r1", 3), ("r2", 3)]

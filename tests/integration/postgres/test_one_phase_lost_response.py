@@ -1,0 +1,63 @@
+"""The response to a one-phase commit, which is itself the decision, is lost.
+
+The log has no record of it. `status` and `abort` must not report an abort, and must report the real
+outcome once the database responds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+import pytest
+
+from syncpoint import Coordinator, OutcomeUnknown, Status
+from syncpoint.participants.postgres.embedded import EmbeddedServer
+from syncpoint.postgres import PostgreSQL
+from tests.support.participants.postgres.bank import TAKE
+from tests.support.participants.postgres.branches import BALANCE, until
+from tests.support.proxy import Fault, Proxy
+from tests.support.servers.postgres import query
+
+
+class BlackHoleAfterFault(Proxy):
+    """A proxy that drops all traffic after its first fault."""
+
+    def _fault_of(self, data: bytes) -> Fault | None:
+        fault = super()._fault_of(data)
+        if fault is not None:  # the data that triggered the fault still passes
+            asyncio.get_running_loop().call_soon(self.black_hole)
+        return fault
+
+
+@pytest.fixture
+async def proxy(postgres_server: EmbeddedServer) -> AsyncIterator[Proxy]:
+    async with BlackHoleAfterFault(postgres_server.port) as proxy:
+        yield proxy
+
+
+async def test_abort_reports_undecided_while_commit_is_in_flight(
+    proxy: Proxy, database: str
+) -> None:
+    accounts = PostgreSQL("accounts", proxy.url(database))
+    shop = Coordinator("memory:", cluster="shop", participants=[accounts])
+    async with shop:
+        proxy.on(b"COMMIT", Fault.LOSE_ANSWER)
+        with pytest.raises(OutcomeUnknown) as unknown:
+            async with shop.transaction(timeout=1.5):
+                await (await accounts.connection()).execute(TAKE)
+        error = unknown.value
+        assert not error.recorded
+        assert str(error).startswith("accounts did not answer the commit within 1.5 s")
+        assert "look into that database" in str(error) and "status" not in str(error)
+        assert query(database, BALANCE) == [(99,)]
+        for _ in range(2):
+            assert await shop.abort(error.transaction_id) is Status.UNDECIDED
+            assert await shop.status(error.transaction_id) is Status.UNDECIDED
+        status = await asyncio.to_thread(shop.blocking.abort, error.transaction_id)
+        assert status is Status.UNDECIDED
+        proxy.heal()
+        await until(lambda: not shop.engine().drivers)
+        assert await shop.abort(error.transaction_id) is Status.COMMITTED
+        assert await shop.status(error.transaction_id) is Status.COMMITTED
+        assert query(database, BALANCE) == [(99,)]

@@ -1,0 +1,91 @@
+"""A server replaced by an older copy of itself, which starts without archive recovery.
+
+The copy has the timeline of the original and assigns the same xids again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from syncpoint import HeuristicOutcome
+from syncpoint.coordinator.engine import recovery
+from syncpoint.coordinator.model import BranchOutcomeKind, Xid
+from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.support.participants.postgres.branches import until
+from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.servers.postgres import DATABASE, clean_database, gids, query
+from tests.support.servers.replicas import NO_FSYNC, BaseBackup, once_at_failpoint
+
+
+@pytest.fixture
+def server() -> Iterator[EmbeddedServer]:
+    with EmbeddedServer(NO_FSYNC) as server:
+        yield server
+
+
+class Copy(BaseBackup):
+    """A backup that replaces its origin and catches up with its xid counter."""
+
+    def replace_origin(self) -> None:
+        last = consume_xid(self._origin)
+        self._origin.kill()
+        self.port = self._origin.port
+        self.start()
+        while consume_xid(self) <= last:
+            pass
+
+
+def consume_xid(server: EmbeddedServer) -> int:
+    """Consume and return the next xid."""
+    return int(str(query(server.url(), "SELECT pg_current_xact_id()::text")[0][0]))
+
+
+async def test_commit_missing_from_restored_server_is_hazard(
+    tmp_path: Path,
+    server: EmbeddedServer,
+    database: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(recovery, "HOUSEKEEPING_SECONDS", 0.0)
+    bank = DurableBank(tmp_path, clean_database(server), database)
+    query(bank.urls[0], "UPDATE account SET balance = 1000")
+    copy = Copy(server)
+    try:
+        async with bank.coordinator:
+            await bank.transfer()
+            server.kill()  # an ordinary crash loses nothing
+            server.start()
+            await bank.transfer()
+            assert "older-copy" not in logged_events(caplog) and await bank.incidents() == []
+            copy.take()
+            finished = await bank.transfer()
+            with (
+                once_at_failpoint("commit:before", copy.replace_origin),
+                pytest.raises(HeuristicOutcome, match="older copy of itself") as raised,
+            ):
+                await bank.transfer()
+            ((branch, outcome),) = raised.value.endings
+            assert branch.participant == "accounts"
+            assert outcome.kind is BranchOutcomeKind.HEURISTIC_HAZARD
+            await until(lambda: "older-copy" in logged_events(caplog))
+            incidents = await bank.incidents()
+            transactions = {xid.transaction for item in incidents if (xid := Xid.parse(item.gid))}
+            assert transactions == {finished, branch.xid.transaction}
+            assert {item.participant for item in incidents} == {"accounts"}
+            for incident in incidents:
+                await bank.coordinator.engine().log.acknowledge(incident.gid)
+        assert bank.balances() == (940, 220) and gids(copy.url(DATABASE)) == []
+        async with bank.coordinator as coordinator:  # it is reported only once
+            assert (await coordinator.recover()).incidents == []
+            await bank.transfer()
+        assert logged_events(caplog).count("older-copy") == 1
+    finally:
+        copy.close()
+
+
+def logged_events(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [getattr(item, "what", "") for item in caplog.records]

@@ -1,0 +1,242 @@
+"""Revoking a connection that a thread still uses: at commit, at the deadline, on a signal."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
+from pathlib import Path
+from typing import Any
+
+import psycopg
+import pytest
+
+from syncpoint.coordinator.errors import TransactionAborted, TransactionError
+from tests.support.participants.postgres.bank import (
+    GIVE,
+    SLOW,
+    TAKE,
+    Bank,
+    blocking_bank,
+    is_statement_running,
+    wait_until,
+)
+from tests.support.servers.postgres import query
+
+
+@pytest.fixture
+def bank(database: str, second_database: str) -> Iterator[Bank]:
+    with blocking_bank((database, second_database), pool_size=2) as bank:
+        yield bank
+
+
+def transfer(bank: Bank) -> None:
+    bank.accounts.blocking.connection().execute(TAKE.encode())
+    bank.ledger.blocking.connection().execute(GIVE.encode())
+
+
+def in_thread(threads: ThreadPoolExecutor, call: Any, *args: Any) -> Future[Any]:
+    """Submit `call` with the current context, as `asyncio.to_thread` does."""
+    return threads.submit(copy_context().run, call, *args)
+
+
+def test_running_statement_votes_no_and_spares_next_transaction(bank: Bank) -> None:
+    def stray() -> None:
+        bank.accounts.blocking.connection().execute(SLOW.encode())
+
+    with ThreadPoolExecutor(2) as threads:
+        started = time.monotonic()
+        with (
+            pytest.raises(TransactionAborted, match="still running"),
+            bank.coordinator.blocking.transaction(),
+        ):
+            transfer(bank)
+            running_one = in_thread(threads, stray)
+            wait_until(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
+            waiting_one = in_thread(threads, lambda: transfer(bank))
+        assert time.monotonic() - started < 10
+        for future in (running_one, waiting_one):
+            assert isinstance(future.exception(10), TransactionError)
+    wait_until(
+        lambda: not is_statement_running(bank.direct[0], "pg_sleep")
+    )  # it was cancelled on the server
+    assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
+    for _ in range(3):
+        bank.coordinator.transactional(transfer)(bank)
+    assert bank.balances() == (97, 103)
+
+
+@pytest.mark.parametrize("kind", ["copy", "stream", "pipeline"])
+def test_unfinished_operation_votes_no(bank: Bank, kind: str) -> None:
+    entered, leave = threading.Event(), threading.Event()
+
+    def half() -> None:
+        connection = bank.accounts.blocking.connection()
+        if kind == "copy":
+            with connection.cursor().copy("COPY entry (note) FROM STDIN") as copy:
+                copy.write("x\n")
+                entered.set()
+                leave.wait()
+        elif kind == "stream":
+            for _ in connection.cursor().stream("SELECT generate_series(1, 10000)"):
+                entered.set()
+                leave.wait()
+        else:
+            with connection.pipeline():
+                connection.execute("UPDATE account SET balance = 0")
+                entered.set()
+                leave.wait()
+
+    with ThreadPoolExecutor(1) as threads:
+        with (
+            pytest.raises(TransactionAborted, match="still running"),
+            bank.coordinator.blocking.transaction(),
+        ):
+            transfer(bank)
+            task = in_thread(threads, half)
+            assert entered.wait(10)
+        leave.set()
+        assert isinstance(task.exception(10), Exception)
+    assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
+    bank.coordinator.transactional(transfer)(bank)
+    assert bank.balances() == (99, 101)
+
+
+def test_deadline_revokes_connection(bank: Bank) -> None:
+    errors: list[Exception] = []
+
+    @bank.coordinator.transactional(timeout=1.5)
+    def slow() -> None:
+        transfer(bank)
+        try:
+            bank.accounts.blocking.connection().execute(SLOW.encode())
+        except TransactionError as error:
+            errors.append(error)
+            raise
+
+    started = time.monotonic()
+    with pytest.raises(TransactionAborted, match=r"deadline of 1\.5 s"):
+        slow()
+    assert time.monotonic() - started < 5
+    assert "cannot be used any more" in str(errors[0])
+    wait_until(lambda: not is_statement_running(bank.direct[0], "pg_sleep"))
+    assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
+
+
+def test_signal_cancels_statement_and_aborts(bank: Bank) -> None:
+    """As Ctrl-C does: the exception of the handler comes in the middle of the wait."""
+
+    class Interrupted(BaseException):
+        pass
+
+    def interrupt(*_: object) -> None:
+        raise Interrupted
+
+    def send() -> None:
+        wait_until(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
+        os.kill(os.getpid(), signal.SIGUSR1)
+
+    former = signal.signal(signal.SIGUSR1, interrupt)
+    sender = threading.Thread(target=send)
+    try:
+        with pytest.raises(Interrupted), bank.coordinator.blocking.transaction():
+            transfer(bank)
+            connection = bank.accounts.blocking.connection()
+            process = connection.info.backend_pid
+            sender.start()
+            connection.execute(SLOW.encode())
+    finally:
+        signal.signal(signal.SIGUSR1, former)
+        sender.join()
+    assert not is_statement_running(bank.direct[0], "pg_sleep")
+    assert bank.balances() == (100, 100)
+    with bank.coordinator.blocking.transaction():
+        transfer(bank)
+        # The statement was cancelled cleanly, so the session is reused.
+        assert bank.accounts.blocking.connection().info.backend_pid == process
+    assert bank.balances() == (99, 101)
+
+
+@pytest.mark.parametrize("breaks", [False, True], ids=["connected", "broken"])
+def test_connection_is_closed_by_thread_that_uses_it(bank: Bank, breaks: bool) -> None:
+    """libpq's object is freed when it is closed: never while another thread is inside."""
+    entered, leave = threading.Event(), threading.Event()
+
+    def statement(connection: psycopg.Connection[Any]) -> Iterator[int]:
+        if breaks:
+            process = connection.pgconn.backend_pid
+            query(bank.direct[0], f"SELECT pg_terminate_backend({process}, 5000)")
+            with pytest.raises(psycopg.OperationalError):
+                while True:
+                    connection.pgconn.consume_input()
+            assert connection.pgconn.status == psycopg.pq.ConnStatus.BAD
+        entered.set()
+        leave.wait()
+        assert connection.pgconn.db  # this would raise if the connection had been freed
+        return
+        yield 0
+
+    def stray(connection: psycopg.Connection[Any]) -> None:
+        connection.wait(statement(connection))  # type: ignore[arg-type]
+
+    with ThreadPoolExecutor(1) as threads:
+        with (
+            pytest.raises(TransactionAborted, match=r"still running|lost"),
+            bank.coordinator.blocking.transaction(),
+        ):
+            transfer(bank)
+            connection = bank.accounts.blocking.connection()
+            task = in_thread(threads, stray, connection)
+            assert entered.wait(10)
+        leave.set()
+        assert task.exception(10) is None
+        with pytest.raises(psycopg.OperationalError, match="closed"):
+            _ = connection.pgconn.db
+    bank.coordinator.transactional(transfer)(bank)
+    assert bank.balances() == (99, 101)
+
+
+def test_threads_keep_working_after_main_thread_exits(database: str, tmp_path: Path) -> None:
+    program = """
+import sys, threading, time
+from syncpoint import Coordinator
+from syncpoint.postgres import PostgreSQL
+
+accounts = PostgreSQL("accounts", sys.argv[1])
+bank = Coordinator(sys.argv[2], cluster="bank", participants=[accounts])
+
+@bank.transactional(propagation="requires_new")
+def note(text):
+    accounts.blocking.connection().execute("INSERT INTO entry (note) VALUES (%s)", (text,))
+    return text
+
+@bank.transactional
+def two_connections():
+    accounts.blocking.connection().execute("SELECT 1")
+    return note("second")
+
+def work():
+    threading.main_thread().join()
+    seen = bank.latest_round
+    while bank.latest_round is seen:
+        time.sleep(0.01)
+    print(two_connections())
+
+note("first")
+threading.Thread(target=work).start()
+"""
+    arguments = [database.replace("127.0.0.1", "localhost"), f"sqlite:///{tmp_path}/log.db"]
+    done = subprocess.run(
+        [sys.executable, "-c", program, *arguments],
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "second\n", "")

@@ -1,0 +1,80 @@
+"""`syncpoint check` of the servers behind a log in ZooKeeper or Consul."""
+
+from __future__ import annotations
+
+import pytest
+
+from syncpoint.coordinator.config import Settings
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.log import consul as of_consul
+from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log import zookeeper as of_zookeeper
+from syncpoint.coordinator.participant import Finding, Level
+from syncpoint.coordinator.stores.zookeeper.client import (
+    ZooKeeperStatus,
+    ZooKeeperStore,
+    parse_status,
+)
+from syncpoint.coordinator.stores.zookeeper.messages import ZooKeeperOperation
+from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
+from tests.support.servers.consul import EmbeddedConsul
+from tests.support.servers.etcd import new_prefix
+from tests.support.servers.zookeeper import EmbeddedZooKeeper
+
+
+async def run_check(url: str) -> list[Finding]:
+    log, _ = open_log(url)
+    return (await log.check(Settings())).findings
+
+
+def levels(findings: list[Finding]) -> dict[str, Level]:
+    return {finding.subject: finding.level for finding in findings}
+
+
+async def test_check_notes_single_zookeeper_server(zookeeper: EmbeddedZooKeeper) -> None:
+    findings = await run_check(zookeeper.url(new_prefix()))
+    assert any("a single server holds the log" in finding.message for finding in findings)
+    assert Level.MUST_CHANGE not in levels(findings).values()
+
+
+async def test_check_notes_single_consul_server(consul: EmbeddedConsul) -> None:
+    findings = await run_check(consul.url(new_prefix()))
+    assert any("1 Consul servers hold the log" in finding.message for finding in findings)
+    assert Level.MUST_CHANGE not in levels(findings).values()
+
+
+async def test_zookeeper_without_required_request_is_too_old(zookeeper: EmbeddedZooKeeper) -> None:
+    client = ZooKeeperStore(ZooKeeperURL.parse(zookeeper.url(new_prefix())))
+    await client.open()
+    error, _ = await client._request(ZooKeeperOperation(222, b""), 5.0)
+    with pytest.raises(ConfigurationError, match=r"too old: a log needs 3\.8"):
+        client._check(error)
+    await client.close()
+
+
+def test_check_evaluates_zookeeper_statuses() -> None:
+    response = (
+        "Zookeeper version: 3.6.3--6401e4, built on 04/08/2021\nMode: leader\nNode count: 7\n"
+    )
+    old = parse_status(response)
+    assert old == ZooKeeperStatus((3, 6), "leader", 7)
+    assert parse_status("This ZooKeeper instance is not currently serving requests\n") is None
+    full = ZooKeeperStatus((3, 9), "follower", 2_000_000)
+    statuses = {"a:2181": old, "b:2181": full, "c:2181": "refused", "d:2181": None}
+    unreachable, version, servers, space = of_zookeeper.evaluate_statuses(statuses)
+    assert unreachable.level is Level.NOTE
+    assert unreachable.message == "c:2181 cannot be reached: refused"
+    assert version.level is Level.MUST_CHANGE
+    assert "a:2181 is ZooKeeper 3.6" in version.message
+    assert servers.level is Level.OK
+    assert "1200 MB" in space.message
+
+
+def test_check_evaluates_consul_servers() -> None:
+    agent = {"Config": {"Version": "1.6.2"}, "DebugConfig": {"ConsulRaftElectionTimeout": "5s"}}
+    three = ["10.0.0.1:8300", "10.0.0.2:8300", "10.0.0.3:8300"]
+    servers, version, slow = of_consul.evaluate_servers(three, agent)
+    assert servers.level is Level.OK
+    assert version.level is Level.MUST_CHANGE
+    assert "waits 5 s" in slow.message
+    assert [finding.subject for finding in of_consul.evaluate_servers(three, None)] == ["servers"]

@@ -1,0 +1,70 @@
+"""A Django service whose views join the caller's transaction: `python -m … asgi|wsgi PORT`.
+
+`SYNCPOINT_LOG` and `LEDGER_URL` name its log and its database.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+
+import django
+import uvicorn
+from django.conf import settings
+from django.core.asgi import get_asgi_application
+from django.core.wsgi import get_wsgi_application
+from django.http import HttpRequest, HttpResponse
+from django.urls import path
+from werkzeug.serving import make_server
+
+from syncpoint import Coordinator
+from syncpoint.http import TransactionMiddleware, WSGITransactionMiddleware
+from syncpoint.postgres import PostgreSQL
+from tests.support.participants.http.services import SECRET, SETTINGS
+
+settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="k", DEBUG=False)
+django.setup()
+
+ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
+coordinator = Coordinator(
+    os.environ["SYNCPOINT_LOG"], cluster="shop", participants=[ledger], settings=SETTINGS
+)
+
+
+@coordinator.transactional
+def give(request: HttpRequest) -> HttpResponse:
+    """A synchronous view, which Django runs in a thread under ASGI."""
+    amount = int(request.GET["amount"])
+    conn = ledger.blocking.connection()
+    conn.execute("UPDATE account SET balance = balance + %s WHERE id = 'alice'", (amount,))
+    return HttpResponse(f"given {amount}")
+
+
+@coordinator.transactional
+async def give_async(request: HttpRequest) -> HttpResponse:
+    amount = int(request.GET["amount"])
+    conn = await ledger.connection()
+    await conn.execute("UPDATE account SET balance = balance + %s WHERE id = 'alice'", (amount,))
+    return HttpResponse(f"given {amount}")
+
+
+urlpatterns = [path("give", give), path("give_async", give_async)]
+
+
+async def serve_asgi(port: int) -> None:
+    app = TransactionMiddleware(get_asgi_application(), coordinator=coordinator, secret=SECRET)
+    async with coordinator:
+        config = uvicorn.Config(app, port=port, log_level="warning", lifespan="off")
+        await uvicorn.Server(config).serve()
+
+
+if __name__ == "__main__":
+    port = int(sys.argv[2])
+    if sys.argv[1] == "asgi":
+        asyncio.run(serve_asgi(port))
+    else:
+        wsgi = WSGITransactionMiddleware(
+            get_wsgi_application(), coordinator=coordinator, secret=SECRET
+        )
+        make_server("127.0.0.1", port, wsgi, threaded=True).serve_forever()

@@ -1,0 +1,111 @@
+"""A service that sends records through an outbox, for tests that inspect its rows and topics."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+
+import psycopg
+
+from syncpoint import Coordinator, Settings
+from syncpoint.kafka import Kafka, Relay
+from syncpoint.participants.kafka.outbox_table import CREATE
+from syncpoint.postgres import PostgreSQL
+from tests.support.servers.kafka import read_committed
+from tests.support.servers.postgres import query
+
+UNREACHABLE_BROKER = "127.0.0.1:1"
+"""An address on which no broker listens."""
+
+TABLE = "syncpoint_outbox"
+QUICK = Settings(sweep_interval=0.1, beat_interval=0.1, retry_most=0.5)
+WAIT_TIMEOUT = 60.0
+
+
+class Shop:
+    """A coordinator whose `events` use an outbox in `ledger`.
+
+    If `other` is given, `accounts` is a second participant on that database.
+    """
+
+    def __init__(
+        self,
+        database: str,
+        servers: str = UNREACHABLE_BROKER,
+        *,
+        log: str = "memory:",
+        other: str = "",
+        settings: Settings = QUICK,
+    ) -> None:
+        self.database = database
+        self.servers = servers
+        self.ledger = PostgreSQL("ledger", database, pool_size=5)
+        self.events = Kafka("events", servers, mode="outbox", outbox=self.ledger)
+        self.accounts = PostgreSQL("accounts", other) if other else None
+        self.coordinator = Coordinator(
+            log,
+            cluster="shop",
+            participants=[*filter(None, (self.accounts,)), self.ledger, self.events],
+            settings=settings,
+        )
+
+    def relay(self, rows_max: int = 500) -> Relay:
+        return Relay(self.coordinator, self.events, rows_max=rows_max)
+
+    async def send(self, topic: str, keys_and_values: Iterable[tuple[str, int]]) -> None:
+        """Send the records in one transaction."""
+        async with self.coordinator.transaction(timeout=WAIT_TIMEOUT):
+            for key, value in keys_and_values:
+                await self.events.send(topic, b"%d" % value, key=key.encode())
+
+
+def create_outbox_table(database: str) -> str:
+    """Create an empty outbox table, and return `database`."""
+    with psycopg.connect(database, autocommit=True) as connection:
+        connection.execute(f"DROP TABLE IF EXISTS {TABLE}")
+        connection.execute(CREATE)
+    return database
+
+
+def rows(database: str) -> list[int]:
+    """Return the ids of the unpublished rows."""
+    return [int(str(row[0])) for row in query(database, f"SELECT id FROM {TABLE} ORDER BY id")]
+
+
+@asynccontextmanager
+async def running_relay(relay: Relay) -> AsyncIterator[asyncio.Task[None]]:
+    """Run the relay in a background task."""
+    task: asyncio.Task[None] = asyncio.create_task(relay.run())
+    try:
+        yield task
+    finally:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await task
+
+
+async def until_published(database: str) -> None:
+    """Wait until the outbox is empty and no branch is prepared."""
+    prepared = "SELECT 1 FROM pg_prepared_xacts WHERE database = current_database()"
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        while rows(database) or query(database, prepared):
+            await asyncio.sleep(0.02)
+
+
+async def check_exactly_once(servers: str, topic: str, sent: Iterable[tuple[str, int]]) -> None:
+    """Assert that each record was committed exactly once, in order within its key."""
+    expected: dict[str, list[int]] = defaultdict(list)
+    for key, value in sent:
+        expected[key].append(value)
+    actual: dict[str, list[int]] = defaultdict(list)
+    for record in await read_committed(servers, topic):
+        actual[record.key.decode()].append(int(record.value))
+    for key, values in expected.items():
+        lost = set(values) - set(actual[key])
+        assert not lost, f"lost: {key} {sorted(lost)}"
+        doubled = len(actual[key]) - len(set(actual[key]))
+        assert not doubled, f"doubled: {key} {actual[key]}"
+        assert actual[key] == values, f"out of order: {key} {actual[key]}"
+    assert actual.keys() == expected.keys()

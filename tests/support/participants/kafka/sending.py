@@ -1,0 +1,184 @@
+"""A service that writes to databases and sends records, for tests that verify both."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from syncpoint import Coordinator, Settings
+from syncpoint.coordinator.model import Branch
+from syncpoint.coordinator.participant import Participant
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+from syncpoint.kafka import Kafka
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import KafkaCluster
+from syncpoint.participants.kafka.client.connection import BrokerConnection
+from syncpoint.participants.kafka.config import KafkaConnectionConfig
+from syncpoint.postgres import PostgreSQL
+from tests.support.participants.postgres.branches import until
+from tests.support.servers.kafka import new_topic, read_committed, read_visible
+from tests.support.servers.postgres import gids, query
+
+QUICK = Settings(sweep_interval=0.1, beat_interval=0.1, retry_most=0.5)
+WAIT_TIMEOUT = 60.0
+ENTER = "INSERT INTO entry (note) VALUES (%s)"
+
+
+class SendingService:
+    """`events` and, for each url, a database `db0`, `db1`, ..., under one coordinator."""
+
+    def __init__(
+        self, servers: str, topic: str, urls: Sequence[str] = (), log: str = "memory:", **how: Any
+    ) -> None:
+        self.servers = servers
+        self.topic = topic
+        self.urls = urls
+        self.databases = [
+            PostgreSQL(f"db{number}", url, pool_size=4) for number, url in enumerate(urls)
+        ]
+        self.events = Kafka("events", servers, **how)
+        self.coordinator = Coordinator(
+            log, cluster="store", participants=[*self.databases, self.events], settings=QUICK
+        )
+
+    async def sell(self, note: str) -> None:
+        """Insert a row into every database and send a record, in the current transaction."""
+        for database in self.databases:
+            await (await database.connection()).execute(ENTER.encode(), (note,))
+        await self.events.send(self.topic, note.encode(), key=note.encode())
+
+    async def sold(self) -> list[set[str]]:
+        """Return the committed notes of each database and of the topic."""
+        rows = [query(url, "SELECT note FROM entry") for url in self.urls]
+        records = await read_committed(self.servers, self.topic)
+        return [*({str(row[0]) for row in table} for table in rows), values(records)]
+
+    def nothing_is_prepared(self) -> bool:
+        return all(gids(url) == [] for url in self.urls)
+
+
+async def id_in_use(events: Kafka, branch: Branch) -> str:
+    """Wait until a local branch has a transactional id, and return it."""
+    assert events._manager is not None
+    used = events._manager.id_pool._in_use
+    await until(lambda: branch.id in used)
+    return used[branch.id].transactional_id
+
+
+def values(records: Sequence[Any]) -> set[str]:
+    """Return the decoded record values, and assert that they are unique."""
+    decoded = [record.value.decode() for record in records]
+    assert len(decoded) == len(set(decoded)), "duplicate record"
+    return set(decoded)
+
+
+@asynccontextmanager
+async def open_cluster(servers: str) -> AsyncIterator[KafkaCluster]:
+    """Yield a separate cluster client for the test's own requests."""
+    cluster = KafkaCluster("test", KafkaConnectionConfig.from_options("test", servers))
+    await cluster.open()
+    try:
+        yield cluster
+    finally:
+        await cluster.close()
+
+
+async def ids_in_states(servers: str, *states: str) -> set[str]:
+    """Return the transactional ids in these states, from all brokers."""
+    async with open_cluster(servers) as cluster:
+        responses = await cluster.request_all_brokers(lambda: requests.list_transactions(states))
+    return {name for response in responses for name, *_ in response.transaction_states}
+
+
+async def wait_for_markers(servers: str) -> None:
+    """Wait until the markers of all ended transactions have reached their partitions.
+
+    Call this before killing or stopping a single broker: if it restarts with markers pending it may
+    lose them, and committed records stay invisible (KAFKA-20734).
+    """
+    async with asyncio.timeout(WAIT_TIMEOUT):
+        while await ids_in_states(servers, "PrepareCommit", "PrepareAbort"):
+            await asyncio.sleep(0.01)
+
+
+def time_out_waits_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make waits time out two seconds before the transaction's deadline, instead of 50 ms.
+
+    On a busy machine 50 ms is too short, and the error would name the deadline instead of the wait.
+    """
+    begin = GlobalTransaction.__init__
+
+    def begin_early(self: GlobalTransaction, *arguments: Any, **options: Any) -> None:
+        begin(self, *arguments, **options)
+        self.waits_end = self.deadline - 2
+
+    monkeypatch.setattr(GlobalTransaction, "__init__", begin_early)
+
+
+class RequestRecorder:
+    """Records the names of the requests that a participant sends after `watch` is called."""
+
+    def __init__(self) -> None:
+        self.names: list[str] = []
+
+    def watch(self, events: Kafka) -> None:
+        manager = events._manager
+        assert manager is not None
+        original = manager.cluster.request
+
+        async def watched(node: int, request: requests.KafkaRequest, *rest: Any) -> Any:
+            self.names.append(request.name)
+            return await original(node, request, *rest)
+
+        connection_to = manager.cluster.connection_to
+
+        def watched_connection(transactional_id: str) -> Any:
+            connection = connection_to(transactional_id)
+            return None if connection is None else _RecordingConnection(connection, self.names)
+
+        manager.cluster.request = watched  # type: ignore[method-assign]
+        manager.cluster.connection_to = watched_connection  # type: ignore[method-assign]
+
+
+class _RecordingConnection:
+    """Records the requests sent on a connection's fast path."""
+
+    def __init__(self, connection: BrokerConnection, names: list[str]) -> None:
+        self._connection = connection
+        self._names = names
+
+    def send(self, request: requests.KafkaRequest, until: float) -> asyncio.Future[Any]:
+        self._names.append(request.name)
+        return self._connection.send(request, until)
+
+
+class KafkaHarness:
+    """A topic adapted to the participant conformance suite."""
+
+    def __init__(self, servers: str, topic: str) -> None:
+        self.servers = servers
+        self.topic = topic
+
+    def participant(self) -> Kafka:
+        return Kafka("events", self.servers)
+
+    async def write(self, participant: Participant) -> None:
+        assert isinstance(participant, Kafka)
+        await participant.send(self.topic, b"written")
+
+    async def read(self, participant: Participant) -> None:
+        assert isinstance(participant, Kafka)
+        await participant.send_batch(participant.create_batch(), self.topic, partition=0)
+
+    async def count(self) -> int:
+        await wait_for_markers(self.servers)
+        return len(await read_visible(self.servers, self.topic))
+
+
+def new_partitioned_topic(brokers: Any, **settings: object) -> str:
+    """Create a topic with three partitions."""
+    return new_topic(brokers, 3, **settings)

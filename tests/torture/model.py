@@ -1,0 +1,259 @@
+"""The values of the torture: its options, the lines of a history, and the final state.
+
+All are immutable and serializable, so that a run can be checked again after its servers are gone.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from syncpoint import Settings
+from tests.support.servers.clusters import POSTGRESQL_STORE
+
+DATABASES = ("accounts", "ledger")
+EVENTS = "events"
+"""The name of the Kafka participant, if there is one."""
+TOPIC = "torture"
+BALANCE = 10_000
+CLUSTER = "torture"
+
+SETTINGS = Settings(
+    timeout=3,
+    timeout_max=6,
+    retention=40,
+    sweep_interval=0.5,
+    beat_interval=0.25,
+    scan_timeout=2,
+    drain_timeout=5,
+)
+"""Short timeouts and retention, so that a run of minutes exercises both thousands of times."""
+
+
+class Options(msgspec.Struct, frozen=True, kw_only=True):
+    """What to run. `interval` is the pause between two faults, in seconds from and to.
+
+    `longest` is how many seconds a fault lasts at most; every duration is drawn as a part of it.
+    """
+
+    seed: int
+    seconds: float = 60.0
+    clients: int = 32
+    clients_each: int = 4
+    interval: tuple[float, float] = (2.0, 5.0)
+    longest: float = 15.0
+    accounts: int = 200
+    kafka: bool = False
+    """Whether transactions also send to a topic."""
+    store: str = ""
+    """The log's store: three servers with three recovering daemons, or for "postgresql" the first
+    database's server. If empty, the log is a SQLite file.
+    """
+
+    @property
+    def is_replicated(self) -> bool:
+        return self.store not in ("", POSTGRESQL_STORE)
+
+    @property
+    def processes(self) -> int:
+        return max(1, round(self.clients / self.clients_each))
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """The configuration of a client process. `epoch` is the run's start on the monotonic clock."""
+
+    name: str
+    seed: str
+    log: str
+    urls: tuple[str, str]
+    history: str
+    epoch: float
+    clients: int
+    accounts: int
+    is_blocking: bool
+    brokers: str = ""
+    topic: str = ""
+
+
+class Change(msgspec.Struct, frozen=True, array_like=True):
+    """One account of one database gets `amount` more; a marker row says so in the same branch."""
+
+    database: str
+    account: int
+    amount: int
+
+
+# The lines of a history. `n` counts the lines of a file, so that a missing one is noticed; `at` is
+# the wall clock and `mono` the monotonic one, which all processes of the machine share.
+
+
+class Invoked(msgspec.Struct, frozen=True, tag="invoke", kw_only=True):
+    """Written and fsynced before the operation began."""
+
+    n: int
+    at: float
+    mono: float
+    op: str
+    how: str
+    changes: tuple[Change, ...]
+    key: str | None = None
+    seconds: float = 0.0
+    publishes: bool = False
+    """Its body reads `txn.id`, and the marker rows hold it."""
+    sends: bool = False
+    """It sends a record, keyed by the account of its first change."""
+
+
+Outcome = Literal["committed", "aborted", "unknown", "repeat", "surprise"]
+
+
+class OutcomeLine(msgspec.Struct, frozen=True, tag="told", kw_only=True):
+    """The outcome that the caller saw, written before it does anything else.
+
+    A `repeat` learned that `transaction` had used its key, or received the recorded result `first`.
+    A `surprise` is an exception that no caller should ever see.
+    """
+
+    n: int
+    at: float
+    mono: float
+    op: str
+    outcome: Outcome
+    transaction: str | None = None
+    first: str | None = None
+    error: str = ""
+
+
+class StatusLine(msgspec.Struct, frozen=True, tag="asked", kw_only=True):
+    """The status returned by a `status` or `abort` call that ran from `since` to `mono`."""
+
+    n: int
+    at: float
+    mono: float
+    since: float
+    transaction: str
+    verb: str
+    status: str
+
+
+class Ended(msgspec.Struct, frozen=True, tag="end", kw_only=True):
+    """The process closed its coordinator and wrote this as the last line."""
+
+    n: int
+    at: float
+    mono: float
+
+
+Line = Invoked | OutcomeLine | StatusLine | Ended
+
+
+class History(msgspec.Struct, frozen=True):
+    """The readable lines of one file, and any damage that a crash cannot explain."""
+
+    name: str
+    lines: tuple[Line, ...]
+    damage: tuple[str, ...] = ()
+
+
+class Exit(msgspec.Struct, frozen=True):
+    """How a process exited.
+
+    `how` is `killed` by the test, `ended` on request, `stopped` before it began any work, or an
+    unexpected exit. A daemon has no history.
+    """
+
+    name: str
+    how: str
+    has_history: bool = True
+
+
+class Fault(msgspec.Struct, frozen=True):
+    """One fault as it was done: `kind`, on what, and from when to when."""
+
+    kind: str
+    detail: str
+    at: float
+    mono: float
+    seconds: float
+    error: str = ""
+
+
+class Marker(msgspec.Struct, frozen=True):
+    """A committed marker row. `writer` is the server's transaction id."""
+
+    database: str
+    op: str
+    change: int
+    account: int
+    amount: int
+    writer: int
+    transaction: str | None = None
+    key: str | None = None
+
+
+class Sent(msgspec.Struct, frozen=True):
+    """A committed record in the topic."""
+
+    op: str
+    key: str
+    partition: int
+    offset: int
+    transaction: str | None = None
+
+
+class RecordedBranch(msgspec.Struct, frozen=True, array_like=True):
+    """A branch in a commit record: its database and the server's transaction id."""
+
+    database: str
+    writer: int
+
+
+class Recorded(msgspec.Struct, frozen=True):
+    """A log record, seen in the scans from `first` to `last`.
+
+    Each scan is a pair of start and end times on the monotonic clock.
+    """
+
+    transaction: str
+    verdict: str
+    branches: tuple[RecordedBranch, ...]
+    first: tuple[float, float]
+    last: tuple[float, float]
+
+
+class FinalState(msgspec.Struct, frozen=True, kw_only=True):
+    """The state after the faults have ended and recovery has run."""
+
+    log: str
+    planted: tuple[str, ...]
+    balances: dict[str, dict[int, int]]
+    markers: tuple[Marker, ...]
+    prepared: tuple[str, ...]
+    records: tuple[Recorded, ...]
+    last_scan: float
+    """When the last scan of the log began: a record that it did not see was deleted."""
+    horizon: str
+    longest_gap: float
+    """The longest time between two scans. If it is short enough, no record was missed."""
+    incidents: tuple[str, ...] = ()
+    recover_exit: int = 0
+    recovered_by_sweeps: int = 0
+    recovered_by_command: int = 0
+    """Transactions recovered for other processes: by sweeps, and by the final command."""
+    calm_commits: int = 1
+    """Commits after the faults ended and before the clients were stopped."""
+    close_seconds: float = 0.0
+    sent: tuple[Sent, ...] = ()
+    waiting: str = ""
+    """The run's open Kafka transactions, and anything else that blocks readers."""
+
+
+class Evidence(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that the checker looks at."""
+
+    options: Options
+    histories: tuple[History, ...]
+    exits: tuple[Exit, ...]
+    faults: tuple[Fault, ...]
+    found: FinalState

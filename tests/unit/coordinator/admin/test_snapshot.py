@@ -1,0 +1,177 @@
+"""Snapshots for `syncpoint list` and the dashboard, taken once or incrementally."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from syncpoint.coordinator import testing
+from syncpoint.coordinator.admin.collect import take_snapshot
+from syncpoint.coordinator.admin.detail import describe_transaction
+from syncpoint.coordinator.admin.next_action import NextActor
+from syncpoint.coordinator.admin.resolve import parse_order, resolve
+from syncpoint.coordinator.admin.snapshot import ClusterSnapshot, TransactionViewState
+from syncpoint.coordinator.engine import engine
+from syncpoint.coordinator.errors import TransactionAborted
+from syncpoint.coordinator.log.base import CompletionMark, Incident, Proposal
+from syncpoint.coordinator.model import ABORT, Decision, Verdict
+from syncpoint.coordinator.server.monitor import poller
+from syncpoint.coordinator.server.monitor.poller import PollResult
+from syncpoint.testing import Memory
+from tests.support.coordinator.dashboard import DEAD, DashboardHarness
+from tests.support.saga.ordering import until
+
+
+async def test_participant_that_cannot_list_branches_is_reported() -> None:
+    stock, bins = Memory("stock"), Memory("bins")
+    async with testing.coordinator(stock, bins) as coordinator:
+        assert (await take_snapshot(coordinator)).unreachable == {}
+        with testing.unreachable(stock):
+            assert list((await take_snapshot(coordinator)).unreachable) == ["stock"]
+
+
+async def test_aborted_transaction_still_running_is_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The branch still holds its locks, so it must not be displayed as finished."""
+    monkeypatch.setattr(engine, "PUBLISH_AFTER_SECONDS", 0.0)
+    stock = Memory("stock")
+    async with testing.coordinator(stock) as coordinator:
+        with pytest.raises(TransactionAborted):
+            async with coordinator.transaction(timeout=30) as transaction:
+                await stock.put("apples", 1)
+                async with asyncio.timeout(20):
+                    while not (await take_snapshot(coordinator)).views:
+                        await asyncio.sleep(0.01)
+                order = parse_order(transaction.id, "abort", None, "it blocks others", by="ann")
+                message = (await resolve(coordinator, order)).said
+                assert (
+                    "its owner keeps its locks until its function returns, for at most" in message
+                )
+                (view,) = (await take_snapshot(coordinator)).views
+                assert (view.state, view.phase) == (TransactionViewState.IN_FLIGHT, "aborted")
+                assert [(each.participant, each.state) for each in view.branches] == [
+                    ("stock", "working")
+                ]
+                shown = (await describe_transaction(coordinator, transaction.id)).detail
+                assert shown is not None and "Its owner keeps its locks until" in shown.next.text
+                assert (shown.next.actor, shown.decision) == (NextActor.OWNER, "abort")
+        async with asyncio.timeout(20):
+            while (await take_snapshot(coordinator)).views:  # until its owner has reported that
+                await asyncio.sleep(0.01)
+
+
+class RandomIncidents:
+    """Seeded generator of every situation that a snapshot can detect."""
+
+    def __init__(self, place: DashboardHarness, seed: int) -> None:
+        self.place, self.random = place, random.Random(seed)
+        self.members = place.coordinator.engine().member, DEAD
+
+    async def change(self) -> None:
+        """Cause one random event."""
+        stock, bins = self.place.stock, self.place.bins
+        held = [*stock.prepared.values(), *bins.prepared.values()]
+        log, what = self.place.coordinator.engine().log, self.random.randrange(8)
+        if what < 3 or not held:
+            where = self.random.choice(([stock], [bins], [stock, bins]))
+            ago_ms = self.random.choice((0, 60_000))
+            self.place.leave(*where, ago_ms=ago_ms, member=self.random.choice(self.members))
+            return
+        branch = self.random.choice(held)
+        transaction = branch.xid.transaction
+        if what == 3:
+            await log.propose(Proposal(transaction, ABORT))
+        elif what == 4:
+            named = tuple(item for item in held if item.xid.transaction == transaction)
+            await log.propose(Proposal(transaction, Decision(Verdict.COMMIT, named)))
+        elif what == 5:
+            await log.report(Incident(str(branch.xid), branch.participant, None, "old", 0))
+        elif what == 6:
+            stock.failures["recover"] = (
+                2  # for the incremental snapshot and the full one that it is compared with
+            )
+        else:
+            for item in (stock, bins):
+                item.prepared.pop(str(branch.xid), None)
+            await log.finish([CompletionMark(transaction, branch.id)])
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_incremental_snapshot_equals_full_snapshot(tmp_path: Path, seed: int) -> None:
+    place = DashboardHarness(tmp_path)
+    await place.coordinator.open(sweep=False)
+    troubled, previous, seen = (
+        RandomIncidents(place, seed),
+        ClusterSnapshot(),
+        set[TransactionViewState](),
+    )
+    for _ in range(60):
+        await troubled.change()
+        snapshot = await take_snapshot(place.coordinator, previous=previous)
+        assert snapshot.views == (await take_snapshot(place.coordinator)).views
+        previous = snapshot
+        seen |= {view.state for view in snapshot.views}
+    assert seen == {*TransactionViewState} - {TransactionViewState.FINISHED}
+    await place.coordinator.close()
+
+
+async def test_incremental_counts_match_snapshot(tmp_path: Path) -> None:
+    place = DashboardHarness(tmp_path)
+    await place.coordinator.open(sweep=False)
+    troubled = RandomIncidents(place, 1)
+    for _ in range(100):
+        await troubled.change()
+        await place.look()
+        poll_result = place.house.desk.poller.latest
+        counts = Counter(view.state for view in poll_result.views)
+        assert poll_result.counts == {state: counts[state] for state in TransactionViewState}
+        assert poll_result.in_doubt_counts == Counter(
+            name for view in poll_result.views for name in view.unresolved_participants
+        )
+    await place.coordinator.close()
+
+
+async def test_daemon_polls_only_while_clients_watch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(poller, "MIN_POLL_INTERVAL", 0.001)
+    monkeypatch.setattr(poller, "IDLE_POLL_INTERVAL", 0.001)
+    place = DashboardHarness(tmp_path)
+    await place.coordinator.open(sweep=False)
+    ours = place.house.desk.poller
+    looks, notes, look_around, note = 0, 0, ours._poll, ours._sample_counters
+
+    async def count_look() -> PollResult:
+        nonlocal looks
+        looks += 1
+        return await look_around()
+
+    async def count_note() -> None:
+        nonlocal notes
+        notes += 1
+        await note()
+
+    monkeypatch.setattr(ours, "_poll", count_look)
+    monkeypatch.setattr(ours, "_sample_counters", count_note)
+    watching = asyncio.create_task(ours.run())
+    await until(lambda: notes > 5)
+    assert looks == 1 and ours.history.spans
+    left = place.leave(place.stock, ago_ms=60_000)
+    assert left in (await place.get("/transactions")).text, "who asks gets a sight of now"
+    await until(lambda: looks > 5)  # in case there are further requests
+    monkeypatch.setattr(poller, "ACTIVE_SECONDS", 0.0)
+    await until(lambda: ours._is_idle)
+    stream = ours.subscribe(1.0)
+    assert (await anext(stream)) is not None and not ours._is_idle
+    before = looks
+    await until(lambda: looks > before + 5)
+    await stream.aclose()
+    await until(lambda: ours._is_idle)
+    watching.cancel()
+    await asyncio.gather(watching, return_exceptions=True)
+    await place.coordinator.close()

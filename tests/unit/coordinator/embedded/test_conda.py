@@ -1,0 +1,87 @@
+"""Installing programs from a conda channel, and the errors when that fails."""
+
+from __future__ import annotations
+
+import re
+import sys
+from pathlib import Path
+
+import pytest
+
+from syncpoint.coordinator.embedded import conda, downloads
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.extras import install_command
+from tests.support.coordinator.conda_channel import PREFIX_PLACEHOLDER, add_package
+
+
+@pytest.fixture
+def cache(tmp_path: Path) -> Path:
+    folder = tmp_path / "cache"
+    folder.mkdir()
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def channel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The only configured channel, with two versions of a database package."""
+    folder = tmp_path / "channel"
+    for version in ("18.1", "18.2", "19.0"):
+        add_package(
+            folder, "db", version, "serve", f"#!/bin/sh\necho {version} in {PREFIX_PLACEHOLDER}\n"
+        )
+    monkeypatch.setattr(conda, "CHANNEL", folder.as_uri())
+    monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
+    monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
+    return folder
+
+
+def remaining_files(cache: Path) -> list[str]:
+    return sorted(path.name for path in cache.iterdir() if path.suffix != ".lock")
+
+
+def test_newest_version_of_release_is_installed_once(
+    cache: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    folder = conda.ensure_installed("db", "18", cache)
+    # The program refers to its final directory, not the one where it was unpacked.
+    assert (folder / "bin" / "serve").read_text() == f"#!/bin/sh\necho 18.2 in {folder}\n"
+    assert "downloading db 18 from " in capsys.readouterr().err
+    assert conda.ensure_installed("db", "18", cache) == folder
+    assert capsys.readouterr().err == ""
+    assert remaining_files(cache) == ["db-18"]
+
+
+async def test_install_works_inside_running_event_loop(cache: Path) -> None:
+    assert (conda.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
+
+
+def test_missing_package_is_reported(cache: Path) -> None:
+    with pytest.raises(ConfigurationError, match=r"could not install db 20 from .*: ") as raised:
+        conda.ensure_installed("db", "20", cache)
+    assert "\n" not in str(raised.value)
+    assert remaining_files(cache) == []
+
+
+def test_corrupt_package_leaves_no_files(channel: Path, cache: Path) -> None:
+    (channel / "noarch" / "db-19.0-0.tar.bz2").write_bytes(b"half of it")
+    with pytest.raises(ConfigurationError, match=r"could not install db 19 from .*: "):
+        conda.ensure_installed("db", "19", cache)
+    assert remaining_files(cache) == []
+
+
+def test_corrupt_download_is_retried(
+    channel: Path, cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    archive = channel / "noarch" / "db-19.0-0.tar.bz2"
+    whole = archive.read_bytes()
+    archive.write_bytes(b"half of it")
+    monkeypatch.setattr(downloads, "sleep", lambda _: archive.write_bytes(whole))
+    assert (conda.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
+
+
+def test_missing_installer_package_is_reported(
+    cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "rattler", None)
+    with pytest.raises(ConfigurationError, match=re.escape(install_command("demo"))):
+        conda.ensure_installed("db", "18", cache)

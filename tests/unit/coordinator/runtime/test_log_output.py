@@ -1,0 +1,175 @@
+"""Log output: the documented events, the formats and the command line options."""
+
+from __future__ import annotations
+
+import inspect
+import io
+import json
+import logging
+import re
+import subprocess
+import sys
+from contextlib import redirect_stderr
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from syncpoint.coordinator.cli import app, main
+from syncpoint.coordinator.cli.log import log_app
+from syncpoint.coordinator.cli.outbox import outbox_app
+from syncpoint.coordinator.runtime import log_setup
+from tests.support.coordinator.log_records import recording
+from tests.support.coordinator.recording_shop import RecordingShop
+
+ROOT = Path(__file__).parents[4]
+PAGE = (ROOT / "docs/logs.md").read_text("utf-8")
+CODE_BLOCKS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+ROW = re.compile(r"^\| `(syncpoint\.\w+)` \| ([A-Z, ]+) \| (.+?) \| .+ \| .*\|$", re.MULTILINE)
+
+
+def documented() -> set[tuple[str, str, str]]:
+    """Return the logger, level and event of every documented row."""
+    return {
+        (logger, level, what)
+        for logger, levels, whats in ROW.findall(PAGE)
+        for level in levels.split(", ")
+        for what in re.findall(r"`([a-z-]+)`", whats)
+    }
+
+
+def sources() -> str:
+    packages = (ROOT / package for package in ("coordinator", "participants", "saga"))
+    return "\n".join(
+        path.read_text("utf-8") for package in packages for path in package.rglob("*.py")
+    )
+
+
+def test_docs_list_exactly_the_loggers_in_use() -> None:
+    named = set(re.findall(r'getLogger\(\s*"(syncpoint\.\w+)"', sources()))
+    assert named == {logger for logger, _, _ in documented()}
+    assert "getLogger(__name__)" not in sources()
+
+
+def test_docs_list_exactly_the_events_in_use() -> None:
+    logged = set(
+        re.findall(
+            r"""(?x)
+            \b(?:log(?:_transaction|_event|_branch)?|_log(?:_debug|_decision|_failure)?)\(\s*
+            (?:[\w.]+(?:\([\w.+\ ]*\))?,\s*|\*\w+,\s*)*
+            "([a-z]+(?:-[a-z]+)*)" \s*,""",
+            sources(),
+        )
+    )
+    events = {what for _, _, what in documented()}
+    assert events - logged == set(), "documented events that are never logged"
+    assert logged - events == set(), "the page does not list it"
+
+
+async def test_documented_levels_match_records() -> None:
+    with recording() as records:
+        shop = RecordingShop()
+        async with shop.coordinator:
+            await shop.sell()
+    emitted = {(record.name, record.levelname, vars(record)["what"]) for record in records.all}
+    assert emitted - documented() == set() and len(emitted) > 8
+
+
+@pytest.mark.parametrize("form", ["stdlib", "structlog"])
+async def test_documented_rendering_example_works(
+    form: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    code = CODE_BLOCKS[0 if form == "stdlib" else 1]
+    root, ours = logging.getLogger(), logging.getLogger("syncpoint")
+    monkeypatch.setattr(root, "handlers", [])
+    monkeypatch.setattr(root, "level", root.level)
+    shop = RecordingShop()
+    level = ours.level
+    try:
+        with redirect_stderr(io.StringIO()) as errors:
+            exec(code, {})
+            async with shop.coordinator:
+                await shop.sell()
+    finally:
+        ours.setLevel(level)
+    lines = [line for line in errors.getvalue().splitlines() if "commit requested" in line]
+    if form == "stdlib":
+        message = f"transaction {shop.id}: commit requested"
+        assert lines == [f"DEBUG {shop.id} {message}"]
+        return
+    (output,) = [json.loads(line) for line in lines]
+    assert (output["transaction"], output["what"]) == (shop.id, "commit-requested")
+
+
+def test_json_format_has_one_object_per_line_with_all_fields() -> None:
+    record = logging.getLogger("syncpoint.trial").makeRecord(
+        "syncpoint.trial", logging.WARNING, "file", 1, "é\n%s", ("it",), _raised("boom"),
+        extra={"transaction": "t", "what": "seen", "participants": ["a"], "verdict": None},
+    )  # fmt: skip
+    line = log_setup._create_json_formatter().format(record)
+    assert "\n" not in line
+    output = json.loads(line)
+    assert re.fullmatch(r"\d{4}-\d\d-\d\dT[\d:.]+Z", output.pop("time"))
+    assert "ZeroDivisionError: boom" in output.pop("exception")
+    assert output == {
+        "level": "warning", "logger": "syncpoint.trial", "message": "é\nit",
+        "transaction": "t", "what": "seen", "participants": ["a"], "verdict": None,
+    }  # fmt: skip
+
+
+def _raised(text: str) -> Any:
+    try:
+        raise ZeroDivisionError(text)
+    except ZeroDivisionError:
+        return sys.exc_info()
+
+
+def test_every_command_accepts_log_options() -> None:
+    groups = (app, log_app, outbox_app)
+    commands = [command for group in groups for command in group.registered_commands]
+    assert len(commands) > 8
+    for command in commands:
+        assert command.callback is not None
+        parameters = inspect.signature(command.callback).parameters
+        assert {"log_level", "log_format"} <= parameters.keys(), command.callback.__name__
+
+
+def run(*options: str, serve_config: Path) -> tuple[str, str]:
+    (serve_config / "syncpoint.toml").write_text('cluster = "shop"\nlog = "memory:"\n')
+    command = [sys.executable, "-m", "syncpoint", "recover", *options]
+    done = subprocess.run(command, cwd=serve_config, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout, done.stderr
+
+
+def test_command_logs_json_to_stderr(tmp_path: Path) -> None:
+    output, errors = run(
+        "--log-level", "info", "--log-format", "json", "--json", serve_config=tmp_path
+    )
+    json.loads(output)
+    shown = [json.loads(line) for line in errors.splitlines()]
+    assert [(record["logger"], record["level"], record["what"]) for record in shown] == [
+        ("syncpoint.coordinator", "info", "opened"),
+        ("syncpoint.coordinator", "info", "closed"),
+    ]
+    assert shown[0]["message"].startswith("open: cluster shop, ")
+
+
+def test_command_logs_text(tmp_path: Path) -> None:
+    _, errors = run("--log-level", "debug", serve_config=tmp_path)
+    assert re.search(r"^\S+ \S+ INFO syncpoint\.coordinator: open: cluster shop", errors, re.M)
+
+
+@pytest.mark.parametrize(("options", "level"), [([], "WARNING"), (["-v"], "DEBUG")])
+def test_default_log_level(
+    options: list[str], level: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logger = logging.getLogger("syncpoint")
+    before = logger.level
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("SYNCPOINT_CONFIG", "absent.toml")
+    try:
+        assert main([*options, "recover"]) == 2
+        assert logging.getLevelName(logger.level) == level
+    finally:
+        logger.setLevel(before)

@@ -1,0 +1,37 @@
+"""The content of dashboard pages, and its redaction for readers."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from syncpoint.coordinator.server.api.redaction import redact
+from syncpoint.coordinator.server.api.schemas import AttentionItem, AttentionList
+from tests.support.coordinator.dashboard import DashboardHarness
+
+
+async def test_timeline_over_several_days_shows_dates(tmp_path: Path) -> None:
+    place = DashboardHarness(tmp_path)
+    await place.coordinator.open(sweep=False)
+    transaction = place.leave(place.stock, ago_ms=2 * 86_400_000)
+    await place.look()
+    page = await (await place.house.browser()).get(f"/transactions/{transaction}")
+    await place.coordinator.close()
+    started = datetime.now(UTC) - timedelta(days=2)
+    assert f">{started:%Y-%m-%d}<" in page.text
+
+
+def test_parked_reason_omits_exception_text_for_readers() -> None:
+    evidence = "the compensation of release failed 3 times, last: OSError: canary: no room"
+    item = AttentionItem(
+        kind="a saga is parked",
+        subject="order-1",
+        where="release",
+        since_ms=0,
+        evidence=evidence,
+        next="mend it",
+        page="/sagas/order-1",
+    )
+    redacted = redact(AttentionList([item]))
+    assert isinstance(redacted, AttentionList)
+    assert redacted.needs[0].evidence == "the compensation of release failed 3 times"

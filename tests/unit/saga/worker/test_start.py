@@ -1,0 +1,69 @@
+"""A saga's start record and first entry are one write, whose response may be lost."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import cast
+
+import pytest
+
+from syncpoint import TransactionError
+from syncpoint.coordinator.log.journal import Journal
+from syncpoint.saga.worker.handle import RunHandle
+from syncpoint.testing import lose_answer, unreachable
+from tests.support.saga.ordering import Order, Shop, until
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    service = Shop()
+    async with service.coordinator:
+        yield service
+
+
+def get_journal(shop: Shop) -> Journal:
+    return cast(Journal, shop.coordinator.engine().log)
+
+
+async def test_start_is_retried_after_lost_response(shop: Shop) -> None:
+    with lose_answer(shop.coordinator, "start_saga"):
+        assert await shop.place_order(Order("ada")) == "receipt for 1.5 kg"
+    assert shop.did == ["reserve", "charge", "ship"]
+
+
+async def test_first_step_is_recorded_with_start(shop: Shop) -> None:
+    entries: list[int] = []
+    start = get_journal(shop).start_saga
+
+    async def watched(*args: object, **options: object) -> object:
+        run = await start(*args, **options)  # type: ignore[arg-type]
+        entries.append(run.entries)
+        return run
+
+    get_journal(shop).start_saga = watched  # type: ignore[method-assign, assignment]
+    await shop.place_order(Order("ada"))
+    assert entries == [1]
+
+
+async def test_concurrent_starts_with_one_id_create_one_saga(shop: Shop) -> None:
+    named = shop.place_order.with_id("order-42")
+    handles = await asyncio.gather(*(named.start(Order("ada")) for _ in range(20)))
+    assert {await handle.result() for handle in handles} == {"receipt for 1.5 kg"}
+    assert len({cast(RunHandle, handle)._run for handle in handles}) == 1
+    assert shop.did == ["reserve", "charge", "ship"]
+    with pytest.raises(TransactionError, match="already exists"):
+        await named.start(Order("bob"))
+
+
+async def test_start_cancelled_while_log_is_unreachable_creates_nothing(shop: Shop) -> None:
+    engine = shop.sagas.engine()
+    with unreachable(shop.coordinator) as fault:
+        starting = asyncio.create_task(shop.place_order.with_id("order-42").start(Order("ada")))
+        await until(lambda: fault.struck and engine.drivers)
+        starting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await starting
+    await until(lambda: not engine.drivers)
+    assert await get_journal(shop).find_saga("order-42") is None
+    assert shop.did == []
