@@ -114,7 +114,7 @@ async def bring_to_state(
     cluster: KafkaCluster, name: str, topic: str, state: str
 ) -> ProducerIdAndEpoch:
     """Bring an id into `state` after two transactions, and return its producer."""
-    producer = await cluster.init_producer_id(name, id_simulation.FOR_EVER_MS)
+    producer = await cluster.init_producer_id(name, id_simulation.MAX_TIMEOUT_MS)
     for commit in (True, False, state == "CompleteCommit"):
         if state == "Empty":
             break
