@@ -22,7 +22,6 @@ CURRENT, OLD = "3.7", "3.4"
 ENV_VARIABLES = {CURRENT: "SYNCPOINT_ETCD", OLD: "SYNCPOINT_ETCD_3_4"}
 _MODULE = "go.etcd.io/etcd/server/v3"
 _RELEASE = "3.7.3"
-_SERVER_PACKAGE, _CLIENT_PACKAGE = "etcd-server", "etcd-client"
 
 
 def find_etcd(version: str = CURRENT) -> Path:
@@ -57,19 +56,6 @@ def find_etcd(version: str = CURRENT) -> Path:
     )
 
 
-def find_etcdctl() -> Path:
-    """Return the path of Debian's `etcdctl`, for snapshots, unpacking it first if necessary.
-
-    Raises `ConfigurationError` if the package is unavailable.
-    """
-    cache = cache_directory()
-    target = cache / "etcdctl-debian"
-    with exclusive_file_lock(cache / "etcd.lock"):
-        if not target.exists():
-            _install(target, lambda directory: _unpack(directory, _CLIENT_PACKAGE, "etcdctl"))
-    return target
-
-
 def _install(target: Path, make: Callable[[Path], Path]) -> None:
     """Produce the binary in a temporary directory, and rename it to `target` atomically."""
     with tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as staging:
@@ -89,9 +75,9 @@ def _build(directory: Path) -> Path:
     return directory / "program"
 
 
-def _unpack(directory: Path, package: str = _SERVER_PACKAGE, program: str = "etcd") -> Path:
-    """Unpack a Debian package, and return the path of a binary in it."""
-    return debian.unpack(package, directory) / "usr" / "bin" / program
+def _unpack(directory: Path) -> Path:
+    """Unpack Debian's etcd package, and return the path of the binary."""
+    return debian.unpack("etcd-server", directory) / "usr/bin/etcd"
 
 
 def _run(directory: Path, *command: str) -> str:

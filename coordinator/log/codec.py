@@ -181,13 +181,6 @@ def pack_branches(branches: Sequence[BranchId | MemberId]) -> bytes:
     return packed
 
 
-def unpack_branch(packed: bytes) -> BranchId:
-    """Unpack one of the ids packed by `pack_branches`."""
-    if len(packed) != BRANCH_BYTES:
-        raise ValueError(f"a branch id has {BRANCH_BYTES} bytes, not {len(packed)}")
-    return BranchId(packed.hex())
-
-
 def _parse_hex(digits: str) -> bytes:
     try:
         return bytes.fromhex(digits)

@@ -177,6 +177,8 @@ def _returned(title: str, cls: type, names: tuple[str, ...]) -> str:
 def _members(name: str, cls: type) -> Iterator[tuple[str, Any]]:
     """Yield the public methods and properties in source order."""
     hidden = INTERNAL.get(name, set())
+    if cls is Settings:  # `_settings` lists these properties as fields.
+        hidden = hidden | FORMER_SETTING_NAMES.keys()
     if hasattr(cls, "recover") and hasattr(cls, "prepare"):
         hidden = hidden | PARTICIPANT_METHODS
     ours = [base for base in cls.__mro__ if base.__module__.startswith("syncpoint.")]

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.etcd_binary import OLD, find_etcdctl
+from syncpoint.coordinator.embedded.etcd_binary import OLD
 from syncpoint.coordinator.errors import one_line
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.binaries import find_binaries
@@ -19,6 +19,7 @@ from tests.released.dependencies import install_dependencies
 from tests.released.versions import COMMITS
 from tests.support.servers import pgbouncer
 from tests.support.servers.consul import EmbeddedConsul
+from tests.support.servers.etcdctl import find_etcdctl
 from tests.support.servers.reverse_proxies import Caddy, Nginx
 from tests.support.servers.zookeeper import EmbeddedZooKeeper
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd, EtcdNode
-from syncpoint.coordinator.embedded.etcd_binary import OLD, find_etcdctl
+from syncpoint.coordinator.embedded.etcd_binary import OLD
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
@@ -22,6 +22,7 @@ from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from tests.conformance.log_suite import LogHarness, assert_recorded
 from tests.support.servers.etcd import connected
+from tests.support.servers.etcdctl import find_etcdctl
 
 
 @pytest.fixture
