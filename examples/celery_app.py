@@ -18,7 +18,7 @@ coordinator = Coordinator(
 )
 
 app = Celery("shop", broker=os.environ.get("BROKER_URL", "amqp://"))
-# Acknowledge a message when its task has ended: the messages of a killed worker come again.
+# Acknowledge a message after its task has finished, so a killed worker's messages are redelivered.
 app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
 
 

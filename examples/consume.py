@@ -1,4 +1,4 @@
-"""Read orders from a topic, enter them in a database, send them to another topic: all or nothing.
+"""Consume orders from a topic, insert them into a database and republish them, atomically.
 
 `python consume.py` runs until Ctrl-C, in as many processes as you like. The database has
 `CREATE TABLE entry (request text PRIMARY KEY, account text, amount int)`.

@@ -76,7 +76,7 @@ async def transfer(order: Order, session: Session, key: Key) -> dict[str, int]:
 
 @app.post("/deposits")
 @coordinator.transactional(timeout=5, attempts=3, idempotency_key=lambda key, **_: key)
-def deposit(order: Order, key: Key) -> None:  # an ordinary function: FastAPI calls it in a thread
+def deposit(order: Order, key: Key) -> None:  # synchronous: FastAPI calls it in a thread
     conn = accounts.blocking.connection()
     conn.execute(
         "UPDATE account SET balance = balance + %s WHERE id = %s", (order.amount, order.target)
@@ -90,7 +90,7 @@ async def answer(request: Request, error: TransactionError) -> JSONResponse:
     match error:
         case AlreadyDecided():  # only where no result was recorded
             return JSONResponse({"transaction": error.transaction_id, "outcome": error.outcome})
-        case IdempotencyKeyConflict():  # its text tells what the first one was
+        case IdempotencyKeyConflict():  # the message describes the first request
             return JSONResponse({"error": "this key was used for another request"}, 422)
         case OutcomeUnknown():
             where = {"Location": f"/transactions/{error.transaction_id}"}

@@ -1,7 +1,7 @@
-"""Two shops sell from one stock, and one of them falls asleep: `python examples/locks.py`.
+"""Fencing tokens: two shops share a stock, and one stalls. Run `python examples/locks.py`.
 
-Both take a lock. It alone does not help: the sleeper wakes up after its time and writes on the
-strength of what it has read before. Once the stock compares the token, that is refused.
+A lock alone does not prevent a lost update: the stalled shop resumes after its lock has expired and
+writes a value based on a stale read. If the stock checks the fencing token, it rejects that write.
 """
 
 from __future__ import annotations
@@ -41,20 +41,20 @@ async def sell(shop: Coordinator, stock: Stock, asleep: float = 0.0) -> None:
 
 
 async def sell_two(*, compares: bool) -> int:
-    """What is left of ten items after two sales."""
+    """Sell two of ten items concurrently, and return the remaining stock."""
     stock = Stock(compares=compares)
     async with (
         Coordinator("memory:shops", cluster="shops") as first,
         Coordinator("memory:shops", cluster="shops") as second,
     ):
         sleeper = asyncio.create_task(sell(first, stock, asleep=0.5))
-        await asyncio.sleep(0.01)  # it has the lock now
+        await asyncio.sleep(0.01)  # let the first shop acquire the lock
         await sell(second, stock)
         try:
             await sleeper
         except LockLost as lost:
             print(f"  the sleeper is told: {lost}")
-            if compares:  # so nothing of its sale has happened
+            if compares:  # its write was rejected, so a retry is safe
                 await sell(first, stock)
     return stock.items
 

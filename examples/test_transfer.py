@@ -39,7 +39,7 @@ def urls() -> Iterator[tuple[str, str]]:
 
 @pytest.fixture
 async def bank(urls: tuple[str, str]) -> AsyncIterator[Bank]:
-    """The service with tables as new, on a log in memory; at the end nothing is left of either."""
+    """Provide the service with fresh tables and an in-memory log, and discard both afterwards."""
     bank = make_bank(f"memory:{secrets.token_hex(8)}", *urls)
     async with bank.coordinator:
         await create_tables(bank)

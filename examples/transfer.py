@@ -1,8 +1,8 @@
-"""The example of the README, to run: `python examples/transfer.py [ACCOUNTS_URL LEDGER_URL]`.
+"""The README's example. Run `python examples/transfer.py [ACCOUNTS_URL LEDGER_URL]`.
 
-Without urls it starts two PostgreSQL servers of its own, which need no root and no Docker
-(`pip install '.[demo]'`), and stops them at the end. The log `syncpoint.db` is written into
-the working directory. `test_transfer.py` beside it tests this service.
+Without URLs it starts two PostgreSQL servers of its own, which need no root and no Docker
+(`pip install '.[demo]'`), and stops them at the end. The log `syncpoint.db` is written to
+the working directory. `test_transfer.py` tests this service.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ async def create_tables(bank: Bank) -> None:
 
 
 async def tables(bank: Bank) -> tuple[list[tuple[object, ...]], list[tuple[object, ...]]]:
-    """What is in the two databases; inside a transaction, what it sees there."""
+    """Return the rows of both databases, as the current transaction sees them if there is one."""
     async with bank.coordinator.transaction():
         conn = await bank.accounts.connection()
         accounts = await (await conn.execute("TABLE account")).fetchall()

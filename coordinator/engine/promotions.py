@@ -33,12 +33,12 @@ async def check_timeline(
     """Record a new timeline of the participant in the log and in `metadata`.
 
     Raises:
-        LogUnavailable: The log did not answer. The next call finds the timeline again.
+        LogUnavailable: The log did not respond. The next call finds the timeline again.
     """
     key, timeline = timeline_key(name), participant.timeline()
     stored = metadata.get(key)
     previous = decode_timeline(stored).number
-    # A lower timeline is another process's newer knowledge, or an older copy.
+    # A lower timeline means that another process has seen a newer one, or that the server is stale.
     if timeline <= previous:
         return
     promotion = None
@@ -69,7 +69,7 @@ async def check_timeline(
 
 
 async def _committed_branches(engine: TransactionEngine, name: str) -> list[Branch]:
-    """Return the participant's branches that the log knows as committed and ended."""
+    """Return the participant's branches that the log records as committed and finished."""
     return [
         branch
         async for record in scan_all_records(engine.log, unfinished_only=False)

@@ -1,7 +1,7 @@
-"""Detect a resource that was restored from an older copy, and report the commits that it lost.
+"""Detect a resource that was restored from a backup, and report the commits that it lost.
 
 The log stores each resource's history, and recovery's housekeeping compares it with the resource.
-Commits made after the copy are missing there but present in the other participants. Each one that
+Commits made after the backup are missing there but present in the other participants. Each one that
 the log still has a record of becomes an incident for the operator.
 """
 

@@ -25,7 +25,7 @@ def tag_id(transaction: TransactionId, former_horizon_ms: int) -> TransactionId:
 def predates_lowering(transaction: TransactionId, former_horizon_ms: int) -> bool:
     """Return whether the log may have deleted this id's decision before the horizon was lowered."""
     if not former_horizon_ms or transaction == id_floor(id_time_ms(transaction)):
-        return False  # A floor is no transaction: it is read to learn the horizon.
+        return False  # A floor is not a transaction: it is read to learn the horizon.
     return tag_id(transaction, former_horizon_ms) != transaction
 
 

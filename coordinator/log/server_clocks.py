@@ -15,7 +15,7 @@ TOLERANCE_MS = 10_000
 
 
 async def read_server_clocks(location: object) -> list[int]:
-    """Return the time of each server that answers promptly, in milliseconds since the epoch.
+    """Return the time of each server that responds in time, in milliseconds since the epoch.
 
     The list is empty for logs whose clock is not read: SQLite, memory, Consul and ZooKeeper.
     """

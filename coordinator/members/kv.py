@@ -46,7 +46,7 @@ whose event loop is blocked can be presumed dead up to `KEEPALIVE_SECONDS` earli
 """
 REQUEST_SECONDS = 1.0
 JOIN_SECONDS = 5.0
-"""After a deployment many processes start at once, and the store is slow."""
+"""After a deployment many processes start concurrently, and the store is slow."""
 MAX_REMOVED = 100
 MAX_REMEMBERED = 1000
 REGISTRATION_REFRESH_SECONDS = 600.0

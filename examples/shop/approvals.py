@@ -1,4 +1,4 @@
-"""Large orders, which somebody has to approve: the service of orders, and a saga that waits.
+"""The order service, extended with a saga that waits for the approval of a large order.
 
 `uvicorn approvals:app` serves both.
 """
@@ -27,7 +27,7 @@ class Approval:
 
 @sagas.step(transactional=True, pivot=True)
 async def place_approved(order: Order) -> None:
-    await place(order)  # in this step's transaction: here, at payments and in stock, or nowhere
+    await place(order)  # orders, payments and stock commit atomically with this step
 
 
 @sagas.saga
@@ -51,7 +51,7 @@ async def request(order: Order) -> dict[str, str]:
 
 @app.get("/requests/{order}")
 async def show(order: str) -> dict[str, Any]:
-    saga = sagas.handle(order)  # any process can ask, also one without these functions
+    saga = sagas.handle(order)  # works in any process, even without the saga function
     state = await saga.status()
     result = await saga.result() if state == "COMPLETED" else None
     return {"state": state, "progress": await saga.progress(), "result": result}
@@ -59,7 +59,7 @@ async def show(order: str) -> dict[str, Any]:
 
 @app.post("/requests/{order}/approval")
 async def approve(order: str, approval: Approval) -> dict[str, str]:
-    await sagas.send(order, "approved", approval, key="answer")  # the first answer counts
+    await sagas.send(order, "approved", approval, key="answer")  # the first decision wins
     return {"request": order}
 
 

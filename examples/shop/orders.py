@@ -1,6 +1,6 @@
-"""Takes orders: FastAPI and SQLAlchemy. `uvicorn orders:app`
+"""Order service: FastAPI and SQLAlchemy. `uvicorn orders:app`
 
-An order is entered here, paid at `payments` and taken from `stock`: all three or none.
+An order is recorded here, charged by `payments` and reserved by `stock` in one transaction.
 """
 
 from __future__ import annotations

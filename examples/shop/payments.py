@@ -1,4 +1,4 @@
-"""Takes the money: Flask and SQLAlchemy. `gunicorn --threads 8 payments:app`"""
+"""Payment service: Flask and SQLAlchemy. `gunicorn --threads 8 payments:app`"""
 
 from __future__ import annotations
 
@@ -29,6 +29,6 @@ ENTER = text("INSERT INTO payment VALUES (:id, :customer, :price)")
 def pay() -> dict[str, Any]:
     order = request.get_json()
     session = payments.blocking.session()
-    session.execute(TAKE, order)  # a wallet cannot be below nothing: that rolls all three back
+    session.execute(TAKE, order)  # an overdraft raises, which rolls back all three services
     session.execute(ENTER, order)
     return {"paid": order["price"]}

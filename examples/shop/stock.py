@@ -1,4 +1,4 @@
-"""Keeps the stock: FastAPI, plain psycopg, and a topic if there is Kafka. `uvicorn stock:app`"""
+"""Stock service: FastAPI, plain psycopg and, optionally, a Kafka topic. `uvicorn stock:app`"""
 
 from __future__ import annotations
 

@@ -198,7 +198,7 @@ class RemoteService:
         return OutcomeUnknown(reason, transaction_id=self._id, recorded=False, where=where)
 
     async def _had_no_outside_effect(self, call: CallMessage, status: int) -> bool:
-        """Return whether a call that was answered without votes left no durable change.
+        """Return whether a call whose response had no votes left no durable change.
 
         The process that served the call knows. For an error or a redirect, any process of the
         service can tell: if `CALL_HEADER` gets through, the service would have sent votes, so an

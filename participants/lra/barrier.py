@@ -5,7 +5,7 @@ no row has nothing to do, and inserts one that rejects late work.
 
 Rows whose `action` has a suffix after `#` are markers in the state `done`: one for each block that
 has committed, and one with an empty suffix which says that the action's blocks have markers. A
-marker that ends in `:irregular` names, in its state, a request that went on after a rollback.
+marker that ends in `:irregular` names, in its state, a request that continued after a rollback.
 Release 0.2.0 writes none, ignores them, and deletes them like other old rows.
 """
 

@@ -20,7 +20,7 @@ from .metadata import decode_json, is_readable
 async def lower_horizon(
     client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
 ) -> bool:
-    """Set the horizon to the present if it or a record lies in the future; return whether so."""
+    """Set the horizon to now if it or a record lies in the future; return False otherwise."""
     while True:
         labels = (await client.get(Get(layout.identity))).pairs
         horizons = (await client.get(Get(layout.horizon))).pairs

@@ -1,7 +1,7 @@
-"""Handling of a store that goes back to an older copy while the log is open.
+"""Handling of a store that is restored to an earlier state while the log is open.
 
 Only a running process can notice many restores, and its memory ends with it. So it records the
-finding in the store through a new client, and refuses all further requests.
+finding in the store through a new client, and rejects all further requests.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from ...stores.operations import Get, GetResult, KVTransaction, KVTransactionRes
 logger = logging.getLogger("syncpoint.log")
 
 WAIT_SECONDS = 2.0
-"""How long a refused request, or `close`, waits for the first attempt to record a rollback."""
+"""How long a rejected request, or `close`, waits for the first attempt to record a rollback."""
 RETRY_SECONDS = 0.5
 
 _Result = TypeVar("_Result")
 
 
 class RollbackGuard:
-    """Records a rollback that any client of one log notices, and then refuses their requests.
+    """Records a rollback that any client of one log notices, and then rejects their requests.
 
     Args:
         record: Stores the finding. Returns False if a new client shows that nothing was lost.
@@ -57,13 +57,13 @@ class RollbackGuard:
             await asyncio.gather(recording, return_exceptions=True)
 
     def notice(self, finding: StoreRolledBack) -> None:
-        """Refuse requests from now on, and record the finding in the background."""
+        """Reject requests from now on, and record the finding in the background."""
         if self._is_active and self._finding is None:
             self._finding, self._attempted = finding, asyncio.Event()
             self._recording = asyncio.get_running_loop().create_task(self._keep_recording(finding))
 
     async def run(self, request: Callable[[], Awaitable[_Result]]) -> _Result:
-        """Make a request, or raise `ConfigurationError` if the store has gone back."""
+        """Make a request, or raise `ConfigurationError` if the store was rolled back."""
         if self._finding is not None and self._is_active:
             await self._reject_request()
         try:

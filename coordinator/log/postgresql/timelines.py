@@ -1,4 +1,4 @@
-"""Tell a restore from a promotion, for a log whose URL says `failover=lossless`.
+"""Distinguish a restore from a promotion, for a log whose URL sets `failover=lossless`.
 
 Both start a new timeline. Only a restore has a recovery target or runs without streaming.
 """
@@ -52,7 +52,7 @@ async def accept_timeline(store: LogStore, location: PostgresURL, timeline: int)
 
     Raises:
         StoreRolledBack: A restore started the timeline.
-        LogUnavailable: The server did not answer.
+        LogUnavailable: The server did not respond.
     """
     key = timeline_key(DECISION_LOG)
     stored = (await metadata.remembered(store)).get(key)

@@ -17,9 +17,9 @@ from .file_copy import hold_file_lock, read_summary, translate_write_errors
 
 
 def lower_horizon(path: Path) -> bool:
-    """Set the horizon to the present if it or a record lies in the future; return whether so.
+    """Set the horizon to now if it or a record lies in the future; return False otherwise.
 
-    Raises `ConfigurationError` if the file is no log, or another process has it open.
+    Raises `ConfigurationError` if the file is not a decision log, or another process has it open.
     """
     if not path.exists():
         raise file.unusable_log_error(path, "it does not exist", "correct the log's URL")
@@ -48,7 +48,7 @@ def lower_horizon(path: Path) -> bool:
         connection.execute(
             "INSERT OR REPLACE INTO past VALUES (?, ?)", (METADATA_NAME, str(former_ms))
         )
-        # First, or a crash in between would make the file look like an older copy.
+        # Write the note before the commit, or a crash in between would make the file look stale.
         lock.write_note(file.format_note(identity.id, present))
         connection.execute("COMMIT")
     return True

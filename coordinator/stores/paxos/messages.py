@@ -27,7 +27,7 @@ class AcceptorState(msgspec.Struct, frozen=True, array_like=True):
     """The state that an acceptor database reports.
 
     Attributes:
-        promised: The acceptor takes part in no lower ballot.
+        promised: The acceptor rejects all lower ballots.
         ballot: The ballot whose log it has.
         last: The last slot that it has.
         chosen: The slot up to which it knows that a majority has the log.
@@ -111,7 +111,7 @@ class Verify(msgspec.Struct, frozen=True):
 
 
 class Promise(msgspec.Struct, frozen=True):
-    """Take part in no lower ballot. The response is the `AcceptorState`, once for each ballot."""
+    """Request to reject all lower ballots. Returns the `AcceptorState`, once for each ballot."""
 
     ballot: int
 

@@ -7,7 +7,7 @@ be.
 Any process writes at the primary, which assigns the slots, and then replicates the rows to the
 other databases. A write is chosen once a majority has it. No process is a leader, so a dead one
 leaves nothing to clean up. If the primary does not respond, any process starts a new ballot: a
-majority promises to take part in no lower one, and the database among them with the longest log
+majority promises to reject all lower ballots, and the database among them with the longest log
 becomes the primary.
 
 `tests/ballots` checks these plans in random histories, and removes each rule in turn.

@@ -1,7 +1,7 @@
 """Decide which members have lost data, and which may vote again after a restart. Pure.
 
 A member's position, its ballot and last slot, never decreases. So any record of a higher position
-proves that the member was replaced by an older copy.
+proves that the member was restored from a backup.
 """
 
 from __future__ import annotations

@@ -123,7 +123,7 @@ class ZooKeeperStore(ChunkedStore):
         self, access: AccessSet, ranges: Mapping[KeyRange, RangeRead], seconds: float
     ) -> tuple[dict[bytes, VersionedKey], list[bytes]]:
         """Return the keys found, and the sorted keys that were listed to have their values read."""
-        # Where names suffice and are in one folder, they are listed at the same moment as the keys.
+        # If names suffice and share a parent znode, they are listed atomically with the key reads.
         parents = {
             key_range: parent
             for key_range, read in ranges.items()

@@ -65,7 +65,7 @@ CREATOR_ACL = struct.pack(">ii", 1, _ALL) + encode_buffer(b"auth") + encode_buff
 SHARED_PARENT_ACL = (
     struct.pack(">i", 2) + CREATOR_ACL[4:] + struct.pack(">i", _READ_AND_CREATE) + OPEN_ACL[8:]
 )
-"""All rights for the creator. Other users may list the children and add their own."""
+"""All permissions for the creator. Other users may list the children and add their own."""
 
 
 def connect(last_zxid: int, milliseconds: int) -> bytes:

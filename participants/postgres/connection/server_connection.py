@@ -183,7 +183,7 @@ class ServerConnection:
             raise DatabaseUnavailable(f"the new session failed: {one_line(error)}") from error
 
     async def run(self, exchange: PQGen[_T]) -> _T:
-        """Run a psycopg generator; raise `ExchangeTimeout` if the server does not answer."""
+        """Run a psycopg generator; raise `ExchangeTimeout` if the server does not respond."""
         return await self.channel.run(exchange, RESPONSE_TIMEOUT)
 
     async def deallocate(self, seconds: float = RESPONSE_TIMEOUT) -> PostgresReply:

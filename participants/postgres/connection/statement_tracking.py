@@ -157,7 +157,7 @@ class RunningStatement:
     @property
     def text(self) -> str:
         """The statement with placeholders for its values; empty if it is unknown."""
-        for cursor, query in tuple(self._pipelined):  # a pipeline answers in order
+        for cursor, query in tuple(self._pipelined):  # pipeline results arrive in order
             if _awaits_result(cursor()):
                 return _without_values(query)
         return _without_values(self._query) if self._is_current else ""

@@ -42,7 +42,7 @@ REQUIRED_FUNCTIONS = (
 )
 """The functions that protocol statements call."""
 RESTORE_DETECTION_FUNCTIONS = frozenset(REQUIRED_FUNCTIONS[-3:])
-"""Optional, but without them a restore from an older copy goes unnoticed. Without the last, a
+"""Optional, but without them a restore from a backup goes unnoticed. Without the last, a
 one-phase COMMIT whose response is lost is never reported as committed.
 """
 

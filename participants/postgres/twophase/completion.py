@@ -143,7 +143,7 @@ class BranchCompleter:
             self._raise_unless_done(response, reply, branch.xid)
             if reply.replication_unconfirmed:
                 votes.log_unconfirmed(self._name, branch.xid)
-            # The log forgets finished decisions, and a standby may still have the branch prepared.
+            # The log purges finished decisions, and a standby may still have the branch prepared.
             if reply.replication_unconfirmed or not connection.reports_cancelled_wait:
                 await self.confirm_replication(connection)
         return FINISHED

@@ -1,4 +1,4 @@
-"""Detect that a server was replaced by an older copy of itself.
+"""Detect that a server was restored from a backup or snapshot.
 
 A backup or disk snapshot that is started without archive recovery keeps the system identifier and
 timeline of the original and assigns the same xids again. A committed xid there says nothing about

@@ -24,7 +24,7 @@ async def find_lost(connection: ServerConnection, branches: Sequence[Branch]) ->
     A lost xid that another transaction has reused and committed is not found.
 
     Raises:
-        DatabaseUnavailable: The server did not answer.
+        DatabaseUnavailable: The server did not respond.
     """
     server = connection.server_info
     by_xid = {
