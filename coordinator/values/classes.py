@@ -35,6 +35,22 @@ _BUILTIN: dict[str, Any] = {
     )
 }
 _UNIONS: dict[Any, str] = {UnionType: "|", Union: "Union"}
+_STORED_TAGS = {
+    f"syncpoint.{current}": f"syncpoint.{stored}"
+    for current, stored in (
+        ("coordinator.config:ServerConfig", "coordinator.config:Serve"),
+        ("coordinator.engine.recovery:SweepResult", "coordinator.engine.recovery:Round"),
+        ("coordinator.model:BranchOutcome", "coordinator.model:Ending"),
+        ("coordinator.model:BranchOutcomeKind", "coordinator.model:EndingKind"),
+        ("coordinator.model:LogLocation", "coordinator.model:Home"),
+        ("coordinator.participant:BlockedSession", "coordinator.participant:Waiter"),
+        ("coordinator.participant:ParticipantBinding", "coordinator.participant:Binding"),
+        ("coordinator.participant:ResourceBranchState", "coordinator.participant:Holding"),
+        ("saga.core.model:SagaState", "saga.model:State"),
+    )
+}
+"""Renamed public classes keep their tags of release 0.2.0, which stored values may contain."""
+_CURRENT_NAMES = {stored: current for current, stored in _STORED_TAGS.items()}
 _recent: WeakValueDictionary[str, type] = WeakValueDictionary()
 """Avoids a search, and selects among classes that were defined repeatedly under one name."""
 
@@ -62,7 +78,7 @@ def name_class(cls: Any) -> Any:
         return cls.__name__
     name = f"{cls.__module__}:{cls.__qualname__}"
     _recent[name] = cls
-    return name
+    return _STORED_TAGS.get(name, name)
 
 
 def find_class(tag: Any, expected: Iterable[type] = ()) -> Any:
@@ -86,6 +102,7 @@ def find_class(tag: Any, expected: Iterable[type] = ()) -> Any:
         return find_class(tag[0], origins)[arguments]
     if tag in _BUILTIN:
         return _BUILTIN[tag]
+    tag = _CURRENT_NAMES.get(tag, tag)
     expected = tuple(expected)
     recent = _recent.get(tag)
     for cls in expected:

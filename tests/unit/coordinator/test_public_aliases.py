@@ -7,6 +7,7 @@ import json
 import pickle
 from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import msgspec
 import pytest
@@ -14,6 +15,8 @@ import pytest
 import syncpoint
 from syncpoint import ConfigurationError, Settings
 from syncpoint.coordinator.config import FORMER_SETTING_NAMES, load
+from syncpoint.coordinator.values.classes import find_class, name_class
+from syncpoint.saga.serialization.values import RecordedValueCodec
 
 ALIASES = (
     ("coordinator.barrier", "Barriers", "BarrierStore"),
@@ -112,6 +115,47 @@ def test_renamed_exception_keeps_its_stored_name(name: str, stored: str) -> None
 def test_renamed_exception_can_be_pickled(error: Exception) -> None:
     restored = pickle.loads(pickle.dumps(error))
     assert (type(restored), str(restored), vars(restored)) == (type(error), str(error), vars(error))
+
+
+@pytest.mark.parametrize(
+    ("module", "package", "name"),
+    [
+        ("syncpoint.saga.model", "syncpoint", "State"),
+        ("syncpoint.saga.compensation", "syncpoint", "Unknown"),
+        ("syncpoint.participants.postgres.replies", "syncpoint.postgres", "DatabaseUnavailable"),
+        ("syncpoint.participants.kafka.connections", "syncpoint.kafka", "KafkaUnavailable"),
+    ],
+)
+def test_moved_class_loads_from_a_pickle_of_0_2_0(module: str, package: str, name: str) -> None:
+    assert pickle.loads(f"c{module}\n{name}\n.".encode()) is getattr(import_module(package), name)
+
+
+@pytest.mark.parametrize(
+    "tag",
+    [
+        "syncpoint.coordinator.config:Serve",
+        "syncpoint.coordinator.engine.recovery:Round",
+        "syncpoint.coordinator.model:Ending",
+        "syncpoint.coordinator.model:EndingKind",
+        "syncpoint.coordinator.model:Home",
+        "syncpoint.coordinator.participant:Binding",
+        "syncpoint.coordinator.participant:Holding",
+        "syncpoint.coordinator.participant:Waiter",
+        "syncpoint.saga.model:State",
+    ],
+)
+def test_renamed_class_keeps_its_type_tag(tag: str) -> None:
+    module, _, name = tag.partition(":")
+    cls = getattr(import_module(module), name)
+    assert find_class(tag) is cls
+    assert name_class(cls) == tag
+
+
+def test_saga_state_is_recorded_as_in_0_2_0() -> None:
+    stored = b'v2:{"$type":"syncpoint.saga.model:State","$value":"COMPLETED"}'
+    codec = RecordedValueCodec(Any, "the result")
+    assert codec.decode(stored) is syncpoint.SagaState.COMPLETED
+    assert codec.encode(syncpoint.SagaState.COMPLETED) == stored
 
 
 @renamed_settings

@@ -1,0 +1,7 @@
+"""The module under which release 0.2.0 pickled `Unknown`."""
+
+from __future__ import annotations
+
+from .definition.compensation import Unknown
+
+__all__ = ["Unknown"]
