@@ -67,9 +67,11 @@ def lower_bound_pins(requirements: list[Requirement]) -> list[str]:
 
 def _oldest_requirements() -> list[str]:
     # DBOS is only a benchmark baseline, and it needs a newer SQLAlchemy than Syncpoint does.
-    wanted = [str(item) for item in declared_requirements(development=True) if item.name != "dbos"]
+    requirements = [
+        str(item) for item in declared_requirements(development=True) if item.name != "dbos"
+    ]
     pins = lower_bound_pins(declared_requirements(development=False))
-    return ["--editable", str(ROOT), *wanted, *pins]
+    return ["--editable", str(ROOT), *requirements, *pins]
 
 
 def _create_environment(directory: Path, requirements: list[str]) -> Path:

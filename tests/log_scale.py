@@ -63,11 +63,11 @@ def run(kind: str, sizes: list[int]) -> None:
     history = History(time.time_ns() // 1_000_000, DAY_MS // sizes[-1], DUE)
     costs = []
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         url = "" if kind == "sqlite" else start_store(kind, stack)
         for former, size in zip([0, *sizes], sizes, strict=False):
             if kind == "sqlite":
-                url = asyncio.run(fill_file(folder / f"{size}.db", history, size))
+                url = asyncio.run(fill_file(directory / f"{size}.db", history, size))
             else:
                 asyncio.run(grow(url, history, former, size, ROUNDS))
             costs.append(asyncio.run(measure(url, history, size, ROUNDS)))

@@ -29,7 +29,7 @@ LONGER_FILES = {
 
 @cache
 def python_files(*folders: str) -> tuple[Path, ...]:
-    paths = (path for folder in folders for path in sorted((ROOT / folder).rglob("*.py")))
+    paths = (path for directory in folders for path in sorted((ROOT / directory).rglob("*.py")))
     return tuple(path for path in paths if "__pycache__" not in path.parts)
 
 

@@ -192,7 +192,7 @@ async def saga_id_race_has_one_winner(harness: LogHarness) -> None:
     for number in range(20):
         ids = [harness.draw() for _ in range(4)]
         starts = [new_start(harness, f"{number}") for _ in ids]
-        answers = await asyncio.gather(
+        results = await asyncio.gather(
             *(
                 logs[n % 2].propose(
                     Proposal(transaction, harness.commit(transaction, "orders"), sagas=(start,))
@@ -200,7 +200,7 @@ async def saga_id_race_has_one_winner(harness: LogHarness) -> None:
                 for n, (transaction, start) in enumerate(zip(ids, starts, strict=True))
             )
         )
-        won = [n for n, answer in enumerate(answers) if isinstance(answer, Recorded)]
+        won = [n for n, result in enumerate(results) if isinstance(result, Recorded)]
         assert len(won) == 1
         assert await logs[0].find_saga(f"{number}") == SagaRun(starts[won[0]])
 
@@ -208,9 +208,9 @@ async def saga_id_race_has_one_winner(harness: LogHarness) -> None:
 @journal_check
 async def delegated_commit_starts_sagas_once_resolved(harness: LogHarness) -> None:
     one, other = await open_with_journal(harness), await open_with_journal(harness)
-    for answer in (Verdict.COMMIT, Verdict.ABORT):
+    for result in (Verdict.COMMIT, Verdict.ABORT):
         transaction, later = harness.draw(), harness.draw()
-        saga = f"answered by {answer.value}"
+        saga = f"answered by {result.value}"
         start, rival = new_start(harness, saga), new_start(harness, saga)
         decision = harness.delegated(transaction, "orders")
         await one.propose(Proposal(transaction, decision, sagas=(start,)))
@@ -222,8 +222,8 @@ async def delegated_commit_starts_sagas_once_resolved(harness: LogHarness) -> No
             await other.start_saga(rival)
         held = Proposal(later, harness.commit(later, "orders"), sagas=(rival,))
         assert await other.propose(held) == ClaimHeld(rival.claim, TransactionId(start.run))
-        await other.record_answer(transaction, answer)
-        winner = start if answer is Verdict.COMMIT else rival
+        await other.record_answer(transaction, result)
+        winner = start if result is Verdict.COMMIT else rival
         assert await one.start_saga(rival) == SagaRun(winner)
         assert await other.append(winner.run, 0, b"done", ended_ms=1) == b"done"
         await one.forget_sagas(1, ended_before_ms=2)

@@ -295,14 +295,14 @@ async def operator_decision_race_has_one_winner(harness: LogHarness) -> None:
     logs = [await harness.open() for _ in range(3)]
     for number in range(10):
         verdicts = (Verdict.COMMIT, Verdict.ABORT, None)
-        words = [
+        decisions = [
             Word(f"gid {number}", verdict, f"reason {index}", "ann", number)
             for index, verdict in enumerate(verdicts)
         ]
         stored = await asyncio.gather(
-            *(log.give_word(word) for log, word in zip(logs, words, strict=True))
+            *(log.give_word(decision) for log, decision in zip(logs, decisions, strict=True))
         )
-        assert set(stored) <= set(words)
+        assert set(stored) <= set(decisions)
         assert len(set(stored)) == 1
         assert (await logs[0].words())[-1] == stored[0]
 

@@ -194,8 +194,8 @@ async def attempt_cannot_be_set_on_claimed_key(harness: LogHarness) -> None:
 @check
 async def result_counts_once_last_resource_commits(harness: LogHarness) -> None:
     log = await harness.open()
-    for answer in (Verdict.COMMIT, Verdict.ABORT):
-        claim = Claim("key", answer)
+    for verdict in (Verdict.COMMIT, Verdict.ABORT):
+        claim = Claim("key", verdict)
         attempt, following = new_attempt(harness.draw()), new_attempt(harness.draw())
         holder = attempt.transaction
         await log.name_attempt(claim, attempt, None)
@@ -204,8 +204,8 @@ async def result_counts_once_last_resource_commits(harness: LogHarness) -> None:
         unresolved = KeyState(holder, attempt=attempt)
         assert await log.read_key(claim) == unresolved
         assert await log.name_attempt(claim, following, holder) == unresolved
-        await log.record_answer(holder, answer)
-        if answer is Verdict.COMMIT:
+        await log.record_answer(holder, verdict)
+        if verdict is Verdict.COMMIT:
             resolved = KeyState(holder, True, b"result", attempt)
             assert await log.read_key(claim) == resolved
             assert await log.name_attempt(claim, following, holder) == resolved

@@ -334,9 +334,9 @@ class AcknowledgeDeletesOperatorDecision(LogState):
 class OperatorDecisionsPurged(LogState):
     def forget(self, limit: int, *, claims_before_ms: int) -> int:
         kept = {
-            k: word
-            for k, word in self._operator_decisions.items()
-            if word.given_ms >= claims_before_ms
+            k: decision
+            for k, decision in self._operator_decisions.items()
+            if decision.given_ms >= claims_before_ms
         }
         self._operator_decisions = kept
         return super().forget(limit, claims_before_ms=claims_before_ms)

@@ -20,9 +20,9 @@ from tests.conformance.test_log import IMPLEMENTATIONS
 # `make ballots SUITES=1` runs it in several databases too, while they are killed.
 @pytest.fixture(params=[kind for kind in IMPLEMENTATIONS if kind != "paxos"])
 async def harness(request: pytest.FixtureRequest) -> AsyncIterator[LogHarness]:
-    place = IMPLEMENTATIONS[request.param](request)
-    yield place
-    await place.close()
+    harness = IMPLEMENTATIONS[request.param](request)
+    yield harness
+    await harness.close()
 
 
 @pytest.mark.parametrize("name", list(JOURNAL_CHECKS))

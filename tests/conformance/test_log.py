@@ -93,9 +93,9 @@ IMPLEMENTATIONS: dict[str, Callable[[pytest.FixtureRequest], LogHarness]] = {
 
 @pytest.fixture(params=list(IMPLEMENTATIONS))
 async def harness(request: pytest.FixtureRequest) -> AsyncIterator[LogHarness]:
-    place = IMPLEMENTATIONS[request.param](request)
-    yield place
-    await place.close()
+    harness = IMPLEMENTATIONS[request.param](request)
+    yield harness
+    await harness.close()
 
 
 @pytest.mark.parametrize("name", list(CHECKS))

@@ -39,7 +39,7 @@ class Traffic:
     """Generates realistic writes, some of them duplicated, late or out of sequence."""
 
     def __init__(self, harness: LogHarness, rng: Random) -> None:
-        self.place, self.draw = harness, rng
+        self.harness, self.draw = harness, rng
         self.starts: list[SagaStart] = []
         self.next: dict[SagaStart, int] = {}
         self.proposals: list[Proposal] = []
@@ -54,7 +54,9 @@ class Traffic:
         return kind(again and len(self.starts) > 2 and len(self.proposals) > 2)
 
     def start(self, again: bool) -> Call:
-        start = self.draw.choice(self.starts) if again else new_start(self.place, self.place.draw())
+        start = (
+            self.draw.choice(self.starts) if again else new_start(self.harness, self.harness.draw())
+        )
         first = self.draw.choice((None, b"first", b"first"))
         ended_ms = self.draw.choice((None, None, None, 5))
         if not again:
@@ -76,11 +78,11 @@ class Traffic:
         if again and self.draw.random() < 0.3:
             proposal = self.draw.choice(self.proposals)
             return lambda log: log.propose(proposal)
-        transaction = self.late.pop() if again else self.place.draw()
+        transaction = self.late.pop() if again else self.harness.draw()
         operation = f"{0 if self.draw.random() < 0.02 else len(self.proposals)}"
         starts = self.starts[-3:] if self.draw.random() < 0.5 else []
         claims = tuple(step_claim(start.run, "book", operation) for start in starts)
-        new = Proposal(transaction, self.place.commit(transaction, "orders"), claims, b"paid")
+        new = Proposal(transaction, self.harness.commit(transaction, "orders"), claims, b"paid")
         self.proposals.append(new)
         return lambda log: log.propose(new)
 
@@ -89,10 +91,10 @@ class Traffic:
         if again:
             transaction = self.draw.choice([*self.answered, self.proposals[0].transaction])
         elif self.draw.random() < 0.5 or not self.delegated:
-            transaction = self.place.draw()
+            transaction = self.harness.draw()
             branches = self.draw.choice(((), ("orders",)))
             self.delegated.append(transaction)
-            new = Proposal(transaction, self.place.delegated(transaction, *branches))
+            new = Proposal(transaction, self.harness.delegated(transaction, *branches))
             return lambda log: log.propose(new)
         else:
             transaction = self.delegated.pop(0)

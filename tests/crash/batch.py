@@ -100,7 +100,7 @@ class RunningCase:
 
     @property
     def transaction(self) -> str:
-        return self.alive.said("id")[0]
+        return self.alive.tagged_lines("id")[0]
 
 
 class Batch:
@@ -111,7 +111,7 @@ class Batch:
     def __init__(
         self, harness: CrashHarness, cases: list[Case], planted: str = "", log: str | None = None
     ) -> None:
-        self.place = harness
+        self.harness = harness
         self.fault = cases[0].fault
         self.seconds = self._seconds()
         self.log = log or harness.new_log()
@@ -128,34 +128,34 @@ class Batch:
 
     def _plan(self, case: Case, account: str) -> Plan:
         log_fault = case.fault in (Fault.LOST, Fault.CUT) and " " not in case.point
-        fates = {Fault.KILLED: "kill", Fault.LOST: "lose", Fault.CUT: "refuse"}
+        fault_actions = {Fault.KILLED: "kill", Fault.LOST: "lose", Fault.CUT: "refuse"}
         return self.plan(
             way=case.way,
             account=account,
             point=case.point if log_fault or case.fault not in NETWORK_FAULTS else "",
             occurrence=case.occurrence,
-            fate=fates.get(case.fault, "wait"),
+            fate=fault_actions.get(case.fault, "wait"),
             key=account if case.has_key else None,
         )
 
     def plan(self, **fields: object) -> Plan:
         """Return the plan for a process of this batch."""
-        base = Plan(log=self.log, timeout=self.seconds, planted=self.planted, **self.place.direct)
+        base = Plan(log=self.log, timeout=self.seconds, planted=self.planted, **self.harness.direct)
         return msgspec.structs.replace(base, **fields)
 
     async def run(self) -> BatchResult:
-        self.place.open_accounts([running.plan.account for running in self.all])
-        with self.place.branches_of_another_log() as foreign:
+        self.harness.open_accounts([running.plan.account for running in self.all])
+        with self.harness.branches_of_another_log() as foreign:
             async with self._proxies():
                 await self._run_with_fault()
-            self.place.wait_for_sessions_to_end()
+            self.harness.wait_for_sessions_to_end()
             transactions = {running.plan.account: running.transaction for running in self.all}
-            before = await self.place.books(self.log, transactions)
+            before = await self.harness.books(self.log, transactions)
             exit_code = await self._recover()
-            after = await self.place.books(self.log, transactions)
+            after = await self.harness.books(self.log, transactions)
             await self._transfer_again()
-            later = await self.place.books(self.log, transactions)
-            left = self.place.prepared()
+            later = await self.harness.books(self.log, transactions)
+            left = self.harness.prepared()
         facts = {
             running.case.name: _collect_evidence(running, before, after, later)
             for running in self.all
@@ -173,8 +173,8 @@ class Batch:
 
         async def open_in_turn(running: RunningCase) -> None:
             async with slots:
-                running.process = await self.place.nursery.start(running.plan)
-                assert await running.alive.says("open"), self.place.nursery.errors()
+                running.process = await self.harness.nursery.start(running.plan)
+                assert await running.alive.wait_for_line("open"), self.harness.nursery.errors()
 
         await self._for_all_cases(open_in_turn)
 
@@ -193,10 +193,10 @@ class Batch:
         elif self.fault is Fault.PAUSED:
             await self._pause_the_processes()
         elif self.fault in (Fault.FIRST_KILLED, Fault.SECOND_KILLED):
-            server = self.place.servers[SERVER_FAULTS[self.fault]]
+            server = self.harness.servers[SERVER_FAULTS[self.fault]]
             await self._kill_and_start(server)
         elif self.fault in SERVER_FAULTS:
-            with stopped(self.place.servers[SERVER_FAULTS[self.fault]]):
+            with stopped(self.harness.servers[SERVER_FAULTS[self.fault]]):
                 for running in self.all:
                     running.alive.go_on()
                 await self._for_all_cases(self._wait_for_outcome)
@@ -226,24 +226,26 @@ class Batch:
             while loop.time() < deadline and not any(p.fired for p in running.proxies.values()):
                 await asyncio.sleep(0.01)
         elif self.fault not in NETWORK_FAULTS:
-            running.hit = await running.alive.says("reached")
+            running.hit = await running.alive.wait_for_line("reached")
         else:
             await running.alive.until("told")
 
     async def _wait_for_kill(self, running: RunningCase) -> None:
         running.hit = await running.alive.ended() == -signal.SIGKILL and bool(
-            running.alive.said("reached")
+            running.alive.tagged_lines("reached")
         )
 
     async def _wait_for_outcome(self, running: RunningCase) -> None:
         await running.alive.until("told")
 
     async def _wait_for_exit(self, running: RunningCase) -> None:
-        assert await running.alive.ended() == 0, self.place.nursery.errors()
+        assert await running.alive.ended() == 0, self.harness.nursery.errors()
         if self.fault in NETWORK_FAULTS:
             running.fired = [fault for proxy in running.proxies.values() for fault in proxy.fired]
             expected = 1 + running.case.point.count("+")
-            running.hit = len(running.fired) == expected or bool(running.alive.said("reached"))
+            running.hit = len(running.fired) == expected or bool(
+                running.alive.tagged_lines("reached")
+            )
 
     async def _pause_the_processes(self) -> None:
         """Pause the processes beyond their deadlines, while another process recovers their
@@ -259,16 +261,16 @@ class Batch:
         if sweeps:
             await other.until("sweeping")
         else:
-            assert await other.ended() == 0 and other.said("exit") == ["0"], other.lines
+            assert await other.ended() == 0 and other.tagged_lines("exit") == ["0"], other.lines
         await asyncio.sleep(deadline - loop.time())
-        await asyncio.to_thread(self.place.wait_for_branches_to_end)
+        await asyncio.to_thread(self.harness.wait_for_branches_to_end)
         for running in self.all:
             running.alive.signal(signal.SIGCONT)
             running.alive.go_on()
         await self._for_all_cases(self._wait_for_exit)
         if sweeps:
             other.go_on()
-            assert await other.ended() == 0, self.place.nursery.errors()
+            assert await other.ended() == 0, self.harness.nursery.errors()
 
     async def _stop_all(self) -> None:
         """Stop every process, retrying if one of them holds the log file's lock."""
@@ -293,15 +295,17 @@ class Batch:
                 if running.case.fault not in NETWORK_FAULTS or running.plan.point:
                     continue
                 urls = {}
-                for name, server in zip(self.place.direct, self.place.servers, strict=True):
+                for name, server in zip(self.harness.direct, self.harness.servers, strict=True):
                     proxy = await stack.enter_async_context(Proxy(server.port))
                     cut_by_reset(proxy)
                     running.proxies[name] = proxy
-                    urls[name] = proxy.url(self.place.direct[name])
+                    urls[name] = proxy.url(self.harness.direct[name])
                 participant, _, statements = running.case.point.partition(" ")
                 *before, last = statements.split(" + ")
-                for verb in before:
-                    running.proxies[participant].on(STATEMENT_BYTES[verb], LinkFault.LOSE_ANSWER)
+                for statement in before:
+                    running.proxies[participant].on(
+                        STATEMENT_BYTES[statement], LinkFault.LOSE_ANSWER
+                    )
                 fault = LINK_FAULTS[running.case.fault]
                 running.proxies[participant].on(STATEMENT_BYTES[last], fault)
                 running.plan = msgspec.structs.replace(running.plan, **urls)
@@ -314,26 +318,26 @@ class Batch:
         for running in self.all:
             if self.fault is Fault.KILLED and running.case.has_key:
                 again = msgspec.structs.replace(running.plan, way=Scenario.KEYED, point="")
-                running.repeat = await self.place.nursery.start(again)
+                running.repeat = await self.harness.nursery.start(again)
                 running.repeat.go_on()
         command = await self._start_recover_command()
         assert await command.ended() == 0, command.lines
         for running in self.all:
             if running.repeat is not None:
-                assert await running.repeat.ended() == 0, self.place.nursery.errors()
-        return int(command.said("exit")[0])
+                assert await running.repeat.ended() == 0, self.harness.nursery.errors()
+        return int(command.tagged_lines("exit")[0])
 
     async def _start(self, role: str, **fields: object) -> ForkedProcess:
-        return await self.place.nursery.start(self.plan(role=role, **fields))
+        return await self.harness.nursery.start(self.plan(role=role, **fields))
 
     async def _start_recover_command(self) -> ForkedProcess:
-        return await self._start("recover", config=str(self.place.config(self.log, self.seconds)))
+        return await self._start("recover", config=str(self.harness.config(self.log, self.seconds)))
 
     async def _transfer_again(self) -> None:
         accounts = tuple(running.plan.account for running in self.all)
         customer = await self._start("customer", many=accounts, timeout=TRANSACTION_TIMEOUT)
         await customer.until("done")
-        assert await customer.ended() == 0, self.place.nursery.errors()
+        assert await customer.ended() == 0, self.harness.nursery.errors()
 
 
 def _is_unlocked(lock: Path) -> bool:
@@ -357,14 +361,16 @@ def _collect_evidence(
     later: dict[str, CaseState],
 ) -> CaseEvidence:
     account = running.plan.account
-    slow = [float(seconds) >= running.plan.timeout for seconds in running.alive.said("took")]
-    outcome = (running.alive.said("told") or [""])[0].split() or [""]
+    slow = [
+        float(seconds) >= running.plan.timeout for seconds in running.alive.tagged_lines("took")
+    ]
+    outcome = (running.alive.tagged_lines("told") or [""])[0].split() or [""]
     repeat = None
     if running.repeat is not None:
-        retry_outcome = (running.repeat.said("told") or [""])[0].split() or [""]
+        retry_outcome = (running.repeat.tagged_lines("told") or [""])[0].split() or [""]
         repeat = (
             retry_outcome[0],
-            retry_outcome[1] if len(retry_outcome) > 1 else running.repeat.said("id")[0],
+            retry_outcome[1] if len(retry_outcome) > 1 else running.repeat.tagged_lines("id")[0],
         )
     # The broker takes longer to restart than a closing process waits for it.
     is_unreachable = running.case.fault is Fault.BROKER_KILLED
@@ -372,11 +378,11 @@ def _collect_evidence(
         case=running.case,
         transaction=running.transaction,
         hit=running.hit,
-        said=(*running.alive.lines, *(f"fired {fault.value}" for fault in running.fired)),
-        told=outcome[0],
-        told_transaction=outcome[1] if len(outcome) > 1 else "",
+        output=(*running.alive.lines, *(f"fired {fault.value}" for fault in running.fired)),
+        reported_outcome=outcome[0],
+        reported_transaction=outcome[1] if len(outcome) > 1 else "",
         late=running.case.fault not in PAUSES and not is_unreachable and any(slow),
-        left=not is_unreachable and any(running.alive.said("left")),
+        left=not is_unreachable and any(running.alive.tagged_lines("left")),
         repeat=repeat,
         before=before[account],
         after=after[account],

@@ -14,9 +14,9 @@ from tests.crash.kafka_harness import KafkaCrashHarness
 
 @pytest.fixture(scope="session")
 def crash_harness(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CrashHarness]:
-    folder = tmp_path_factory.mktemp("crash")
-    with two_servers() as servers, ForkServer(folder) as nursery:
-        yield CrashHarness(servers, nursery, folder)
+    directory = tmp_path_factory.mktemp("crash")
+    with two_servers() as servers, ForkServer(directory) as nursery:
+        yield CrashHarness(servers, nursery, directory)
 
 
 @pytest.fixture(scope="session")

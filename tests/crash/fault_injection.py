@@ -49,8 +49,8 @@ class ControlChannel:
         self._connection = connection
         self._lines = connection.makefile("r")
 
-    def say(self, *words: object) -> None:
-        self._connection.sendall((" ".join(map(str, words)) + "\n").encode())
+    def send_line(self, *fields: object) -> None:
+        self._connection.sendall((" ".join(map(str, fields)) + "\n").encode())
 
     def wait(self) -> None:
         """Block until the test sends a line."""
@@ -79,7 +79,7 @@ class FaultTrigger:
         return self._left == 0
 
     def meet(self) -> None:
-        self.wire.say("reached")
+        self.wire.send_line("reached")
         if self.kind == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         self.wire.wait()
@@ -244,7 +244,7 @@ def _patch_log_call(trigger: FaultTrigger, effect: str, log: Log) -> None:
             return await write(work)
         if trigger.kind == "lose":
             await write(work)
-        trigger.wire.say("reached")
+        trigger.wire.send_line("reached")
         trigger.is_over = True
         return _unavailable()
 

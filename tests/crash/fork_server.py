@@ -47,22 +47,22 @@ class ForkedProcess:
         self._reader = reader
         self._writer = writer
 
-    async def until(self, word: str) -> None:
-        """Read until a line starts with `word`, and fail if the process exits first."""
-        has_line = await self.says(word)
-        assert has_line, f"the process ended and never said {word!r}, only {self.lines}"
+    async def until(self, tag: str) -> None:
+        """Read until a line starts with `tag`, and fail if the process exits first."""
+        has_line = await self.wait_for_line(tag)
+        assert has_line, f"the process ended and never said {tag!r}, only {self.lines}"
 
-    async def says(self, word: str) -> bool:
-        """Read until a line starts with `word`. Return False if the process exits first."""
-        while not self.said(word):
+    async def wait_for_line(self, tag: str) -> bool:
+        """Read until a line starts with `tag`. Return False if the process exits first."""
+        while not self.tagged_lines(tag):
             if await self.line() is None:
                 return False
         return True
 
-    def said(self, word: str) -> list[str]:
-        """Return the rest of each line that starts with `word`."""
+    def tagged_lines(self, tag: str) -> list[str]:
+        """Return the rest of each line that starts with `tag`."""
         parted = [line.partition(" ") for line in self.lines]
-        return [rest for first, _, rest in parted if first == word]
+        return [rest for first, _, rest in parted if first == tag]
 
     def go_on(self) -> None:
         self._writer.write(b"go on\n")

@@ -67,11 +67,11 @@ class CrashHarness:
     """Runs cases against `accounts` and `ledger` on the running `servers`."""
 
     def __init__(
-        self, servers: Sequence[EmbeddedServer], nursery: ForkServer, folder: Path
+        self, servers: Sequence[EmbeddedServer], nursery: ForkServer, directory: Path
     ) -> None:
         self.servers = servers
         self.nursery = nursery
-        self.folder = folder
+        self.folder = directory
         self.direct: dict[str, str] = {}
         for name, server in zip(PARTICIPANTS, servers, strict=True):
             self.direct[name] = server.create_database(f"crash_{name}_{secrets.token_hex(4)}")

@@ -41,11 +41,11 @@ class CaseEvidence(msgspec.Struct, frozen=True, kw_only=True):
     transaction: str
     hit: bool
     """Whether the process reached the failpoint, and the fault was applied there."""
-    said: tuple[str, ...]
+    output: tuple[str, ...]
     """The output of the process, for failure messages."""
-    told: str
+    reported_outcome: str
     """committed, aborted, unknown or heuristic; empty if the process reported no outcome."""
-    told_transaction: str
+    reported_transaction: str
     """The id that came with `unknown`."""
     late: bool
     """Whether the caller waited until its deadline, although no fault required that."""
@@ -62,7 +62,7 @@ class CaseEvidence(msgspec.Struct, frozen=True, kw_only=True):
 def violations(facts: CaseEvidence) -> list[str]:
     """Return the violations, each prefixed with the name of its invariant."""
     messages = list(_violations(facts))
-    return [*messages, f"process output: {facts.said}"] if messages else []
+    return [*messages, f"process output: {facts.output}"] if messages else []
 
 
 def _violations(facts: CaseEvidence) -> Iterator[str]:
@@ -136,11 +136,11 @@ def _moved(participant: str, times: int) -> int:
 
 
 def _check_acknowledgement(facts: CaseEvidence) -> Iterator[str]:
-    happened, reported = outcome(facts), facts.told
-    if reported not in facts.case.told | {happened}:
+    happened, reported = outcome(facts), facts.reported_outcome
+    if reported not in facts.case.allowed_outcomes | {happened}:
         yield f"I4: told {reported or NOTHING!r}, but it {happened}"
-    if reported == "unknown" and facts.told_transaction != facts.transaction:
-        yield f"I4: told unknown with the id {facts.told_transaction!r}"
+    if reported == "unknown" and facts.reported_transaction != facts.transaction:
+        yield f"I4: told unknown with the id {facts.reported_transaction!r}"
     before, after = facts.before.status, facts.after.status
     for claimed, status in ((reported, before), (reported, after), (happened, after)):
         denied = {COMMITTED: Status.ABORTED, ABORTED: Status.COMMITTED}.get(claimed)

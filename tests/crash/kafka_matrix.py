@@ -72,8 +72,10 @@ class KafkaCase(Case, frozen=True, kw_only=True):
         return frozenset({ABORTED})
 
     @property
-    def told(self) -> frozenset[str]:
-        return super().told | ({UNKNOWN} if self.fault is Fault.BROKER_KILLED else set())
+    def allowed_outcomes(self) -> frozenset[str]:
+        return super().allowed_outcomes | (
+            {UNKNOWN} if self.fault is Fault.BROKER_KILLED else set()
+        )
 
 
 def _points(effect: str, times: int) -> list[tuple[str, int]]:
@@ -89,8 +91,8 @@ def boundaries(mode: KafkaMode, way: Scenario) -> list[tuple[str, int]]:
         return prepares + rollbacks
     if mode is KafkaMode.PREPARED:
         return prepares + _points("decide", 1) + _points("commit", 3) + _points("forget", 1)
-    asked = _points("decide", 1) + _points("ask", 1) + _points("record-answer", 1)
-    return prepares + asked + _points("commit", 2) + _points("forget", 1)
+    last_resource_points = _points("decide", 1) + _points("ask", 1) + _points("record-answer", 1)
+    return prepares + last_resource_points + _points("commit", 2) + _points("forget", 1)
 
 
 _PAUSED_AT = {

@@ -214,7 +214,7 @@ class Case(msgspec.Struct, frozen=True):
         return _ONLY_COMMITTED if _is_decided(self.point) else _ONLY_ABORTED
 
     @property
-    def told(self) -> frozenset[str]:
+    def allowed_outcomes(self) -> frozenset[str]:
         """The outcomes that the caller may see, in addition to the real one."""
         if self.fault is Fault.KILLED:
             return frozenset({NOTHING})
@@ -251,9 +251,9 @@ def all_cases() -> Iterator[Case]:
 
 def _fine_grained_cases(way: Scenario) -> Iterator[Case]:
     """Kills between the statements of a participant, and inside the log."""
-    for participant, verb in STATEMENTS[way]:
+    for participant, statement in STATEMENTS[way]:
         for when in ("sent", "answered"):
-            yield Case(way, f"{participant} {verb}:{when}", 1, Fault.KILLED)
+            yield Case(way, f"{participant} {statement}:{when}", 1, Fault.KILLED)
     effects = {point.partition(":")[0] for point, _ in BOUNDARIES[way]}
     for effect in ("decide", "forget"):
         if effect in effects:
@@ -264,8 +264,8 @@ def _fine_grained_cases(way: Scenario) -> Iterator[Case]:
 def _network_cases() -> Iterator[Case]:
     for fault in NETWORK_FAULTS:
         for way, statements in STATEMENTS.items():
-            for participant, verb in statements:
-                yield Case(way, f"{participant} {verb}", 1, fault)
+            for participant, statement in statements:
+                yield Case(way, f"{participant} {statement}", 1, fault)
     for fault in (Fault.LOST, Fault.CUT):
         # The reply to a COMMIT is lost, and then the status query hits the fault.
         yield Case(Scenario.COMMIT, f"{ACCOUNTS} COMMIT PREPARED + FATE", 1, fault)

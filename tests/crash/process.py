@@ -116,7 +116,7 @@ def _recover(plan: Plan, wire: ControlChannel) -> None:
     for descriptor in (1, 2):
         os.dup2(wire.descriptor, descriptor)
     code = cli.main(["recover", "--config", plan.config, "--wait", "30"])
-    wire.say("exit", code)
+    wire.send_line("exit", code)
 
 
 class Service:
@@ -128,7 +128,7 @@ class Service:
         self.accounts = PostgreSQL("accounts", plan.accounts, pool_size=at_once)
         self.ledger = PostgreSQL("ledger", plan.ledger, pool_size=at_once)
         self.events = Kafka("events", plan.brokers, mode=plan.mode) if plan.brokers else None
-        self.fate = fault_injection.FaultTrigger("", 0, "", wire)
+        self.trigger = fault_injection.FaultTrigger("", 0, "", wire)
         self.coordinator = Coordinator(
             plan.log,
             cluster="crash",
@@ -136,10 +136,10 @@ class Service:
             settings=settings(plan.timeout, at_once),
         )
 
-    def say(self, *words: object) -> None:
-        self.wire.say(*words)
+    def send_line(self, *fields: object) -> None:
+        self.wire.send_line(*fields)
 
-    async def told(self) -> tuple[object, ...]:
+    async def run_for_outcome(self) -> tuple[object, ...]:
         """Run the plan's transfer, and return the outcome that its caller saw."""
         try:
             if self.plan.way is Scenario.THREAD:
@@ -193,7 +193,7 @@ class Service:
         first, second = self.plan.partitions
         key = self.plan.account.encode()
         await (await events.send(self.plan.topic, name.encode(), key, first))
-        self.fate.reach(SENT)
+        self.trigger.reach(SENT)
         await events.send(self.plan.topic, name.encode(), key, second)
 
     def _in_a_thread(self) -> None:
@@ -210,14 +210,14 @@ class Service:
         """Report the id without the public property, which would force a recorded commit."""
         transaction = active_transaction()
         assert transaction is not None
-        self.say("id", transaction._driver.core.id)
+        self.send_line("id", transaction._driver.core.id)
         return transaction._driver.core.id
 
 
 async def _serve(plan: Plan, wire: ControlChannel) -> None:
     service = Service(plan, wire)
     await service.coordinator.open(sweep=False)
-    trigger = service.fate = fault_injection.FaultTrigger(
+    trigger = service.trigger = fault_injection.FaultTrigger(
         plan.point, plan.occurrence, plan.fate, wire
     )
     if plan.by_hand:
@@ -225,19 +225,19 @@ async def _serve(plan: Plan, wire: ControlChannel) -> None:
     elif plan.point:
         urls = {"accounts": plan.accounts, "ledger": plan.ledger}
         fault_injection.install(trigger, urls, service.coordinator.engine().log)
-    service.say("open")
+    service.send_line("open")
     wire.wait()  # the deadline must not pass while other processes start
     started = time.monotonic()
-    outcome = await service.told()
-    service.say("took", f"{time.monotonic() - started:.3f}")
-    service.say("told", *outcome)
+    outcome = await service.run_for_outcome()
+    service.send_line("took", f"{time.monotonic() - started:.3f}")
+    service.send_line("told", *outcome)
     if plan.point.startswith("forget"):
         async with asyncio.timeout(FORGET_TIMEOUT):  # completion records are written in batches
             while not trigger.is_over:
                 await asyncio.sleep(0.01)
     drivers = service.coordinator.engine().drivers
     await service.coordinator.close()
-    service.say("left", *drivers)
+    service.send_line("left", *drivers)
 
 
 async def _leave_in_doubt(plan: Plan, wire: ControlChannel) -> None:
@@ -260,7 +260,7 @@ async def _leave_in_doubt(plan: Plan, wire: ControlChannel) -> None:
         for task in tasks:
             if task.done():
                 task.result()
-    wire.say("reached", time.monotonic())
+    wire.send_line("reached", time.monotonic())
     os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -279,12 +279,12 @@ async def _transfer_on_all_accounts(plan: Plan, wire: ControlChannel) -> None:
                 await second.execute("SET LOCAL lock_timeout = '1s'")
                 await second.execute(GIVE, (account,))
         except Exception as error:
-            service.say("failed", account, "|", repr(error))
+            service.send_line("failed", account, "|", repr(error))
             return False
         return True
 
     done = await asyncio.gather(*(one(account) for account in plan.many))
-    service.say("done", sum(done))
+    service.send_line("done", sum(done))
     await service.coordinator.close()
 
 
@@ -292,7 +292,7 @@ async def _sweep(plan: Plan, wire: ControlChannel) -> None:
     """Sweep until the test sends a line."""
     service = Service(plan, wire)
     async with service.coordinator:
-        service.say("sweeping")
+        service.send_line("sweeping")
         await asyncio.to_thread(wire.wait)
 
 

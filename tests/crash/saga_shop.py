@@ -148,7 +148,7 @@ class BoundaryCounter:
     def reach(self, point: str) -> None:
         self.seen += 1
         if self.seen == self._plan.occurrence or point == self._plan.point:
-            self._wire.say("reached", point)
+            self._wire.send_line("reached", point)
             os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -164,8 +164,8 @@ async def buy(plan: Plan, wire: ControlChannel) -> None:
             outcome = await shop.order.with_id(plan.account)(plan.account, declined)
         except SagaCompensated:
             outcome = "compensated"
-        wire.say("told", outcome)
-        wire.say("points", points.seen)
+        wire.send_line("told", outcome)
+        wire.send_line("points", points.seen)
 
 
 class BusyShop(Shop):
@@ -197,16 +197,16 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
         for name in orders:
             try:
                 await shop.order.with_id(name)(name, is_declined(name))
-                wire.say("told", name, SagaState.COMPLETED)
+                wire.send_line("told", name, SagaState.COMPLETED)
             except SagaCompensated:
-                wire.say("told", name, SagaState.COMPENSATED)
+                wire.send_line("told", name, SagaState.COMPENSATED)
 
     async with shop.coordinator:
-        wire.say("open", shop.coordinator.engine().member)
+        wire.send_line("open", shop.coordinator.engine().member)
         async with asyncio.TaskGroup() as customers:
             for _ in range(plan.occurrence):
                 customers.create_task(customer())
-        wire.say("idle")
+        wire.send_line("idle")
         await asyncio.to_thread(wire.wait)
 
 

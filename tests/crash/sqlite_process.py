@@ -61,8 +61,8 @@ def format_decision(decision: Decision) -> str:
     return decision.branches[0].participant if decision.branches else "abort"
 
 
-def print_line(*words: object) -> None:
-    print(*words, flush=True)
+def print_line(*fields: object) -> None:
+    print(*fields, flush=True)
 
 
 def get_decision(result: ProposalResult) -> Decision:

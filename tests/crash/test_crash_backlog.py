@@ -34,7 +34,7 @@ async def leave_in_doubt(harness: CrashHarness, plan: Plan, processes: int, each
             Plan(role="crowd", log=plan.log, many=many, **harness.direct)
         )
         assert await crowd.ended() == -signal.SIGKILL, harness.nursery.errors()
-        assert crowd.said("reached")
+        assert crowd.tagged_lines("reached")
     return account_ids
 
 
@@ -71,7 +71,7 @@ async def test_recovery_drains_backlog_with_bounded_connections(
 
     assert 0 < max_sessions <= POOL_SIZE + OWN_CONNECTIONS
     if who == "recover":
-        assert process.said("exit") == ["0"], process.lines
+        assert process.tagged_lines("exit") == ["0"], process.lines
         half = len(account_ids) // 2
         assert f"{half} committed, {half} rolled back, 0 still in doubt" in "".join(process.lines)
     assert balance_changes(crash_harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])

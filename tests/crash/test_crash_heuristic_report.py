@@ -30,10 +30,10 @@ async def test_manual_rollback_is_reported_once_despite_crash(
     service.go_on()
     code = await service.ended()
     if point:
-        assert (code, service.said("reached")) == (-signal.SIGKILL, [""])
+        assert (code, service.tagged_lines("reached")) == (-signal.SIGKILL, [""])
     else:
-        outcome = service.said("told")[0]
-        assert (code, outcome) == (0, f"heuristic {service.said('id')[0]}"), (
+        outcome = service.tagged_lines("told")[0]
+        assert (code, outcome) == (0, f"heuristic {service.tagged_lines('id')[0]}"), (
             crash_harness.nursery.errors()
         )
     config = crash_harness.config(log, plan.timeout)
@@ -41,8 +41,8 @@ async def test_manual_rollback_is_reported_once_despite_crash(
         Plan(role="recover", log=log, config=str(config), **crash_harness.direct)
     )
     await command.ended()
-    assert command.said("exit") == ["4"], command.lines
-    state = (await crash_harness.books(log, {account: service.said("id")[0]}))[account]
+    assert command.tagged_lines("exit") == ["4"], command.lines
+    state = (await crash_harness.books(log, {account: service.tagged_lines("id")[0]}))[account]
     assert _is_as_reported(state), state
     assert await _incidents(log) == ["accounts heuristic rollback"]
 

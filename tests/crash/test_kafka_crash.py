@@ -51,7 +51,7 @@ def test_kafka_matrix_covers_every_effect_boundary() -> None:
 THREE = frozenset({"accounts", "ledger", "events"})
 ALL = {each: ["one"] for each in THREE}
 NONE: dict[str, list[str]] = {each: [] for each in THREE}
-ANSWERED = committed_state(markers=ALL, prepared=NONE, named=THREE)
+RESOLVED = committed_state(markers=ALL, prepared=NONE, named=THREE)
 ONLY_SENT = committed_state(
     balance={"accounts": 100, "ledger": 100},
     markers=NONE | {"events": ["one"]},
@@ -63,15 +63,15 @@ VALID_EVIDENCE = CaseEvidence(
     case=KafkaCase(Scenario.COMMIT, "ask:after", 1, Fault.KILLED, mode=KafkaMode.LAST_RESOURCE),
     transaction="one",
     hit=True,
-    said=(),
-    told="",
-    told_transaction="",
+    output=(),
+    reported_outcome="",
+    reported_transaction="",
     late=False,
     left=False,
     repeat=None,
     before=ONLY_SENT,
-    after=ANSWERED,
-    later=msgspec.structs.replace(ANSWERED, balance={"accounts": 40, "ledger": 160}),
+    after=RESOLVED,
+    later=msgspec.structs.replace(RESOLVED, balance={"accounts": 40, "ledger": 160}),
 )
 HALF = ALL | {"events": ["half of one"]}
 EAGER = ONLY_SENT.markers | {"accounts": ["one"]}

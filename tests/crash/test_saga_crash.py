@@ -31,13 +31,13 @@ WAIT_TIMEOUT = 60.0
 class SagaCrashRun:
     """Many orders on one log and two databases."""
 
-    def __init__(self, place: CrashHarness, way: Scenario) -> None:
-        self.place = place
+    def __init__(self, harness: CrashHarness, way: Scenario) -> None:
+        self.harness = harness
         self.way = way
-        self.log = f"sqlite:///{place.folder}/sagas-{way}.db"
+        self.log = f"sqlite:///{harness.folder}/sagas-{way}.db"
 
     async def open(self) -> None:
-        for url in self.place.direct.values():
+        for url in self.harness.direct.values():
             query(url, "DROP TABLE IF EXISTS effect")
             query(url, EFFECTS)
         shop = self.shop()
@@ -45,7 +45,7 @@ class SagaCrashRun:
             await shop.accounts.barriers.create()
 
     def shop(self) -> Shop:
-        return Shop(self.log, **self.place.direct)
+        return Shop(self.log, **self.harness.direct)
 
     async def order(self, killed_at: int | str) -> ForkedProcess:
         """Place an order whose process is killed at a boundary, given by number or name."""
@@ -56,9 +56,9 @@ class SagaCrashRun:
             account=f"order-{killed_at}",
             occurrence=killed_at if isinstance(killed_at, int) else 0,
             point=killed_at if isinstance(killed_at, str) else "",
-            **self.place.direct,
+            **self.harness.direct,
         )
-        process = await self.place.nursery.start(plan)
+        process = await self.harness.nursery.start(plan)
         await process.ended()
         return process
 
@@ -69,7 +69,7 @@ class SagaCrashRun:
         async def one(killed_at: int) -> tuple[str, str]:
             async with limit:
                 process = await self.order(killed_at)
-            return f"order-{killed_at}", " ".join(process.said("reached"))
+            return f"order-{killed_at}", " ".join(process.tagged_lines("reached"))
 
         return dict(await asyncio.gather(*(one(boundary) for boundary in boundaries)))
 
@@ -98,10 +98,10 @@ async def test_saga_steps_take_effect_despite_kill_at_any_boundary(
     crash_run = SagaCrashRun(crash_harness, way)
     await crash_run.open()
     whole = await crash_run.order(0)
-    assert whole.said("told") == ["seat 7" if way is Scenario.COMMIT else "compensated"], (
+    assert whole.tagged_lines("told") == ["seat 7" if way is Scenario.COMMIT else "compensated"], (
         crash_harness.nursery.errors()
     )
-    points = int(whole.said("points")[0])
+    points = int(whole.tagged_lines("points")[0])
     assert points > 40
     killed = await crash_run.kill_at(range(1, points + 1))
     assert sum(map(bool, killed.values())) > points - 5, "nearly all must have been killed"
@@ -123,7 +123,7 @@ async def test_saga_check_detects_unstable_idempotency_key(
     crash_run = SagaCrashRun(crash_harness, Scenario.KEYED)
     await crash_run.open()
     killed = await crash_run.order("reserve:done")
-    assert killed.said("reached")
+    assert killed.tagged_lines("reached")
     monkeypatch.setattr(StepContext, "key", lambda self, operation: secrets.token_hex(8))
     (order,) = await crash_run.until_all_have_ended(["order-reserve:done"])
     assert "reserve had 2 keys" in read_effects(crash_harness.direct)[order].wrong(completed=False)

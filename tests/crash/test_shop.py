@@ -44,17 +44,18 @@ def test_shop_stays_consistent_under_kills(
         result = trial.judge(0.0)
         assert result.wrong == []
         assert result.deaths.total() >= KILLS
-        assert result.told.committed
+        assert result.outcomes.committed
 
         asyncio.run(order_with_approval(town.programs))
         assert (
-            ShopSnapshot(town).wrong({*result.told.committed, "large"}, result.told.aborted) == []
+            ShopSnapshot(town).wrong({*result.outcomes.committed, "large"}, result.outcomes.aborted)
+            == []
         )
 
         # The check must notice an order that is missing from one database.
         oldest = "(SELECT min(id) FROM reservation)"
         query(town.databases["stock"], f"DELETE FROM reservation WHERE id = {oldest} RETURNING id")
-        wrong = ShopSnapshot(town).wrong(result.told.committed, result.told.aborted)
+        wrong = ShopSnapshot(town).wrong(result.outcomes.committed, result.outcomes.aborted)
         assert [line.partition(":")[0] for line in wrong] == [
             "stock and orders differ",
             "pieces were made or lost",

@@ -269,9 +269,9 @@ def test_log_inherited_across_fork_is_rejected(path: Path) -> None:
 
 def test_full_disk_is_reported_and_recovers(path: Path) -> None:
     with Process("full", path) as process:
-        opening, first, *full, standing, recovered = process.lines()
+        opening, first, *full, status_while_full, recovered = process.lines()
     assert "its disk is full; make space" in opening
-    assert first == standing == "full"
+    assert first == status_while_full == "full"
     assert len(full) == 2
     assert all("is full: make space" in line for line in full)
     assert recovered == "full True"

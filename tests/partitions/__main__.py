@@ -55,15 +55,15 @@ def main() -> int:
         os.environ["PYTHONPATH"] = str(Path(__file__).with_name("planted"))
     report, exit_code = partial(print, flush=True), 0
     for log in arguments.log:
-        folder = Path(tempfile.mkdtemp(prefix="syncpoint-partitions-"))
-        report(f"log in {log}, seed {arguments.seed}, in {folder}")
-        result = run(log, arguments.seed, 60 * arguments.minutes, folder, report)
+        directory = Path(tempfile.mkdtemp(prefix="syncpoint-partitions-"))
+        report(f"log in {log}, seed {arguments.seed}, in {directory}")
+        result = run(log, arguments.seed, 60 * arguments.minutes, directory, report)
         print_result(result)
         if result.violations:
-            report(f"logs and evidence are in {folder}")
+            report(f"logs and evidence are in {directory}")
             exit_code = 1
         else:
-            shutil.rmtree(folder)
+            shutil.rmtree(directory)
             report("no violations")
     return exit_code
 

@@ -60,22 +60,24 @@ def draw_links(draw: random.Random, sides: Sides) -> tuple[list[Link], str]:
     return links, f"{left} {arrow} {right}"
 
 
-def run(log: str, seed: int, seconds: float, folder: Path, report: Callable[[str], None]) -> Result:
-    """Partition for `seconds`, leaving the logs of the clients and the evidence in `folder`."""
+def run(
+    log: str, seed: int, seconds: float, directory: Path, report: Callable[[str], None]
+) -> Result:
+    """Partition for `seconds`, leaving the logs of the clients and the evidence in `directory`."""
     find_binaries(None)  # Nothing can be downloaded inside the namespaces.
     if log == "etcd":
         EmbeddedEtcd().prepare()
     with Network() as network:
-        runner = _Runner(network, Cluster(network, log), seed, folder)
+        runner = _Runner(network, Cluster(network, log), seed, directory)
         return runner.run(seconds, report)
 
 
 class _Runner:
-    def __init__(self, network: Network, cluster: Cluster, seed: int, folder: Path) -> None:
+    def __init__(self, network: Network, cluster: Cluster, seed: int, directory: Path) -> None:
         self._network = network
         self._cluster = cluster
         self._draw = random.Random(seed)
-        self._folder = folder
+        self._directory = directory
         self._epoch = time.monotonic()
         self._stalls: list[str] = []
         self._clients: dict[Host, Client] = {}
@@ -89,7 +91,7 @@ class _Runner:
                 urls=urls,
                 barrier_url=urls[1],
             )
-            host, client = network.add_host(name), Client(plan, folder, None)
+            host, client = network.add_host(name), Client(plan, directory, None)
             network.callback(client.kill)
             with host.entered():
                 client.start()
@@ -118,7 +120,7 @@ class _Runner:
         if not self._stalls:
             self._expect_commits("the last partition", get_args(Kind))
         evidence = self._drain()
-        (self._folder / "evidence.json").write_bytes(msgspec.json.encode(evidence))
+        (self._directory / "evidence.json").write_bytes(msgspec.json.encode(evidence))
         result.responses.update((r.kind, r.outcome) for r in evidence.responses)
         result.violations = check(evidence)
         return result

@@ -52,7 +52,7 @@ def main() -> int:
     result = trial(options.kills, seed, options.clients, kafka=options.kafka, etcd=options.etcd)
     rows = [(point, str(count)) for point, count in sorted(result.deaths.items())]
     reporter.table(build_comparison_table("Killed", ["times"], rows))
-    outcomes = result.told
+    outcomes = result.outcomes
     rows = [
         ("orders that customers were told are placed", f"{len(outcomes.committed):,}"),
         ("that nothing happened", f"{len(outcomes.aborted):,}"),

@@ -52,7 +52,7 @@ class ServiceProcesses(EmbeddedCluster[ClusterNode]):
         """The URL at which customers place orders."""
         return f"http://{self[0].address}/orders"
 
-    def fate_of(self, number: int) -> Path:
+    def kill_file(self, number: int) -> Path:
         """Return the file that tells a service where to die; see `tests.shop.serve`."""
         return self[number]._directory / "fate"
 

@@ -38,7 +38,7 @@ class OrderOutcomes(msgspec.Struct):
 class Result(msgspec.Struct):
     """The result of a trial. Times are in seconds."""
 
-    told: OrderOutcomes
+    outcomes: OrderOutcomes
     deaths: Counter[str]
     seconds: float
     settled: float
@@ -54,7 +54,7 @@ class Trial:
         self._kills = kills
         self._random = random.Random(seed)
         self._clients = clients
-        self._told = OrderOutcomes()
+        self._outcomes = OrderOutcomes()
         self._deaths: Counter[str] = Counter()
         self._stop = asyncio.Event()
 
@@ -69,17 +69,19 @@ class Trial:
 
     async def _until_orders_are_placed(self) -> None:
         """Wait for a commit, which shows that the shop recovered without intervention."""
-        before = len(self._told.committed)
+        before = len(self._outcomes.committed)
         async with asyncio.timeout(WAIT_TIMEOUT):
-            while len(self._told.committed) == before:
+            while len(self._outcomes.committed) == before:
                 await asyncio.sleep(0.02)
 
     def judge(self, seconds: float) -> Result:
         """Wait until nothing is in doubt, and check the result."""
         settled = self._town.settle()
         snapshot = ShopSnapshot(self._town)
-        wrong = snapshot.wrong(self._told.committed, self._told.aborted)
-        return Result(self._told, self._deaths, seconds, settled, snapshot.orders.total(), wrong)
+        wrong = snapshot.wrong(self._outcomes.committed, self._outcomes.aborted)
+        return Result(
+            self._outcomes, self._deaths, seconds, settled, snapshot.orders.total(), wrong
+        )
 
     # Customers.
 
@@ -97,20 +99,20 @@ class Trial:
                 }
                 outcome_set = await self._place(http, order)
                 outcome_set.add(str(order["id"]))
-                if outcome_set is not self._told.committed:
+                if outcome_set is not self._outcomes.committed:
                     await asyncio.sleep(0.2)
 
     async def _place(self, http: httpx.AsyncClient, order: dict[str, object]) -> set[str]:
         try:
             response = await http.post(self._town.programs.orders, json=order)
         except httpx.ConnectError:
-            return self._told.aborted  # the request was never sent
+            return self._outcomes.aborted  # the request was never sent
         except httpx.HTTPError:
-            return self._told.unknown
+            return self._outcomes.unknown
         if response.status_code == 200:
-            return self._told.committed
+            return self._outcomes.committed
         is_definite = response.status_code in (409, 503)
-        return self._told.aborted if is_definite else self._told.unknown
+        return self._outcomes.aborted if is_definite else self._outcomes.unknown
 
     # Kills.
 
@@ -132,7 +134,7 @@ class Trial:
 
     async def _kill(self, number: int, point: str) -> str:
         """Kill a service, and return the failpoint at which it died."""
-        kill_file = self._town.programs.fate_of(number)
+        kill_file = self._town.programs.kill_file(number)
         deadline = time.monotonic() + REACH_TIMEOUT
         _write(kill_file, point, self._random.randint(1, MAX_OCCURRENCE))
         while kill_file.exists():

@@ -26,9 +26,9 @@ RENAMES = {rf"\b({_NAMES})\b": r"\1_renamed"}
 """Regular expressions and their replacements."""
 
 
-def environment_with_renamed_internals(folder: Path) -> dict[str, str]:
+def environment_with_renamed_internals(directory: Path) -> dict[str, str]:
     """Return the environment of a process that imports a psycopg with `RENAMES` applied."""
-    copy = folder / "psycopg"
+    copy = directory / "psycopg"
     ignored = shutil.ignore_patterns("__pycache__")
     shutil.copytree(Path(psycopg.__file__).parent, copy, ignore=ignored)
     for path in copy.rglob("*.py"):
@@ -37,13 +37,13 @@ def environment_with_renamed_internals(folder: Path) -> dict[str, str]:
             source = re.sub(pattern, replacement, source)
         path.write_text(source)
     (copy / "_preparing.py").rename(copy / "_preparing_renamed.py")
-    search_path = filter(None, [str(folder), os.environ.get("PYTHONPATH")])
+    search_path = filter(None, [str(directory), os.environ.get("PYTHONPATH")])
     return {**os.environ, "PYTHONPATH": os.pathsep.join(search_path)}
 
 
 def main() -> int:
-    with tempfile.TemporaryDirectory() as folder:
-        environment = environment_with_renamed_internals(Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        environment = environment_with_renamed_internals(Path(directory))
         command = [sys.executable, "-m", "pytest", *sys.argv[1:]]
         return subprocess.run(command, cwd=ROOT, env=environment, check=False).returncode
 

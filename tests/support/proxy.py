@@ -128,7 +128,7 @@ class _Link:
         self._proxy = proxy
         self._client = (reader, writer)
         self._server: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
-        self._losing_answer = False
+        self._dropping_response = False
         self._frames: _Frames | None = None
         self._black = False
         self._cut = asyncio.Event()
@@ -140,7 +140,7 @@ class _Link:
             self.close()
             return
         requests = asyncio.create_task(self._pass_requests())
-        responses = asyncio.create_task(self._pass_answers())
+        responses = asyncio.create_task(self._forward_responses())
         await asyncio.wait({requests, responses}, return_when=asyncio.FIRST_COMPLETED)
         if self._black or self._proxy._black:
             await self._cut.wait()  # the peer must not notice that this end has closed
@@ -167,15 +167,15 @@ class _Link:
             if fault is Fault.BLACK_HOLE:
                 self._black = True
             if fault is Fault.LOSE_ANSWER:
-                self._losing_answer = True
+                self._dropping_response = True
             if not self._black and not self._proxy._black:
                 self._server[1].write(data)
 
-    async def _pass_answers(self) -> None:
+    async def _forward_responses(self) -> None:
         assert self._server is not None
         while data := await _read(self._server[0]):
-            is_response = self._frames is None or self._frames.have_answer(data)
-            if self._losing_answer and is_response:
+            is_response = self._frames is None or self._frames.contain_response(data)
+            if self._dropping_response and is_response:
                 return
             if not self._black and not self._proxy._black:
                 self._client[1].write(data)
@@ -191,7 +191,7 @@ class _Frames:
     def __init__(self) -> None:
         self._received = b""
 
-    def have_answer(self, data: bytes) -> bool:
+    def contain_response(self, data: bytes) -> bool:
         """Return whether `data` completes a HEADERS frame."""
         self._received += data
         kinds = set()

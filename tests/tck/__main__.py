@@ -44,7 +44,7 @@ class OrdersService:
 
     def __init__(self) -> None:
         self.app = FastAPI()
-        self.told = "nothing"
+        self.last_callback = "nothing"
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         await self.app(scope, receive, send)
@@ -67,19 +67,22 @@ class OrdersService:
 
         @self.app.get("/told", response_class=PlainTextResponse)
         async def told() -> str:
-            return self.told
+            return self.last_callback
 
     def note(self, callback: str, action: Action) -> None:
         """Record the coordinator's latest callback."""
-        self.told = callback
+        self.last_callback = callback
 
 
 async def run(tests: str, kill_every: float) -> int:
     """Run the suite and return Maven's exit code."""
     home = await asyncio.to_thread(prepare, CACHE / "wildfly")
     with tempfile.TemporaryDirectory(prefix="syncpoint-tck-") as temporary:
-        folder, service = Path(temporary), OrdersService()
-        async with replicas(folder, 2, kill_every=kill_every) as daemons, serving(service) as url:
+        directory, service = Path(temporary), OrdersService()
+        async with (
+            replicas(directory, 2, kill_every=kill_every) as daemons,
+            serving(service) as url,
+        ):
             service.begin(daemons.url, url)
             command = [
                 *("mvn", "-B", "-f", str(HERE / "pom.xml"), "test"),

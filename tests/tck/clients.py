@@ -118,12 +118,12 @@ CHECKS = {
 }
 
 
-def build(client: str, folder: Path) -> Path:
-    """Build a copy of the client's project in the folder, and return its `target` directory."""
-    shutil.rmtree(folder / "src", ignore_errors=True)
-    shutil.copytree(HERE / client, folder, dirs_exist_ok=True)
-    subprocess.run(["mvn", "-B", "-q", "package"], cwd=folder, check=True)
-    return folder / "target"
+def build(client: str, directory: Path) -> Path:
+    """Build a copy of the client's project in `directory`, and return its `target` directory."""
+    shutil.rmtree(directory / "src", ignore_errors=True)
+    shutil.copytree(HERE / client, directory, dirs_exist_ok=True)
+    subprocess.run(["mvn", "-B", "-q", "package"], cwd=directory, check=True)
+    return directory / "target"
 
 
 @asynccontextmanager
@@ -176,8 +176,8 @@ async def run_client(client: str, cache: Path) -> int:
     """Run the checks of one client, and return how many failed."""
     target = await asyncio.to_thread(build, client, cache / f"lra-{client}")
     failures = 0
-    with tempfile.TemporaryDirectory(prefix=f"syncpoint-{client}-") as folder:
-        async with running(client, target, Path(folder)) as service:
+    with tempfile.TemporaryDirectory(prefix=f"syncpoint-{client}-") as directory:
+        async with running(client, target, Path(directory)) as service:
             for check in CHECKS[client]:
                 try:
                     await check(service)

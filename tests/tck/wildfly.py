@@ -20,30 +20,30 @@ stop-embedded-server
 """
 
 
-def prepare(folder: Path) -> Path:
+def prepare(directory: Path) -> Path:
     """Install WildFly below the given directory if necessary, and return its home."""
     if shutil.which("mvn") is None or shutil.which("java") is None:
         raise ConfigurationError("the suite needs Java 17 and Maven: install openjdk-17-jdk, maven")
-    home = folder / f"wildfly-{VERSION}"
+    home = directory / f"wildfly-{VERSION}"
     participants = home / "participants"
     if participants.exists():
         return home
-    folder.mkdir(parents=True, exist_ok=True)
-    print(f"Fetching WildFly {VERSION} into {folder}: the first time this takes some minutes")
+    directory.mkdir(parents=True, exist_ok=True)
+    print(f"Fetching WildFly {VERSION} into {directory}: the first time this takes some minutes")
     artifact = f"org.wildfly:wildfly-dist:{VERSION}:zip"
-    command = ["mvn", "-q", "-B", _GET, f"-Dartifact={artifact}", f"-DoutputDirectory={folder}"]
-    subprocess.run(command, cwd=folder, check=True)
-    archive = folder / f"wildfly-dist-{VERSION}.zip"
+    command = ["mvn", "-q", "-B", _GET, f"-Dartifact={artifact}", f"-DoutputDirectory={directory}"]
+    subprocess.run(command, cwd=directory, check=True)
+    archive = directory / f"wildfly-dist-{VERSION}.zip"
     with zipfile.ZipFile(archive) as packed:
-        packed.extractall(folder)
+        packed.extractall(directory)
     archive.unlink()
     for script in (home / "bin").glob("*.sh"):
         script.chmod(0o755)
     staging = home / "participants.new"
     shutil.copytree(home / "standalone", staging)
-    (folder / "setup.cli").write_text(_SETUP)
+    (directory / "setup.cli").write_text(_SETUP)
     subprocess.run(
-        [home / "bin/jboss-cli.sh", f"--file={folder / 'setup.cli'}"],
+        [home / "bin/jboss-cli.sh", f"--file={directory / 'setup.cli'}"],
         env={**os.environ, "JAVA_OPTS": f"-Djboss.server.base.dir={staging}"},
         stdout=subprocess.DEVNULL,
         check=True,

@@ -59,34 +59,35 @@ def main() -> int:
         longest=arguments.longest,
         interval=(arguments.every * 4 / 7, arguments.every * 10 / 7),
     )
-    folder = arguments.folder or Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
+    directory = arguments.folder or Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
     command = f"python -m tests.torture --minutes {arguments.minutes:g} --seed {seed}"
     command += f" --clients {options.clients}" + (" --kafka" if arguments.kafka else "")
     command += f" --every {arguments.every:g} --longest {arguments.longest:g}"
     command += f" --store {arguments.store}" if arguments.store else ""
     print_line(
-        f"seed {seed}: {options.clients} clients in {options.processes} processes, in {folder}"
+        f"seed {seed}: {options.clients} clients in {options.processes} processes, in {directory}"
     )
     try:
-        asyncio.run(_run(options, folder))
-        code = print_report(check_run(folder))
+        asyncio.run(_run(options, directory))
+        code = print_report(check_run(directory))
     except BaseException:
-        print_line(f"the run itself failed; everything is in {folder}\nrun it again: {command}")
+        print_line(f"the run itself failed; everything is in {directory}\nrun it again: {command}")
         raise
     if code:
         print_line(
-            f"everything is in {folder}\ncheck it again: python -m tests.torture check {folder}"
+            f"everything is in {directory}\ncheck it again: python -m tests.torture check "
+            f"{directory}"
         )
         print_line(f"run it again: {command}")
     elif arguments.folder is None:
-        shutil.rmtree(folder)
+        shutil.rmtree(directory)
     return code
 
 
-async def _run(options: Options, folder: Path) -> None:
+async def _run(options: Options, directory: Path) -> None:
     stop = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, stop.set)
-    await torture(options, folder, print_line, stop=stop)
+    await torture(options, directory, print_line, stop=stop)
 
 
 def print_report(report: TortureReport) -> int:

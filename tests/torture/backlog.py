@@ -49,9 +49,9 @@ class DrainResult(msgspec.Struct, frozen=True):
 class Backlog:
     """Two databases and a separate log with their decisions."""
 
-    def __init__(self, urls: Sequence[str], folder: Path, transactions: int) -> None:
+    def __init__(self, urls: Sequence[str], directory: Path, transactions: int) -> None:
         self.urls = dict(zip(NAMES, urls, strict=True))
-        self._log = f"sqlite:///{folder / secrets.token_hex(4)}.db"
+        self._log = f"sqlite:///{directory / secrets.token_hex(4)}.db"
         self._transactions = transactions
 
     async def leave(self) -> None:
@@ -146,11 +146,11 @@ async def _commit_all(url: str) -> None:
     await asyncio.gather(*(commit() for _ in range(CONNECTIONS)))
 
 
-async def run(urls: Sequence[str], folder: Path, transactions: int, rounds: int) -> bool:
+async def run(urls: Sequence[str], directory: Path, transactions: int, rounds: int) -> bool:
     """Alternate both methods, print each round, and return whether the targets are met."""
     ratios, grew = [], []
     for number in range(1, rounds + 1):
-        recovered, looped = (Backlog(urls, folder, transactions) for _ in range(2))
+        recovered, looped = (Backlog(urls, directory, transactions) for _ in range(2))
         await recovered.leave()
         ours = await recovered.recover()
         await looped.leave()
@@ -174,11 +174,11 @@ def main() -> int:
     options = parser.parse_args()
     slots = options.transactions + 64
     with (
-        tempfile.TemporaryDirectory(prefix="syncpoint-backlog-") as folder,
+        tempfile.TemporaryDirectory(prefix="syncpoint-backlog-") as directory,
         run_two_servers(max_prepared_transactions=slots) as servers,
     ):
         urls = [server.create_database("backlog") for server in servers]
-        met = asyncio.run(run(urls, Path(folder), options.transactions, options.rounds))
+        met = asyncio.run(run(urls, Path(directory), options.transactions, options.rounds))
     return 0 if met else 1
 
 

@@ -88,17 +88,19 @@ def lower_bound(ratios: Sequence[float]) -> float:
     return sorted(ratios)[rank - 1] if rank else 0.0
 
 
-def run(databases: BenchDatabases, folder: Path, clients: int, rounds: int, seconds: float) -> bool:
+def run(
+    databases: BenchDatabases, directory: Path, clients: int, rounds: int, seconds: float
+) -> bool:
     """Alternate both set-ups, print each round, and return whether the target is met."""
-    log = f"sqlite:///{folder}/log.db"
-    (folder / "syncpoint.toml").write_text(CONFIG.format(log, *databases.urls))
+    log = f"sqlite:///{directory}/log.db"
+    (directory / "syncpoint.toml").write_text(CONFIG.format(log, *databases.urls))
     ratios = []
     for number in range(rounds):
         rates = {}
         for is_watched in (True, False) if number % 2 else (False, True):
             with ExitStack() as stack:
                 if is_watched:
-                    stack.enter_context(daemon_with_viewer(folder))
+                    stack.enter_context(daemon_with_viewer(directory))
                 case = SyncpointCase(log=log)
                 rates[is_watched] = measure(case, databases, clients, seconds).per_second
         ratios.append(rates[True] / rates[False])
@@ -119,11 +121,11 @@ def main() -> int:
     if options.browse:
         browse(*options.browse)
     with (
-        tempfile.TemporaryDirectory(prefix="syncpoint-beside-") as folder,
+        tempfile.TemporaryDirectory(prefix="syncpoint-beside-") as directory,
         run_two_servers() as servers,
     ):
         databases = BenchDatabases(tuple(server.create_database("beside") for server in servers))
-        met = run(databases, Path(folder), options.clients, options.rounds, options.seconds)
+        met = run(databases, Path(directory), options.clients, options.rounds, options.seconds)
     return 0 if met else 1
 
 

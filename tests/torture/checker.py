@@ -65,7 +65,8 @@ def check(evidence: Evidence) -> list[Violation]:
     """Return all violations, in the order of the checks."""
     run = _Run(evidence)
     checks = (
-        run.histories, run.rows, run.told, run.keys, run.statuses, run.records, run.decisions,
+        run.histories, run.rows, run.reported_outcomes, run.keys, run.statuses, run.records,
+        run.decisions,
         run.left_behind, run.money, run.topic, run.processes, run.end,
     )  # fmt: skip
     return [violation for item in checks for violation in item()]
@@ -81,8 +82,8 @@ class _Run:
         for marker in self.found.markers:
             self.markers[marker.op].append(marker)
         self.invoked: dict[str, Invoked] = {}
-        self.answers: dict[str, OutcomeLine] = {}
-        self.asked: list[StatusLine] = []
+        self.outcome_lines: dict[str, OutcomeLine] = {}
+        self.status_lines: list[StatusLine] = []
         self._wrong: list[Violation] = []
         for history in evidence.histories:
             self._wrong += [Violation("history", damage) for damage in history.damage]
@@ -91,14 +92,14 @@ class _Run:
 
     def _take(self, line: object, name: str) -> None:
         if isinstance(line, StatusLine):
-            self.asked.append(line)
+            self.status_lines.append(line)
         elif isinstance(line, Invoked):
             if line.op in self.invoked:
                 self._wrong.append(Violation("history", f"{name}: {line.op} began twice"))
             self.invoked[line.op] = line
         elif isinstance(line, OutcomeLine):
-            if line.op in self.invoked and line.op not in self.answers:
-                self.answers[line.op] = line
+            if line.op in self.invoked and line.op not in self.outcome_lines:
+                self.outcome_lines[line.op] = line
             else:
                 detail = f"{name}: {line.op} was told without having begun, or twice"
                 self._wrong.append(Violation("history", detail))
@@ -108,7 +109,7 @@ class _Run:
         """The operation of each transaction whose id is known from its rows or its outcome."""
         known = {
             result.transaction: result.op
-            for result in self.answers.values()
+            for result in self.outcome_lines.values()
             if result.transaction is not None and result.outcome != "repeat"
         }
         return known | {m.transaction: m.op for m in self.found.markers if m.transaction}
@@ -129,8 +130,8 @@ class _Run:
             if rows:
                 yield from _check_rows(op, invoked.changes, rows)
 
-    def told(self) -> Iterator[Violation]:
-        for op, result in self.answers.items():
+    def reported_outcomes(self) -> Iterator[Violation]:
+        for op, result in self.outcome_lines.items():
             applied, expected = self.is_applied(op), bool(self.invoked[op].changes)
             if result.outcome == "committed" and expected and not applied:
                 yield Violation("I4", f"{op} was told committed, and nothing of it is there")
@@ -140,7 +141,7 @@ class _Run:
                 yield Violation("keys", f"{op} was told to be a repeat, but it is there")
             if result.outcome == "surprise":
                 yield Violation("told", f"{op} was told {result.error}")
-        for request in self.asked:
+        for request in self.status_lines:
             op = self.transactions.get(request.transaction)
             if op not in self.invoked or not self.invoked[op].changes:
                 continue
@@ -163,7 +164,7 @@ class _Run:
         for key, ops in applied.items():
             if len(ops) > 1:
                 yield Violation("keys", f"key {key} was applied by {', '.join(sorted(ops))}")
-        for op, result in self.answers.items():
+        for op, result in self.outcome_lines.items():
             if result.outcome != "repeat":
                 continue
             key = self.invoked[op].key
@@ -196,7 +197,7 @@ class _Run:
         return by_key
 
     def _may_have_committed(self, op: str) -> bool:
-        result = self.answers.get(op)
+        result = self.outcome_lines.get(op)
         return result is None or result.outcome in ("committed", "unknown")
 
     def _names(self, op: str) -> set[str]:
@@ -204,8 +205,8 @@ class _Run:
         rows = self.markers.get(op, ())
         names = {self.committed.get((m.database, m.writer)) for m in rows}
         names |= {m.transaction for m in rows}
-        if op in self.answers and not self.invoked[op].changes:
-            names.add(self.answers[op].transaction)
+        if op in self.outcome_lines and not self.invoked[op].changes:
+            names.add(self.outcome_lines[op].transaction)
         return {name for name in names if name is not None}
 
     @cached_property
@@ -221,7 +222,7 @@ class _Run:
     def statuses(self) -> Iterator[Violation]:
         """Check that a later status read never regresses from, or contradicts, an earlier one."""
         reads: dict[str, list[tuple[float, float, str]]] = defaultdict(list)
-        for request in self.asked:
+        for request in self.status_lines:
             reads[request.transaction].append((request.since, request.mono, request.status))
         for record in self.found.records:
             for began, ended in {record.first, record.last}:

@@ -107,9 +107,9 @@ class Client:
             return None
         return self.draw.choice(ids), self.draw.choice(("status", "status", "abort"))
 
-    def note_answer(self, since: float, transaction: str, verb: str, status: str) -> None:
+    def record_status(self, since: float, transaction: str, method: str, status: str) -> None:
         self._service.history.write(
-            StatusLine, since=since, transaction=transaction, verb=verb, status=status
+            StatusLine, since=since, transaction=transaction, verb=method, status=status
         )
 
     def pause(self) -> float:
@@ -125,13 +125,13 @@ async def client_on_the_loop(
         except (Exception, asyncio.CancelledError) as error:
             client.note(operation, None, error)
         if question := client.question():
-            transaction, verb = question
+            transaction, method = question
             since = time.monotonic()
             try:
-                status = await getattr(coordinator, verb)(transaction)
-                client.note_answer(since, transaction, verb, status)
+                status = await getattr(coordinator, method)(transaction)
+                client.record_status(since, transaction, method, status)
             except TransactionError as error:
-                logging.warning("%s of %s: %s", verb, transaction, error)
+                logging.warning("%s of %s: %s", method, transaction, error)
         await asyncio.sleep(client.pause())
 
 
@@ -144,13 +144,13 @@ def client_in_a_thread(
         except Exception as error:
             client.note(operation, None, error)
         if question := client.question():
-            transaction, verb = question
+            transaction, method = question
             since = time.monotonic()
             try:
-                status = getattr(coordinator.blocking, verb)(transaction)
-                client.note_answer(since, transaction, verb, status)
+                status = getattr(coordinator.blocking, method)(transaction)
+                client.record_status(since, transaction, method, status)
             except TransactionError as error:
-                logging.warning("%s of %s: %s", verb, transaction, error)
+                logging.warning("%s of %s: %s", method, transaction, error)
         time.sleep(client.pause())
 
 

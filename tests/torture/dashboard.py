@@ -37,8 +37,8 @@ PROBE_EVERY_TICKS = 7
 
 async def serve(transactions: int, changes: int) -> None:
     """Serve until killed. The first line of output has the address and a token."""
-    with tempfile.TemporaryDirectory() as folder, listen("127.0.0.1", 0) as listener:
-        harness = DashboardHarness(Path(folder))
+    with tempfile.TemporaryDirectory() as directory, listen("127.0.0.1", 0) as listener:
+        harness = DashboardHarness(Path(directory))
         await harness.coordinator.open(sweep=False)
         harness.house.desk.health.obstacle = ""
         for _ in range(transactions):

@@ -77,7 +77,7 @@ def supported_kinds(kinds: list[str]) -> list[str]:
             reasons.append(f"mkfs.{kind} is not there, install {KINDS[kind].package}")
             continue
         try:
-            with tempfile.TemporaryDirectory() as folder, Disk(kind, Path(folder)):
+            with tempfile.TemporaryDirectory() as directory, Disk(kind, Path(directory)):
                 supported.append(kind)
         except CommandFailed as error:
             reasons.append(str(error))
@@ -87,15 +87,15 @@ def supported_kinds(kinds: list[str]) -> list[str]:
 
 
 class Disk:
-    """A fresh file system of a kind, mounted at `place` while the block runs."""
+    """A fresh file system of a kind, mounted at `mount_point` while the block runs."""
 
-    def __init__(self, kind: str, folder: Path) -> None:
+    def __init__(self, kind: str, directory: Path) -> None:
         self.kind = kind
-        self.place = folder / "disk"
-        self._image = folder / "image"
+        self.mount_point = directory / "disk"
+        self._image = directory / "image"
 
     def __enter__(self) -> Disk:
-        self.place.mkdir(exist_ok=True)
+        self.mount_point.mkdir(exist_ok=True)
         with self._image.open("wb") as image:
             image.truncate(IMAGE_MEGABYTES * 1024 * 1024)
         _run(f"mkfs.{self.kind}", *KINDS[self.kind].options, str(self._image))
@@ -107,11 +107,11 @@ class Disk:
         self._image.unlink()
 
     def mount(self) -> None:
-        _run("mount", "-t", self.kind, "-o", "loop", str(self._image), str(self.place))
+        _run("mount", "-t", self.kind, "-o", "loop", str(self._image), str(self.mount_point))
 
     def cut(self) -> None:
         """Cut the power. All further access to open files fails."""
-        descriptor = os.open(self.place, os.O_RDONLY | os.O_DIRECTORY)
+        descriptor = os.open(self.mount_point, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.ioctl(descriptor, _SHUT_DOWN, _WITHOUT_FLUSHING)
         finally:
@@ -122,7 +122,7 @@ class Disk:
         deadline = time.monotonic() + UNMOUNT_TIMEOUT
         while True:
             try:
-                return _run("umount", str(self.place))
+                return _run("umount", str(self.mount_point))
             except CommandFailed:
                 if time.monotonic() > deadline:
                     raise

@@ -63,9 +63,9 @@ def foreign_gids(number: int) -> tuple[str, str]:
 class TortureEnvironment:
     """An async context manager that starts and stops all servers and processes."""
 
-    def __init__(self, options: Options, folder: Path) -> None:
+    def __init__(self, options: Options, directory: Path) -> None:
         self.options = options
-        self.folder = folder
+        self.folder = directory
         settings = {"max_connections": "250"}
         slots = 8 * (options.processes + (DAEMONS if options.is_replicated else 0))
         self.servers = tuple(

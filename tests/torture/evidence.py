@@ -168,20 +168,20 @@ async def _topic(stage: TortureEnvironment, log: str) -> dict[str, Any]:
     return {"sent": tuple(sent), "waiting": "; ".join(opened)}
 
 
-def recovered_by_sweeps(folder: Path) -> int:
+def recovered_by_sweeps(directory: Path) -> int:
     """Count the transactions that clients and daemons recovered, from their logs."""
     pattern = re.compile(rb": recovered: ")
-    return sum(len(pattern.findall(path.read_bytes())) for path in folder.glob("*.log"))
+    return sum(len(pattern.findall(path.read_bytes())) for path in directory.glob("*.log"))
 
 
-def load(folder: Path) -> Evidence:
+def load(directory: Path) -> Evidence:
     """Load the checker's input from the directory of a run."""
-    faults = folder / "faults.jsonl"
+    faults = directory / "faults.jsonl"
     lines = faults.read_bytes().splitlines() if faults.exists() else []
     return Evidence(
-        options=msgspec.json.decode((folder / "options.json").read_bytes(), type=Options),
-        histories=read_folder(folder / "history"),
-        exits=msgspec.json.decode((folder / "exits.json").read_bytes(), type=tuple[Exit, ...]),
+        options=msgspec.json.decode((directory / "options.json").read_bytes(), type=Options),
+        histories=read_folder(directory / "history"),
+        exits=msgspec.json.decode((directory / "exits.json").read_bytes(), type=tuple[Exit, ...]),
         faults=tuple(msgspec.json.decode(line, type=Fault) for line in lines),
-        found=msgspec.json.decode((folder / "found.json").read_bytes(), type=FinalState),
+        found=msgspec.json.decode((directory / "found.json").read_bytes(), type=FinalState),
     )

@@ -59,22 +59,22 @@ def read(name: str, data: bytes) -> History:
     return History(name, tuple(lines), tuple(damage))
 
 
-def read_folder(folder: Path) -> tuple[History, ...]:
+def read_folder(directory: Path) -> tuple[History, ...]:
     """All histories of a run, in the order of their names."""
-    return tuple(read(path.stem, path.read_bytes()) for path in sorted(folder.glob("*.jsonl")))
+    return tuple(read(path.stem, path.read_bytes()) for path in sorted(directory.glob("*.jsonl")))
 
 
 class Tail:
-    """Counts outcomes in the files of a folder while they are being written."""
+    """Counts outcomes in the files of a directory while they are being written."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.outcomes: dict[str, int] = {}
-        self._folder = folder
+        self._directory = directory
         self._offsets: dict[Path, int] = {}
 
     def look(self) -> dict[str, int]:
         """Return the counts of invocations and of each outcome so far, over all files."""
-        for path in self._folder.glob("*.jsonl"):
+        for path in self._directory.glob("*.jsonl"):
             with path.open("rb") as file:
                 file.seek(self._offsets.get(path, 0))
                 data = file.read()

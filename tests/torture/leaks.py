@@ -100,11 +100,13 @@ async def run(
     chunks: int = CHUNKS,
 ) -> list[UsageSample]:
     """Run the transactions, and return a sample for each chunk."""
-    with tempfile.TemporaryDirectory(prefix="syncpoint-leaks-") as folder:
+    with tempfile.TemporaryDirectory(prefix="syncpoint-leaks-") as directory:
         ledger = PostgreSQL("ledger", url, pool_size=POOL)
         events = Kafka("events", servers, mode=mode)
         coordinator = Coordinator(
-            f"sqlite:///{Path(folder) / 'log.db'}", cluster="leaks", participants=[ledger, events]
+            f"sqlite:///{Path(directory) / 'log.db'}",
+            cluster="leaks",
+            participants=[ledger, events],
         )
         samples = []
         before, sockets = await ids_in_states(servers), _sockets()

@@ -26,11 +26,11 @@ def serve(port: int, file: str) -> None:
     async def app(scope: Any, receive: Any, send: Any) -> None:
         await receive()
         headers = dict(scope["headers"])
-        action, verb = headers[b"long-running-action"].decode(), scope["path"].strip("/")
+        action, callback = headers[b"long-running-action"].decode(), scope["path"].strip("/")
         body = ""
-        if verb in STATES:
+        if callback in STATES:
             with database:
-                database.execute(_WRITE, (action, STATES[verb]))
+                database.execute(_WRITE, (action, STATES[callback]))
         else:
             cursor = database.execute("SELECT state FROM work WHERE action = ?", (action,))
             body = {"completed": "Completed", "compensated": "Compensated"}.get(

@@ -3,8 +3,8 @@
     make torture-lras ACTIONS=1000 KILLS=30
 
 Two daemons on one log stand behind a proxy, and three participants keep what they did in files.
-Every third action is cancelled, the others are closed. At the end each action must have ended as it
-was told, at each participant. Exit code 1 if one has not.
+Every third action is cancelled, the others are closed. At the end each action must have ended as
+was requested, at each participant. Exit code 1 if one has not.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ POLL_INTERVAL = 0.05
 class Participant:
     """A participant process on a fixed port, which is restarted after a kill."""
 
-    def __init__(self, folder: Path, name: str) -> None:
+    def __init__(self, directory: Path, name: str) -> None:
         with closing(socket.create_server(("127.0.0.1", 0))) as listener:
             self.port = listener.getsockname()[1]
         self.url = f"http://127.0.0.1:{self.port}"
-        self.file = folder / f"{name}.db"
+        self.file = directory / f"{name}.db"
         self._process: Process | None = None
 
     async def start(self) -> None:
@@ -64,10 +64,10 @@ class Participant:
 
 
 class Load:
-    """The workload. `wanted` holds the outcome that was requested for each action."""
+    """The workload. `requested` holds the outcome that was requested for each action."""
 
     def __init__(self, daemons: Replicas, participants: list[Participant], actions: int) -> None:
-        self.wanted: dict[str, str] = {}
+        self.requested: dict[str, str] = {}
         self._daemons = daemons
         self._participants = participants
         self._left = list(range(actions))
@@ -87,9 +87,11 @@ class Load:
                 await self._send(
                     "PUT", f"{participant.url}/try", {"Long-Running-Action": action.text}
                 )
-            verb, state = ("cancel", "compensated") if number % 3 == 0 else ("close", "completed")
-            await self._send("PUT", f"{action.text}/{verb}")
-            self.wanted[action.text] = state
+            operation, state = (
+                ("cancel", "compensated") if number % 3 == 0 else ("close", "completed")
+            )
+            await self._send("PUT", f"{action.text}/{operation}")
+            self.requested[action.text] = state
 
     async def _send(
         self, method: str, url: str, headers: dict[str, str] | None = None
@@ -115,21 +117,21 @@ class Load:
         counts = Counter[str]()
         for status in ("Closed", "Cancelled", "Active"):
             listed = await self._send("GET", f"{self._daemons.url}?Status={status}")
-            counts[status] = sum(entry["lraId"] in self.wanted for entry in listed.json())
+            counts[status] = sum(entry["lraId"] in self.requested for entry in listed.json())
         return counts
 
 
-async def run(folder: Path, actions: int, kills: int, seed: int) -> list[str]:
+async def run(directory: Path, actions: int, kills: int, seed: int) -> list[str]:
     """Run the workload with kills, and return the violations."""
     rng = random.Random(seed)
-    participants = [Participant(folder, name) for name in ("orders", "stock", "payments")]
+    participants = [Participant(directory, name) for name in ("orders", "stock", "payments")]
     await asyncio.gather(*(participant.start() for participant in participants))
     try:
-        async with replicas(folder, 2) as daemons:
+        async with replicas(directory, 2) as daemons:
             load, started = Load(daemons, participants, actions), time.monotonic()
             working = asyncio.create_task(load.run())
             for number in range(1, kills + 1):
-                while len(load.wanted) < number * actions // (kills + 1) and not working.done():
+                while len(load.requested) < number * actions // (kills + 1) and not working.done():
                     await asyncio.sleep(POLL_INTERVAL)
                 if rng.random() < 0.5:
                     await daemons.kill_one()
@@ -155,16 +157,18 @@ def _find_violations(
     violations, repeated = [], 0
     for participant in participants:
         work = participant.work()
-        for action, state in load.wanted.items():
+        for action, state in load.requested.items():
             actual, times = work.get(action, ("nothing", 0))
             repeated += times > 1
             if actual != state:
                 violations.append(
                     f"{action} is {actual} at {participant.file.stem}, and not {state}"
                 )
-    print(f"{repeated} callbacks of {len(participants) * len(load.wanted):,} were repeated")
-    if statuses["Closed"] + statuses["Cancelled"] != len(load.wanted):
-        violations.append(f"{len(load.wanted)} actions ended, and the coordinator says {statuses}")
+    print(f"{repeated} callbacks of {len(participants) * len(load.requested):,} were repeated")
+    if statuses["Closed"] + statuses["Cancelled"] != len(load.requested):
+        violations.append(
+            f"{len(load.requested)} actions ended, and the coordinator says {statuses}"
+        )
     return violations
 
 
@@ -174,8 +178,8 @@ def main() -> int:
     parser.add_argument("--kills", type=int, default=30)
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory(prefix="syncpoint-") as folder:
-        violations = asyncio.run(run(Path(folder), options.actions, options.kills, options.seed))
+    with tempfile.TemporaryDirectory(prefix="syncpoint-") as directory:
+        violations = asyncio.run(run(Path(directory), options.actions, options.kills, options.seed))
     print("\n".join(violations[:50]) or "Nothing was wrong.")
     return int(bool(violations))
 

@@ -32,9 +32,10 @@ SETTINGS = Settings(
 
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
-    """What to run. `interval` is the pause between two faults, in seconds from and to.
+    """The parameters of a run.
 
-    `longest` is how many seconds a fault lasts at most; every duration is drawn as a part of it.
+    `interval` is the minimum and maximum delay between two faults, in seconds. `longest` is the
+    maximum duration of a fault; each actual duration is a random fraction of it.
     """
 
     seed: int
@@ -77,7 +78,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
-    """One account of one database gets `amount` more; a marker row says so in the same branch."""
+    """A credit of `amount` to one account, recorded by a marker row in the same branch."""
 
     database: str
     account: int

@@ -83,13 +83,13 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def how(self) -> str:
         """A readable description for the history."""
-        words = ["session" if self.sessions else "connection"]
-        words.append("decorated" if self.decorated else "block")
-        words += [name for name in ("joined", "savepoint") if getattr(self, name)]
-        words += ["sends"] if self.sends else []
-        words += [f"reads {name}" for name in self.reads]
-        words += [self.fate] if self.fate != "none" else []
-        return ", ".join(words)
+        labels = ["session" if self.sessions else "connection"]
+        labels.append("decorated" if self.decorated else "block")
+        labels += [name for name in ("joined", "savepoint") if getattr(self, name)]
+        labels += ["sends"] if self.sends else []
+        labels += [f"reads {name}" for name in self.reads]
+        labels += [self.fate] if self.fate != "none" else []
+        return ", ".join(labels)
 
 
 def draw_operation(
@@ -102,16 +102,16 @@ def draw_operation(
     kafka: bool = False,
 ) -> Operation:
     """Generate a client's next operation. `elapsed` is the time since the run started."""
-    fates = ["none"] * 72 + ["raise"] * 8 + ["doom"] * 4 + ["vote no"] * 6 + ["slow"] * 4
-    fates += ["slow"] * 3 if blocking else ["cancel"] * 3
-    fate = draw.choice(fates)
-    decorated = fate not in ("doom", "cancel") and draw.random() < 0.5
+    failures = ["none"] * 72 + ["raise"] * 8 + ["doom"] * 4 + ["vote no"] * 6 + ["slow"] * 4
+    failures += ["slow"] * 3 if blocking else ["cancel"] * 3
+    failure = draw.choice(failures)
+    decorated = failure not in ("doom", "cancel") and draw.random() < 0.5
     changes, reads = _changes(draw, accounts)
     key = None
     if draw.random() < 0.12:
         window = max(int(elapsed / KEY_SECONDS) - draw.randrange(2), 0)
         key = f"{window}.{draw.randrange(KEYS_AT_A_TIME)}"
-    seconds = 0.5 if fate == "slow" else draw.choice((0.5, 2.0, 3.0, 3.0, 5.0))
+    seconds = 0.5 if failure == "slow" else draw.choice((0.5, 2.0, 3.0, 3.0, 5.0))
     return Operation(
         op=op,
         changes=changes,
@@ -124,8 +124,8 @@ def draw_operation(
         sends=kafka and bool(changes) and draw.random() < 0.7,
         attempts=3 if decorated and draw.random() < 0.3 else 1,
         key=key,
-        fate=fate,
-        after=draw.uniform(0.8, 1.3) * seconds if fate == "slow" else draw.uniform(0, 0.03),
+        fate=failure,
+        after=draw.uniform(0.8, 1.3) * seconds if failure == "slow" else draw.uniform(0, 0.03),
     )
 
 

@@ -101,12 +101,12 @@ async def read_log(path: Path, names: list[str]) -> LogContents:
     return LogContents(decisions, named, integrity)
 
 
-def compare(answers: Acknowledgements, held: LogContents) -> list[str]:
+def compare(acknowledged: Acknowledgements, held: LogContents) -> list[str]:
     """Return the acknowledgements that the log's contents contradict."""
-    wrong = list(answers.wrong)
+    wrong = list(acknowledged.wrong)
     for kind, acknowledged_values, actual in (
-        ("decision of", answers.decisions, held.decisions),
-        ("name under", answers.names, held.names),
+        ("decision of", acknowledged.decisions, held.decisions),
+        ("name under", acknowledged.names, held.names),
     ):
         for name, value in acknowledged_values.items():
             if actual.get(name) != value:
@@ -120,19 +120,19 @@ def compare(answers: Acknowledgements, held: LogContents) -> list[str]:
 class PowerCutRun:
     """A log on a disk whose power is cut repeatedly."""
 
-    def __init__(self, disk: Disk, folder: Path, synchronous: str, draw: random.Random) -> None:
+    def __init__(self, disk: Disk, directory: Path, synchronous: str, draw: random.Random) -> None:
         self._disk = disk
-        self._folder = folder
+        self._directory = directory
         self._synchronous = synchronous
         self._draw = draw
-        self._answers = Acknowledgements()
+        self._acknowledged = Acknowledgements()
         self._count = 0
-        self._log = disk.place / "syncpoint.db"
+        self._log = disk.mount_point / "syncpoint.db"
 
     def cut(self) -> Cut:
         """Let two processes write for a while, cut the power, and check the log."""
         self._count += 1
-        files = [self._folder / f"answers-{self._count}-{name}" for name in ("one", "two")]
+        files = [self._directory / f"answers-{self._count}-{name}" for name in ("one", "two")]
         asyncio.run(read_log(self._log, []))  # create the file first, as in a running service
         first = str(self._count * 1_000_000)
         processes = [self._start(path, first) for path in files]
@@ -147,18 +147,18 @@ class PowerCutRun:
                 process.wait()
         self._disk.unmount()
         self._disk.mount()
-        acknowledged = sum(self._answers.add(path.read_bytes(), before) for path in files)
+        acknowledged = sum(self._acknowledged.add(path.read_bytes(), before) for path in files)
         try:
-            held = asyncio.run(read_log(self._log, list(self._answers.names)))
+            held = asyncio.run(read_log(self._log, list(self._acknowledged.names)))
         except Exception as error:
             wrong = [f"the log cannot be opened: {error}"]
         else:
-            wrong = compare(self._answers, held)
-        return Cut(acknowledged, len(self._answers.decisions), tuple(wrong))
+            wrong = compare(self._acknowledged, held)
+        return Cut(acknowledged, len(self._acknowledged.decisions), tuple(wrong))
 
-    def _start(self, answers: Path, first: str) -> subprocess.Popen[bytes]:
-        name = answers.name.rpartition("-")[2]
-        arguments = [str(self._log), str(answers), self._synchronous, first, name]
+    def _start(self, acknowledged: Path, first: str) -> subprocess.Popen[bytes]:
+        name = acknowledged.name.rpartition("-")[2]
+        arguments = [str(self._log), str(acknowledged), self._synchronous, first, name]
         module = [sys.executable, "-m", "tests.torture.power_writer"]
         return subprocess.Popen([*module, *arguments], cwd=ROOT, stderr=subprocess.DEVNULL)
 
@@ -198,9 +198,9 @@ def run_series(kind: str, synchronous: str, cuts: int, seed: int) -> Series:
     done: list[Cut] = []
     while len(done) < cuts:
         with tempfile.TemporaryDirectory(prefix="syncpoint-power-") as name:
-            folder = Path(name)
-            with Disk(kind, folder) as disk:
-                power_run = PowerCutRun(disk, folder, synchronous, draw)
+            directory = Path(name)
+            with Disk(kind, directory) as disk:
+                power_run = PowerCutRun(disk, directory, synchronous, draw)
                 for _ in range(min(cuts_per_disk, cuts - len(done))):
                     done.append(power_run.cut())
                     _print_cut(kind, synchronous, len(done), done[-1])

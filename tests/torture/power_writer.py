@@ -54,12 +54,12 @@ def numbers(first: int, rng: random.Random) -> Iterator[int]:
         first += NEAR
 
 
-def note(answers: int, line: str) -> None:
-    os.write(answers, f"{time.monotonic():.6f} {line}\n".encode())
+def note(ack_fd: int, line: str) -> None:
+    os.write(ack_fd, f"{time.monotonic():.6f} {line}\n".encode())
 
 
 async def propose(
-    log: SQLiteLog, identity: LogIdentity, remaining: Iterator[int], name: str, answers: int
+    log: SQLiteLog, identity: LogIdentity, remaining: Iterator[int], name: str, ack_fd: int
 ) -> None:
     rng = random.Random(f"{name} {os.getpid()}")
     for number in remaining:
@@ -68,28 +68,28 @@ async def propose(
         if rng.random() < 0.2:
             state = await log.name_attempt(claim, KeyAttempt(transaction, 1, MEMBER), None)
             if state.attempt is not None:
-                note(answers, f"name {claim.key} {state.attempt.transaction}")
+                note(ack_fd, f"name {claim.key} {state.attempt.transaction}")
         aborts = rng.random() < 0.5
         decision = ABORT if aborts else commit(identity.id, transaction, name)
         claims = (claim,) if rng.random() < 0.2 else ()
         proposal = Proposal(transaction, decision, claims, attachment=b"x" * rng.randrange(2000))
         result = format_decision(get_decision(await log.propose(proposal)))
-        note(answers, f"decision {transaction} {result}")
+        note(ack_fd, f"decision {transaction} {result}")
 
 
-async def main(path: str, answers_path: str, synchronous: str, first: str, name: str) -> None:
+async def main(path: str, ack_path: str, synchronous: str, first: str, name: str) -> None:
     if synchronous != "FULL":
         plant(synchronous)
-    answers = os.open(answers_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    ack_fd = os.open(ack_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     log = SQLiteLog(path)
     identity = await log.open()
     remaining = numbers(int(first), random.Random(name))
     try:
         async with asyncio.TaskGroup() as group:
             for _ in range(PROPOSERS):
-                group.create_task(propose(log, identity, remaining, name, answers))
+                group.create_task(propose(log, identity, remaining, name, ack_fd))
     except* LogUnavailable as errors:
-        note(answers, f"unavailable {errors.exceptions[0]}")
+        note(ack_fd, f"unavailable {errors.exceptions[0]}")
     await asyncio.Event().wait()  # keep the files open, as a process does during a cut
 
 

@@ -34,23 +34,23 @@ Reporter = Callable[[str], None]
 
 async def torture(
     options: Options,
-    folder: Path,
+    directory: Path,
     report_line: Reporter,
     *,
     kinds: Sequence[str] | None = None,
     stop: asyncio.Event | None = None,
 ) -> None:
-    """Run the torture, leaving the evidence in `folder`. `stop` ends the faults early.
+    """Run the torture, leaving the evidence in `directory`. `stop` ends the faults early.
 
     `kinds` restricts the faults; by default all applicable ones occur.
     """
     stop = stop or asyncio.Event()
-    async with TortureEnvironment(options, folder) as stage:
+    async with TortureEnvironment(options, directory) as stage:
         observer = Observer(stage)
         await observer.start()
         try:
             nemesis = Nemesis(stage, kinds or applicable_faults(options))
-            tail = Tail(folder / "history")
+            tail = Tail(directory / "history")
             progress = asyncio.create_task(_report_progress(stage, nemesis, tail, report_line))
             try:
                 await _wait_for_commits(stage, tail, each=1)
@@ -178,9 +178,9 @@ class TortureReport(msgspec.Struct, frozen=True):
         )
 
 
-def check_run(folder: Path) -> TortureReport:
-    """Check the folder of a run, now or later."""
-    evidence = load(folder)
+def check_run(directory: Path) -> TortureReport:
+    """Check the directory of a run, now or later."""
+    evidence = load(directory)
     outcomes = count_outcomes(evidence)
     return TortureReport(
         violations=tuple(check(evidence)),

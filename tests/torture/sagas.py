@@ -54,7 +54,7 @@ class WorkerPool:
     """The worker processes and the outcomes that they reported."""
 
     def __init__(self, harness: CrashHarness, log: str, load: Load) -> None:
-        self.told: dict[str, list[SagaState]] = {}
+        self.reported: dict[str, list[SagaState]] = {}
         self.kills: list[Kill] = []
         self._harness = harness
         self._log = log
@@ -85,7 +85,7 @@ class WorkerPool:
                 Plan(
                     role="orders",
                     log=self._log,
-                    many=tuple(name for name in orders if name not in self.told),
+                    many=tuple(name for name in orders if name not in self.reported),
                     occurrence=self._load.at_once,
                     **self._harness.direct,
                 )
@@ -103,15 +103,15 @@ class WorkerPool:
     async def _read_output(self, slot: int, process: ForkedProcess) -> bool:
         """Read a process's output. Return True if it became idle, and False if it was killed."""
         while (line := await process.line()) is not None:
-            word, *rest = line.split()
+            tag, *rest = line.split()
             async with self._progress:
-                if word == "told":
-                    self.told.setdefault(rest[0], []).append(SagaState(rest[1]))
-                elif word == "open":
+                if tag == "told":
+                    self.reported.setdefault(rest[0], []).append(SagaState(rest[1]))
+                elif tag == "open":
                     self._at_work[slot] = process
                 self._progress.notify_all()
             await asyncio.sleep(0)  # let waiters react to this line before the next one
-            if word == "idle":
+            if tag == "idle":
                 self._at_work.pop(slot, None)
                 return True
         await process.ended()
@@ -122,7 +122,7 @@ class WorkerPool:
         for number in range(1, self._load.kills + 1):
             due = number * self._load.sagas // (self._load.kills + 1)
             async with self._progress:
-                await self._progress.wait_for(lambda due=due: len(self.told) >= due)
+                await self._progress.wait_for(lambda due=due: len(self.reported) >= due)
                 await self._progress.wait_for(lambda: self._at_work or self._all_are_idle)
                 if not self._at_work:
                     return
@@ -130,7 +130,7 @@ class WorkerPool:
                 process = self._at_work.pop(slot)
                 self._killed.append(process)
                 process.signal(signal.SIGKILL)
-                self.kills.append(Kill(slot, process.said("open")[0], time.time() * 1000))
+                self.kills.append(Kill(slot, process.tagged_lines("open")[0], time.time() * 1000))
 
 
 async def run(harness: CrashHarness, load: Load) -> tuple[list[Order], list[Kill]]:
@@ -165,7 +165,7 @@ async def _orders(
                     Order(
                         name,
                         is_declined(name),
-                        tuple(workers.told.pop(name, ())),
+                        tuple(workers.reported.pop(name, ())),
                         end[0] if end else None,
                         effects.pop(name, Effects.none()),
                         since_kill_ms(slot, began_ms, entries, workers.kills),
@@ -176,8 +176,8 @@ async def _orders(
             if after is None:
                 break
     lost = [
-        Order(name, is_declined(name), tuple(workers.told.get(name, ())), None, Effects.none())
-        for name in workers.told.keys() | effects.keys()
+        Order(name, is_declined(name), tuple(workers.reported.get(name, ())), None, Effects.none())
+        for name in workers.reported.keys() | effects.keys()
     ]
     return orders + lost
 
@@ -216,9 +216,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     load = Load(**vars(parser.parse_args()))
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
         servers = stack.enter_context(two_servers())
-        harness = CrashHarness(servers, stack.enter_context(ForkServer(folder)), folder)
+        harness = CrashHarness(servers, stack.enter_context(ForkServer(directory)), directory)
         started = time.monotonic()
         orders, kills = asyncio.run(run(harness, load))
         violations = check(orders)

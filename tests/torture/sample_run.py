@@ -38,11 +38,11 @@ def transaction(number: int) -> str:
 
 
 class SampleRun:
-    """A run in which everything went right, told as evidence.
+    """The evidence of a run without violations.
 
-    Five operations: `wide` committed in two databases, `lone` in one phase, `failed` aborted,
-    `silent` was cut off and did commit, `again` met the key of `wide`. `wide`, `failed` and
-    `silent` sent a record.
+    It has five operations: `wide` committed in two databases, `lone` committed in one phase,
+    `failed` aborted, `silent` committed without reporting an outcome, and `again` reused the
+    idempotency key of `wide`. `wide`, `failed` and `silent` each sent a Kafka record.
     """
 
     def __init__(self) -> None:
@@ -52,24 +52,24 @@ class SampleRun:
         self.clock = 1.0
         pair = (Change("accounts", 1, -3), Change("ledger", 2, 3))
         self._invoke("wide", pair, key="k", publishes=True, sends=True)
-        self._ask("status", 1, "undecided")
+        self._add_status("status", 1, "undecided")
         self._commit("wide", pair, 1, key="k")
-        self._told("wide", "committed", 1)
+        self._add_outcome("wide", "committed", 1)
         lone = (Change("ledger", 4, -1), Change("ledger", 5, 1))
         self._invoke("lone", lone)
         self.markers += [Marker("ledger", "lone", n, *_where(lone[n]), 77) for n in range(2)]
-        self._told("lone", "committed")
+        self._add_outcome("lone", "committed")
         self._invoke("failed", pair, publishes=True, sends=True)
-        self._told("failed", "aborted", 3, error="TransactionAborted: deadline")
+        self._add_outcome("failed", "aborted", 3, error="TransactionAborted: deadline")
         self._record(3, "abort")
         self._invoke("silent", pair, sends=True)
         self._commit("silent", pair, 4, publishes=False)
         self._invoke("again", pair, key="k", publishes=True)
-        self._told("again", "repeat", 1)
-        self._ask("status", 1, "committed")
-        self._ask("abort", 3, "aborted")
+        self._add_outcome("again", "repeat", 1)
+        self._add_status("status", 1, "committed")
+        self._add_status("abort", 3, "aborted")
         self.clock = SCANS[1][1] + 1
-        self._ask("status", 1, "forgotten")
+        self._add_status("status", 1, "forgotten")
         self._write(Ended)
 
     def evidence(self) -> Evidence:
@@ -106,14 +106,16 @@ class SampleRun:
     def _invoke(self, op: str, changes: tuple[Change, ...], **fields: Any) -> None:
         self._write(Invoked, op=op, how="connection", changes=changes, **fields)
 
-    def _told(self, op: str, outcome: str, number: int | None = None, error: str = "") -> None:
+    def _add_outcome(
+        self, op: str, outcome: str, number: int | None = None, error: str = ""
+    ) -> None:
         name = None if number is None else transaction(number)
         self._write(OutcomeLine, op=op, outcome=outcome, transaction=name, error=error)
 
-    def _ask(self, verb: str, number: int, status: str) -> None:
+    def _add_status(self, method: str, number: int, status: str) -> None:
         began = self.clock + 0.5
         self._write(
-            StatusLine, since=began, transaction=transaction(number), verb=verb, status=status
+            StatusLine, since=began, transaction=transaction(number), verb=method, status=status
         )
 
     def _commit(

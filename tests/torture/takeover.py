@@ -78,7 +78,7 @@ async def kill_one(harness: CrashHarness, log: str, transactions: int) -> Takeov
         )
     )
     await crowd.until("reached")
-    killed = float(crowd.said("reached")[0])
+    killed = float(crowd.tagged_lines("reached")[0])
     first, last = await asyncio.to_thread(_watch, harness, 2 * transactions)
     assert await crowd.ended() == -signal.SIGKILL, harness.nursery.errors()
     assert balance_changes(harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
@@ -136,12 +136,12 @@ def main() -> int:
     arguments = parser.parse_args()
     transactions: int = arguments.transactions
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
         settings = {"max_connections": str(transactions + 100)}
         servers = stack.enter_context(
             run_two_servers(SLOTS_PER_TRANSACTION * transactions, settings)
         )
-        harness = CrashHarness(servers, stack.enter_context(ForkServer(folder)), folder)
+        harness = CrashHarness(servers, stack.enter_context(ForkServer(directory)), directory)
         log = stack.enter_context(new_logs(arguments.store, servers[0]))()
         stack.enter_context(daemons_on(log, harness, arguments.daemons))
         return asyncio.run(_measure(harness, log, arguments.kills, transactions))

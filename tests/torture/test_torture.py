@@ -1,7 +1,7 @@
 """A short torture of real processes and servers, with every kind of fault.
 
-The seed draws the faults; what the clients are doing when they come is different each time. A
-failure keeps its folder, and says how to check it and to run it again.
+The seed determines the faults, but not what the clients are doing when they occur. A failed run
+keeps its directory, and prints how to check it and how to run it again.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ REPLICATED = msgspec.structs.replace(OPTIONS, seconds=12.0, clients=6, longest=3
 
 def run_torture(options: Options, kinds: Sequence[str]) -> tuple[Path, TortureReport, str]:
     """Run the torture with these faults. Return its directory, its report and a failure message."""
-    folder = Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
+    directory = Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
     output: list[str] = []
-    asyncio.run(torture(options, folder, output.append, kinds=kinds))
-    report = check_run(folder)
+    asyncio.run(torture(options, directory, output.append, kinds=kinds))
+    report = check_run(directory)
     summary = "\n".join((*output, report.seen, *map(str, report.violations)))
-    message = f"{summary}\ncheck it again: python -m tests.torture check {folder}"
+    message = f"{summary}\ncheck it again: python -m tests.torture check {directory}"
     assert not report.violations, message
     assert report.faults.keys() == set(kinds), message
-    return folder, report, message
+    return directory, report, message
 
 
 def test_torture_finds_no_violation() -> None:
-    folder, report, message = run_torture(OPTIONS, applicable_faults(OPTIONS))
+    directory, report, message = run_torture(OPTIONS, applicable_faults(OPTIONS))
     # The run must not be vacuous.
     assert report.outcomes["committed"] >= 30, message
     assert report.outcomes["aborted"] >= 10, message
@@ -54,22 +54,22 @@ def test_torture_finds_no_violation() -> None:
     assert report.recovered_by_command >= 1, message
     assert report.statuses >= 10, message
     assert report.records >= 30, message
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
 
 
 def test_torture_with_kafka_finds_no_violation() -> None:
     kinds = ("kill broker", "kill client", "pause client", "kill server")
-    folder, report, message = run_torture(WITH_A_TOPIC, kinds)
+    directory, report, message = run_torture(WITH_A_TOPIC, kinds)
     assert report.sent >= 10, message
     assert report.outcomes["committed"] >= 10, message
     assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
 
 
 def test_torture_with_replicated_log_finds_no_violation() -> None:
     kinds = (*cluster_faults.KINDS, "kill client", "kill server")
-    folder, report, message = run_torture(REPLICATED, kinds)
+    directory, report, message = run_torture(REPLICATED, kinds)
     assert report.outcomes["committed"] >= 10, message
     assert report.recovered_by_sweeps >= 1, message
     assert report.records >= 10, message
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)

@@ -23,14 +23,14 @@ _logs = itertools.count(1)
 class DashboardHarness:
     """A coordinator without a sweep, with two participants and an API client for each role."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         self.stock, self.bins = ScriptedParticipant("stock"), ScriptedParticipant("bins")
         log = f"memory:dashboard-{next(_logs)}"
         participants = [self.stock, self.bins]
         self.coordinator = Coordinator(
             log, cluster="shop", participants=participants, settings=FAST_SETTINGS
         )
-        self.house = ServerHarness(folder, self.coordinator, per_second=1e6)
+        self.house = ServerHarness(directory, self.coordinator, per_second=1e6)
         self.visitors = {role: self.house.visitor(self.house.token(role)) for role in Role}
         self._ids = itertools.count(1)
 

@@ -18,15 +18,15 @@ async def assert_acknowledged_decisions_survive(
     url: str, disturb: Callable[[], Awaitable[object]]
 ) -> None:
     """Inject a fault under concurrent proposals, then read back every acknowledged decision."""
-    place = LogHarness(lambda: open_log(url)[0])
-    log = await place.open()
+    harness = LogHarness(lambda: open_log(url)[0])
+    log = await harness.open()
     acknowledged: list[TransactionId] = []
     is_disturbed = asyncio.Event()
 
     async def propose() -> None:
         after = 0
         while after < 3:
-            transaction, was_after = place.draw(), is_disturbed.is_set()
+            transaction, was_after = harness.draw(), is_disturbed.is_set()
             try:
                 await log.propose(Proposal(transaction, Decision(Verdict.COMMIT)))
             except LogUnavailable:
@@ -48,4 +48,4 @@ async def assert_acknowledged_decisions_survive(
         for transaction in acknowledged:
             assert (await log.read(transaction)).record is not None
     finally:
-        await place.close()
+        await harness.close()

@@ -48,8 +48,8 @@ class FencedCounter:
         self._path.write_bytes(msgspec.json.encode((number, greatest)))
 
 
-def report_and_wait(word: str) -> None:
-    print(word, flush=True)
+def report_and_wait(step: str) -> None:
+    print(step, flush=True)
     sys.stdin.readline()
 
 

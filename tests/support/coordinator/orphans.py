@@ -83,8 +83,8 @@ def prepare(url: str, xid: Xid, account: int, amount: int) -> None:
         connection.execute(sql.SQL("PREPARE TRANSACTION {}").format(str(xid)))
 
 
-def resolve_manually(url: str, verb: str, xid: Xid) -> None:
+def resolve_manually(url: str, command: str, xid: Xid) -> None:
     """Run COMMIT PREPARED or ROLLBACK PREPARED, as an operator would in psql."""
     with psycopg.connect(url, autocommit=True) as connection:
-        statement = sql.SQL(verb + " PREPARED {}")  # type: ignore[arg-type]
+        statement = sql.SQL(command + " PREPARED {}")  # type: ignore[arg-type]
         connection.execute(statement.format(str(xid)))

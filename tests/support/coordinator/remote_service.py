@@ -18,18 +18,18 @@ class RemoteService:
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
-        self.member = self._answer()
+        self.member = self._read_reply()
 
-    def _answer(self) -> str:
+    def _read_reply(self) -> str:
         assert self._process.stdout is not None
         return self._process.stdout.readline().strip()
 
-    def do(self, word: str) -> str:
+    def do(self, command: str) -> str:
         """Send a command and return the reply."""
         assert self._process.stdin is not None
-        self._process.stdin.write(f"{word}\n")
+        self._process.stdin.write(f"{command}\n")
         self._process.stdin.flush()
-        return self._answer()
+        return self._read_reply()
 
 
 @contextmanager
@@ -63,13 +63,13 @@ async def serve(log: str) -> None:
     async with coordinator:
         print(coordinator.engine().member, flush=True)
         holding = None
-        while word := (await asyncio.to_thread(sys.stdin.readline)).strip():
+        while command := (await asyncio.to_thread(sys.stdin.readline)).strip():
             try:
-                if word == "hold":
+                if command == "hold":
                     started = asyncio.Event()
                     holding = asyncio.create_task(hold(started))
                     await started.wait()
-                elif word == "let go" and holding is not None:
+                elif command == "let go" and holding is not None:
                     released.set()
                     await holding
                 else:

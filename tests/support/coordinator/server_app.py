@@ -23,9 +23,9 @@ class ServerHarness:
     """The daemon's application and its access state, over a coordinator that is not open."""
 
     def __init__(
-        self, folder: Path, coordinator: Coordinator | None = None, **options: Any
+        self, directory: Path, coordinator: Coordinator | None = None, **options: Any
     ) -> None:
-        self.folder = StateDirectory(folder / "access")
+        self.folder = StateDirectory(directory / "access")
         self.entrance = Authenticator(self.folder, **options)
         self.coordinator = coordinator or Coordinator("memory:", cluster="shop")
         self.desk = APIContext(self.coordinator, HealthMonitor(self.coordinator), self.folder.audit)

@@ -27,7 +27,7 @@ async def _until(path: Path) -> None:
         await asyncio.sleep(0.02)
 
 
-async def main(config: Path, folder: Path) -> None:
+async def main(config: Path, directory: Path) -> None:
     coordinator = Coordinator.from_config(config)
     sagas = Sagas(coordinator)
 
@@ -37,11 +37,11 @@ async def main(config: Path, folder: Path) -> None:
 
     @buy.compensation
     async def give_back(bought: str | Unknown, what: str) -> None:
-        await _until(folder / UNDO)
+        await _until(directory / UNDO)
 
     @sagas.step(errors=(SoldOut,))
     async def pack(what: str) -> None:
-        await _until(folder / REFUSE)
+        await _until(directory / REFUSE)
         raise SoldOut(TEXT)
 
     @pack.compensation

@@ -63,7 +63,7 @@ class History:
         self._latest = self._take(self._run.start(START_MS))
         for turn in recorded:
             self._compare(turn)
-            self._answer(turn.key, turn.answer, turn.clock_ms)
+            self._respond(turn.key, turn.answer, turn.clock_ms)
 
     @property
     def outcome(self) -> FunctionOutcome | None:
@@ -76,13 +76,13 @@ class History:
             turns -= 1
             key = rng.choice(list(self._open))
             clock_ms += rng.randrange(1000)
-            self._answer(key, self._any_answer(key, rng), clock_ms)
+            self._respond(key, self._random_response(key, rng), clock_ms)
         return self
 
     def drop(self) -> None:
         self._run.drop()
 
-    def _any_answer(self, key: StepId, rng: Random) -> CommandResponse:
+    def _random_response(self, key: StepId, rng: Random) -> CommandResponse:
         command = self._open[key]
         if isinstance(command, TimerCommand):
             return TimerElapsed()
@@ -96,7 +96,7 @@ class History:
             return DeclaredError(step.errors.encode(step.errors.classes[0]("no")))
         return StepFailure("OSError", "gone")
 
-    def _answer(self, key: StepId, response: CommandResponse, clock_ms: int) -> None:
+    def _respond(self, key: StepId, response: CommandResponse, clock_ms: int) -> None:
         self.turns.append(RecordedActivation(self._latest, key, response, clock_ms))
         del self._open[key]
         self._latest = self._take(self._run.resume(key, response, clock_ms))

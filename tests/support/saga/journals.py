@@ -29,9 +29,9 @@ OWNER = MemberId("a" * 16)
 class JournalFile:
     """A SQLite log with saga journals, and its configuration file."""
 
-    def __init__(self, folder: Path) -> None:
-        self.log = folder / "syncpoint.db"
-        self.config = folder / "syncpoint.toml"
+    def __init__(self, directory: Path) -> None:
+        self.log = directory / "syncpoint.db"
+        self.config = directory / "syncpoint.toml"
         self.config.write_text(f'cluster = "shop"\nlog = "sqlite:///{self.log}"\n')
 
     def write(self, saga: str, *events: JournalEvent | tuple[JournalEvent, ...]) -> RunId:

@@ -96,10 +96,10 @@ class ManualRun:
         raise AssertionError(f"{step} is not asked for: {self.open}")
 
     def _take(self, commands: list[SagaCommand]) -> list[str]:
-        self.asked = [self._shown(command) for command in commands]
+        self.asked = [self._format_command(command) for command in commands]
         return self.asked
 
-    def _shown(self, command: SagaCommand) -> str:
+    def _format_command(self, command: SagaCommand) -> str:
         match command:
             case StepCommand(key, name, arguments):
                 self.open[key] = command

@@ -113,7 +113,7 @@ class SimulatedWorker:
                     self.journal.append(JournalEntry(self._token, self._clock_ms, events))
                     self._open["journal"] = EntryRecorded(number, self.journal[-1])
                 case CallStep(started, operation):
-                    response = self._any_answer(started.name, operation)
+                    response = self._random_response(started.name, operation)
                     event = CallCompleted(started.step, operation, response, self._clock_ms)
                     self._open[started.step, operation] = event
                 case StartTimer(sleep, due_ms):
@@ -135,7 +135,7 @@ class SimulatedWorker:
                 key, OperationKind.STEP, StepAbandoned(), self._clock_ms
             )
 
-    def _any_answer(self, name: str, operation: OperationKind) -> StepOutcome:
+    def _random_response(self, name: str, operation: OperationKind) -> StepOutcome:
         chance, step = self._chance, self._sagas.steps[name]
         if chance.random() < 0.2:
             return StepFailure("OSError", "gone")

@@ -63,17 +63,17 @@ def print_result(result: Result) -> None:
 
 
 def main() -> int:
-    options, kept_folder = parse_arguments()
-    folder = (kept_folder or Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))).absolute()
-    folder.mkdir(parents=True, exist_ok=True)
-    print(f"seed {options.seed}, in {folder}", flush=True)
-    result = run(options, folder, partial(print, flush=True))
+    options, kept_directory = parse_arguments()
+    directory = (kept_directory or Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))).absolute()
+    directory.mkdir(parents=True, exist_ok=True)
+    print(f"seed {options.seed}, in {directory}", flush=True)
+    result = run(options, directory, partial(print, flush=True))
     print_result(result)
     if result.violations:
-        print(f"logs and evidence are in {folder}; repeat the faults with --seed {options.seed}")
+        print(f"logs and evidence are in {directory}; repeat the faults with --seed {options.seed}")
         return 1
-    if kept_folder is None:
-        shutil.rmtree(folder)
+    if kept_directory is None:
+        shutil.rmtree(directory)
     print("no violations")
     return 0
 

@@ -145,14 +145,14 @@ def kill_commit(context: Context) -> str:
     """Crash `ledger` during several commits, and let other transactions reuse their xids."""
     server = context.topology.ledger
     held = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'advisory' AND query ~* 'commit'"
-    with psycopg.connect(server.url(), autocommit=True) as gate:
-        gate.execute(f"SET lock_timeout = '{AIM_TIMEOUT}s'")
+    with psycopg.connect(server.url(), autocommit=True) as lock_holder:
+        lock_holder.execute(f"SET lock_timeout = '{AIM_TIMEOUT}s'")
         with suppress(psycopg.errors.LockNotAvailable):
-            gate.execute("SELECT pg_advisory_lock(%s)", (COMMIT_GATE,))
-        wait_until(lambda: len(gate.execute(held).fetchall()) >= 3, AIM_TIMEOUT / 2)
-        count = len(gate.execute(held).fetchall())
+            lock_holder.execute("SELECT pg_advisory_lock(%s)", (COMMIT_GATE,))
+        wait_until(lambda: len(lock_holder.execute(held).fetchall()) >= 3, AIM_TIMEOUT / 2)
+        count = len(lock_holder.execute(held).fetchall())
         with paused(context.clients):
-            _kill_backend(server, gate.info.backend_pid)
+            _kill_backend(server, lock_holder.info.backend_pid)
             query(server.url(), "BEGIN; SELECT pg_current_xact_id(); COMMIT;" * 50)
     return f"ledger, during {count} commits"
 

@@ -24,10 +24,10 @@ class Client:
         release: The directory of an installed release to run on, or None for the checkout.
     """
 
-    def __init__(self, plan: ClientPlan, folder: Path, release: Path | None) -> None:
+    def __init__(self, plan: ClientPlan, directory: Path, release: Path | None) -> None:
         self.plan = plan
         self.responses: list[Response] = []
-        self._folder = folder
+        self._directory = directory
         self._release = release
         self._starts = 0
         self._process: subprocess.Popen[bytes] | None = None
@@ -43,7 +43,7 @@ class Client:
         if self._release is not None:
             command, environment = versions.command(*arguments), versions.environment(self._release)
             environment["PYTHONPATH"] += f"{os.pathsep}{versions.ROOT}"
-        with (self._folder / f"{name}.log").open("wb") as log:
+        with (self._directory / f"{name}.log").open("wb") as log:
             self._process = subprocess.Popen(
                 command,
                 cwd=self._release or versions.ROOT,

@@ -59,11 +59,11 @@ class Result:
     responses: Counter[tuple[str, str]] = field(default_factory=Counter)
 
 
-def run(options: Options, folder: Path, report: Callable[[str], None]) -> Result:
-    """Run the torture, leaving the logs of the clients and the evidence in `folder`."""
+def run(options: Options, directory: Path, report: Callable[[str], None]) -> Result:
+    """Run the torture, leaving the logs of the clients and the evidence in `directory`."""
     with Topology(options.setup) as topology:
         topology.start()
-        runner = _Runner(options, topology, folder, report)
+        runner = _Runner(options, topology, directory, report)
         if set(options.faults) - {LOSSY_SWITCH}:
             runner.run_lossless_faults()
         if LOSSY_SWITCH in options.faults:
@@ -82,16 +82,16 @@ def _fill_session_pools(url: str) -> None:
 
 
 class _Runner:
-    def __init__(self, options: Options, topology: Topology, folder: Path, report) -> None:
+    def __init__(self, options: Options, topology: Topology, directory: Path, report) -> None:
         self.result = Result()
         self._options = options
         self._topology = topology
-        self._folder = folder
+        self._directory = directory
         self._report = report
         self._release = None
         if options.release:
             recorded = versions.HERE / options.release
-            self._release = versions.unpack_release(recorded, folder / "release")
+            self._release = versions.unpack_release(recorded, directory / "release")
         self._epoch = time.monotonic()
         self._stalls: list[str] = []
 
@@ -167,14 +167,16 @@ class _Runner:
             urls=self._topology.database_urls(pooled=pooled),
             barrier_url=self._topology.ledger.url(),
         )
-        client = Client(msgspec.structs.replace(plan, **overrides), self._folder, self._release)
+        client = Client(msgspec.structs.replace(plan, **overrides), self._directory, self._release)
         stack.callback(client.kill)
         client.start()
         return client
 
     def _wait_for_start(self, clients: list[Client]) -> None:
         if stalled := self._find_stalled(clients, SERVER_TIMEOUT):
-            raise RuntimeError(f"client {stalled[0].plan.name} did not start: see {self._folder}")
+            raise RuntimeError(
+                f"client {stalled[0].plan.name} did not start: see {self._directory}"
+            )
 
     def _find_stalled(
         self, clients: list[Client], timeout: float, kinds: Sequence[str] = ("transfer",)
@@ -229,7 +231,7 @@ class _Runner:
         return Evidence(responses=responses, effects=effects, prepared=prepared, stalls=stalls)
 
     def _check(self, phase: str, evidence: Evidence, ignored: Sequence[str] = ()) -> None:
-        (self._folder / f"{phase}.json").write_bytes(msgspec.json.encode(evidence))
+        (self._directory / f"{phase}.json").write_bytes(msgspec.json.encode(evidence))
         self.result.responses.update((r.kind, r.outcome) for r in evidence.responses)
         for name, violations in check(evidence).items():
             if name not in ignored:

@@ -85,10 +85,10 @@ class MockParticipants:
 class LRATestClient(httpx.AsyncClient):
     """An HTTP client of one in-process coordinator. `keeper` is that coordinator's manager."""
 
-    def __init__(self, folder: Path, log: str, **options: Any) -> None:
+    def __init__(self, directory: Path, log: str, **options: Any) -> None:
         codec = options.pop("payload_codec", None)
         self.coordinator = Coordinator(log, cluster="shop", settings=SETTINGS, payload_codec=codec)
-        access = StateDirectory(folder / "access")
+        access = StateDirectory(directory / "access")
         is_open = options.setdefault("is_open", True)
         authenticator = Authenticator(access, open_lra=is_open, hosts=options.pop("hosts", ()))
         self.interface = LRACoordinatorAPI(

@@ -29,11 +29,11 @@ POLL_INTERVAL = 0.1
 class Replica:
     """One daemon, which can be killed and restarted."""
 
-    def __init__(self, folder: Path, number: int) -> None:
+    def __init__(self, directory: Path, number: int) -> None:
         self.url = ""
         self.process: Process | None = None
-        self._folder = folder
-        self._output = folder / f"daemon-{number}.log"
+        self._directory = directory
+        self._output = directory / f"daemon-{number}.log"
 
     async def start(self) -> None:
         """Start the daemon and wait until it is ready."""
@@ -42,7 +42,7 @@ class Replica:
         size = self._output.stat().st_size if self._output.exists() else 0
         with self._output.open("ab") as file:
             self.process = await asyncio.create_subprocess_exec(
-                *command, cwd=self._folder, stdout=file, stderr=file
+                *command, cwd=self._directory, stdout=file, stderr=file
             )
         async with asyncio.timeout(WAIT_TIMEOUT), httpx.AsyncClient() as client:
             while not self.url:
@@ -64,11 +64,11 @@ class Replica:
 class Replicas:
     """The failover proxy and its daemons. `kills` counts the active daemons that were killed."""
 
-    def __init__(self, folder: Path, count: int) -> None:
-        (folder / "syncpoint.toml").write_text(CONFIGURATION)
+    def __init__(self, directory: Path, count: int) -> None:
+        (directory / "syncpoint.toml").write_text(CONFIGURATION)
         self.url = ""
         self.kills = 0
-        self._replicas = [Replica(folder, number) for number in range(count)]
+        self._replicas = [Replica(directory, number) for number in range(count)]
         self._client = httpx.AsyncClient(timeout=WAIT_TIMEOUT, trust_env=False)
 
     @property
@@ -82,7 +82,7 @@ class Replicas:
             body += message.get("body", b"")
             if not message.get("more_body"):
                 break
-        response = await self._ask(scope, body)
+        response = await self._forward(scope, body)
         headers = [
             header for header in response.headers.raw if header[0].lower() != b"transfer-encoding"
         ]
@@ -90,7 +90,7 @@ class Replicas:
         await send(start)
         await send({"type": "http.response.body", "body": response.content})
 
-    async def _ask(self, scope: Any, body: bytes) -> httpx.Response:
+    async def _forward(self, scope: Any, body: bytes) -> httpx.Response:
         """Forward a request until a daemon responds."""
         target = scope["raw_path"].decode() + "?" * bool(scope["query_string"])
         target += scope["query_string"].decode()

@@ -51,11 +51,11 @@ class LRASimulation:
         random.seed(seed)
         self.log = MemoryLog()
         self.troubled = True
-        self.keepers: dict[MemberId, LRAManager] = {}
+        self.managers: dict[MemberId, LRAManager] = {}
         self.work: defaultdict[tuple[str, str], ParticipantHistory] = defaultdict(
             ParticipantHistory
         )
-        self.told: dict[str, str] = {}
+        self.reported: dict[str, str] = {}
         self.wrong: list[str] = []
         self._calls: dict[MemberId, set[asyncio.Task[Any]]] = defaultdict(set)
         self._number = 0
@@ -72,7 +72,7 @@ class LRASimulation:
         member = MemberId(f"daemon-{self._number}")
 
         async def living() -> set[MemberId]:
-            return set(self.keepers)
+            return set(self.managers)
 
         engine = SimpleNamespace(
             log=self.log,
@@ -90,23 +90,23 @@ class LRASimulation:
         )
         coordinator: Any = SimpleNamespace(engine=lambda: engine, log_url="memory:")
         caller: Any = self
-        manager = self.keepers[member] = LRAManager(coordinator, caller)
+        manager = self.managers[member] = LRAManager(coordinator, caller)
         manager.start()
 
     def crash(self) -> None:
         """Crash a random daemon, with all its pending requests."""
-        member = self.chance.choice(sorted(self.keepers))
-        manager = self.keepers.pop(member)
+        member = self.chance.choice(sorted(self.managers))
+        manager = self.managers.pop(member)
         for driver in list(manager.drivers.values()):
             driver.stop()
         for task in (*manager._background, *self._calls.pop(member, ())):
             task.cancel()
 
-    async def ask_one(self, request: Callable[[LRAManager], Awaitable[_T]]) -> _T:
+    async def call_any_manager(self, request: Callable[[LRAManager], Awaitable[_T]]) -> _T:
         """Send a request to a random daemon, and retry on another if it crashes."""
         while True:
-            member = self.chance.choice(sorted(self.keepers))
-            task = asyncio.ensure_future(request(self.keepers[member]))
+            member = self.chance.choice(sorted(self.managers))
+            task = asyncio.ensure_future(request(self.managers[member]))
             self._calls[member].add(task)
             await asyncio.wait({task})
             if not task.cancelled():
@@ -146,12 +146,14 @@ class LRASimulation:
     async def shop(self, number: int, outer: str = "") -> str:
         """Run one action with some participants, and sometimes a nested action."""
         limit = 1_500 if self.chance.random() < 0.2 else 0
-        started = await self.ask_one(lambda manager: manager.begin(BASE, "shop", outer, limit))
+        started = await self.call_any_manager(
+            lambda manager: manager.begin(BASE, "shop", outer, limit)
+        )
         run = parse_run_id(started.id)
         for index in range(self.chance.randint(0, 3)):
             links = _links(f"p{index}")
             try:
-                await self.ask_one(
+                await self.call_any_manager(
                     lambda manager, links=links: manager.change(
                         run, lambda lra: rules.join(lra, links, "", 0)
                     )
@@ -166,9 +168,9 @@ class LRASimulation:
         if outer and self.chance.random() < 0.3:
             return started.id  # its parent ends it
         outcome = self.chance.choice(list(LRAOutcome))
-        ended = await self.ask_one(lambda manager: manager.end(run, outcome))
+        ended = await self.call_any_manager(lambda manager: manager.end(run, outcome))
         if not outer and not ended.is_ending:
-            self.told[started.id] = ended.status
+            self.reported[started.id] = ended.status
         return started.id
 
     async def run(self) -> None:
@@ -182,16 +184,16 @@ class LRASimulation:
             self.crash()
             self.start()
             if self.chance.random() < 0.5:
-                await self.ask_one(lambda manager: manager.scan())
+                await self.call_any_manager(lambda manager: manager.scan())
         self.troubled = False
         await asyncio.gather(*shopping)
-        manager, until = next(iter(self.keepers.values())), self.now + CALM_SECONDS
+        manager, until = next(iter(self.managers.values())), self.now + CALM_SECONDS
         actions: dict[str, LongRunningAction] = {}
         while self.now < until and not (actions and all(map(_has_ended, actions.values()))):
             await asyncio.sleep(1)
             actions = {lra.id: lra async for lra in manager.all(include_ended=True)}
         self.check(actions)
-        while self.keepers:
+        while self.managers:
             self.crash()
 
     def check(self, actions: dict[str, LongRunningAction]) -> None:
@@ -202,7 +204,7 @@ class LRASimulation:
                 self.wrong.append(f"{lra.id} has not ended: {lra.status}")
             if parent and parent.status == "Cancelled" and lra.status != "Cancelled":
                 self.wrong.append(f"{lra.id} is {lra.status} in a cancelled one")
-            if self.told.get(lra.id, lra.status) != lra.status:
+            if self.reported.get(lra.id, lra.status) != lra.status:
                 self.wrong.append(f"{lra.id} is {lra.status}, and its client was told otherwise")
         last = {"Closed": "complete", "Cancelled": "compensate"}
         for (name, action), work in self.work.items():

@@ -31,10 +31,10 @@ class LossyProxy:
             body, more = body + message.get("body", b""), message.get("more_body", False)
         is_call = not scope["path"].startswith("/.")
         if is_call and self.answers_itself is not None:
-            await self._answer(send, self.answers_itself, [], b"no service here")
+            await self._respond(send, self.answers_itself, [], b"no service here")
             return
         if not is_call and self.refuses_orders:
-            await self._answer(send, 503, [], b"no service here")
+            await self._respond(send, 503, [], b"no service here")
             return
         url = httpx.URL(path=scope["path"], query=scope["query_string"])
         headers = self._kept(scope["headers"])
@@ -42,14 +42,14 @@ class LossyProxy:
         response = await self._client.request(scope["method"], url, headers=headers, content=body)
         if is_call and self.loses_answers:
             raise ConnectionError("the server closes the connection")
-        await self._answer(
+        await self._respond(
             send, response.status_code, self._kept(response.headers.raw), response.content
         )
 
     def _kept(self, headers: Any) -> list[tuple[bytes, bytes]]:
         return [header for header in headers if header[0].decode().lower() not in self.dropped]
 
-    async def _answer(self, send: Any, status: int, headers: Any, body: bytes) -> None:
+    async def _respond(self, send: Any, status: int, headers: Any, body: bytes) -> None:
         await send({"type": "http.response.start", "status": status, "headers": headers})
         await send({"type": "http.response.body", "body": body})
 

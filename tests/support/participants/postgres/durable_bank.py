@@ -17,11 +17,11 @@ BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 class DurableBank:
     """A bank over two database URLs. Instances with the same directory share a SQLite log."""
 
-    def __init__(self, folder: Path, accounts: str, ledger: str) -> None:
+    def __init__(self, directory: Path, accounts: str, ledger: str) -> None:
         self.urls = accounts, ledger
         self.participants = PostgreSQL("accounts", accounts), PostgreSQL("ledger", ledger)
         self.coordinator = Coordinator(
-            f"sqlite:///{folder / 'log.db'}",
+            f"sqlite:///{directory / 'log.db'}",
             cluster="bank",
             participants=self.participants,
             settings=QUICK,

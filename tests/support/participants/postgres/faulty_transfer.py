@@ -50,7 +50,7 @@ def transfer() -> list[Step]:
 class FaultyBank:
     """A bank whose two databases are behind proxies, which run in a separate thread.
 
-    `told` is the outcome that the caller saw in the last `run`, and `error` is its exception.
+    `reported_outcome` is what the caller saw in the last `run`, and `error` is its exception.
     """
 
     def __init__(self, direct: tuple[str, str], ports: tuple[int, int]) -> None:
@@ -99,7 +99,7 @@ class FaultyBank:
         try:
             blocking.open()
             with (
-                self._told(),
+                self._recording_outcome(),
                 self._made_elsewhere(variant) as external,
                 blocking.transaction(timeout=TIMEOUT),
             ):
@@ -119,7 +119,7 @@ class FaultyBank:
                 await psycopg.AsyncConnection.connect(url) if variant == "enlisted" else None
                 for url in self._through
             ]
-            with self._told():
+            with self._recording_outcome():
                 async with self.bank.coordinator.transaction(timeout=TIMEOUT):
                     used = [
                         await self._use(variant, participant, own)
@@ -139,7 +139,7 @@ class FaultyBank:
         return self.bank.accounts, self.bank.ledger
 
     @contextmanager
-    def _told(self) -> Iterator[None]:
+    def _recording_outcome(self) -> Iterator[None]:
         try:
             yield
         except OutcomeUnknown as error:
