@@ -54,10 +54,10 @@ class ScriptedParticipant:
         self.gates: dict[str, asyncio.Event] = {}
         self.opened = False
 
-    def hold(self, verb: str) -> asyncio.Event:
+    def hold(self, method: str) -> asyncio.Event:
         """Block the given method until the returned event is set."""
-        self.gates[verb] = asyncio.Event()
-        return self.gates[verb]
+        self.gates[method] = asyncio.Event()
+        return self.gates[method]
 
     async def open(self, binding: ParticipantBinding) -> str:
         self.opened = True
@@ -66,13 +66,14 @@ class ScriptedParticipant:
     async def close(self) -> None:
         self.opened = False
 
-    async def _did(self, verb: str) -> None:
-        self.calls.append(verb)
-        if verb in self.gates:
-            await self.gates[verb].wait()
-        if self.failures.get(verb, 0) > 0:
-            self.failures[verb] -= 1
-            raise ConnectionError(f"{self.name} does not answer {verb}")
+    async def _did(self, method: str) -> None:
+        """Record the call, wait while the method is held, and raise if a failure is scripted."""
+        self.calls.append(method)
+        if method in self.gates:
+            await self.gates[method].wait()
+        if self.failures.get(method, 0) > 0:
+            self.failures[method] -= 1
+            raise ConnectionError(f"{self.name} does not answer {method}")
 
     async def prepare(self, xid: Xid) -> Vote:
         await self._did("prepare")
@@ -106,19 +107,19 @@ class SlowLog(MemoryLog):
 
     def __init__(self) -> None:
         super().__init__()
-        self.lose_answers = 0
-        self.gate: asyncio.Event | None = None
+        self.responses_to_lose = 0
+        self.unblocked: asyncio.Event | None = None
         self.proposals: list[Proposal] = []
 
     async def propose(self, proposal: Proposal) -> ProposalResult:
         self.proposals.append(proposal)
-        if self.gate is not None:
-            await self.gate.wait()
-        answer = await super().propose(proposal)
-        if self.lose_answers > 0:
-            self.lose_answers -= 1
+        if self.unblocked is not None:
+            await self.unblocked.wait()
+        result = await super().propose(proposal)
+        if self.responses_to_lose > 0:
+            self.responses_to_lose -= 1
             raise LogUnavailable("the answer was lost")
-        return answer
+        return result
 
 
 class EngineHarness:
@@ -131,9 +132,9 @@ class EngineHarness:
         self.log = log
         self._table = table
 
-    def other_member_beats(self, member: MemberId, beat: Heartbeat) -> None:
+    def other_member_beats(self, member: MemberId, heartbeat: Heartbeat) -> None:
         """Send a heartbeat for another member of the cluster."""
-        self._table[member] = beat
+        self._table[member] = heartbeat
 
     def other_member_dies(self, member: MemberId) -> None:
         del self._table[member]
@@ -143,9 +144,9 @@ class EngineHarness:
 
     def transactional(self, function: F, **how: Any) -> F:
         """Decorate a function to run in a transaction of this engine."""
-        home: Any = self  # a coroutine function needs no runner
+        runner: Any = self  # a coroutine function needs no runner
         return decorate(
-            function, TransactionalOptions(timeout=5.0, **how), lambda: self.engine, home
+            function, TransactionalOptions(timeout=5.0, **how), lambda: self.engine, runner
         )
 
 

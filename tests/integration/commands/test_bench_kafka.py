@@ -107,8 +107,8 @@ def test_broker_is_stopped_during_other_benchmarks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     calls: list[str] = []
-    for verb in ("start", "stop", "close"):
-        monkeypatch.setattr(Brokers, verb, lambda self, verb=verb: calls.append(verb))
+    for method in ("start", "stop", "close"):
+        monkeypatch.setattr(Brokers, method, lambda self, method=method: calls.append(method))
     with ExitStack() as stack:
         brokers = run._prepare_brokers(stack, is_only_part=False)
         assert brokers is not None and calls == ["start", "stop"]

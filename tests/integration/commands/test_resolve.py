@@ -129,8 +129,8 @@ def test_resolve_completes_each_branch_below_horizon(
     recovered = run_json(config, capsys, "recover")
     assert recovered["exit_code"] == 4 and recovered["quarantined"] == 2
     detail = run_json(config, capsys, "show", transaction)
-    commands = [f"syncpoint resolve {transaction} --branch {item.branch} {verb} --reason TEXT"
-                for item in (accounts, ledger) for verb in ("commit", "rollback")]  # fmt: skip
+    commands = [f"syncpoint resolve {transaction} --branch {item.branch} {method} --reason TEXT"
+                for item in (accounts, ledger) for method in ("commit", "rollback")]  # fmt: skip
     assert detail["commands"] == commands and detail["acts"] == "person"
     assert [c for item in recovered["incidents"] for c in item["commands"]] == commands
     assert {item["kind"] for item in recovered["incidents"]} == {"quarantined"}

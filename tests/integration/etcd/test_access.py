@@ -129,7 +129,7 @@ class TestUsers:
             first = member._token
             async with asyncio.timeout(30):
                 while member._token == first:
-                    await asyncio.sleep(2.1)  # each use prolongs its life
+                    await asyncio.sleep(2.1)  # each use extends the token's TTL
                     done = await client.perform(KVTransaction(then=(Put(b"shop/a", b"1"),)))
                     assert done.succeeded
                     await client.get(Get(b"shop/a"))

@@ -61,9 +61,9 @@ def url(etcd: EmbeddedEtcd) -> str:
 
 @pytest.fixture
 async def harness(url: str) -> AsyncIterator[LogHarness]:
-    place = harness_for(url)
-    yield place
-    await place.close()
+    log_harness = harness_for(url)
+    yield log_harness
+    await log_harness.close()
 
 
 def harness_for(url: str) -> LogHarness:
@@ -160,11 +160,11 @@ async def test_silent_etcd_times_out_proposals(etcd: EmbeddedEtcd) -> None:
         ids = [harness.draw() for _ in range(300)]
         proxy.black_hole()
         async with asyncio.timeout(20):
-            answers = await asyncio.gather(
+            outcomes = await asyncio.gather(
                 *(log.propose(Proposal(transaction, ABORT)) for transaction in ids),
                 return_exceptions=True,
             )
-        assert {type(answer) for answer in answers} == {LogUnavailable}
+        assert {type(outcome) for outcome in outcomes} == {LogUnavailable}
         proxy.heal()
         for transaction in ids[::100]:
             assert (
@@ -177,7 +177,7 @@ async def test_silent_etcd_times_out_proposals(etcd: EmbeddedEtcd) -> None:
 async def test_leader_failover_changes_no_decision(etcd_three: EmbeddedEtcd) -> None:
     harness = harness_for(etcd_three.url(new_prefix()))
     logs = [await harness.open() for _ in range(3)]
-    answers: dict[str, list[Recorded]] = {}
+    outcomes: dict[str, list[Recorded]] = {}
 
     async def propose(number: int) -> None:
         for _ in range(40):
@@ -189,17 +189,17 @@ async def test_leader_failover_changes_no_decision(etcd_three: EmbeddedEtcd) -> 
                     for log, decision in zip(logs, decisions, strict=True)
                 )
             )
-            answers[transaction] = [assert_recorded(answer) for answer in responses]
+            outcomes[transaction] = [assert_recorded(outcome) for outcome in responses]
 
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         for number in range(8):
             group.create_task(propose(number))
-        while len(answers) < 50:
+        while len(outcomes) < 50:
             await asyncio.sleep(0.001)
         await asyncio.to_thread(etcd_three.leader().kill)
-    for transaction, results in answers.items():
+    for transaction, results in outcomes.items():
         stored = (await logs[0].read(results[0].record.transaction)).record
-        assert all(answer.record == stored for answer in results), transaction
+        assert all(outcome.record == stored for outcome in results), transaction
     await harness.close()
     await asyncio.to_thread(etcd_three.start)
 
@@ -391,10 +391,10 @@ async def test_restore_raises_horizon_before_any_decision(
             assert_recorded(await restored.propose(Proposal(kept, ABORT))).record.transaction
             == kept
         )
-        answer = await restored.propose(Proposal(lost, harness.commit(lost, "orders")))
-        assert answer == BelowHorizon(id_floor(harness.identity.created_ms))
+        outcome = await restored.propose(Proposal(lost, harness.commit(lost, "orders")))
+        assert outcome == BelowHorizon(id_floor(harness.identity.created_ms))
         again = await harness.open()
-        assert (await again.read(lost)).horizon == answer.horizon, "it is raised once"
+        assert (await again.read(lost)).horizon == outcome.horizon, "it is raised once"
         await harness.close()
 
 

@@ -43,9 +43,9 @@ def url(etcd: EmbeddedEtcd) -> str:
 
 @pytest.fixture
 async def harness(url: str) -> AsyncIterator[LogHarness]:
-    place = LogHarness(lambda: EtcdLog(EtcdURL.parse(url)))
-    yield place
-    await place.close()
+    log_harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(url)))
+    yield log_harness
+    await log_harness.close()
 
 
 async def write(url: str, *names: str) -> None:

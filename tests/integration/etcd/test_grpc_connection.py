@@ -21,7 +21,7 @@ METHOD = b"/etcdserverpb.KV/Txn"
 
 
 class FakeGrpcServer(asyncio.Protocol):
-    """Handles each complete request with `answer`, which echoes it by default."""
+    """HTTP/2 server that passes each complete request to `handler`, which echoes by default."""
 
     def __init__(self, settings: dict[SettingCodes | int, int]) -> None:
         self.h2 = H2Connection(H2Configuration(client_side=False, header_encoding=None))
@@ -29,7 +29,7 @@ class FakeGrpcServer(asyncio.Protocol):
         self.bodies: dict[int, bytes] = {}
         self.headers: dict[bytes, bytes] = {}
         self.cancelled: list[int] = []
-        self.answer: Callable[[int], None] = self.echo
+        self.handler: Callable[[int], None] = self.echo
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
@@ -47,7 +47,7 @@ class FakeGrpcServer(asyncio.Protocol):
                     self.bodies[stream] += content
                     self.h2.acknowledge_received_data(event.flow_controlled_length, stream)
                 case StreamEnded(stream_id=stream):
-                    self.answer(stream)
+                    self.handler(stream)
                 case StreamReset(stream_id=stream):
                     self.cancelled.append(stream)
         self.flush()
@@ -97,7 +97,7 @@ async def test_grpc_responses_match_requests(window: int) -> None:
 
 async def test_grpc_goaway_closes_connection() -> None:
     async with connected() as (connection, server):
-        server.answer = lambda stream: server.h2.close_connection(additional_data=b"restarting")
+        server.handler = lambda stream: server.h2.close_connection(additional_data=b"restarting")
         with pytest.raises(
             LogUnavailable, match="the server is closing the connection: restarting"
         ):
@@ -107,38 +107,38 @@ async def test_grpc_goaway_closes_connection() -> None:
 
 async def test_grpc_stream_reset_fails_only_its_call() -> None:
     async with connected() as (connection, server):
-        server.answer = server.keep_silent
+        server.handler = server.keep_silent
         first = asyncio.create_task(connection.call(METHOD, b"first", deadline_in()))
         await asyncio.sleep(0)
-        server.answer = lambda stream: server.h2.reset_stream(stream, ErrorCodes.REFUSED_STREAM)
+        server.handler = lambda stream: server.h2.reset_stream(stream, ErrorCodes.REFUSED_STREAM)
         with pytest.raises(LogUnavailable, match="reset the stream"):
             await connection.call(METHOD, b"second", deadline_in())
-        server.answer = server.echo
+        server.handler = server.echo
         assert await connection.call(METHOD, b"third", deadline_in()) == b"third"
         first.cancel()
 
 
 async def test_grpc_stream_limit_is_reported() -> None:
     async with connected(MAX_CONCURRENT_STREAMS=1) as (connection, server):
-        server.answer = server.keep_silent
+        server.handler = server.keep_silent
         first = asyncio.create_task(connection.call(METHOD, b"first", deadline_in()))
         await asyncio.sleep(0)
         with pytest.raises(LogUnavailable, match="accepts no more requests"):
             await connection.call(METHOD, b"second", deadline_in())
         first.cancel()
         await asyncio.gather(first, return_exceptions=True)
-        server.answer = server.echo
+        server.handler = server.echo
         assert await connection.call(METHOD, b"third", deadline_in()) == b"third"
         assert server.cancelled == [1]
 
 
 async def test_grpc_timeout_closes_only_silent_connection() -> None:
     async with connected() as (connection, server):
-        server.answer = lambda stream: server.h2.ping(b"any data")
+        server.handler = lambda stream: server.h2.ping(b"any data")
         with pytest.raises(LogUnavailable, match="in time"):
             await connection.call(METHOD, b"slow", deadline_in(0.1))
         assert connection.is_open
-        server.answer = server.keep_silent
+        server.handler = server.keep_silent
         with pytest.raises(LogUnavailable, match="in time"):
             await connection.call(METHOD, b"silent", deadline_in(0.1))
         assert not connection.is_open
@@ -154,7 +154,7 @@ async def test_grpc_error_status_is_raised() -> None:
         server.h2.send_headers(stream, headers, end_stream=True)
 
     async with connected() as (connection, server):
-        server.answer = refuse
+        server.handler = refuse
         with pytest.raises(EtcdError, match="permission denied") as caught:
             await connection.call(METHOD, b"any", deadline_in())
         assert caught.value.kind is EtcdErrorKind.PERMISSION_DENIED

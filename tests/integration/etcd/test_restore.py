@@ -39,9 +39,9 @@ def etcd(data: Path) -> Iterator[EmbeddedEtcd]:
 
 @pytest.fixture
 async def harness(etcd: EmbeddedEtcd) -> AsyncIterator[LogHarness]:
-    place = LogHarness(lambda: EtcdLog(EtcdURL.parse(etcd.url("shop"))))
-    yield place
-    await place.close()
+    log_harness = LogHarness(lambda: EtcdLog(EtcdURL.parse(etcd.url("shop"))))
+    yield log_harness
+    await log_harness.close()
 
 
 def etcdctl(*arguments: str) -> None:

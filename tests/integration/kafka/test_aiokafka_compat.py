@@ -53,7 +53,7 @@ def test_record_batch_carries_producer_state() -> None:
     """At the offsets of the format of record batches: see KIP-98."""
     builder = aiokafka_compat.DefaultRecordBatchBuilder(2, 0, 1, -1, -1, 0, 1000)
     assert builder.append(0, 1, key=b"k", value=b"v", headers=[]) is not None
-    assert builder.append(1, 1, key=None, value=b"v" * 2000, headers=[]) is None  # no room
+    assert builder.append(1, 1, key=None, value=b"v" * 2000, headers=[]) is None  # no space
     assert 60 < builder.size() < 100
     builder.set_producer_state(17, 3, 5)
     batch = bytes(builder.build())

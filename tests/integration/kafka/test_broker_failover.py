@@ -286,11 +286,11 @@ class RetryingProxy:
     CONCURRENT_TRANSACTIONS counts as a response, and is raised.
     """
 
-    def __init__(self, asked: BranchFactory | KafkaBranchCompleter) -> None:
-        self._asked = asked
+    def __init__(self, target: BranchFactory | KafkaBranchCompleter) -> None:
+        self._asked = target
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
-        async def ask(*arguments: Any, **options: Any) -> Any:
+        async def call_with_retries(*arguments: Any, **options: Any) -> Any:
             async with asyncio.timeout(FAILOVER_TIMEOUT):
                 while True:
                     try:
@@ -299,7 +299,7 @@ class RetryingProxy:
                         if "CONCURRENT_TRANSACTIONS" in str(error):
                             raise
 
-        return ask
+        return call_with_retries
 
 
 async def test_outcomes_while_markers_are_pending(
@@ -312,10 +312,10 @@ async def test_outcomes_while_markers_are_pending(
         finisher, ids = RetryingProxy(impatient.finisher), RetryingProxy(impatient)
         await pause(brokers[leader - 1])
         assert await finisher.commit(committed, recent=True) == FINISHED
-        assert await ids.end(aborted, commit=False) in (0, 51)  # 51 if the first answer was lost
+        assert await ids.end(aborted, commit=False) in (0, 51)  # 51 if the first response was lost
         with pytest.raises(KafkaUnavailable):
             await impatient.finisher.rollback(fenced)
-        while await ids.state(fenced) == "Ongoing":  # the request was lost, not its answer
+        while await ids.state(fenced) == "Ongoing":  # the request was lost, not its response
             with suppress(KafkaUnavailable):
                 await impatient.finisher.rollback(fenced)
         branches = (committed, aborted, fenced)

@@ -81,7 +81,7 @@ async def test_cluster_picks_least_loaded_connection(
     used = []
     for _ in range(3 * MAX_CONNECTIONS):
         connection = await cluster._connections._acquire(address)
-        connection.in_flight += 1  # as with a request that is not answered for long
+        connection.in_flight += 1  # as with a request whose response is slow
         used.append(connection)
     assert {used.count(connection) for connection in used} == {3}
     assert len(set(used)) == MAX_CONNECTIONS
@@ -217,22 +217,22 @@ def _descriptors() -> Iterator[str]:
 
 
 @asynccontextmanager
-async def _fake_server(says: bytes | None) -> AsyncIterator[str]:
+async def _fake_server(reply: bytes | None) -> AsyncIterator[str]:
     """Run a server that sends `reply` to any request, or disconnects if it is None."""
     transports: list[asyncio.Transport] = []
 
-    class Answers(asyncio.Protocol):
+    class FixedReplyProtocol(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             assert isinstance(transport, asyncio.Transport)
             transports.append(transport)
 
         def data_received(self, data: bytes) -> None:
-            if says is None:
+            if reply is None:
                 transports[-1].abort()
             else:
-                transports[-1].write(says)
+                transports[-1].write(reply)
 
-    server = await asyncio.get_running_loop().create_server(Answers, "127.0.0.1", 0)
+    server = await asyncio.get_running_loop().create_server(FixedReplyProtocol, "127.0.0.1", 0)
     try:
         yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
     finally:

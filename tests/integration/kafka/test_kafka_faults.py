@@ -46,7 +46,7 @@ async def store(broker: Brokers, topic: str) -> AsyncIterator[SendingService]:
 
 
 class MessageDropper:
-    """Drops the first request with the given name, or its response."""
+    """Drops the first request with the given name, or its response if `answer` is true."""
 
     def __init__(self, store: SendingService, name: str, *, answer: bool) -> None:
         opened = store.events._manager
@@ -177,7 +177,7 @@ async def test_deleted_topic_votes_no(store: SendingService, broker: Brokers) ->
             await (await store.events.send(other, b"kept"))
             await (await store.events.send(store.topic, b"one"))
             await _delete(store.servers, store.topic)
-            with suppress(TransactionError):  # it depends on what was asked for meanwhile
+            with suppress(TransactionError):  # it depends on what was requested meanwhile
                 await store.events.send(store.topic, b"two")
     assert not raised.value.retryable
     assert await read_committed(store.servers, other) == []

@@ -29,10 +29,10 @@ from tests.support.servers.postgres import query
 SENT = [("key", 1), ("key", 2)]
 
 
-def write_config(folder: Path, database: str, servers: str = UNREACHABLE_BROKER) -> Path:
-    path = folder / "syncpoint.toml"
+def write_config(directory: Path, database: str, servers: str = UNREACHABLE_BROKER) -> Path:
+    path = directory / "syncpoint.toml"
     path.write_text(
-        f'cluster = "shop"\nlog = "sqlite:///{folder}/log.db"\n'
+        f'cluster = "shop"\nlog = "sqlite:///{directory}/log.db"\n'
         f'[participants.ledger]\nkind = "postgresql"\nurl = "{database}"\n'
         f'[participants.events]\nkind = "kafka"\nbootstrap_servers = "{servers}"\n'
         'mode = "outbox"\noutbox = "ledger"\n'

@@ -44,46 +44,46 @@ SERIALIZABLE = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
 
 
 async def assert_votes_no(
-    place: ReplyHarness, part: str, *statements: str, retryable: bool, **options: float
+    harness: ReplyHarness, part: str, *statements: str, retryable: bool, **options: float
 ) -> None:
     """Assert that the participant votes no with `part` in the reason and leaves no changes."""
-    async with place.participant(**options) as participant:
+    async with harness.participant(**options) as participant:
         branch, vote = await vote_after(participant, *statements)
         assert vote.kind is VoteKind.ABORTED, vote
         assert part in vote.reason and vote.retryable is retryable, vote
-        assert not place.is_prepared(branch)
+        assert not harness.is_prepared(branch)
         assert await participant.rollback(branch) == FINISHED
         again, vote = await vote_after(participant, UPDATE)  # the session is clean for the next
         assert vote.kind is VoteKind.PREPARED, vote
         assert await participant.rollback(again) == FINISHED
-    assert place.balance() == 100
+    assert harness.balance() == 100
 
 
 @PREPARE.row("success tag: yes")
-async def success(place: ReplyHarness) -> None:
-    async with place.participant() as participant:
+async def success(harness: ReplyHarness) -> None:
+    async with harness.participant() as participant:
         branch, vote = await vote_after(participant, UPDATE)
         assert vote.kind is VoteKind.PREPARED, vote
-        assert place.is_prepared(branch) and place.balance() == 100
+        assert harness.is_prepared(branch) and harness.balance() == 100
 
 
 @PREPARE.row("success tag with warning 01000: no")
-async def warning(place: ReplyHarness) -> None:
-    async with place.participant() as participant:
+async def warning(harness: ReplyHarness) -> None:
+    async with harness.participant() as participant:
         # The user's weaker settings are overridden.
         weaker = "SET LOCAL synchronous_commit = off; SET LOCAL client_min_messages = error"
         branch = await begun(participant, weaker, UPDATE)
-        async with missing_standby(place.url):
+        async with missing_standby(harness.url):
             voting = asyncio.create_task(participant.prepare(branch.xid))
-            await interrupt_standby_wait(place.url)
+            await interrupt_standby_wait(harness.url)
             vote = await voting
             assert vote.kind is VoteKind.ABORTED, vote
             assert vote.retryable and "standby" in vote.reason
-            assert place.is_prepared(branch)  # here, and nowhere else
+            assert harness.is_prepared(branch)  # here, and nowhere else
             completion = asyncio.create_task(participant.rollback(branch))
-            await interrupt_standby_wait(place.url)
+            await interrupt_standby_wait(harness.url)
             assert await completion == FINISHED
-        assert not place.is_prepared(branch)
+        assert not harness.is_prepared(branch)
 
 
 # A deferred trigger raises one warning itself and one through a server function.
@@ -99,41 +99,43 @@ CREATE CONSTRAINT TRIGGER warns AFTER INSERT ON entry DEFERRABLE INITIALLY DEFER
 
 
 @PREPARE.row("success tag with other warnings 01000: yes")
-async def other_warnings(place: ReplyHarness) -> None:
-    query(place.url, WARNS)
-    async with place.participant() as participant:
+async def other_warnings(harness: ReplyHarness) -> None:
+    query(harness.url, WARNS)
+    async with harness.participant() as participant:
         branch, vote = await vote_after(participant, INSERT)
         assert vote.kind is VoteKind.PREPARED, vote
         assert await participant.rollback(branch) == FINISHED
 
 
 @PREPARE.row("tag ROLLBACK in a failed transaction: no")
-async def failed_transaction(place: ReplyHarness) -> None:
-    reply = await place.ask("BEGIN", UPDATE, "SELECT 1/0", "PREPARE TRANSACTION 'failed'")
+async def failed_transaction(harness: ReplyHarness) -> None:
+    reply = await harness.ask("BEGIN", UPDATE, "SELECT 1/0", "PREPARE TRANSACTION 'failed'")
     assert reply.tag == "ROLLBACK" and not reply.sqlstate
     assert work.classify_prepare(reply) is ResponseClass.REJECTED
 
 
 @PREPARE.row("tag ROLLBACK outside a transaction: no")
-async def no_transaction(place: ReplyHarness) -> None:
-    reply = await place.ask("PREPARE TRANSACTION 'nothing'")
+async def no_transaction(harness: ReplyHarness) -> None:
+    reply = await harness.ask("PREPARE TRANSACTION 'nothing'")
     assert reply.tag == "ROLLBACK" and not reply.sqlstate
     assert work.classify_prepare(reply) is ResponseClass.REJECTED
 
 
 @PREPARE.row("42710 duplicate gid: a bug")
-async def duplicate(place: ReplyHarness) -> None:
-    async with place.participant() as participant:
+async def duplicate(harness: ReplyHarness) -> None:
+    async with harness.participant() as participant:
         branch = await begun(participant)
-        query(place.url, f"BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION '{branch.xid}'")
+        query(
+            harness.url, f"BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION '{branch.xid}'"
+        )
         with pytest.raises(ProtocolError, match="42710"):
             await participant.prepare(branch.xid)
 
 
 @PREPARE.row("40001 at PREPARE: no")
-async def serialization(place: ReplyHarness) -> None:
+async def serialization(harness: ReplyHarness) -> None:
     read = "SELECT sum(balance) FROM account"
-    async with place.participant() as participant:
+    async with harness.participant() as participant:
         async with open_branch(participant) as (first, one):
             await one.execute(SERIALIZABLE.encode())
             await one.execute(read.encode())
@@ -150,30 +152,30 @@ async def serialization(place: ReplyHarness) -> None:
 
 
 @PREPARE.row("55P03 lock not had at PREPARE: no")
-async def lock_at_prepare(place: ReplyHarness) -> None:
+async def lock_at_prepare(harness: ReplyHarness) -> None:
     """The deferred check of a foreign key waits for the row that it refers to."""
     query(
-        place.url,
+        harness.url,
         "ALTER TABLE entry ADD COLUMN owner text REFERENCES account DEFERRABLE INITIALLY DEFERRED",
     )
-    async with place.session() as session, session.transaction():
+    async with harness.session() as session, session.transaction():
         await session.execute("SELECT 1 FROM account WHERE id = 'bob' FOR UPDATE")
         await assert_votes_no(
-            place, "55P03", "INSERT INTO entry (owner) VALUES ('bob')",
+            harness, "55P03", "INSERT INTO entry (owner) VALUES ('bob')",
             retryable=True, lock_timeout=0.05,
         )  # fmt: skip
 
 
 @PREPARE.row("23xxx deferred constraint: no, with the reason")
-async def deferred(place: ReplyHarness) -> None:
+async def deferred(harness: ReplyHarness) -> None:
     twice = "INSERT INTO entry (note) VALUES ('x'), ('x')"
-    await assert_votes_no(place, "23505", twice, retryable=False)
+    await assert_votes_no(harness, "23505", twice, retryable=False)
 
 
 def unsupported(name: str, hint: str, *statements: str) -> None:
     @PREPARE.row(f"0A000 {name}: no, with the reason and the way out")
-    async def refused(place: ReplyHarness) -> None:
-        await assert_votes_no(place, hint, *statements, retryable=False)
+    async def refused(harness: ReplyHarness) -> None:
+        await assert_votes_no(harness, hint, *statements, retryable=False)
 
 
 STAGED = """DO $$ BEGIN
@@ -195,10 +197,10 @@ unsupported("system catalog", "without other participants", INSERT, "REINDEX TAB
 
 
 @PREPARE.row("22023 gid too long: no")
-async def too_long(place: ReplyHarness) -> None:
+async def too_long(harness: ReplyHarness) -> None:
     async def prepare(bytes_: int) -> ResponseClass:
         gid = "x" * bytes_
-        reply = await place.ask("BEGIN", UPDATE, f"PREPARE TRANSACTION '{gid}'")
+        reply = await harness.ask("BEGIN", UPDATE, f"PREPARE TRANSACTION '{gid}'")
         assert reply.sqlstate == ("22023" if bytes_ > 199 else "")
         return work.classify_prepare(reply)
 
@@ -207,8 +209,8 @@ async def too_long(place: ReplyHarness) -> None:
 
 
 @PREPARE.row("25P02 in a failed transaction: no, with the error that was swallowed")
-async def swallowed(place: ReplyHarness) -> None:
-    async with place.participant() as participant:
+async def swallowed(harness: ReplyHarness) -> None:
+    async with harness.participant() as participant:
         async with open_branch(participant) as (transaction, connection):
             for error in ("23514", "25P02"):
                 with pytest.raises(psycopg.Error) as raised:
@@ -217,14 +219,14 @@ async def swallowed(place: ReplyHarness) -> None:
         vote = await participant.prepare(transaction.branch.xid)
         assert vote.kind is VoteKind.ABORTED and not vote.retryable
         assert "swallowed" in vote.reason and "account_balance_check" in vote.reason
-    assert place.balance() == 100
+    assert harness.balance() == 100
 
 
 def raised_at_prepare(sqlstate: str, description: str, *, retryable: bool) -> None:
     @PREPARE.row(f"{sqlstate} {description}, connection alive: no")
-    async def refused(place: ReplyHarness) -> None:
+    async def refused(harness: ReplyHarness) -> None:
         fails = f"INSERT INTO failing VALUES ('{sqlstate}')"
-        await assert_votes_no(place, sqlstate, UPDATE, fails, retryable=retryable)
+        await assert_votes_no(harness, sqlstate, UPDATE, fails, retryable=retryable)
 
 
 raised_at_prepare("55000", "busy", retryable=True)
@@ -243,59 +245,59 @@ raised_at_prepare("3D000", "no such database", retryable=False)
 
 
 @PREPARE.row("53200 no slot left: no")
-async def no_slot(place: ReplyHarness) -> None:
+async def no_slot(harness: ReplyHarness) -> None:
     for number in range(SLOTS):
-        query(place.url, f"BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 's{number}'")
-    async with place.participant() as participant:
+        query(harness.url, f"BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION 's{number}'")
+    async with harness.participant() as participant:
         branch, vote = await vote_after(participant, UPDATE)
         assert vote.kind is VoteKind.ABORTED and vote.retryable and "53200" in vote.reason
-        query(place.url, "ROLLBACK PREPARED 's0'")
+        query(harness.url, "ROLLBACK PREPARED 's0'")
         branch, vote = await vote_after(participant, UPDATE)
         assert vote.kind is VoteKind.PREPARED, vote
         assert await participant.rollback(branch) == FINISHED
 
 
 @PREPARE.row("53300 no connection left: nothing began")
-async def no_connection(place: ReplyHarness) -> None:
-    with place.role() as url:
-        async with place.participant(url) as participant:
-            query(place.url, "ALTER ROLE app CONNECTION LIMIT 0")
-            await place.end_sessions()
+async def no_connection(harness: ReplyHarness) -> None:
+    with harness.role() as url:
+        async with harness.participant(url) as participant:
+            query(harness.url, "ALTER ROLE app CONNECTION LIMIT 0")
+            await harness.end_sessions()
             with pytest.raises(TransactionAborted, match="too many connections") as raised:
                 await begun(participant)
             assert raised.value.retryable
 
 
 @asynccontextmanager
-async def in_doubt(place: ReplyHarness) -> AsyncIterator[tuple[PostgreSQL, Branch]]:
+async def in_doubt(harness: ReplyHarness) -> AsyncIterator[tuple[PostgreSQL, Branch]]:
     """Start a PREPARE that waits for a standby. The block must make its response get lost."""
-    async with place.participant() as participant:
+    async with harness.participant() as participant:
         branch = await begun(participant)
-        async with missing_standby(place.url):
+        async with missing_standby(harness.url):
             voting = asyncio.create_task(participant.prepare(branch.xid))
-            await until(lambda: sessions_waiting_for_standby(place.url))
+            await until(lambda: sessions_waiting_for_standby(harness.url))
             yield participant, branch
             with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
                 await voting
-        assert place.is_prepared(branch)
+        assert harness.is_prepared(branch)
         assert await retry_until_completed(lambda: participant.rollback(branch)) == FINISHED
-        assert not place.is_prepared(branch) and place.balance() == 100
+        assert not harness.is_prepared(branch) and harness.balance() == 100
 
 
 @PREPARE.row("57P01 during PREPARE: in doubt, the branch is prepared")
-async def terminated(place: ReplyHarness) -> None:
-    async with in_doubt(place):
-        await interrupt_standby_wait(place.url, "pg_terminate_backend")
+async def terminated(harness: ReplyHarness) -> None:
+    async with in_doubt(harness):
+        await interrupt_standby_wait(harness.url, "pg_terminate_backend")
 
 
 @PREPARE.row("57P02 another backend crashed during PREPARE: in doubt, the branch is prepared")
-async def server_crashed(place: ReplyHarness) -> None:
-    async with in_doubt(place):
-        with psycopg.connect(place.url) as victim:
+async def server_crashed(harness: ReplyHarness) -> None:
+    async with in_doubt(harness):
+        with psycopg.connect(harness.url) as victim:
             os.kill(victim.info.backend_pid, signal.SIGKILL)
             with pytest.raises(psycopg.OperationalError):
                 victim.execute("SELECT pg_sleep(10)")
-        await until(lambda: is_up(place.url))
+        await until(lambda: is_up(harness.url))
 
 
 def is_up(url: str) -> bool:
@@ -307,8 +309,8 @@ def is_up(url: str) -> bool:
 
 
 @PREPARE.row("57P01 raised on a connection that lives: in doubt all the same")
-async def terminated_but_alive(place: ReplyHarness) -> None:
-    async with place.participant() as participant:
+async def terminated_but_alive(harness: ReplyHarness) -> None:
+    async with harness.participant() as participant:
         branch = await begun(participant, UPDATE, "INSERT INTO failing VALUES ('57P01')")
         with pytest.raises(DatabaseUnavailable, match="57P01"):
             await participant.prepare(branch.xid)
@@ -316,67 +318,67 @@ async def terminated_but_alive(place: ReplyHarness) -> None:
 
 
 @PREPARE.row("55000 prepared transactions are disabled: refused at registration")
-async def disabled(place: ReplyHarness) -> None:
-    await restart_with(place, 0)
+async def disabled(harness: ReplyHarness) -> None:
+    await restart_with(harness, 0)
     try:
         with pytest.raises(ConfigurationError, match="max_prepared_transactions is 0"):
-            async with place.participant():
+            async with harness.participant():
                 pass
-        reply = await place.ask("BEGIN", UPDATE, "PREPARE TRANSACTION 'disabled'")
+        reply = await harness.ask("BEGIN", UPDATE, "PREPARE TRANSACTION 'disabled'")
         assert reply.sqlstate == "55000" and work.classify_prepare(reply) is ResponseClass.REJECTED
     finally:
-        await restart_with(place, SLOTS)
+        await restart_with(harness, SLOTS)
 
 
-async def restart_with(place: ReplyHarness, slots: int) -> None:
-    query(place.url, f"ALTER SYSTEM SET max_prepared_transactions = {slots}")
-    await asyncio.to_thread(place.server.stop)
-    await asyncio.to_thread(place.server.start)
+async def restart_with(harness: ReplyHarness, slots: int) -> None:
+    query(harness.url, f"ALTER SYSTEM SET max_prepared_transactions = {slots}")
+    await asyncio.to_thread(harness.server.stop)
+    await asyncio.to_thread(harness.server.start)
 
 
 @PREPARE.row("one phase, success tag: committed")
-async def one_phase(place: ReplyHarness) -> None:
-    async with place.participant() as participant:
+async def one_phase(harness: ReplyHarness) -> None:
+    async with harness.participant() as participant:
         branch = await begun(participant)
         assert (await participant.commit_one_phase(branch))[0] is Verdict.COMMIT
-    assert place.balance() == 99
+    assert harness.balance() == 99
 
 
 @PREPARE.row("one phase, success tag with warning 01000: committed once replication is confirmed")
-async def one_phase_warning(place: ReplyHarness) -> None:
-    query(place.url, WARNS)
-    async with place.participant() as participant:
+async def one_phase_warning(harness: ReplyHarness) -> None:
+    query(harness.url, WARNS)
+    async with harness.participant() as participant:
         with recording() as records:
             branch = await begun(participant, INSERT)
             assert (await participant.commit_one_phase(branch))[0] is Verdict.COMMIT
             branch = await begun(participant, INSERT)
-            async with missing_standby(place.url):
+            async with missing_standby(harness.url):
                 completion = asyncio.create_task(participant.commit_one_phase(branch))
-                await interrupt_standby_wait(place.url)
-                await until(lambda: completion.done() or confirming(place.url))
+                await interrupt_standby_wait(harness.url)
+                await until(lambda: completion.done() or confirming(harness.url))
                 assert not completion.done()
             assert (await completion)[0] is Verdict.COMMIT
             assert "no synchronous standby" in records.one("unconfirmed").evidence
 
 
 @PREPARE.row("one phase, 23xxx: aborted")
-async def one_phase_refused(place: ReplyHarness) -> None:
-    async with place.participant() as participant:
+async def one_phase_refused(harness: ReplyHarness) -> None:
+    async with harness.participant() as participant:
         branch = await begun(participant, UPDATE, "INSERT INTO entry (note) VALUES ('x'), ('x')")
         verdict, reason, retryable = await participant.commit_one_phase(branch)
         assert verdict is Verdict.ABORT and "23505" in reason and not retryable
-    assert place.balance() == 100
+    assert harness.balance() == 100
 
 
 @PREPARE.row("one phase, 57P01 during COMMIT: the server is asked how it ended")
-async def one_phase_lost(place: ReplyHarness) -> None:
-    async with place.participant() as participant:
+async def one_phase_lost(harness: ReplyHarness) -> None:
+    async with harness.participant() as participant:
         branch = await begun(participant)
-        async with missing_standby(place.url):
+        async with missing_standby(harness.url):
             completion = asyncio.create_task(participant.commit_one_phase(branch))
-            await interrupt_standby_wait(place.url, "pg_terminate_backend")
-            await until(lambda: completion.done() or confirming(place.url))
+            await interrupt_standby_wait(harness.url, "pg_terminate_backend")
+            await until(lambda: completion.done() or confirming(harness.url))
             assert not completion.done()
         verdict, _, _ = await completion
         assert verdict is Verdict.COMMIT
-    assert place.balance() == 99
+    assert harness.balance() == 99

@@ -27,9 +27,9 @@ RECOVER = ReplyTable()
 
 
 @RECOVER.row("the list: branches of our log, and of no other")
-async def other_logs(place: ReplyHarness) -> None:
+async def other_logs(harness: ReplyHarness) -> None:
     """The other branches belong to another log but use the same database and role."""
-    async with place.participant() as participant, place.participant() as other:
+    async with harness.participant() as participant, harness.participant() as other:
         branch, vote = await vote_after(participant, UPDATE)
         assert vote.kind is VoteKind.PREPARED, vote
         assert list(await participant.recover()) == [Branch(branch.xid, "accounts")]
@@ -39,9 +39,9 @@ async def other_logs(place: ReplyHarness) -> None:
 
 
 @asynccontextmanager
-async def turned_into_a_standby(place: ReplyHarness) -> AsyncIterator[None]:
+async def turned_into_a_standby(harness: ReplyHarness) -> AsyncIterator[None]:
     """Run the server in recovery during the block, like a demoted primary."""
-    server = place.server
+    server = harness.server
     signal_file = server._data / "standby.signal"
     server.stop()
     signal_file.touch(0o644)
@@ -67,9 +67,9 @@ async def get_standby_error(recover: Callable[[], Awaitable[object]]) -> str:
 
 
 @asynccontextmanager
-async def completer_behind_pooler(place: ReplyHarness) -> AsyncIterator[BranchCompleter]:
+async def completer_behind_pooler(harness: ReplyHarness) -> AsyncIterator[BranchCompleter]:
     """Yield a completer that skips the connection check, as if its pool predated the failover."""
-    pool = PostgresPool(lambda: ServerConnection.open(place.url), 1)
+    pool = PostgresPool(lambda: ServerConnection.open(harness.url), 1)
     try:
         yield BranchCompleter("accounts", pool, pool, 0, lambda branch: None)
     finally:
@@ -77,11 +77,11 @@ async def completer_behind_pooler(place: ReplyHarness) -> AsyncIterator[BranchCo
 
 
 @RECOVER.row("the list of a standby, which is empty whatever is prepared: an outage")
-async def standby(place: ReplyHarness) -> None:
-    async with place.participant() as participant:
+async def standby(harness: ReplyHarness) -> None:
+    async with harness.participant() as participant:
         branch, vote = await vote_after(participant, UPDATE)
         assert vote.kind is VoteKind.PREPARED, vote
-        async with turned_into_a_standby(place), completer_behind_pooler(place) as completer:
+        async with turned_into_a_standby(harness), completer_behind_pooler(harness) as completer:
             assert "waiting for a primary" in await get_standby_error(participant.recover)
             message = await get_standby_error(lambda: completer.recover(branch.xid.log))
             assert "only its primary knows the prepared branches" in message
@@ -89,9 +89,9 @@ async def standby(place: ReplyHarness) -> None:
 
 
 @RECOVER.row("a branch of another server: slowly, and the fix is named")
-async def other_server(place: ReplyHarness) -> None:
+async def other_server(harness: ReplyHarness) -> None:
     """Two servers may have branches of one name, after a restored backup for instance."""
-    async with place.participant() as participant:
+    async with harness.participant() as participant:
         branch, _ = await vote_after(participant, UPDATE)
         token = PostgresBranchToken.decode(branch.token)
         assert token is not None
@@ -101,5 +101,5 @@ async def other_server(place: ReplyHarness) -> None:
         for end in (participant.commit, participant.rollback):
             with pytest.raises(ConfigurationError, match="another PostgreSQL cluster"):
                 await end(Branch(branch.xid, "accounts", elsewhere))
-            assert place.is_prepared(branch)
+            assert harness.is_prepared(branch)
         assert await participant.commit(branch) == FINISHED

@@ -146,10 +146,10 @@ async def test_log_client_reports_a_locked_table_and_keeps_its_session(server):
 @pytest.mark.parametrize("blocked_request", ["raise_horizon", "abort"])
 async def test_slow_commit_of_a_decision_does_not_stall_other_decisions(server, blocked_request):
     url = new_log(server)
-    place = LogHarness(lambda: open_log(url)[0])
+    log_harness = LogHarness(lambda: open_log(url)[0])
     try:
-        slow_log, other_log = await place.open(), await place.open()
-        slow_id = place.draw()
+        slow_log, other_log = await log_harness.open(), await log_harness.open()
+        slow_id = log_harness.draw()
         with psycopg.connect(PostgresURL.parse(url).conninfo) as slow:
             slow.execute(f"SELECT {slow_log.build_write(Proposal(slow_id, COMMIT))('true')}")
             blocked = asyncio.ensure_future(
@@ -159,13 +159,13 @@ async def test_slow_commit_of_a_decision_does_not_stall_other_decisions(server, 
             )
             await until(lambda: query(server.url(), f"{ACTIVE} AND wait_event_type = 'Lock'"))
             for log in (other_log, slow_log):
-                result = await log.propose(Proposal(place.draw(), COMMIT))
+                result = await log.propose(Proposal(log_harness.draw(), COMMIT))
                 assert isinstance(result, Recorded) and result.created
             assert not blocked.done()
         await blocked
         assert (await other_log.read(slow_id)).record.decision == COMMIT
     finally:
-        await place.close()
+        await log_harness.close()
 
 
 @pytest.mark.parametrize("cause", ["lock", "standby"])

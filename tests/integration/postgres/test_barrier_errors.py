@@ -230,10 +230,10 @@ async def test_barrier_requires_open_participant(
     assert await accounts.barriers.close(ROW) is None
 
 
-def write_config(folder: Path, database: str) -> Path:
-    path = folder / "syncpoint.toml"
+def write_config(directory: Path, database: str) -> Path:
+    path = directory / "syncpoint.toml"
     path.write_text(
-        f'cluster = "shop"\nlog = "sqlite:///{folder}/log.db"\n'
+        f'cluster = "shop"\nlog = "sqlite:///{directory}/log.db"\n'
         f'[participants.accounts]\nkind = "postgresql"\nurl = "{database}"\n'
         '[participants.events]\nkind = "kafka"\nbootstrap_servers = "127.0.0.1:1"\n'
     )

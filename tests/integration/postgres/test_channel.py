@@ -159,7 +159,7 @@ async def test_exchanges_have_own_timeouts_and_share_timer(database: str) -> Non
     before, started = timers(), time.monotonic()
     ended: list[float] = []
 
-    async def ask(session: ServerConnection, seconds: float) -> None:
+    async def run_query(session: ServerConnection, seconds: float) -> None:
         sleeps = 0.7 if seconds > 1 else 5.0
         reply = await session.execute(f"SELECT pg_sleep({sleeps})".encode(), seconds)
         assert reply.connected == (seconds > 1) and session.is_connected == (seconds > 1)
@@ -167,7 +167,7 @@ async def test_exchanges_have_own_timeouts_and_share_timer(database: str) -> Non
         ended.append(seconds)
 
     pending = [
-        asyncio.create_task(ask(connection, seconds))
+        asyncio.create_task(run_query(connection, seconds))
         for connection, seconds in zip(connections, times, strict=True)
     ]
     await asyncio.sleep(0)
@@ -202,12 +202,12 @@ async def test_exchanges_do_not_leak_timers(database: str) -> None:
     connections = [await ServerConnection.open(database) for _ in range(8)]
     before = timers()
 
-    async def ask(session: ServerConnection) -> None:
+    async def run_query(session: ServerConnection) -> None:
         for _ in range(150):
             assert (await session.execute(b"SELECT 1", 15.0)).rows == (("1",),)
             assert timers() <= before + 2
 
-    await asyncio.gather(*map(ask, connections))
+    await asyncio.gather(*map(run_query, connections))
     for connection in connections:
         connection.close()
 

@@ -64,7 +64,9 @@ class Pooler:
         writer.write(session.greeting(process_id=len(self._clients)))
         while (kind := await reader.readexactly(1)) != b"X":
             async with session.lock:
-                while await session.answers(kind + await _read_body(reader), writer) != IDLE:
+                while (
+                    await session.forward_request(kind + await _read_body(reader), writer) != IDLE
+                ):
                     kind = await reader.readexactly(1)
 
 
@@ -95,11 +97,11 @@ class _Session:
         messages.append(_message(b"K", struct.pack("!ii", process_id, 4711)))
         return b"".join([*messages, _message(b"Z", IDLE)])
 
-    async def answers(self, request: bytes, client: asyncio.StreamWriter) -> bytes:
+    async def forward_request(self, request: bytes, client: asyncio.StreamWriter) -> bytes:
         """Forward a request, relay the server's responses and return the transaction status."""
         self._writer.write(request)
         if request[:1] not in b"QS":
-            return b""  # the server answers at the Sync
+            return b""  # the server responds at the Sync
         while True:
             kind, rest = await self._reader.readexactly(1), await _read_body(self._reader)
             client.write(kind + rest)

@@ -42,7 +42,7 @@ async def run_check(
     url: str,
     *,
     pool_size: int = 5,
-    beside: Sequence[int] = (),
+    colocated_pool_sizes: Sequence[int] = (),
     begin: BeginOptions | None = None,
     log: LogId | None = LOG,
     settings: Settings | None = None,
@@ -50,7 +50,7 @@ async def run_check(
     """Return the findings by subject, asserting that every problem has a fix."""
     source = UrlConnectionFactory("accounts", url, None)
     terms = begin or BeginOptions(), log, settings or Settings()
-    findings = await check_database(source, pool_size, *terms, beside)
+    findings = await check_database(source, pool_size, *terms, colocated_pool_sizes)
     assert len({finding.subject for finding in findings}) == len(findings)
     password = psycopg.conninfo.conninfo_to_dict(url).get("password")
     for finding in findings:
@@ -289,7 +289,7 @@ async def test_check_reports_connection_limits(fresh: str) -> None:
     assert (await run_check(url, pool_size=4))["connections"].message.endswith(
         "room for 1 process at full load"
     )
-    shared = await run_check(url, pool_size=2, beside=[3])
+    shared = await run_check(url, pool_size=2, colocated_pool_sizes=[3])
     assert must_change_subjects(shared) == {"connections"}
     expected = (
         "up to 13 (pool_size 2 and 3 in 2 databases of this server and 4 to end branches, each)"

@@ -25,11 +25,11 @@ from tests.support.servers.replicas import NO_FSYNC, BaseBackup, once_at_failpoi
 class Shards:
     """Both have `DATABASE`; the second was copied between a decision and its commits.
 
-    The log of that transaction is in `folder`.
+    The log of that transaction is in `directory`.
     """
 
-    def __init__(self, folder: Path, first: EmbeddedServer, second: EmbeddedServer) -> None:
-        self.folder = folder
+    def __init__(self, directory: Path, first: EmbeddedServer, second: EmbeddedServer) -> None:
+        self.folder = directory
         self.servers = first, second
         self.urls = first.url(DATABASE), second.url(DATABASE)
 
@@ -42,10 +42,10 @@ def shards(
     tmp_path_factory: pytest.TempPathFactory,
     postgres_servers: tuple[EmbeddedServer, EmbeddedServer],
 ) -> Iterator[Shards]:
-    folder = tmp_path_factory.mktemp("shards")
+    directory = tmp_path_factory.mktemp("shards")
     with EmbeddedServer(NO_FSYNC) as first:
         second = BaseBackup(first)
-        bank = DurableBank(folder, clean_database(first), clean_database(postgres_servers[1]))
+        bank = DurableBank(directory, clean_database(first), clean_database(postgres_servers[1]))
 
         async def copy_while_in_doubt() -> None:
             async with bank.coordinator:
@@ -54,7 +54,7 @@ def shards(
 
         try:
             asyncio.run(copy_while_in_doubt())
-            yield Shards(folder, first, second.start())
+            yield Shards(directory, first, second.start())
         finally:
             second.close()
 

@@ -30,11 +30,11 @@ QUIET_SESSION = "options=-cclient_min_messages%3Derror%20-csynchronous_commit%3D
 
 @asynccontextmanager
 async def open_place(url):
-    place = LogHarness(lambda: open_log(url)[0])
+    harness = LogHarness(lambda: open_log(url)[0])
     try:
-        yield await place.open(), place
+        yield await harness.open(), harness
     finally:
-        await place.close()
+        await harness.close()
 
 
 async def cancel_replication_wait(url, application, task):
@@ -72,10 +72,10 @@ async def find_by_conflicting_insert(log, transaction):
 async def test_found_rows_are_withheld_until_replicated(postgres_server, find):
     admin, url = postgres_server.url(), new_log(postgres_server)
     async with (
-        open_place(f"{url}&application_name=writer&{QUIET_SESSION}") as (writer, place),
+        open_place(f"{url}&application_name=writer&{QUIET_SESSION}") as (writer, harness),
         open_place(f"{url}&application_name=finder&{QUIET_SESSION}") as (finder, _),
     ):
-        transaction = place.draw()
+        transaction = harness.draw()
         async with missing_standby(admin):
             write = asyncio.create_task(writer.propose(Proposal(transaction, COMMIT, (KEY,))))
             await cancel_replication_wait(admin, "writer", write)  # the row is visible now
@@ -127,16 +127,16 @@ async def test_colocated_commit_is_not_obeyed_until_replicated(database, second_
 
 async def test_reads_write_no_wal_without_synchronous_standby(primary):
     next_xid = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
-    async with open_place(new_log(primary)) as (log, place):
+    async with open_place(new_log(primary)) as (log, harness):
         before = query(primary.url(), next_xid)
-        await log.read(place.draw())
+        await log.read(harness.draw())
         assert query(primary.url(), next_xid) == before
 
 
 async def test_check_works_while_synchronous_standby_is_down(postgres_server):
     url = new_log(postgres_server)
-    async with open_place(url) as (log, place), missing_standby(postgres_server.url()):
-        assert (await log.check(Settings())).log == place.identity.id
+    async with open_place(url) as (log, harness), missing_standby(postgres_server.url()):
+        assert (await log.check(Settings())).log == harness.identity.id
 
 
 @pytest.fixture(scope="module")
@@ -163,10 +163,10 @@ def replace_server(server, replacement):
 
 def send_heartbeats(url, count):
     """Advance the revision and the WAL position as the heartbeats of other processes do."""
-    place = PostgresURL.parse(url)
+    parsed = PostgresURL.parse(url)
     query(
-        place.conninfo,
-        f"SELECT nextval('{place.schema}.revision') FROM generate_series(1, {count}); "
+        parsed.conninfo,
+        f"SELECT nextval('{parsed.schema}.revision') FROM generate_series(1, {count}); "
         "SELECT pg_switch_wal(); SELECT pg_logical_emit_message(true, 'test', ''); "
         "SELECT pg_switch_wal()",
     )
@@ -178,9 +178,9 @@ async def test_pooler_does_not_hide_replaced_server(primary, replacement):
     copy = Standby(primary) if replacement == "promoted standby" else BaseBackup(primary)
     settings = {"pool_mode": "transaction", "server_login_retry": "0"}
     with closing(copy), Pgbouncer([primary.url()], settings) as pooler:
-        async with open_place(f"{pooler.urls[0]}?schema={schema}") as (log, place):
+        async with open_place(f"{pooler.urls[0]}?schema={schema}") as (log, harness):
             await asyncio.to_thread(copy.take)
-            lost = place.draw()
+            lost = harness.draw()
             await log.propose(Proposal(lost, COMMIT))
             await asyncio.to_thread(replace_server, primary, copy)
             if replacement == "promoted standby":
@@ -239,8 +239,8 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
         try:
             synchronous = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
             await until(lambda: query(primary.url(), synchronous))
-            async with open_place(url) as (log, place):
-                decided = place.draw()
+            async with open_place(url) as (log, harness):
+                decided = harness.draw()
                 await log.propose(Proposal(decided, COMMIT))
                 heartbeats = log.connect_heartbeats()
                 await heartbeats.open()
@@ -252,7 +252,7 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
                 await heartbeats.perform(heartbeat)
                 await heartbeats.close()
                 assert (await log.read(decided)).record.decision == COMMIT
-                assert (await log.propose(Proposal(place.draw(), COMMIT))).created
+                assert (await log.propose(Proposal(harness.draw(), COMMIT))).created
 
                 await asyncio.to_thread(standby.stop)
                 await asyncio.to_thread(primary.start)
@@ -267,8 +267,8 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
 async def test_crash_that_loses_unflushed_revisions_is_not_a_restore(primary):
     url = new_log(primary)
     schema = PostgresURL.parse(url).schema
-    async with open_place(url) as (log, place):
-        decided = place.draw()
+    async with open_place(url) as (log, harness):
+        decided = harness.draw()
         await log.propose(Proposal(decided, COMMIT))
         heartbeats = log.connect_heartbeats()
         await heartbeats.open()
@@ -291,10 +291,10 @@ async def test_crash_that_loses_unflushed_revisions_is_not_a_restore(primary):
 
 
 async def test_forgotten_decision_is_not_taken_for_a_lost_one(postgres_server):
-    async with open_place(new_log(postgres_server)) as (log, place):
-        decided = place.draw()
+    async with open_place(new_log(postgres_server)) as (log, harness):
+        decided = harness.draw()
         await log.propose(Proposal(decided, COMMIT))
-        other = await place.open()
-        await other.raise_horizon(place.draw())
+        other = await harness.open()
+        await other.raise_horizon(harness.draw())
         assert await other.forget(10, claims_before_ms=0) == 1
         assert (await log.read(decided)).record is None

@@ -40,11 +40,11 @@ def url(postgres_server: EmbeddedServer) -> str:
 
 @asynccontextmanager
 async def opened(url: str) -> AsyncIterator[tuple[Log, LogHarness]]:
-    place = LogHarness(lambda: open_log(url)[0])
+    log_harness = LogHarness(lambda: open_log(url)[0])
     try:
-        yield await place.open(), place
+        yield await log_harness.open(), log_harness
     finally:
-        await place.close()
+        await log_harness.close()
 
 
 @pytest.fixture
@@ -63,9 +63,9 @@ async def test_killed_server_keeps_acknowledged_decisions(server: EmbeddedServer
 
 
 async def test_conflicting_proposals_record_one_decision(url: str) -> None:
-    async with opened(url) as (one, place):
-        other = await place.open()
-        ids = [place.draw() for _ in range(200)]
+    async with opened(url) as (one, log_harness):
+        other = await log_harness.open()
+        ids = [log_harness.draw() for _ in range(200)]
         proposals = [
             log.propose(Proposal(transaction, decision))
             for transaction in ids
@@ -78,14 +78,14 @@ async def test_conflicting_proposals_record_one_decision(url: str) -> None:
 
 
 async def test_request_to_unresponsive_server_times_out(server: EmbeddedServer) -> None:
-    place = PostgresURL.parse(new_log(server))
-    store = PostgresStore(place, request_seconds=0.5)
+    parsed = PostgresURL.parse(new_log(server))
+    store = PostgresStore(parsed, request_seconds=0.5)
     await store.open()
     step = KVTransaction(then=(Put(b"key", b"value"),))
     await store.perform(step)
     assert server.process_id is not None
     with psycopg.connect(server.url()) as blocking:
-        blocking.execute(f"LOCK TABLE {place.schema}.log")
+        blocking.execute(f"LOCK TABLE {parsed.schema}.log")
         with pytest.raises(LogUnavailable, match="no answer within"):
             await store.perform(step)
     assert (await store.get(Get(b"key"))).pairs[0].value == b"value"
@@ -94,20 +94,20 @@ async def test_request_to_unresponsive_server_times_out(server: EmbeddedServer) 
 
 async def test_stalled_writer_does_not_block_others(url: str) -> None:
     """Simulate a lost machine: the server waits for the second message of its write."""
-    place = PostgresURL.parse(url)
-    store = PostgresStore(place)
+    parsed = PostgresURL.parse(url)
+    store = PostgresStore(parsed)
     await store.open()
     step = KVTransaction(then=(Put(b"key", b"value"), Put(b"other", b"value")))
-    with closing(psycopg.connect(place.conninfo, autocommit=True)) as stalled:
-        stalled.execute(StoreSQL(place.schema).begin_write(collect_access_set(step)).encode())
+    with closing(psycopg.connect(parsed.conninfo, autocommit=True)) as stalled:
+        stalled.execute(StoreSQL(parsed.schema).begin_write(collect_access_set(step)).encode())
         await store.perform(step)
     await store.close()
 
 
 async def test_session_closes_after_its_reader_finishes(server: EmbeddedServer) -> None:
     """Freeing a libpq connection while it is being read crashes the process."""
-    place = PostgresURL.parse(new_log(server))
-    session = await StoreSession.open(place, 5.0)
+    parsed = PostgresURL.parse(new_log(server))
+    session = await StoreSession.open(parsed, 5.0)
     with pytest.raises(LogUnavailable, match="no answer within"):
         await session.query("SELECT pg_sleep(10)", 0.05)
     session.close()
@@ -131,15 +131,15 @@ async def test_idle_sessions_are_closed(url: str, monkeypatch: pytest.MonkeyPatc
 
 async def test_running_process_rejects_restored_server(server: EmbeddedServer) -> None:
     """It has the identifier and the timeline of the original, and fewer decisions."""
-    async with opened(new_log(server)) as (log, place):
+    async with opened(new_log(server)) as (log, log_harness):
         backup = BaseBackup(server)
         await asyncio.to_thread(backup.take)
         for _ in range(50):
-            await log.propose(Proposal(place.draw(), COMMIT))
+            await log.propose(Proposal(log_harness.draw(), COMMIT))
         await asyncio.to_thread(server.stop)
         backup.port = server.port
         with backup, pytest.raises(LogUnavailable, match="an older copy"):
-            await log.read(place.draw())
+            await log.read(log_harness.draw())
     with server:
         pass
 
@@ -147,9 +147,9 @@ async def test_running_process_rejects_restored_server(server: EmbeddedServer) -
 async def test_promoted_standby_raises_horizon(server: EmbeddedServer) -> None:
     url = new_log(server)
     with Standby(server) as standby:
-        async with opened(url) as (log, place):
-            undecided = place.draw()
-            await log.propose(Proposal(place.draw(), COMMIT))
+        async with opened(url) as (log, log_harness):
+            undecided = log_harness.draw()
+            await log.propose(Proposal(log_harness.draw(), COMMIT))
             await standby.catch_up()
         query(standby.url(), "SELECT pg_promote()")
         promoted = url.replace(server.url(), standby.url())
@@ -161,9 +161,9 @@ async def test_promoted_standby_raises_horizon(server: EmbeddedServer) -> None:
 async def test_lossless_failover_keeps_horizon(server: EmbeddedServer) -> None:
     url = f"{new_log(server)}&failover=lossless"
     with Standby(server) as standby:
-        async with opened(url) as (log, place):
-            undecided = place.draw()
-            await log.propose(Proposal(place.draw(), COMMIT))
+        async with opened(url) as (log, log_harness):
+            undecided = log_harness.draw()
+            await log.propose(Proposal(log_harness.draw(), COMMIT))
             await standby.catch_up()
         query(standby.url(), "SELECT pg_promote()")
         async with opened(url.replace(server.url(), standby.url())) as (log, _):
@@ -180,8 +180,8 @@ async def test_log_needs_only_table_privileges(postgres_server: EmbeddedServer, 
             await open_log(restricted)[0].open()
         with psycopg.connect(admin, autocommit=True) as connection:
             connection.execute(create_tables_sql(PostgresURL.parse(url).schema, "log's role"))
-        async with opened(restricted) as (log, place):
-            assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)
+        async with opened(restricted) as (log, log_harness):
+            assert isinstance(await log.propose(Proposal(log_harness.draw(), COMMIT)), Recorded)
             assert await log.forget(10, claims_before_ms=0) == 0
     finally:
         schema = PostgresURL.parse(url).schema
@@ -202,9 +202,9 @@ def test_log_commands_create_log_and_record_restore(
         assert cli.main(["log", "create", *named]) == 0
 
     async def decide() -> TransactionId:
-        async with opened(url) as (log, place):
-            await log.propose(Proposal(place.draw(), COMMIT))
-            return place.draw()
+        async with opened(url) as (log, log_harness):
+            await log.propose(Proposal(log_harness.draw(), COMMIT))
+            return log_harness.draw()
 
     undecided = asyncio.run(decide())
     assert cli.main(["log", "restored", *named]) == 0
@@ -220,7 +220,7 @@ def test_log_commands_create_log_and_record_restore(
 
 async def test_full_disk_is_reported_immediately(postgres_server: EmbeddedServer, url: str) -> None:
     """A trigger raises the error of a full disk."""
-    async with opened(url) as (log, place):
+    async with opened(url) as (log, log_harness):
         schema = PostgresURL.parse(url).schema
         full = "RAISE EXCEPTION 'could not extend file' USING ERRCODE = 'disk_full'"
         with psycopg.connect(postgres_server.url(), autocommit=True) as connection:
@@ -233,9 +233,9 @@ async def test_full_disk_is_reported_immediately(postgres_server: EmbeddedServer
                 f"EXECUTE FUNCTION {schema}.full()"
             )
             with pytest.raises(LogFull, match="free some space"):
-                await log.propose(Proposal(place.draw(), COMMIT))
+                await log.propose(Proposal(log_harness.draw(), COMMIT))
             connection.execute(f"DROP TRIGGER full_disk ON {schema}.log")
-        assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)
+        assert isinstance(await log.propose(Proposal(log_harness.draw(), COMMIT)), Recorded)
 
 
 @pytest.mark.parametrize("mode", ["session", "transaction"])
@@ -244,8 +244,8 @@ async def test_log_works_behind_pooler(
 ) -> None:
     with Pgbouncer([postgres_server.url()], {"pool_mode": mode}) as pooler:
         (pooled,) = pooler.urls
-        async with opened(f"{pooled}?schema={PostgresURL.parse(url).schema}") as (log, place):
-            proposals = [log.propose(Proposal(place.draw(), COMMIT)) for _ in range(100)]
+        async with opened(f"{pooled}?schema={PostgresURL.parse(url).schema}") as (log, log_harness):
+            proposals = [log.propose(Proposal(log_harness.draw(), COMMIT)) for _ in range(100)]
             assert all(isinstance(result, Recorded) for result in await asyncio.gather(*proposals))
 
 

@@ -38,11 +38,11 @@ def server():
 def restricted_log(server, *revoked):
     """Return the URL of a log whose role has only the grants of `log create --sql`."""
     url = new_log(server)
-    place = PostgresURL.parse(url)
-    query(place.conninfo, "CREATE ROLE restricted LOGIN PASSWORD 'restricted'")
-    query(place.conninfo, create_tables_sql(place.schema, "restricted"))
+    parsed = PostgresURL.parse(url)
+    query(parsed.conninfo, "CREATE ROLE restricted LOGIN PASSWORD 'restricted'")
+    query(parsed.conninfo, create_tables_sql(parsed.schema, "restricted"))
     for privilege in revoked:
-        query(place.conninfo, f"REVOKE ALL ON {privilege} FROM PUBLIC")
+        query(parsed.conninfo, f"REVOKE ALL ON {privilege} FROM PUBLIC")
     return f"{url}&failover=lossless&user=restricted&password=restricted"
 
 
@@ -60,23 +60,23 @@ async def test_running_process_rejects_restore_that_has_all_its_own_writes(serve
     """It must not abort a transaction that another process committed after the backup."""
     url = restricted_log(server, "pg_settings")
     with closing(BaseBackup(server)) as backup:
-        async with open_place(url) as (bystander, place):
+        async with open_place(url) as (bystander, harness):
             await asyncio.to_thread(backup.take)
-            lost = place.draw()
+            lost = harness.draw()
             async with open_place(url) as (writer, _):
                 await writer.propose(Proposal(lost, COMMIT))
             await restore(server, backup, target)
             with pytest.raises(LogUnavailable, match=r"restored.*is recorded in the log"):
                 await bystander.propose(Proposal(lost, ABORT))
-            await assert_fenced(place, lost)
+            await assert_fenced(harness, lost)
 
 
 async def test_running_process_survives_two_promotions_with_revoked_functions(server):
     url = restricted_log(server, "pg_settings", "FUNCTION pg_last_wal_receive_lsn")
-    async with open_place(url) as (log, place):
+    async with open_place(url) as (log, harness):
         with closing(Standby(server)) as first, closing(Standby(first)) as second:
             for primary, standby in (server, first), (first, second):
-                decided = place.draw()
+                decided = harness.draw()
                 await log.propose(Proposal(decided, COMMIT))
                 await asyncio.to_thread(standby.take)
                 await asyncio.to_thread(replace_server, primary, standby)
@@ -93,8 +93,8 @@ async def test_reads_wait_for_standby_without_pg_logical_emit_message(server):
     database = PostgresURL.parse(url.partition("&failover")[0]).conninfo
     for (function,) in query(database, functions):
         query(database, f"REVOKE ALL ON FUNCTION {function} FROM PUBLIC")
-    async with open_place(url) as (log, place):
-        decided = place.draw()
+    async with open_place(url) as (log, harness):
+        decided = harness.draw()
         await log.propose(Proposal(decided, COMMIT))
         async with missing_standby(admin):
             reading = asyncio.create_task(log.read(decided))
@@ -112,11 +112,11 @@ async def test_restarts_after_acknowledged_restore_raise_no_further_incident(ser
         async with open_place(url):
             await asyncio.to_thread(backup.take)
         await restore(server, backup, RECOVERY_TARGET)
-        async with open_place(url) as (log, place):
+        async with open_place(url) as (log, harness):
             (incident,) = await log.incidents()
             assert await log.acknowledge(incident.gid)
             for mode in ("fast", "immediate"):
-                decided = place.draw()
+                decided = harness.draw()
                 assert (await log.propose(Proposal(decided, COMMIT))).created
                 await asyncio.to_thread(backup.stop, mode)
                 await asyncio.to_thread(backup.start)

@@ -40,30 +40,30 @@ def place_at(url):
 
 
 async def test_older_copy_stays_fenced_after_a_restart(server):
-    place = place_at(new_log(server))
-    log = await place.open()
+    harness = place_at(new_log(server))
+    log = await harness.open()
     backup = BaseBackup(server)
     await asyncio.to_thread(backup.take)
-    lost = await decide(place, log)
+    lost = await decide(harness, log)
     await asyncio.to_thread(server.stop)
     backup.port = server.port
     with backup:
         with pytest.raises(LogUnavailable, match=r"older copy.*is recorded in the log"):
             await log.read(lost)
-        await assert_fenced(place, lost)
-        await place.close()
+        await assert_fenced(harness, lost)
+        await harness.close()
 
 
 @pytest.mark.parametrize(
     "target", ["recovery_target = 'immediate'\nrecovery_target_action = promote", ""]
 )
 async def test_lossless_log_notices_a_restore_while_no_process_runs(server, target):
-    place = place_at(new_log(server) + LOSSLESS)
-    log = await place.open()
+    harness = place_at(new_log(server) + LOSSLESS)
+    log = await harness.open()
     backup = BaseBackup(server)
     await asyncio.to_thread(backup.take)
-    lost = await decide(place, log)
-    await place.close()
+    lost = await decide(harness, log)
+    await harness.close()
     await asyncio.to_thread(server.stop)
     (backup._data / "recovery.signal").touch()
     with (backup._data / "postgresql.auto.conf").open("a") as settings:
@@ -71,9 +71,9 @@ async def test_lossless_log_notices_a_restore_while_no_process_runs(server, targ
     backup.port = server.port
     with backup:
         await until(lambda: query(backup.url(), "SELECT pg_is_in_recovery()") == [(False,)])
-        await assert_fenced(place, lost)
-        await assert_fenced(place, lost)  # a second process adds no incident
-        await place.close()
+        await assert_fenced(harness, lost)
+        await assert_fenced(harness, lost)  # a second process adds no incident
+        await harness.close()
 
 
 def test_timeline_history_names_only_recent_recovery_targets():
@@ -91,10 +91,10 @@ def test_log_promotion_is_shown_until_acknowledged(
     url = new_log(server) + option
 
     async def promote(standby):
-        place = place_at(url)
-        await decide(place, await place.open())
-        undecided = place.draw()
-        await place.close()
+        harness = place_at(url)
+        await decide(harness, await harness.open())
+        undecided = harness.draw()
+        await harness.close()
         await standby.catch_up()
         query(standby.url(), "SELECT pg_promote()")
         return undecided

@@ -27,23 +27,23 @@ OTHERS = f"SELECT ('other ' || each)::bytea, 1, 1, 'x'::bytea FROM generate_seri
 
 async def use(url: str) -> None:
     """Run concurrent proposals, with and without keys, and every operation on their records."""
-    place = LogHarness(lambda: open_log(url)[0])
-    log = await place.open()
-    ids = [place.draw() for _ in range(100)]
+    harness = LogHarness(lambda: open_log(url)[0])
+    log = await harness.open()
+    ids = [harness.draw() for _ in range(100)]
     commit = Decision(Verdict.COMMIT)
     results = await asyncio.gather(*(log.propose(Proposal(item, commit)) for item in ids))
     assert all(isinstance(item, Recorded) for item in results)
     claim = Claim("key", "order 1")
-    await log.propose(Proposal(place.draw(), commit, (claim,)))
+    await log.propose(Proposal(harness.draw(), commit, (claim,)))
     await log.propose(Proposal(ids[0], commit))
     await log.read(ids[0])
     await log.read_key(claim)
     await log.scan(None, 10)
     await log.scan(ids[0], 10, unfinished_only=False)
-    await log.raise_horizon(place.draw())
+    await log.raise_horizon(harness.draw())
     while await log.forget(100, claims_before_ms=0):
         pass
-    await place.close()
+    await harness.close()
 
 
 async def rows_read(server: EmbeddedServer, schema: str, table: str) -> int:
@@ -85,15 +85,15 @@ async def test_saga_ids_are_counted_once_per_purge(
         counted.extend(request for request in requests if request.count_only)
         return await read(self, *requests)
 
-    place = LogHarness(lambda: open_log(one.new_log(postgres_server))[0])
-    log = await open_with_journal(place)
+    harness = LogHarness(lambda: open_log(one.new_log(postgres_server))[0])
+    log = await open_with_journal(harness)
     for number in range(7):
-        await create_finished_saga(place, log, f"order {number}", number)
+        await create_finished_saga(harness, log, f"order {number}", number)
     assert await log.forget_sagas(10, ended_before_ms=7, keep=make_tombstone) == 7
     monkeypatch.setattr(LogStore, "read", counting_read)
     assert [await log.forget_ids(3, ended_before_ms=7) for _ in range(3)] == [3, 3, 1]
     assert len(counted) == 1
-    await place.close()
+    await harness.close()
 
 
 async def test_paxos_log_avoids_full_scans(paxos: several.Servers) -> None:

@@ -43,29 +43,29 @@ def get_schema(url: str) -> str:
 
 @asynccontextmanager
 async def opened(url: str) -> AsyncIterator[tuple[Log, LogHarness]]:
-    place = LogHarness(lambda: open_log(url)[0])
+    log_harness = LogHarness(lambda: open_log(url)[0])
     try:
-        yield await place.open(), place
+        yield await log_harness.open(), log_harness
     finally:
-        await place.close()
+        await log_harness.close()
 
 
 @asynccontextmanager
 async def with_writers(url: str, count: int = 1) -> AsyncIterator[tuple[Writers, Log, LogHarness]]:
     """Start `count` writing processes and wait for their first decisions."""
-    async with opened(url) as (log, place):
-        logs = [log, *[await place.open() for _ in range(count - 1)]]
-        async with Writers(place, *logs) as writers:
+    async with opened(url) as (log, log_harness):
+        logs = [log, *[await log_harness.open() for _ in range(count - 1)]]
+        async with Writers(log_harness, *logs) as writers:
             await writers.wait_for_decisions()
-            yield writers, log, place
+            yield writers, log, log_harness
 
 
 class Writers:
     """Simulated processes that propose continuously and remember the acknowledged decisions."""
 
-    def __init__(self, place: LogHarness, *logs: Log) -> None:
+    def __init__(self, log_harness: LogHarness, *logs: Log) -> None:
         self.acknowledged: list[TransactionId] = []
-        self._place = place
+        self._place = log_harness
         self._tasks = [asyncio.ensure_future(self._decide(log)) for log in logs for _ in range(4)]
 
     async def _decide(self, log: Log) -> None:
@@ -282,7 +282,7 @@ async def test_member_is_replaced_under_load(
         f"postgres:{removed.password}", f"{schema}:secret"
     )
     new = old.replace(removed.address, postgres_server.address)
-    async with with_writers(old) as (writers, _, place):
+    async with with_writers(old) as (writers, _, log_harness):
         await asyncio.to_thread(removed.kill)
         log = open_log(new)[0]
         assert isinstance(log, PaxosLog)
@@ -290,7 +290,7 @@ async def test_member_is_replaced_under_load(
         await writers.wait_for_decisions()
         async with opened(new) as (other, _):
             await asyncio.to_thread(paxos[1].kill)
-            result = await other.propose(Proposal(place.draw(), COMMIT))
+            result = await other.propose(Proposal(log_harness.draw(), COMMIT))
             assert isinstance(result, Recorded), "the new member counts"
             await asyncio.to_thread(paxos[1].start)
             await writers.wait_for_decisions()
@@ -298,8 +298,8 @@ async def test_member_is_replaced_under_load(
 
 
 async def test_two_restored_databases_need_operator(paxos: Servers, url: str) -> None:
-    async with with_writers(url) as (writers, log, place):
-        undecided = place.draw()
+    async with with_writers(url) as (writers, log, log_harness):
+        undecided = log_harness.draw()
         restores = [await asyncio.to_thread(from_a_base_backup, server, "") for server in paxos[1:]]
         await asyncio.sleep(2 * 0.5)
         await writers.wait_for_decisions(100)
@@ -318,17 +318,17 @@ async def test_old_versions_and_deletions_are_dropped(
 ) -> None:
     """A database that was down meanwhile receives a full copy."""
     monkeypatch.setattr(sql, "TOMBSTONE_RETENTION_SLOTS", 10)
-    async with opened(url) as (log, place):
+    async with opened(url) as (log, log_harness):
         await asyncio.to_thread(paxos[2].kill)
         for _ in range(5):
-            ids = [place.draw() for _ in range(40)]
+            ids = [log_harness.draw() for _ in range(40)]
             for item in ids:
                 await log.propose(Proposal(item, COMMIT))
-            await log.raise_horizon(place.draw())
+            await log.raise_horizon(log_harness.draw())
             while await log.forget(100, claims_before_ms=0):
                 pass
         await asyncio.to_thread(paxos[2].start)
-        async with Writers(place, log) as writers:
+        async with Writers(log_harness, log) as writers:
             await writers.wait_for_decisions(1)
             await until_all_vote(url, paxos)
             await writers.wait_for_decisions(
@@ -367,6 +367,6 @@ async def test_log_needs_only_table_privileges(paxos: Servers, url: str) -> None
     for server in paxos:
         with psycopg.connect(server.url(), autocommit=True) as connection:
             connection.execute(sql.create_tables_sql(schema, role).encode())
-    async with opened(restricted) as (log, place):
-        assert isinstance(await log.propose(Proposal(place.draw(), COMMIT)), Recorded)
+    async with opened(restricted) as (log, log_harness):
+        assert isinstance(await log.propose(Proposal(log_harness.draw(), COMMIT)), Recorded)
         assert await log.forget(10, claims_before_ms=0) == 0

@@ -48,8 +48,8 @@ class Cluster:
         return ordered[-1 if is_primary else 0]
 
     async def commit(self):
-        async with opened(self.url) as (log, place):
-            transaction = place.draw()
+        async with opened(self.url) as (log, harness):
+            transaction = harness.draw()
             await log.propose(Proposal(transaction, COMMIT))
         return transaction
 
@@ -114,9 +114,9 @@ async def test_older_copy_of_primary_changes_no_decision(cluster, take_copy):
 
 
 async def test_undetectable_copy_under_running_process_changes_no_decision(cluster, caplog):
-    async with opened(cluster.url) as (log, place):
+    async with opened(cluster.url) as (log, harness):
         restore = undetectable_copy(cluster, cluster.member(is_primary=True))
-        transaction = place.draw()
+        transaction = harness.draw()
         await log.propose(Proposal(transaction, COMMIT))
         restore()
         result = await log.propose(Proposal(transaction, ABORT))
@@ -173,9 +173,9 @@ async def test_copy_behind_pooler_refuses_requests_of_open_session(cluster):
 
 
 async def test_restore_of_all_members_seen_by_one_process_is_remembered(cluster):
-    async with opened(cluster.url) as (log, place):
+    async with opened(cluster.url) as (log, harness):
         restores = [undetectable_copy(cluster, server) for server in cluster.servers]
-        transaction = place.draw()
+        transaction = harness.draw()
         await log.propose(Proposal(transaction, COMMIT))
         await log._client._wait_for_requests()  # or the slowest member gets it after its restore
         for restore in restores:
@@ -202,10 +202,10 @@ async def test_older_copy_of_follower_changes_no_decision_when_all_restart(clust
 
 
 async def test_rolling_restart_reports_no_older_copy(cluster, caplog):
-    async with opened(cluster.url) as (log, place):
+    async with opened(cluster.url) as (log, harness):
         for server in cluster.servers:
             await asyncio.to_thread(restart, server)
-            assert (await log.propose(Proposal(place.draw(), COMMIT))).record.decision == COMMIT
+            assert (await log.propose(Proposal(harness.draw(), COMMIT))).record.decision == COMMIT
         assert not await log.incidents()
     (count,) = await cluster.check()
     assert "3 of 3" in count.message and "older copy" not in caplog.text

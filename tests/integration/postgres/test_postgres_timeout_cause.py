@@ -164,8 +164,8 @@ def test_timeout_names_blocked_copy(database: str, values: tuple[int] | None) ->
     with psycopg.connect(database) as session:
         session.execute("LOCK TABLE account")
         message = get_timeout_message(database, copy)
-    shown = "COPY" if values else statement.decode()
-    assert f"accounts waited for a lock in `{shown}`, held by " in message
+    displayed = "COPY" if values else statement.decode()
+    assert f"accounts waited for a lock in `{displayed}`, held by " in message
 
 
 def test_timeout_names_prepared_lock_holder(database: str) -> None:

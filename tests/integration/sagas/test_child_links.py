@@ -64,12 +64,12 @@ async def test_links_are_shown_both_ways_as_text(journals, tmp_path, capsys):
 
         house = ServerHarness(tmp_path, coordinator, per_second=1e6)
         client = house.visitor(house.token(Role.OPERATOR))
-        for saga, shown, other in ((PARENT, parent, CHILD), (CHILD, child, PARENT)):
+        for saga, output, other in ((PARENT, parent, CHILD), (CHILD, child, PARENT)):
             path = f"/sagas/{quote(saga, safe='')}"
             response = (await client.get(f"/api/v1{path}")).json()
             assert (response["parent"], response["children"]) == (
-                shown["parent"],
-                shown["children"],
+                output["parent"],
+                output["children"],
             )
             page = (await client.get(path)).text
             assert f'href="/sagas/{quote(other, safe="")}"' in page
@@ -84,6 +84,6 @@ async def test_show_names_the_child_that_blocks_its_parent(journals, capsys):
         await parent.cancel("withdrawn")
         with pytest.raises(CompensationFailed):
             await parent.result()
-        shown = await show(journals, capsys, "order")
-    assert "parked        child saga child failed to compensate" in shown
-    assert "syncpoint sagas skip order ship:" in shown
+        output = await show(journals, capsys, "order")
+    assert "parked        child saga child failed to compensate" in output
+    assert "syncpoint sagas skip order ship:" in output

@@ -62,11 +62,11 @@ asyncio.run(main())
 def test_each_service_resumes_only_its_own_sagas(tmp_path: Path) -> None:
     log = f"sqlite:///{tmp_path}/syncpoint.db"
 
-    def program(folder: str, doing: str) -> subprocess.Popen[str]:
-        file = tmp_path / folder / "main.py"
+    def program(directory: str, action: str) -> subprocess.Popen[str]:
+        file = tmp_path / directory / "main.py"
         file.parent.mkdir(parents=True)
-        file.write_text(PROGRAM.replace("{service}", folder))
-        command = [sys.executable, str(file), log, doing]
+        file.write_text(PROGRAM.replace("{service}", directory))
+        command = [sys.executable, str(file), log, action]
         return subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
 
     first = program("billing/releases/1", "begin")

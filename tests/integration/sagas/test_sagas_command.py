@@ -121,19 +121,19 @@ def test_saga_id_control_characters_are_escaped(sagas: SagasCommand, journals: J
         AttemptFailed(RESERVE, OperationKind.STEP, failure),
         SagaParked("\x07"),
     )
-    shown = r"a\n[red]:bug:\x1b[2K\u202eb\u2028it's"
+    escaped = r"a\n[red]:bug:\x1b[2K\u202eb\u2028it's"
     assert sagas.json("list")["sagas"][0]["saga"] == odd
-    assert sagas("list") == 0 and shown in sagas.output
+    assert sagas("list") == 0 and escaped in sagas.output
     assert escape_text(sagas.output.replace("\n", "")) == sagas.output.replace("\n", "")
     assert sagas("show", odd) == 0
-    assert f" {shown}\n" in sagas.output and r"OSError: no answer\u009b1A" in sagas.output
+    assert f" {escaped}\n" in sagas.output and r"OSError: no answer\u009b1A" in sagas.output
     (line, *_) = [item for item in sagas.output.splitlines() if "sagas resume" in item]
     typed = line.partition("syncpoint sagas ")[2].replace("TEXT", "x")
     command = ["bash", "-c", f"printf '%s|' {typed}"]
     assert subprocess.run(command, capture_output=True, check=True).stdout.decode() == (
         f"resume|{odd}|--reason|x|"
     )
-    assert sagas("show", odd + "0") == 5 and rf"no saga {shown}0: " in sagas.errors
+    assert sagas("show", odd + "0") == 5 and rf"no saga {escaped}0: " in sagas.errors
     assert sagas.errors.count("\n") == 1
     assert sagas("show", "a\udcff") == 2 and r"a\udcff is not UTF-8" in sagas.errors
 
@@ -258,14 +258,14 @@ def test_show_prints_timeline(sagas: SagasCommand, journals: JournalFile) -> Non
         "KeyError: no funds",
     ):
         assert part in output
-    shown = sagas.json("show", "order-42")
-    assert shown["state"] == "COMPENSATED"
-    reserve, charge = shown["steps"]
+    details = sagas.json("show", "order-42")
+    assert details["state"] == "COMPENSATED"
+    reserve, charge = details["steps"]
     assert (reserve["arguments"], reserve["result"]) == ({"order": "42"}, "r-1")
     assert reserve["failures"][0]["error"] == "OSError: no answer"
     assert reserve["compensation"]["state"] == "compensated"
     assert (charge["state"], charge["error"]) == ("refused", "KeyError: no funds")
-    assert shown["commands"] == []
+    assert details["commands"] == []
 
 
 def test_compensating_step_is_not_shown_as_running(
@@ -325,9 +325,9 @@ def test_parked_saga_can_be_resumed_or_compensated(
     sagas: SagasCommand, journals: JournalFile
 ) -> None:
     journals.write("order-42", started("reserve"), SagaParked("the saga function has changed"))
-    shown = sagas.json("show", "order-42")
-    assert shown["parked"] == "the saga function has changed"
-    assert shown["commands"] == [
+    details = sagas.json("show", "order-42")
+    assert details["parked"] == "the saga function has changed"
+    assert details["commands"] == [
         "syncpoint sagas resume order-42 --reason TEXT",
         "syncpoint sagas compensate order-42 --reason TEXT",
     ]

@@ -27,25 +27,25 @@ TIMEOUT_SECONDS = 60
 class Service:
     """A service's directory, and the CLI on its log."""
 
-    def __init__(self, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        self.folder = folder
-        self.config = folder / "syncpoint.toml"
-        self.use_log(f"sqlite:///{folder}/syncpoint.db")
+    def __init__(self, directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+        self.directory = directory
+        self.config = directory / "syncpoint.toml"
+        self.use_log(f"sqlite:///{directory}/syncpoint.db")
         self._capsys = capsys
 
     def use_log(self, url: str) -> None:
         self.config.write_text(f'cluster = "shop"\nlog = "{url}"\n')
 
     def put(self, name: str, text: str) -> None:
-        (self.folder / name).write_text(text)
+        (self.directory / name).write_text(text)
 
     @property
     def done(self) -> list[str]:
-        return (self.folder / "done").read_text().split()
+        return (self.directory / "done").read_text().split()
 
-    def run_command(self, verb: str, *arguments: str) -> str:
+    def run_command(self, command: str, *arguments: str) -> str:
         """Run `syncpoint sagas`, assert that it succeeds, and return its output."""
-        code = main(["sagas", verb, *arguments, "--config", str(self.config)])
+        code = main(["sagas", command, *arguments, "--config", str(self.config)])
         output, errors = self._capsys.readouterr()
         assert code == 0, errors
         return output

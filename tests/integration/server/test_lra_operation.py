@@ -365,13 +365,15 @@ async def test_interventions_keep_the_journal_readable_under_a_payload_codec(
         run, page = parse_run_id(lra), f"{API}/sagas/{parse_run_id(lra)}"
         await lras.join(lra, shop.link("gone", "compensate"))
         operator = Coordinator(log, cluster="shop", payload_codec=payload_codec)
-        for verb, status in (("cancel", "Cancelling"), ("skip", "FailedToCancel")):
+        for action, status in (("cancel", "Cancelling"), ("skip", "FailedToCancel")):
             if through == "api":
                 version = (await lras.get(page, headers=resolver)).json()["version"]
                 body = {"reason": "retired", "version": version, "dry_run": False}
-                body |= {"step": "0"} if verb == "skip" else {}
-                (await lras.post(f"{page}/{verb}", json=body, headers=resolver)).raise_for_status()
-            elif verb == "skip":
+                body |= {"step": "0"} if action == "skip" else {}
+                (
+                    await lras.post(f"{page}/{action}", json=body, headers=resolver)
+                ).raise_for_status()
+            elif action == "skip":
                 await saga_journals.skip(operator, run, "0", "retired")
             else:
                 await saga_journals.intervene(operator, run, partial(cancel, reason="retired"))

@@ -27,11 +27,11 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def startup_error(folder: Path, capsys: pytest.CaptureFixture[str], *options: str) -> str:
+def startup_error(directory: Path, capsys: pytest.CaptureFixture[str], *options: str) -> str:
     assert main(["serve", *options]) == 2
     output, errors = capsys.readouterr()
     assert output == "" and errors.startswith("syncpoint: ") and errors.count("\n") == 1
-    assert not (folder / "log.db").exists(), "it opened its log before validating the settings"
+    assert not (directory / "log.db").exists(), "it opened its log before validating the settings"
     return errors
 
 

@@ -355,12 +355,12 @@ async def test_private_ca_is_trusted_through_system_store(tls_server, monkeypatc
 def test_connection_is_reused_within_its_event_loop_and_closed_with_it(tls_server):
     stock = connect(tls_server, ca=tls_server.ca)
 
-    async def ask():
+    async def request_status():
         for _ in range(3):
             await stock.status(f"{tls_server.url}/1")
 
     for _ in range(2):
-        asyncio.run(ask())
+        asyncio.run(request_status())
     gc.collect()  # an unclosed connection would warn, which fails the test
     assert [tls_server.peers.count(peer) for peer in tls_server.peers] == [3] * 6
 
@@ -368,16 +368,16 @@ def test_connection_is_reused_within_its_event_loop_and_closed_with_it(tls_serve
 def test_connection_is_shared_by_threads_but_not_with_forked_child(tls_server):
     client = connect(tls_server, ca=tls_server.ca)._client
 
-    def ask():
+    def request_status():
         return client.run_blocking(client.status(f"{tls_server.url}/1"))
 
-    ask()
-    thread = threading.Thread(target=ask)
+    request_status()
+    thread = threading.Thread(target=request_status)
     thread.start()
     thread.join()
     if (child := os.fork()) == 0:
         try:
-            ask()
+            request_status()
         finally:
             os._exit(0)
     os.waitpid(child, 0)

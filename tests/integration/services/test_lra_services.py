@@ -125,7 +125,7 @@ async def shop(coordinator: LRATestClient, database: str) -> AsyncIterator[Shop]
     async with AsyncExitStack() as stack:
         url = await stack.enter_async_context(serving(coordinator.app))
         orders = await stack.enter_async_context(serving(fast))
-        stock = stack.enter_context(threaded(lambda *asked: flask(*asked)))
+        stock = stack.enter_context(threaded(lambda *arguments: flask(*arguments)))
         shop = Shop(f"{url}/lra-coordinator", orders, stock, database)
         fast.app, flask = shop.fast, shop.flask
         async with shop.http:

@@ -105,7 +105,7 @@ def test_older_copy_of_log_is_rejected(tmp_path: Path) -> None:
 
     def raise_horizon() -> None:
         later = id_floor(id_time_ms(read_horizon(path)) + 10)
-        assert with_log(path, lambda place, log: log.raise_horizon(later)) == later
+        assert with_log(path, lambda harness, log: log.raise_horizon(later)) == later
 
     create_log(path)
     shutil.copy(path, older)

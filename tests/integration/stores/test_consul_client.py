@@ -120,14 +120,14 @@ async def test_overtaken_response_is_not_a_restore(consul, name):
 class SecuredConsul(EmbeddedConsul):
     """A server that denies by default, and whose HTTPS port demands a client certificate."""
 
-    def __init__(self, folder):
+    def __init__(self, directory):
         super().__init__()
-        self.folder = folder
+        self.directory = directory
         authority = trustme.CA()
-        authority.cert_pem.write_to_path(folder / "ca.pem")
+        authority.cert_pem.write_to_path(directory / "ca.pem")
         for name, issuer in ("trusted", authority), ("foreign", trustme.CA()):
             certificate = issuer.issue_cert("127.0.0.1")
-            certificate.private_key_and_cert_chain_pem.write_to_path(folder / f"{name}.pem")
+            certificate.private_key_and_cert_chain_pem.write_to_path(directory / f"{name}.pem")
         (self.https_port,) = free_ports(1)
 
     def _command(self, server):
@@ -135,8 +135,8 @@ class SecuredConsul(EmbeddedConsul):
         settings = [
             f'acl {{ enabled = true default_policy = "deny" {tokens} }}',
             f"ports {{ https = {self.https_port} }} verify_incoming_https = true",
-            f'ca_file = "{self.folder}/ca.pem" cert_file = "{self.folder}/trusted.pem"',
-            f'key_file = "{self.folder}/trusted.pem"',
+            f'ca_file = "{self.directory}/ca.pem" cert_file = "{self.directory}/trusted.pem"',
+            f'key_file = "{self.directory}/trusted.pem"',
         ]
         return [*super()._command(server), *(f"-hcl={setting}" for setting in settings)]
 
@@ -207,7 +207,7 @@ async def test_keys_that_the_token_may_no_longer_read_are_not_absent(secured, de
     ],
 )
 async def test_tls_mismatch_is_a_configuration_error_with_the_fix(secured, url, advice):
-    files = {name: secured.folder / f"{name}.pem" for name in ("ca", "trusted", "foreign")}
+    files = {name: secured.directory / f"{name}.pem" for name in ("ca", "trusted", "foreign")}
     url = url.format(https=f"127.0.0.1:{secured.https_port}", http=secured[0].address, **files)
     with pytest.raises(ConfigurationError, match=advice):
         async with connect(url):
@@ -216,7 +216,7 @@ async def test_tls_mismatch_is_a_configuration_error_with_the_fix(secured, url, 
 
 async def test_agent_without_tls_does_not_hide_one_that_accepts_the_certificate(secured):
     agents = f"{secured[0].address},127.0.0.1:{secured.https_port}"
-    files = f"ca={secured.folder}/ca.pem&cert={secured.folder}/trusted.pem"
+    files = f"ca={secured.directory}/ca.pem&cert={secured.directory}/trusted.pem"
     async with connect(f"consuls://{ROOT_TOKEN}@{agents}/{new_prefix()}?{files}") as client:
         await client.perform(put(client, "key", b"x" * 400_000))
         assert (await get(client, "key"))[0].value == b"x" * 400_000

@@ -26,14 +26,14 @@ LISTING_STORES = ("zookeeper", "consul")
 @pytest.fixture
 async def harness(store, request):
     url = shared_log(store, request)
-    place = LogHarness(lambda: open_log(url)[0])
-    yield place
-    await place.close()
+    log_harness = LogHarness(lambda: open_log(url)[0])
+    yield log_harness
+    await log_harness.close()
 
 
 @pytest.mark.parametrize("store", ["postgresql", "etcd", *LISTING_STORES])
 async def test_job_cost_is_independent_of_log_size(store, request):
-    # A job may list one whole folder of 256 items, so both sizes end at the same place in one.
+    # A job may list a whole directory of 256 items, so both sizes end at the same offset in one.
     url, history = shared_log(store, request), History(1_750_000_000_000, FOLDER_MS, 5)
     costs = []
     for previous, size in ((0, 300), (300, 300 + 5 * 256)):
@@ -53,17 +53,17 @@ async def test_range_reads_see_keys_that_others_add_anywhere(harness, table):
     reader, writer = await harness.open(), await harness.open()
     rng, kept, now = random.Random(7), getattr(reader.layout, table), 1_800_000_000_000
 
-    def key_at(folder: float) -> bytes:
+    def key_at(directory: float) -> bytes:
         if table == "runs":
-            return kept.key(pack_transaction(id_floor(now + int(folder * FOLDER_MS))))
-        return kept.key((now + int(folder * 2**20)).to_bytes(8, "big") + b"run")
+            return kept.key(pack_transaction(id_floor(now + int(directory * FOLDER_MS))))
+        return kept.key((now + int(directory * 2**20)).to_bytes(8, "big") + b"run")
 
-    keys = {key_at(folder * 3) for folder in range(300)}
+    keys = {key_at(directory * 3) for directory in range(300)}
     await write_in_bulk(writer, (Put(key, b"") for key in keys))
     for turn in range(24):
-        folder = rng.choice([-rng.uniform(0, 9000), rng.uniform(0, 900), 900 + turn * 20])
+        directory = rng.choice([-rng.uniform(0, 9000), rng.uniform(0, 900), 900 + turn * 20])
         deleted = {min(keys)} if turn % 2 else set()
-        new = {key_at(folder)} - keys
+        new = {key_at(directory)} - keys
         changes = (*(Put(key, b"") for key in new), *map(Delete, deleted))
         await writer._client.perform(KVTransaction(then=changes))
         keys = (keys | new) - deleted

@@ -24,9 +24,9 @@ LARGE = bytes(range(256)) * 250
 async def harness(request, monkeypatch):
     monkeypatch.setattr(orphans, "INTERVAL", 0)
     url = shared_log(request.param, request)
-    place = LogHarness(lambda: open_log(url)[0])
-    yield place
-    await place.close()
+    log_harness = LogHarness(lambda: open_log(url)[0])
+    yield log_harness
+    await log_harness.close()
 
 
 async def collect(log) -> int:

@@ -46,12 +46,12 @@ async def populate(url: str, agreement: object) -> tuple[object, list[object]]:
 
 
 async def read_contents(log: object, generator: object, agreement: object) -> list[object]:
-    resources, incidents, words = await asyncio.gather(
+    resources, incidents, operator_decisions = await asyncio.gather(
         log.resources(),
         log.incidents(),
         log.words(),  # type: ignore[attr-defined]
     )
-    kept = (*resources, *incidents, *words, await log.remembered())  # type: ignore[attr-defined]
+    kept = (*resources, *incidents, *operator_decisions, await log.remembered())  # type: ignore[attr-defined]
     return [*await agreement.read_all(log, generator), *kept]  # type: ignore[attr-defined]
 
 

@@ -25,8 +25,8 @@ def mistyped(word: str) -> str:
     return word[:middle] + word[middle + 1 :]
 
 
-def write(folder: Path, *lines: str) -> Path:
-    file = folder / "syncpoint.toml"
+def write(directory: Path, *lines: str) -> Path:
+    file = directory / "syncpoint.toml"
     file.write_text("\n".join(("cluster = 'shop'", "log = 'memory:'", *lines)))
     return file
 

@@ -25,10 +25,10 @@ def installed_from(monkeypatch: pytest.MonkeyPatch, source: object) -> None:
 def test_install_command_uses_installation_source(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = tmp_path / "my clone"
-    folder.mkdir()
-    installed_from(monkeypatch, {"url": folder.as_uri(), "dir_info": {}})
-    assert install_command("serve") == f"pip install '{folder}[serve]'"
+    directory = tmp_path / "my clone"
+    directory.mkdir()
+    installed_from(monkeypatch, {"url": directory.as_uri(), "dir_info": {}})
+    assert install_command("serve") == f"pip install '{directory}[serve]'"
     url = "https://git.example/syncpoint"
     for source, named in (
         ({"vcs_info": {"vcs": "git"}}, f"git+{url}"),

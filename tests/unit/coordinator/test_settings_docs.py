@@ -51,13 +51,13 @@ SECTIONS: dict[str, Mapping[str, Any]] = {
 @pytest.mark.parametrize("title", SECTIONS)
 def test_every_setting_is_documented_with_its_default(title: str) -> None:
     section = dict(SECTION.findall(PAGE.read_text()))[title]
-    shown = {
+    documented = {
         name: default
         for names, default in ROW.findall(section)
         for name in re.findall(r"\w+", names)
     }
-    assert sorted(shown) == sorted(SECTIONS[title])
+    assert sorted(documented) == sorted(SECTIONS[title])
     for name, default in SECTIONS[title].items():
         if default not in NO_DEFAULT:
             text = str(default).lower() if isinstance(default, bool) else str(default)
-            assert shown[name].strip().startswith(f"`{text.removesuffix('.0')}`"), name
+            assert documented[name].strip().startswith(f"`{text.removesuffix('.0')}`"), name

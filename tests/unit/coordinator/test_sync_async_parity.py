@@ -121,11 +121,11 @@ def is_public(name: str) -> bool:
     return not name.startswith("_") or name in ("__aenter__", "__aexit__", "__enter__", "__exit__")
 
 
-def parameters(verb: object) -> dict[str, tuple[object, object]] | None:
+def parameters(method: object) -> dict[str, tuple[object, object]] | None:
     """Return each parameter's kind and default, or None if the member is not a function."""
-    if not callable(verb):
+    if not callable(method):
         return None
-    signatures = get_overloads(verb) or [verb]
+    signatures = get_overloads(method) or [method]
     all_parameters = [
         parameter
         for shape in signatures

@@ -29,12 +29,12 @@ def run(block: str, names: dict[str, Any]) -> None:
     exec(compile(block, PAGE.name, "exec", dont_inherit=True), names)
 
 
-def run_program(program: str, folder: Path) -> str:
-    """Run a program in `folder` and return its output."""
-    file = folder / "first_saga.py"
+def run_program(program: str, directory: Path) -> str:
+    """Run a program in `directory` and return its output."""
+    file = directory / "first_saga.py"
     file.write_text(program, "utf-8")
     done = subprocess.run(
-        [sys.executable, file.name], cwd=folder, capture_output=True, text=True, timeout=60
+        [sys.executable, file.name], cwd=directory, capture_output=True, text=True, timeout=60
     )
     assert done.returncode == 0, done.stderr
     return done.stdout

@@ -152,7 +152,7 @@ async def test_saga_starts_when_transaction_commits(shop: Shop) -> None:
 
 
 async def test_saga_survives_lost_log_responses(shop: Shop) -> None:
-    lost = [lose_answer(shop.coordinator, verb, times=2) for verb in ("start_saga", "append")]
+    lost = [lose_answer(shop.coordinator, method, times=2) for method in ("start_saga", "append")]
     with lost[0], lost[1]:
         assert await shop.place_order(Order("ada")) == "receipt for 1.5 kg"
     assert shop.did == ["reserve", "charge", "ship"]
@@ -299,7 +299,7 @@ async def test_failed_compensation_is_reported(shop: Shop) -> None:
 
 
 async def test_result_raises_for_parked_saga(shop: Shop) -> None:
-    sagas, room = shop.sagas, {"seat": 3}
+    sagas, available = shop.sagas, {"seat": 3}
 
     @sagas.step(pivot=True)
     async def board(name: str) -> None: ...
@@ -307,13 +307,13 @@ async def test_result_raises_for_parked_saga(shop: Shop) -> None:
     @sagas.saga
     async def travel(name: str) -> int:
         await board(name)
-        return room["window"]
+        return available["window"]
 
     handle = await travel.with_id("trip").start("ada")
     for _ in range(2):
         with pytest.raises(TransactionError, match=r"trip .* parked, past the pivot .* KeyError"):
             await handle.result()
-    room["window"] = 4
+    available["window"] = 4
     await intervene(
         sagas.engine().journal, "trip", lambda state: interventions.resume(state, "eve", "mended")
     )

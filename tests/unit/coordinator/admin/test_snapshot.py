@@ -57,9 +57,9 @@ async def test_aborted_transaction_still_running_is_reported(
                 assert [(each.participant, each.state) for each in view.branches] == [
                     ("stock", "working")
                 ]
-                shown = (await describe_transaction(coordinator, transaction.id)).detail
-                assert shown is not None and "Its owner keeps its locks until" in shown.next.text
-                assert (shown.next.actor, shown.decision) == (NextActor.OWNER, "abort")
+                detail = (await describe_transaction(coordinator, transaction.id)).detail
+                assert detail is not None and "Its owner keeps its locks until" in detail.next.text
+                assert (detail.next.actor, detail.decision) == (NextActor.OWNER, "abort")
         async with asyncio.timeout(20):
             while (await take_snapshot(coordinator)).views:  # until its owner has reported that
                 await asyncio.sleep(0.01)
@@ -68,9 +68,9 @@ async def test_aborted_transaction_still_running_is_reported(
 class RandomIncidents:
     """Seeded generator of every situation that a snapshot can detect."""
 
-    def __init__(self, place: DashboardHarness, seed: int) -> None:
-        self.place, self.random = place, random.Random(seed)
-        self.members = place.coordinator.engine().member, DEAD
+    def __init__(self, dashboard: DashboardHarness, seed: int) -> None:
+        self.place, self.random = dashboard, random.Random(seed)
+        self.members = dashboard.coordinator.engine().member, DEAD
 
     async def change(self) -> None:
         """Cause one random event."""
@@ -103,37 +103,37 @@ class RandomIncidents:
 
 @pytest.mark.parametrize("seed", range(12))
 async def test_incremental_snapshot_equals_full_snapshot(tmp_path: Path, seed: int) -> None:
-    place = DashboardHarness(tmp_path)
-    await place.coordinator.open(sweep=False)
+    dashboard = DashboardHarness(tmp_path)
+    await dashboard.coordinator.open(sweep=False)
     troubled, previous, seen = (
-        RandomIncidents(place, seed),
+        RandomIncidents(dashboard, seed),
         ClusterSnapshot(),
         set[TransactionViewState](),
     )
     for _ in range(60):
         await troubled.change()
-        snapshot = await take_snapshot(place.coordinator, previous=previous)
-        assert snapshot.views == (await take_snapshot(place.coordinator)).views
+        snapshot = await take_snapshot(dashboard.coordinator, previous=previous)
+        assert snapshot.views == (await take_snapshot(dashboard.coordinator)).views
         previous = snapshot
         seen |= {view.state for view in snapshot.views}
     assert seen == {*TransactionViewState} - {TransactionViewState.FINISHED}
-    await place.coordinator.close()
+    await dashboard.coordinator.close()
 
 
 async def test_incremental_counts_match_snapshot(tmp_path: Path) -> None:
-    place = DashboardHarness(tmp_path)
-    await place.coordinator.open(sweep=False)
-    troubled = RandomIncidents(place, 1)
+    dashboard = DashboardHarness(tmp_path)
+    await dashboard.coordinator.open(sweep=False)
+    troubled = RandomIncidents(dashboard, 1)
     for _ in range(100):
         await troubled.change()
-        await place.look()
-        poll_result = place.house.desk.poller.latest
+        await dashboard.look()
+        poll_result = dashboard.house.desk.poller.latest
         counts = Counter(view.state for view in poll_result.views)
         assert poll_result.counts == {state: counts[state] for state in TransactionViewState}
         assert poll_result.in_doubt_counts == Counter(
             name for view in poll_result.views for name in view.unresolved_participants
         )
-    await place.coordinator.close()
+    await dashboard.coordinator.close()
 
 
 async def test_daemon_polls_only_while_clients_watch(
@@ -141,9 +141,9 @@ async def test_daemon_polls_only_while_clients_watch(
 ) -> None:
     monkeypatch.setattr(poller, "MIN_POLL_INTERVAL", 0.001)
     monkeypatch.setattr(poller, "IDLE_POLL_INTERVAL", 0.001)
-    place = DashboardHarness(tmp_path)
-    await place.coordinator.open(sweep=False)
-    ours = place.house.desk.poller
+    dashboard = DashboardHarness(tmp_path)
+    await dashboard.coordinator.open(sweep=False)
+    ours = dashboard.house.desk.poller
     looks, notes, look_around, note = 0, 0, ours._poll, ours._sample_counters
 
     async def count_look() -> PollResult:
@@ -161,8 +161,8 @@ async def test_daemon_polls_only_while_clients_watch(
     watching = asyncio.create_task(ours.run())
     await until(lambda: notes > 5)
     assert looks == 1 and ours.history.spans
-    left = place.leave(place.stock, ago_ms=60_000)
-    assert left in (await place.get("/transactions")).text, "who asks gets a sight of now"
+    left = dashboard.leave(dashboard.stock, ago_ms=60_000)
+    assert left in (await dashboard.get("/transactions")).text, "who asks gets a sight of now"
     await until(lambda: looks > 5)  # in case there are further requests
     monkeypatch.setattr(poller, "ACTIVE_SECONDS", 0.0)
     await until(lambda: ours._is_idle)
@@ -174,4 +174,4 @@ async def test_daemon_polls_only_while_clients_watch(
     await until(lambda: ours._is_idle)
     watching.cancel()
     await asyncio.gather(watching, return_exceptions=True)
-    await place.coordinator.close()
+    await dashboard.coordinator.close()

@@ -16,23 +16,27 @@ from tests.support.coordinator.conda_channel import PREFIX_PLACEHOLDER, add_pack
 
 @pytest.fixture
 def cache(tmp_path: Path) -> Path:
-    folder = tmp_path / "cache"
-    folder.mkdir()
-    return folder
+    directory = tmp_path / "cache"
+    directory.mkdir()
+    return directory
 
 
 @pytest.fixture(autouse=True)
 def channel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The only configured channel, with two versions of a database package."""
-    folder = tmp_path / "channel"
+    directory = tmp_path / "channel"
     for version in ("18.1", "18.2", "19.0"):
         add_package(
-            folder, "db", version, "serve", f"#!/bin/sh\necho {version} in {PREFIX_PLACEHOLDER}\n"
+            directory,
+            "db",
+            version,
+            "serve",
+            f"#!/bin/sh\necho {version} in {PREFIX_PLACEHOLDER}\n",
         )
-    monkeypatch.setattr(conda, "CHANNEL", folder.as_uri())
+    monkeypatch.setattr(conda, "CHANNEL", directory.as_uri())
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
     monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
-    return folder
+    return directory
 
 
 def remaining_files(cache: Path) -> list[str]:
@@ -42,11 +46,11 @@ def remaining_files(cache: Path) -> list[str]:
 def test_newest_version_of_release_is_installed_once(
     cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    folder = conda.ensure_installed("db", "18", cache)
+    directory = conda.ensure_installed("db", "18", cache)
     # The program refers to its final directory, not the one where it was unpacked.
-    assert (folder / "bin" / "serve").read_text() == f"#!/bin/sh\necho 18.2 in {folder}\n"
+    assert (directory / "bin" / "serve").read_text() == f"#!/bin/sh\necho 18.2 in {directory}\n"
     assert "downloading db 18 from " in capsys.readouterr().err
-    assert conda.ensure_installed("db", "18", cache) == folder
+    assert conda.ensure_installed("db", "18", cache) == directory
     assert capsys.readouterr().err == ""
     assert remaining_files(cache) == ["db-18"]
 

@@ -28,13 +28,13 @@ def programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     for variable in ("SYNCPOINT_ETCD", "SYNCPOINT_ETCD_3_4"):
         monkeypatch.delenv(variable, raising=False)
-    folder = tmp_path / "programs"
-    folder.mkdir()
+    directory = tmp_path / "programs"
+    directory.mkdir()
     for tool in ("sh", "cat", "touch"):
-        (folder / tool).symlink_to(f"/bin/{tool}")
-    monkeypatch.setenv("PATH", str(folder))
+        (directory / tool).symlink_to(f"/bin/{tool}")
+    monkeypatch.setenv("PATH", str(directory))
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
-    return folder
+    return directory
 
 
 def write(path: Path, text: str) -> Path:

@@ -39,20 +39,20 @@ NO = Vote(VoteKind.ABORTED, reason="a says no")
 
 
 class FastPathParticipant(ScriptedParticipant):
-    """Uses the fast path for the methods in `verbs`. The test responds through `answers`."""
+    """Uses the fast path for the given `methods`. The test responds through `callbacks`."""
 
-    def __init__(self, name: str, *verbs: str) -> None:
+    def __init__(self, name: str, *methods: str) -> None:
         super().__init__(name)
-        self.verbs = verbs
-        self.answers: dict[str, Callable[[object], None]] = {}
+        self.methods = methods
+        self.callbacks: dict[str, Callable[[object], None]] = {}
 
-    def _send(self, verb: str) -> SendRequest | None:
-        if verb not in self.verbs:
+    def _send(self, method: str) -> SendRequest | None:
+        if method not in self.methods:
             return None
 
-        def send(answered: Callable[[object], None]) -> None:
-            self.calls.append(f"{verb} at once")
-            self.answers[verb] = answered
+        def send(callback: Callable[[object], None]) -> None:
+            self.calls.append(f"{method} at once")
+            self.callbacks[method] = callback
 
         return send
 
@@ -76,13 +76,13 @@ async def test_fast_path_votes_and_commits_without_task() -> None:
     )
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        for verb, answer in (("prepare", PREPARED), ("commit", FINISHED)):
-            await wait_until(lambda verb=verb: verb in a.answers and verb in b.answers)
+        for method, response in (("prepare", PREPARED), ("commit", FINISHED)):
+            await wait_until(lambda method=method: method in a.callbacks and method in b.callbacks)
             (driver,) = bench.engine.drivers.values()
             await wait_until(lambda driver=driver: not driver._tasks)
             assert driver._fast_path_pending == 2
             for participant in (a, b):
-                participant.answers[verb](answer)
+                participant.callbacks[method](response)
         await running
         assert a.calls == b.calls == ["prepare at once", "commit at once"]
         assert not bench.engine.drivers
@@ -92,8 +92,8 @@ async def test_declined_fast_path_falls_back_to_task() -> None:
     a, b = FastPathParticipant("a"), FastPathParticipant("b", "prepare")
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "prepare" in b.answers)
-        b.answers["prepare"](PREPARED)
+        await wait_until(lambda: "prepare" in b.callbacks)
+        b.callbacks["prepare"](PREPARED)
         await running
         assert a.calls == ["prepare", "commit"] and b.calls == ["prepare at once", "commit"]
 
@@ -102,8 +102,8 @@ async def test_inconclusive_fast_commit_is_sent_again() -> None:
     a, b = FastPathParticipant("a", "commit"), ScriptedParticipant("b")
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "commit" in a.answers)
-        a.answers["commit"](None)
+        await wait_until(lambda: "commit" in a.callbacks)
+        a.callbacks["commit"](None)
         await running
         assert a.calls == ["prepare", "commit at once", "commit"]
 
@@ -121,7 +121,7 @@ async def test_vote_arrives_after_rollback(
         assert b.calls == ["prepare at once", "rollback"]
         (driver,) = bench.engine.drivers.values()
         assert driver.is_done
-        b.answers["prepare"](late)
+        b.callbacks["prepare"](late)
         await wait_until(lambda: not bench.engine.drivers)
         again = ["rollback"] if late is PREPARED else []  # the branch is now prepared on the server
         assert b.calls == ["prepare at once", "rollback", *again]
@@ -131,9 +131,9 @@ async def test_vote_arrives_while_rollback_waits() -> None:
     a, b = ScriptedParticipant("a", NO), FastPathParticipant("b", "prepare")
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "prepare" in b.answers and "rollback" in a.calls)
+        await wait_until(lambda: "prepare" in b.callbacks and "rollback" in a.calls)
         assert "rollback" not in b.calls
-        b.answers["prepare"](PREPARED)
+        b.callbacks["prepare"](PREPARED)
         with pytest.raises(TransactionAborted, match="a says no"):
             await running
         await wait_until(lambda: not bench.engine.drivers)
@@ -181,19 +181,19 @@ async def test_rollbacks_of_one_branch_are_serialized() -> None:
 
 
 class RaisingParticipant(FastPathParticipant):
-    """Raises for the methods in `verbs`, either when called or when the request is sent."""
+    """Raises for the methods in `methods`, either when called or when the request is sent."""
 
-    def __init__(self, name: str, *verbs: str, sends: bool) -> None:
-        super().__init__(name, *verbs)
+    def __init__(self, name: str, *methods: str, sends: bool) -> None:
+        super().__init__(name, *methods)
         self.sends = sends
 
-    def _send(self, verb: str) -> SendRequest | None:
-        if verb not in self.verbs:
+    def _send(self, method: str) -> SendRequest | None:
+        if method not in self.methods:
             return None
         if not self.sends:
             raise RuntimeError(f"{self.name} has a bug")
 
-        def send(answered: Callable[[object], None]) -> None:
+        def send(callback: Callable[[object], None]) -> None:
             raise RuntimeError(f"{self.name} has a bug")
 
         return send
@@ -232,9 +232,9 @@ async def test_response_after_engine_stop_changes_nothing() -> None:
         a, b, log=log, settings=replace(FAST_SETTINGS, drain_timeout=0.01)
     ) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "prepare" in a.answers and b.prepared)
+        await wait_until(lambda: "prepare" in a.callbacks and b.prepared)
         await bench.engine.stop()
-        a.answers["prepare"](PREPARED)
+        a.callbacks["prepare"](PREPARED)
         await asyncio.sleep(0)
         assert log.proposals == [] and "commit" not in a.calls + b.calls
         running.cancel()
@@ -258,8 +258,8 @@ async def test_recovery_finishes_when_last_response_follows_abandoned_request() 
         recovery = asyncio.create_task(
             engine.recover(RecoveryCase(name, branches, record), seconds=60)
         )
-        await wait_until(lambda: "commit" in a.answers and not engine.drivers[name]._tasks)
+        await wait_until(lambda: "commit" in a.callbacks and not engine.drivers[name]._tasks)
         assert engine.drivers[name].abandoned_reasons
-        a.answers["commit"](FINISHED)
+        a.callbacks["commit"](FINISHED)
         driver = await asyncio.wait_for(recovery, 5)
         assert driver.is_done and not engine.drivers

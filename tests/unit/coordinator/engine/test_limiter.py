@@ -310,7 +310,7 @@ class RandomWalk:
         self.draw = random.Random(seed)
         self.limit = self.draw.randint(1, 5)
         self.most = self.draw.randint(self.limit, 8)
-        self.gate = ConcurrencyLimiter(self.limit, max_slots=self.most)
+        self.limiter = ConcurrencyLimiter(self.limit, max_slots=self.most)
         self.pools = [asyncio.Semaphore(self.most) for _ in range(2)]
         self.seen: dict[str, float | None] = {}
         """For each slot holder: None while a statement runs, otherwise the time it became idle."""
@@ -323,7 +323,7 @@ class RandomWalk:
         name = f"{self.arrived:04}"
         self.arrived += 1
         try:
-            token = await self.gate.acquire(name, now() + draw.choice([0.02, 5.0, 50.0]))
+            token = await self.limiter.acquire(name, now() + draw.choice([0.02, 5.0, 50.0]))
         except TimeoutError:
             self.ended.append("late")
             return
@@ -361,7 +361,7 @@ class RandomWalk:
                 pool.release()
 
     def check(self) -> None:
-        inside = names(self.gate)
+        inside = names(self.limiter)
         assert inside == sorted(inside), "somebody was let in before one who came earlier"
         assert len(inside) <= self.most
         patient = [
@@ -384,7 +384,7 @@ async def test_random_walk_keeps_order_and_limit_and_leaks_no_slot(seed: int) ->
     failed = [r for r in results if r is not None and not isinstance(r, asyncio.CancelledError)]
     assert not failed and "done" in walk.ended
     assert len(walk.ended) + sum(task.cancelled() for task in clients) == len(clients)
-    assert names(walk.gate) == []
+    assert names(walk.limiter) == []
     for number in range(walk.limit):
-        taken(walk.gate, str(number))
-    assert walk.gate.try_acquire("one too many") is None
+        taken(walk.limiter, str(number))
+    assert walk.limiter.try_acquire("one too many") is None

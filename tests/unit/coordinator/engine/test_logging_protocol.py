@@ -62,16 +62,21 @@ A, B = branch("a", "stock"), branch("b", "broker")
 DELEGATED = Decision(Verdict.DELEGATED, (A,), B)
 
 
-def log_events(story: DebugTransactionLogger, *events: Event) -> None:
+def log_events(logger: DebugTransactionLogger, *events: Event) -> None:
     for event in events:
-        story.step(event)
+        logger.step(event)
 
 
 def test_last_resource_is_logged(records: CapturedRecords) -> None:
-    story = DebugTransactionLogger(TransactionStateMachine(ID), 5.0, ())
-    log_events(story, Enlisted(A), Enlisted(B, last_resource=True), CommitRequested())
-    log_events(story, Voted(A.id, PREPARED), Voted(B.id, PREPARED), Decided(DELEGATED))
-    log_events(story, ResourceDecided(Verdict.COMMIT), Resolved(Verdict.COMMIT), Finished(A.id))
+    logger = DebugTransactionLogger(TransactionStateMachine(ID), 5.0, ())
+    log_events(logger, Enlisted(A), Enlisted(B, last_resource=True), CommitRequested())
+    log_events(logger, Voted(A.id, PREPARED), Voted(B.id, PREPARED), Decided(DELEGATED))
+    log_events(
+        logger,
+        ResourceDecided(Verdict.COMMIT),
+        Resolved(Verdict.COMMIT),
+        Finished(A.id),
+    )
     requests = [
         (record.participant, record.verb) for record in records.of(ID) if record.what == "asked"
     ]
@@ -89,33 +94,43 @@ def test_last_resource_is_logged(records: CapturedRecords) -> None:
 
 
 def test_key_held_by_another_transaction_is_logged(records: CapturedRecords) -> None:
-    story = DebugTransactionLogger(TransactionStateMachine(ID, claims=(KEY,)), 5.0, (KEY,))
+    logger = DebugTransactionLogger(TransactionStateMachine(ID, claims=(KEY,)), 5.0, (KEY,))
     log_events(
-        story, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED), ClaimConflict(KEY, OTHER)
+        logger,
+        Enlisted(A),
+        CommitRequested(),
+        Voted(A.id, PREPARED),
+        ClaimConflict(KEY, OTHER),
     )
     held = records.one("claim-held")
     assert (held.key, held.holder) == ("order-1", OTHER)
-    log_events(story, Decided(ABORT))
+    log_events(logger, Decided(ABORT))
     assert records.told(ID).decided == [("abort", False)]
     assert records.of(ID)[-1].verb == "roll back"
 
 
 def test_abort_after_lost_response_may_be_our_own(records: CapturedRecords) -> None:
-    story = DebugTransactionLogger(TransactionStateMachine(ID), 5.0, ())
-    log_events(story, Enlisted(A), CommitRequested(), Voted(A.id, PREPARED), AbortRequested("late"))
-    story.attempt_failed("the log", 1, ConnectionError("lost"))
-    log_events(story, Decided(ABORT))
+    logger = DebugTransactionLogger(TransactionStateMachine(ID), 5.0, ())
+    log_events(
+        logger,
+        Enlisted(A),
+        CommitRequested(),
+        Voted(A.id, PREPARED),
+        AbortRequested("late"),
+    )
+    logger.attempt_failed("the log", 1, ConnectionError("lost"))
+    log_events(logger, Decided(ABORT))
     assert records.told(ID).decided == [("abort", None)]
-    story.wrote_decision = True
-    log_events(story, Decided(ABORT))
+    logger.wrote_decision = True
+    log_events(logger, Decided(ABORT))
     assert records.told(ID).decided[-1] == ("abort", True)
 
 
 def test_unknown_outcome_warns_even_without_debug_logging(records: CapturedRecords) -> None:
-    story = TransactionLogger(TransactionStateMachine(ID))
-    story.caller_result(None)
-    story.caller_result(ValueError())
-    story.caller_result(OutcomeUnknown("silence", transaction_id=ID))
+    logger = TransactionLogger(TransactionStateMachine(ID))
+    logger.caller_result(None)
+    logger.caller_result(ValueError())
+    logger.caller_result(OutcomeUnknown("silence", transaction_id=ID))
     outcome_record = records.one("told")
     assert (outcome_record.levelno, outcome_record.outcome, outcome_record.phase) == (
         logging.WARNING,
@@ -143,16 +158,16 @@ def test_logging_changes_nothing_and_never_fails(records: CapturedRecords) -> No
         claims = chance.choice([(), (KEY,)])
         make = chance.choice([partial(TransactionStateMachine, ID, claims=claims), in_doubt])
         silent, core = make(), make()
-        story = DebugTransactionLogger(core, 5.0, claims)
+        logger = DebugTransactionLogger(core, 5.0, claims)
         for _ in range(40):
             event = chance.choice(events)
             try:
                 actions = silent.step(event)
             except ProtocolError:
                 with pytest.raises(ProtocolError):
-                    story.step(event)
+                    logger.step(event)
                 continue
-            assert story.step(event) == actions, f"seed {seed}"
+            assert logger.step(event) == actions, f"seed {seed}"
             phases.add(core.phase)
     assert phases == set(Phase) - {Phase.IN_DOUBT}
     assert {"answered", "claim-held", "refused", "finished"} <= set(records.whats(ID))

@@ -217,14 +217,14 @@ async def test_unresponsive_log_is_logged(
             await shop.sell(timeout=0.05)
         while "ended" not in records.whats(shop.id):
             await asyncio.sleep(0.001)
-        stands = await shop.verdict()
+        recorded = await shop.verdict()
         await assert_atomic(shop.coordinator)
     finally:
         await shop.coordinator.close()
     timeline = records.told(shop.id)
     assert timeline.heard == ("unknown", "OutcomeUnknown")
     assert timeline.proposed == ["commit", "abort"]
-    assert set(timeline.decided) == {(stands, True)}, "whichever of our proposals came first"
+    assert set(timeline.decided) == {(recorded, True)}, "whichever of our proposals came first"
     event_levels = levels(records, shop.id)
     assert (event_levels["told"], event_levels["abort-requested"]) == (
         logging.WARNING,

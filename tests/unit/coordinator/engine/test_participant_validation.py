@@ -39,7 +39,7 @@ def test_url_passed_as_other_argument_is_masked(given: Any) -> None:
         ("takes first the name", lambda: Kafka("events", "b", mode="outbox", outbox=given)),
         ("outbox is", lambda: Kafka("events", "b", mode="outbox", outbox=[given])),
     ]
-    for told, mistake in mistakes:
-        with pytest.raises(ConfigurationError, match=told) as caught:
+    for message, mistake in mistakes:
+        with pytest.raises(ConfigurationError, match=message) as caught:
             mistake()
         assert "s3cret" not in str(caught.value)

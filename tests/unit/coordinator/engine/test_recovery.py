@@ -136,14 +136,14 @@ async def test_orphan_missing_from_members_heartbeats_is_resolved() -> None:
 
 async def test_own_running_transaction_is_skipped() -> None:
     a = ScriptedParticipant("a")
-    gate = a.hold("commit")
+    release = a.hold("commit")
     async with open_engine(a) as bench:
         async with bench.scope(timeout=0.02) as transaction:
             await transaction.enlist(a)
         recovery = RecoveryLoop(bench.engine, {})
         for _ in range(3):
             assert not (await recovery.sweep()).cases
-        gate.set()
+        release.set()
 
 
 async def test_dead_participant_does_not_block_others() -> None:
@@ -356,12 +356,12 @@ async def test_thousands_of_orphans_are_resolved_in_pages() -> None:
             transaction = id_floor(started + number)
             branch = leave_prepared(bench, a, transaction)
             await record(bench, transaction, branch)
-        told: list[tuple[int, int]] = []
+        progress: list[tuple[int, int]] = []
         round_ = await RecoveryLoop(bench.engine, {}).sweep(
-            lambda done, of: told.append((done, of))
+            lambda done, of: progress.append((done, of))
         )
         assert round_.committed == 2_500 and not a.prepared
-        assert told[-1] == (2_500, 2_500)
+        assert progress[-1] == (2_500, 2_500)
 
 
 async def test_failing_case_does_not_stop_others(monkeypatch: pytest.MonkeyPatch) -> None:

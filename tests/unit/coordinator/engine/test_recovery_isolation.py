@@ -28,7 +28,7 @@ async def test_hanging_participant_is_awaited_in_background(
     monkeypatch.setattr(recovery, "RECOVERY_WAIT_SECONDS", 0.02)
     monkeypatch.setattr(recovery, "MAX_CONCURRENT_RECOVERIES", 2)
     hangs, works = ScriptedParticipant("hangs"), ScriptedParticipant("works")
-    gate = hangs.hold("commit")
+    release = hangs.hold("commit")
     async with open_engine(hangs, works) as bench:
         for number in range(6):
             transaction = new_id(-20 * (number + 1))
@@ -38,27 +38,27 @@ async def test_hanging_participant_is_awaited_in_background(
         await wait_until(lambda: not works.prepared)
         await wait_until(lambda: hangs.calls.count("commit") == 6)
         assert len(hangs.prepared) == 6
-        gate.set()
+        release.set()
         await wait_until(lambda: not hangs.prepared)
         assert hangs.calls.count("commit") == 6, "a round asks again while it is asked"
         sweep.cancel()
 
 
 async def test_unavailable_participant_commits_in_a_later_round() -> None:
-    away, works = ScriptedParticipant("away"), ScriptedParticipant("works")
-    async with open_engine(away, works) as bench:
+    unreachable, works = ScriptedParticipant("away"), ScriptedParticipant("works")
+    async with open_engine(unreachable, works) as bench:
         transaction = new_id()
         branches = [
-            leave_prepared(bench, participant, transaction) for participant in (away, works)
+            leave_prepared(bench, participant, transaction) for participant in (unreachable, works)
         ]
         await record(bench, transaction, *branches)
-        away.failures.update(recover=1, commit=1)
+        unreachable.failures.update(recover=1, commit=1)
         sweep = RecoveryLoop(bench.engine, {})
         seen = await sweep.sweep()
-        assert (away.calls, works.calls) == (["recover", "commit"], ["recover", "commit"])
+        assert (unreachable.calls, works.calls) == (["recover", "commit"], ["recover", "commit"])
         assert seen.places == {"away": {transaction}, "works": {transaction}}
         assert (await sweep.sweep()).committed == 1
-        assert not away.prepared
+        assert not unreachable.prepared
 
 
 async def test_member_joining_during_round_is_not_considered_dead() -> None:
@@ -102,14 +102,14 @@ async def test_unreachable_last_resource_is_queried_when_it_returns() -> None:
 
 async def test_close_waits_for_running_recovery() -> None:
     slow = ScriptedParticipant("slow")
-    gate = slow.hold("rollback")
+    release = slow.hold("rollback")
     async with open_engine(slow) as bench:
         leave_prepared(bench, slow, new_id())
         sweep = asyncio.create_task(RecoveryLoop(bench.engine, {}).run())
         await wait_until(lambda: "rollback" in slow.calls)
         sweep.cancel()
         await asyncio.wait({sweep})
-        asyncio.get_running_loop().call_later(0.05, gate.set)
+        asyncio.get_running_loop().call_later(0.05, release.set)
     assert not slow.prepared and not bench.engine.drivers
 
 

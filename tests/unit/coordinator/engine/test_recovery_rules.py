@@ -54,18 +54,18 @@ def test_empty_scan_clears_only_ids_that_can_no_longer_prepare() -> None:
 
 
 def test_sweep_times_use_slowest_clock() -> None:
-    beats = {
+    heartbeats = {
         MEMBER: Heartbeat(SCAN_MS - 3_600_000, 1),
         MemberId("b" * 16): Heartbeat(SCAN_MS + 5, 1),
     }
-    assert smallest_clock_ms(beats, SCAN_MS) == SCAN_MS - 3_600_000
+    assert smallest_clock_ms(heartbeats, SCAN_MS) == SCAN_MS - 3_600_000
     assert smallest_clock_ms({}, SCAN_MS) == SCAN_MS, "one that has not joined is alone"
 
 
 def test_undecided_running_transaction_holds_watermark_back() -> None:
     for phase, mark in (("preparing", OLD), ("rolling back", OLD), ("committing", CLEAR)):
-        beat = Heartbeat(SCAN_MS, 1, [InFlightTransaction(OLD, 1.0, phase)])
-        assert watermark_after([], alive={MEMBER: beat}) == mark
+        heartbeat = Heartbeat(SCAN_MS, 1, [InFlightTransaction(OLD, 1.0, phase)])
+        assert watermark_after([], alive={MEMBER: heartbeat}) == mark
 
 
 def test_branch_without_record_holds_watermark_back() -> None:
@@ -88,8 +88,8 @@ def test_delegated_branch_holds_watermark_back_until_committed() -> None:
     """If the outcome is abort, the record may be purged while the branch is still prepared."""
     named, last = branch(OLD, 1), branch(OLD, 2)
     delegation = Decision(Verdict.DELEGATED, (named,), last)
-    for answer, mark in ((None, OLD), (Verdict.ABORT, OLD), (Verdict.COMMIT, CLEAR)):
-        assert watermark_after([named], DecisionRecord(OLD, delegation, answer=answer)) == mark
+    for verdict, mark in ((None, OLD), (Verdict.ABORT, OLD), (Verdict.COMMIT, CLEAR)):
+        assert watermark_after([named], DecisionRecord(OLD, delegation, answer=verdict)) == mark
 
 
 def test_reappeared_branch_holds_watermark_back() -> None:

@@ -57,11 +57,11 @@ async def test_request_cancelled_before_start_leaves_no_warning() -> None:
     log.watch = measured.time_log_request
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        asked = asyncio.ensure_future(log.propose(Proposal(id_floor(identity.created_ms), ABORT)))
-        asked.cancel()
+        request = asyncio.ensure_future(log.propose(Proposal(id_floor(identity.created_ms), ABORT)))
+        request.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asked
-        del asked
+            await request
+        del request
         gc.collect()
     assert not caught
     assert not measured.log["decide"].count and not measured.log_failures["decide"]

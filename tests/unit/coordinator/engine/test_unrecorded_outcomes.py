@@ -48,7 +48,7 @@ async def test_status_of_id_read_after_commit() -> None:
 
 async def test_status_of_id_read_during_commit() -> None:
     a, log = OnePhaseParticipant("a"), SlowLog()
-    answer = a.hold("commit_one_phase")
+    release = a.hold("commit_one_phase")
     async with open_engine(a, log=log) as bench:
         begun: list[GlobalTransaction] = []
 
@@ -62,7 +62,7 @@ async def test_status_of_id_read_during_commit() -> None:
         (seen_in_logs,) = bench.engine.drivers
         assert await query_status_and_abort(bench, seen_in_logs) == {Status.UNDECIDED}
         assert await query_status_and_abort(bench, begun[0].id) == {Status.UNDECIDED}
-        answer.set()
+        release.set()
         await running
         assert await query_status_and_abort(bench, begun[0].id) == {Status.COMMITTED}
         assert log.proposals == []
@@ -82,7 +82,7 @@ async def test_status_after_database_rejects_commit() -> None:
 
 async def test_cancelled_caller_finds_id_in_exception_note() -> None:
     a, log = OnePhaseParticipant("a"), SlowLog()
-    answer = a.hold("commit_one_phase")
+    release = a.hold("commit_one_phase")
     async with open_engine(a, log=log) as bench:
         running = asyncio.create_task(work(bench, a))
         await wait_until(lambda: a.calls)
@@ -92,7 +92,7 @@ async def test_cancelled_caller_finds_id_in_exception_note() -> None:
             await running
         assert f"transaction {transaction}: unknown" in cancelled.value.__notes__
         assert await query_status_and_abort(bench, transaction) == {Status.UNDECIDED}
-        answer.set()
+        release.set()
         await wait_until(lambda: not bench.engine.drivers)
         assert await query_status_and_abort(bench, transaction) == {Status.COMMITTED}
         assert log.proposals == []
@@ -100,13 +100,13 @@ async def test_cancelled_caller_finds_id_in_exception_note() -> None:
 
 async def test_timed_out_caller_learns_outcome_later() -> None:
     a, log = OnePhaseParticipant("a"), SlowLog()
-    answer = a.hold("commit_one_phase")
+    release = a.hold("commit_one_phase")
     async with open_engine(a, log=log) as bench:
         with pytest.raises(OutcomeUnknown) as unknown:
             await work(bench, a, timeout=0.01)
         transaction = unknown.value.transaction_id
         assert await query_status_and_abort(bench, transaction) == {Status.UNDECIDED}
-        answer.set()
+        release.set()
         await wait_until(lambda: not bench.engine.drivers)
         assert await query_status_and_abort(bench, transaction) == {Status.COMMITTED}
         assert log.proposals == []

@@ -39,9 +39,9 @@ from tests.support.virtual_time import virtual
 HOLDER, WATCHER = MemberId("a" * 16), MemberId("b" * 16)
 
 
-async def join(shelf, member, beat=None):
+async def join(shelf, member, heartbeat=None):
     members = KVMembership("log", lambda: MemoryStore(shelf))
-    await members.join(member, beat or Heartbeat(int(time.time() * 1000), 1))
+    await members.join(member, heartbeat or Heartbeat(int(time.time() * 1000), 1))
     return members
 
 
@@ -109,8 +109,8 @@ async def test_failure_detection_timeout_is_validated_and_published():
         Settings(failure_detection_timeout=0.5).validate()
     settings = Settings(failure_detection_timeout=7)
     async with Coordinator("memory:", cluster="a", settings=settings) as coordinator:
-        (beat,) = (await coordinator.engine().read_members()).values()
-    assert beat.failure_detection_timeout == 7
+        (heartbeat,) = (await coordinator.engine().read_members()).values()
+    assert heartbeat.failure_detection_timeout == 7
 
 
 async def test_clock_of_stopped_file_member_advances(tmp_path):

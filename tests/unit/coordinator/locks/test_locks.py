@@ -127,8 +127,8 @@ async def test_tokens_increase_despite_clock_skew(
         skew = (-5, 5, 0)[number % 3] * HOUR_MS
 
         def skewed(skew: int = skew) -> TransactionId:
-            drawn = TransactionId(str(draw()))
-            return TransactionId(id_floor(id_time_ms(drawn) + skew)[:19] + drawn[19:])
+            generated = TransactionId(str(draw()))
+            return TransactionId(id_floor(id_time_ms(generated) + skew)[:19] + generated[19:])
 
         monkeypatch.setattr(engine, "uuid7", skewed)
         monkeypatch.setattr(engine.TransactionEngine, "_check_clock", lambda *_: None)

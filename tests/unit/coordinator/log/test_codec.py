@@ -182,7 +182,7 @@ def test_malformed_transaction_id_is_rejected(text: str) -> None:
 
 def test_record_size_is_limited() -> None:
     decision = Decision(Verdict.COMMIT, (branch(),))
-    room = codec.MAX_RECORD_BYTES - 100
-    assert codec.encode(decision, b"x" * room, log=LOG, transaction=TRANSACTION)
+    capacity = codec.MAX_RECORD_BYTES - 100
+    assert codec.encode(decision, b"x" * capacity, log=LOG, transaction=TRANSACTION)
     with pytest.raises(ValueError, match="attach less"):
         codec.encode(decision, b"x" * codec.MAX_RECORD_BYTES, log=LOG, transaction=TRANSACTION)

@@ -24,70 +24,70 @@ def keys(**revisions: int) -> list[KeyValue]:
     return [KeyValue(name.encode(), b"", 1, revision, 1) for name, revision in revisions.items()]
 
 
-def live_members(lookout: FailureDetector) -> str:
-    return "".join(pair.key.decode() for pair in lookout.live)
+def live_members(detector: FailureDetector) -> str:
+    return "".join(pair.key.decode() for pair in detector.live)
 
 
 def test_member_silent_for_one_second_is_dead() -> None:
-    lookout, looks = FailureDetector(), math.ceil(MIN_FAILURE_TIMEOUT / KEEPALIVE_SECONDS)
-    for look in range(looks):
-        lookout.observe(keys(a=look + 1, b=1), KEEPALIVE_SECONDS)
-        assert live_members(lookout) == "ab"
-    lookout.observe(keys(a=looks + 1, b=1), KEEPALIVE_SECONDS)
-    assert live_members(lookout) == "a"
-    assert [pair.key for pair in lookout.dead] == [b"b"]
+    detector, polls = FailureDetector(), math.ceil(MIN_FAILURE_TIMEOUT / KEEPALIVE_SECONDS)
+    for look in range(polls):
+        detector.observe(keys(a=look + 1, b=1), KEEPALIVE_SECONDS)
+        assert live_members(detector) == "ab"
+    detector.observe(keys(a=polls + 1, b=1), KEEPALIVE_SECONDS)
+    assert live_members(detector) == "a"
+    assert [pair.key for pair in detector.dead] == [b"b"]
 
 
 def test_paused_member_revives_with_next_heartbeat() -> None:
-    lookout = FailureDetector()
-    lookout.observe(keys(a=1), 0.0)
-    lookout.observe(keys(a=1), MIN_FAILURE_TIMEOUT)
-    assert live_members(lookout) == ""
-    lookout.observe(keys(a=2), KEEPALIVE_SECONDS)
-    assert live_members(lookout) == "a"
+    detector = FailureDetector()
+    detector.observe(keys(a=1), 0.0)
+    detector.observe(keys(a=1), MIN_FAILURE_TIMEOUT)
+    assert live_members(detector) == ""
+    detector.observe(keys(a=2), KEEPALIVE_SECONDS)
+    assert live_members(detector) == "a"
 
 
 def test_no_member_dies_while_store_rejects_writes() -> None:
     """Time does not count while etcd is full or has no leader."""
-    lookout = FailureDetector()
+    detector = FailureDetector()
     for _ in range(100):
-        lookout.observe(keys(a=1, b=1), 0.0)
-    assert live_members(lookout) == "ab"
+        detector.observe(keys(a=1, b=1), 0.0)
+    assert live_members(detector) == "ab"
 
 
 def test_timeout_restarts_after_outage() -> None:
-    lookout = FailureDetector()
-    lookout.observe(keys(a=1, b=1), 0.0)
-    lookout.observe(keys(a=1, b=1), MIN_FAILURE_TIMEOUT - KEEPALIVE_SECONDS)
-    lookout.reset_silence()
-    lookout.observe(keys(a=1, b=1), MIN_FAILURE_TIMEOUT - KEEPALIVE_SECONDS)
-    assert live_members(lookout) == "ab"
-    lookout.observe(keys(a=2, b=1), KEEPALIVE_SECONDS)
-    assert live_members(lookout) == "a"
+    detector = FailureDetector()
+    detector.observe(keys(a=1, b=1), 0.0)
+    detector.observe(keys(a=1, b=1), MIN_FAILURE_TIMEOUT - KEEPALIVE_SECONDS)
+    detector.reset_silence()
+    detector.observe(keys(a=1, b=1), MIN_FAILURE_TIMEOUT - KEEPALIVE_SECONDS)
+    assert live_members(detector) == "ab"
+    detector.observe(keys(a=2, b=1), KEEPALIVE_SECONDS)
+    assert live_members(detector) == "a"
 
 
 def test_stale_response_revives_no_member() -> None:
-    lookout = FailureDetector()
-    lookout.observe(keys(a=5), 0.0)
-    lookout.observe(keys(a=5), MIN_FAILURE_TIMEOUT)
-    lookout.observe(keys(a=4), 0.0)
-    assert live_members(lookout) == ""
+    detector = FailureDetector()
+    detector.observe(keys(a=5), 0.0)
+    detector.observe(keys(a=5), MIN_FAILURE_TIMEOUT)
+    detector.observe(keys(a=4), 0.0)
+    assert live_members(detector) == ""
 
 
 def test_revision_that_goes_back_after_failover_is_a_heartbeat() -> None:
-    lookout = FailureDetector()
-    lookout.observe(keys(a=500), 0.0)
+    detector = FailureDetector()
+    detector.observe(keys(a=500), 0.0)
     for revision in range(1, 10):
-        lookout.observe(keys(a=revision), KEEPALIVE_SECONDS, is_latest=True)
-        assert live_members(lookout) == "a"
+        detector.observe(keys(a=revision), KEEPALIVE_SECONDS, is_latest=True)
+        assert live_members(detector) == "a"
 
 
 def test_member_is_confirmed_once_seen_writing() -> None:
-    lookout = FailureDetector(own=b"a")
-    lookout.observe(keys(a=1), 0.0)
-    assert lookout.is_settled, "it lives itself"
-    lookout.observe(keys(a=1, b=2), 0.0)
-    assert lookout.is_settled, "the other one has come meanwhile"
+    detector = FailureDetector(own=b"a")
+    detector.observe(keys(a=1), 0.0)
+    assert detector.is_settled, "it lives itself"
+    detector.observe(keys(a=1, b=2), 0.0)
+    assert detector.is_settled, "the other one has come meanwhile"
     late = FailureDetector(own=b"a")
     late.observe(keys(a=1, b=2, c=3), 0.0)
     assert not late.is_settled

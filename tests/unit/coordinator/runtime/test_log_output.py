@@ -147,12 +147,12 @@ def test_command_logs_json_to_stderr(tmp_path: Path) -> None:
         "--log-level", "info", "--log-format", "json", "--json", serve_config=tmp_path
     )
     json.loads(output)
-    shown = [json.loads(line) for line in errors.splitlines()]
-    assert [(record["logger"], record["level"], record["what"]) for record in shown] == [
+    entries = [json.loads(line) for line in errors.splitlines()]
+    assert [(record["logger"], record["level"], record["what"]) for record in entries] == [
         ("syncpoint.coordinator", "info", "opened"),
         ("syncpoint.coordinator", "info", "closed"),
     ]
-    assert shown[0]["message"].startswith("open: cluster shop, ")
+    assert entries[0]["message"].startswith("open: cluster shop, ")
 
 
 def test_command_logs_text(tmp_path: Path) -> None:

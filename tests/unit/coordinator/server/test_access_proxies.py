@@ -105,8 +105,8 @@ async def test_metrics_require_authentication_by_default(
 ) -> None:
     house = ServerHarness(tmp_path)
     assert (await house.visitor().get("/metrics")).status_code == 401
-    shown = await house.visitor(house.token(Role.READER)).get("/metrics")
-    assert "syncpoint_members" in shown.text
+    metrics = await house.visitor(house.token(Role.READER)).get("/metrics")
+    assert "syncpoint_members" in metrics.text
     (tmp_path / "open").mkdir()
     is_open = ServerHarness(tmp_path / "open", open_metrics=True)
     assert (await is_open.visitor().get("/metrics")).status_code == 200
@@ -334,12 +334,12 @@ def test_config_check_reports_suspicious_settings(place: dict[str, Any], setting
 def test_config_check_reports_readable_key(
     mode: int, user: int, is_found: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    folder = StateDirectory(tmp_path / "it's")
-    folder.create()
-    folder.session_key()
-    mounted = folder.path / "key.pem"
-    mounted.symlink_to(folder.path / "session.key")
-    config = ServerConfig(key=str(mounted), folder=str(folder.path))
+    directory = StateDirectory(tmp_path / "it's")
+    directory.create()
+    directory.session_key()
+    mounted = directory.path / "key.pem"
+    mounted.symlink_to(directory.path / "session.key")
+    config = ServerConfig(key=str(mounted), folder=str(directory.path))
     assert list(check_serve_config(config)) == [], "a new one is open"
     mounted.chmod(mode)
     monkeypatch.setattr("os.geteuid", lambda: mounted.stat().st_uid + user)

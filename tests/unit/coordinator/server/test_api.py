@@ -30,11 +30,11 @@ MANY = 5_000
 
 @pytest.fixture
 async def place(tmp_path: Path) -> AsyncIterator[DashboardHarness]:
-    place = DashboardHarness(tmp_path)
-    await place.coordinator.open(sweep=False)
-    place.house.desk.health.obstacle = ""
-    yield place
-    await place.coordinator.close()
+    dashboard = DashboardHarness(tmp_path)
+    await dashboard.coordinator.open(sweep=False)
+    dashboard.house.desk.health.obstacle = ""
+    yield dashboard
+    await dashboard.coordinator.close()
 
 
 async def test_pagination_lists_each_transaction_once_under_churn(place: DashboardHarness) -> None:
@@ -171,8 +171,8 @@ async def test_heuristic_outcome_is_reported_and_acknowledged(place: DashboardHa
     assert (await place.post(f"/transactions/{transaction}/forget", body)).status_code == 200
     await place.look()
     assert (await place.get("/needs")).json()["needs"] == []
-    (word,) = (await place.get(f"/transactions/{transaction}")).json()["words"]
-    assert (word["by"], word["reason"]) == ("ann", "mended")
+    (decision,) = (await place.get(f"/transactions/{transaction}")).json()["words"]
+    assert (decision["by"], decision["reason"]) == ("ann", "mended")
 
 
 async def test_unreachable_participant_makes_overview_unhealthy(place: DashboardHarness) -> None:
@@ -232,13 +232,13 @@ async def test_responses_escape_terminal_control_characters(place: DashboardHarn
 
 
 async def test_daemon_reports_unavailable_log(tmp_path: Path) -> None:
-    place = DashboardHarness(tmp_path)
-    place.house.desk.health.obstacle = "etcd does not answer"
+    dashboard = DashboardHarness(tmp_path)
+    dashboard.house.desk.health.obstacle = "etcd does not answer"
     for path in ("/overview", "/transactions", "/members", "/needs"):
-        assert (await place.get(path)).status_code == 200
-    assert not (await place.get("/overview")).json()["healthy"]
+        assert (await dashboard.get(path)).status_code == 200
+    assert not (await dashboard.get("/overview")).json()["healthy"]
     for path in (f"/transactions/{id_floor(now_ms())}", "/sagas", "/sagas/x"):
-        response = await place.get(path)
+        response = await dashboard.get(path)
         assert (response.status_code, bool(response.json()["next_step"])) == (503, True)
         assert response.json()["detail"] == "etcd does not answer"
 

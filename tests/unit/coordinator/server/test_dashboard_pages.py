@@ -11,12 +11,12 @@ from tests.support.coordinator.dashboard import DashboardHarness
 
 
 async def test_timeline_over_several_days_shows_dates(tmp_path: Path) -> None:
-    place = DashboardHarness(tmp_path)
-    await place.coordinator.open(sweep=False)
-    transaction = place.leave(place.stock, ago_ms=2 * 86_400_000)
-    await place.look()
-    page = await (await place.house.browser()).get(f"/transactions/{transaction}")
-    await place.coordinator.close()
+    dashboard = DashboardHarness(tmp_path)
+    await dashboard.coordinator.open(sweep=False)
+    transaction = dashboard.leave(dashboard.stock, ago_ms=2 * 86_400_000)
+    await dashboard.look()
+    page = await (await dashboard.house.browser()).get(f"/transactions/{transaction}")
+    await dashboard.coordinator.close()
     started = datetime.now(UTC) - timedelta(days=2)
     assert f">{started:%Y-%m-%d}<" in page.text
 

@@ -71,10 +71,10 @@ async def test_running_saga_continues_while_new_ones_are_rejected() -> None:
 
 @pytest.fixture
 async def place(tmp_path: Path) -> AsyncIterator[DashboardHarness]:
-    place = DashboardHarness(tmp_path)
-    await place.coordinator.open(sweep=False)
-    yield place
-    await place.coordinator.close()
+    dashboard = DashboardHarness(tmp_path)
+    await dashboard.coordinator.open(sweep=False)
+    yield dashboard
+    await dashboard.coordinator.close()
 
 
 async def test_member_is_drained_and_resumed_from_dashboard(

@@ -34,8 +34,8 @@ async def test_every_route_rejects_invalid_json(
     monkeypatch.setattr(
         limits, "INITIAL_LOGIN_DELAY", 0.0
     )  # failed logins would otherwise be delayed
-    place = DashboardHarness(tmp_path)
-    admin = place.visitors[Role.ADMIN]
+    dashboard = DashboardHarness(tmp_path)
+    admin = dashboard.visitors[Role.ADMIN]
     for endpoint in ACTION_ENDPOINTS:
         path = API + endpoint.path.replace("{target:path}", "x").replace("{target}", "x")
         for name, body in INVALID_BODIES.items():
@@ -48,7 +48,7 @@ async def test_every_route_rejects_invalid_json(
             page = await admin.post(path.removeprefix(API), content=body)
             assert page.status_code != 500, page.text
     for body in INVALID_BODIES.values():
-        assert (await place.house.visitor().post("/login", content=body)).status_code == 401
+        assert (await dashboard.house.visitor().post("/login", content=body)).status_code == 401
 
 
 @pytest.mark.parametrize("text", ["", "  \n", "\ufeff{}"])

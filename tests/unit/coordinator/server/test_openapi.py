@@ -52,12 +52,12 @@ few_examples = settings(
 class ApiHarness:
     """A daemon with sample transactions, on its own event loop."""
 
-    def __init__(self, folder: Any) -> None:
+    def __init__(self, directory: Any) -> None:
         self.runner = asyncio.Runner()
-        self.runner.run(self._begin(folder))
+        self.runner.run(self._begin(directory))
 
-    async def _begin(self, folder: Any) -> None:
-        self.place = DashboardHarness(folder)
+    async def _begin(self, directory: Any) -> None:
+        self.place = DashboardHarness(directory)
         await self.place.coordinator.open(sweep=False)
         self.place.house.desk.health.obstacle = ""
         self.targets = [self.place.leave(self.place.stock) for _ in range(3)]
@@ -74,9 +74,9 @@ class ApiHarness:
 
 @pytest.fixture(scope="module")
 def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiHarness]:
-    asked = ApiHarness(tmp_path_factory.mktemp("openapi"))
-    yield asked
-    asked.close()
+    harness = ApiHarness(tmp_path_factory.mktemp("openapi"))
+    yield harness
+    harness.close()
 
 
 @pytest.mark.parametrize("mode", GenerationMode, ids=lambda mode: mode.name.lower())

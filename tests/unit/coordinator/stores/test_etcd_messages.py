@@ -127,13 +127,13 @@ def test_member_status_is_decoded() -> None:
 
 def test_voting_members_are_counted() -> None:
     members = [message("Member")(ID=1, name="a"), message("Member")(ID=2, isLearner=True)]
-    answer = message("MemberListResponse")(members=members).SerializeToString()
-    assert messages.decode_voter_count(answer) == 1
+    response = message("MemberListResponse")(members=members).SerializeToString()
+    assert messages.decode_voter_count(response) == 1
 
 
 def test_auth_token_is_decoded() -> None:
-    answer = message("AuthenticateResponse")(token="AbC.12").SerializeToString()
-    assert messages.decode_token(answer) == "AbC.12"
+    response = message("AuthenticateResponse")(token="AbC.12").SerializeToString()
+    assert messages.decode_token(response) == "AbC.12"
 
 
 @given(st.binary(max_size=60))

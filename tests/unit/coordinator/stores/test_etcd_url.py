@@ -16,16 +16,16 @@ texts = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=1
 
 
 def test_url_gives_endpoints_and_prefix() -> None:
-    place = EtcdURL.parse("etcd://a:2379, b:23790,c,[::1]:1/shop/log/")
-    assert place.endpoints == ("a:2379", "b:23790", "c:2379", "[::1]:1")
-    assert place.prefix == "shop/log"
-    assert not place.tls and place.user is None
+    parsed = EtcdURL.parse("etcd://a:2379, b:23790,c,[::1]:1/shop/log/")
+    assert parsed.endpoints == ("a:2379", "b:23790", "c:2379", "[::1]:1")
+    assert parsed.prefix == "shop/log"
+    assert not parsed.tls and parsed.user is None
     assert split_endpoint("[::1]:1") == ("::1", 1)
 
 
 def test_url_gives_tls_files() -> None:
-    place = EtcdURL.parse("etcds://a/shop?ca=/etc/ca.pem&cert=app%20one.pem&key=app.key")
-    assert place == EtcdURL(
+    parsed = EtcdURL.parse("etcds://a/shop?ca=/etc/ca.pem&cert=app%20one.pem&key=app.key")
+    assert parsed == EtcdURL(
         ("a:2379",), "shop", True, ca="/etc/ca.pem", certificate="app one.pem", key="app.key"
     )
 
@@ -33,15 +33,15 @@ def test_url_gives_tls_files() -> None:
 @given(texts, texts, texts.filter(lambda text: text.strip("/")))
 def test_user_password_and_prefix_may_be_any_text(user: str, password: str, prefix: str) -> None:
     credentials = f"{quote(user, safe='')}:{quote(password, safe='')}"
-    place = EtcdURL.parse(f"etcd://{credentials}@a/{quote(prefix, safe='')}")
-    assert (place.user, place.password) == (user, password)
-    assert place.prefix == prefix.strip("/")
+    parsed = EtcdURL.parse(f"etcd://{credentials}@a/{quote(prefix, safe='')}")
+    assert (parsed.user, parsed.password) == (user, password)
+    assert parsed.prefix == prefix.strip("/")
 
 
 def test_password_is_never_displayed() -> None:
-    place = EtcdURL.parse("etcds://app:secret@a,b/shop")
-    assert str(place) == "etcds://a:2379,b:2379/shop"
-    assert repr(place) == "<EtcdURL etcds://a:2379,b:2379/shop>"
+    parsed = EtcdURL.parse("etcds://app:secret@a,b/shop")
+    assert str(parsed) == "etcds://a:2379,b:2379/shop"
+    assert repr(parsed) == "<EtcdURL etcds://a:2379,b:2379/shop>"
 
 
 @pytest.mark.parametrize(

@@ -143,8 +143,8 @@ async def test_fault_that_never_triggers_fails_test(
 
 
 async def test_fault_on_unknown_method_is_rejected(shop: Shop) -> None:
-    for verb in ("ask", "put", "comit"):
-        with pytest.raises(ConfigurationError, match=verb), lose_answer(shop.ledger, verb):
+    for method in ("ask", "put", "comit"):
+        with pytest.raises(ConfigurationError, match=method), lose_answer(shop.ledger, method):
             pass
     async with shop.coordinator as coordinator:
         with (

@@ -112,13 +112,13 @@ def test_dramatiq_actor_keeps_its_type(
 
 
 async def test_mismatched_sync_and_async_blocks_and_arguments(shop: Coordinator) -> None:
-    for block, said in (
+    for block, message in (
         (shop, "write `async with coordinator:`, or `with coordinator.blocking:`"),
         (shop.transaction, "write `async with coordinator.transaction():`, or `with coord"),
     ):
         wrong: Any = block() if callable(block) else block
         async with shop:
-            with pytest.raises(TransactionError, match=re.escape(said)), wrong:
+            with pytest.raises(TransactionError, match=re.escape(message)), wrong:
                 pass
     for block in (shop.blocking, shop.blocking.transaction()):
         wrong = block

@@ -322,12 +322,12 @@ async def test_parameters_can_be_excluded(shop: Coordinator) -> None:
 
     pays = keyed(shop, pay, not_compared=["sent_at"])
     assert await pays("a", 5, datetime.now()) == await pays("a", 5, datetime(2026, 1, 1)) == 5
-    for wrong, says in (
+    for wrong, message in (
         ({"not_compared": ["send_at"]}, r"pay\(\) has no parameter 'send_at'.*'sent_at'\?"),
         ({"not_compared": "sent_at"}, "give a list"),
         ({"not_compared": ["a"], "idempotency_key": None, "record_result": False}, "give a key"),
     ):
-        with pytest.raises(ConfigurationError, match=says):
+        with pytest.raises(ConfigurationError, match=message):
             keyed(shop, pay, **wrong)
 
 
@@ -352,8 +352,8 @@ async def test_framework_injected_arguments_are_ignored(shop: Coordinator) -> No
         async def paid(account: str, trace: str, **asked: int) -> str:
             headers = {"key": "a", "trace": trace}
             body = {"account": account, "amount": 5}
-            answer = await http.post("/payments", json=body, headers=headers, params=asked)
-            return answer.text
+            response = await http.post("/payments", json=body, headers=headers, params=asked)
+            return response.text
 
         assert await paid("ann", "1") == await paid("ann", "2", times=1) == '"ann paid"'
         with pytest.raises(IdempotencyKeyConflict):
@@ -363,11 +363,14 @@ async def test_framework_injected_arguments_are_ignored(shop: Coordinator) -> No
 
 
 def test_fingerprint_is_stored_after_any_attachment() -> None:
-    asked = CallFingerprint("pay()", {"who": '"ann"', "amount": "5"})
+    requested = CallFingerprint("pay()", {"who": '"ann"', "amount": "5"})
     for attachment in b"", b'"paid"', b'"paid"' + b" \t" * 16, b"\x00 \n", b" " * 100:
         assert split_attachment(attachment) == (attachment, None), "as programs of before wrote it"
-        assert split_attachment(attachment + encode_fingerprint(asked)) == (attachment, asked)
-    assert msgspec.json.decode(b"7" + encode_fingerprint(asked)) == 7, (
+        assert split_attachment(attachment + encode_fingerprint(requested)) == (
+            attachment,
+            requested,
+        )
+    assert msgspec.json.decode(b"7" + encode_fingerprint(requested)) == 7, (
         "as programs of before read it"
     )
     assert encode_fingerprint(CallFingerprint("pay()", {"who": "a" * 70_000})) == b""

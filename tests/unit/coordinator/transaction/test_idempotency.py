@@ -49,13 +49,13 @@ async def test_duplicate_call_gets_id_and_outcome(shop: Coordinator, stock: Memo
 async def test_concurrent_callers_share_one_log_query(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    engine, asked, go = shop.engine(), [], asyncio.Event()
+    engine, attempts, go = shop.engine(), [], asyncio.Event()
     name_attempt = engine.log.name_attempt
 
     async def counted(
         claim: Claim, attempt: KeyAttempt, expected: TransactionId | None
     ) -> KeyState:
-        asked.append(attempt)
+        attempts.append(attempt)
         return await name_attempt(claim, attempt, expected)
 
     monkeypatch.setattr(engine.log, "name_attempt", counted)
@@ -68,11 +68,11 @@ async def test_concurrent_callers_share_one_log_query(
 
     placing = [asyncio.create_task(place("a")) for _ in range(50)]
     async with asyncio.timeout(10):
-        while len(asked) < 2 or idempotency._queues[engine]["a"].callers < 49:
+        while len(attempts) < 2 or idempotency._queues[engine]["a"].callers < 49:
             await asyncio.sleep(0)
     go.set()
     assert await asyncio.gather(*placing) == [7] * 50
-    assert len(asked) == 3, "who commits, who waits for him, and who finds that he has"
+    assert len(attempts) == 3, "who commits, who waits for him, and who finds that he has"
     assert not idempotency._queues[engine]
 
 

@@ -67,8 +67,8 @@ async def test_unrecordable_result_aborts(shop: Coordinator, stock: Memory) -> N
         await stock.put(order, 1)
         return result
 
-    for result, says in ((object(), "cannot be recorded"), ("x" * 70_000, "at most")):
-        with pytest.raises(TransactionError, match=says):
+    for result, message in ((object(), "cannot be recorded"), ("x" * 70_000, "at most")):
+        with pytest.raises(TransactionError, match=message):
             await place("a", result)
     assert stock.committed == {}
     assert await place("a", [1, "two"]) == [1, "two"], "the failures had freed the key"

@@ -113,8 +113,8 @@ async def test_id_older_than_one_second_is_published_and_commit_recorded() -> No
             driver.started_at -= 1.0
             await wait_until(lambda: not driver.core.private)
             alive = await bench.engine.members.alive()
-            shown = alive[bench.engine.member].in_flight
-            assert [flight.transaction for flight in shown] == [driver.core.id]
+            in_flight = alive[bench.engine.member].in_flight
+            assert [flight.transaction for flight in in_flight] == [driver.core.id]
         assert a.calls == ["prepare", "commit"]
 
 
@@ -168,25 +168,25 @@ async def test_deadline_ends_hanging_prepare() -> None:
 
 async def test_deadline_after_decision_still_returns_result() -> None:
     a = ScriptedParticipant("a")
-    gate = a.hold("commit")
+    release = a.hold("commit")
     async with open_engine(a) as bench:
         async with bench.scope(timeout=0.02) as transaction:
             await transaction.enlist(a)
         assert a.prepared
-        gate.set()
+        release.set()
         await wait_until(lambda: not a.prepared)
 
 
 async def test_unresponsive_log_gives_unknown_outcome_and_driver_continues() -> None:
     a, log = ScriptedParticipant("a"), SlowLog()
-    log.gate = asyncio.Event()
+    log.unblocked = asyncio.Event()
     async with open_engine(a, log=log) as bench:
         with pytest.raises(OutcomeUnknown) as raised:
             async with bench.scope(timeout=0.02) as transaction:
                 await transaction.enlist(a)
         assert raised.value.transaction_id in str(raised.value)
         assert "rollback" not in a.calls and a.prepared
-        log.gate.set()
+        log.unblocked.set()
         await wait_until(lambda: not a.prepared)
         reading = await log.read(raised.value.transaction_id)
         assert reading.record is not None
@@ -196,7 +196,7 @@ async def test_unresponsive_log_gives_unknown_outcome_and_driver_continues() -> 
 
 async def test_lost_log_response_is_retried_and_compared() -> None:
     a, log = ScriptedParticipant("a"), SlowLog()
-    log.lose_answers = 2
+    log.responses_to_lose = 2
     async with open_engine(a, log=log) as bench:
         async with bench.scope() as transaction:
             await transaction.enlist(a)
@@ -243,7 +243,7 @@ async def test_cancel_before_decision_aborts() -> None:
 
 async def test_cancel_after_decision_does_not_stop_phase_two() -> None:
     a = ScriptedParticipant("a")
-    gate = a.hold("commit")
+    release = a.hold("commit")
     async with open_engine(a) as bench:
 
         async def body() -> None:
@@ -256,7 +256,7 @@ async def test_cancel_after_decision_does_not_stop_phase_two() -> None:
         with pytest.raises(asyncio.CancelledError) as raised:
             await task
         assert any("committed" in note for note in raised.value.__notes__)
-        gate.set()
+        release.set()
         await wait_until(lambda: not a.prepared)
 
 
@@ -302,7 +302,7 @@ async def test_abort_after_commit_is_rejected() -> None:
 
 async def test_enlist_after_commit_started_is_rejected() -> None:
     a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
-    gate = a.hold("prepare")
+    release = a.hold("prepare")
     async with open_engine(a, b) as bench:
         late: list[TransactionError] = []
 
@@ -314,7 +314,7 @@ async def test_enlist_after_commit_started_is_rejected() -> None:
                 await transaction.enlist(b)
             except TransactionError as error:
                 late.append(error)
-            gate.set()
+            release.set()
 
         async with bench.scope() as transaction:
             await transaction.enlist(a)
@@ -325,11 +325,11 @@ async def test_enlist_after_commit_started_is_rejected() -> None:
 
 
 async def test_participant_of_another_coordinator_is_rejected() -> None:
-    a, stranger = ScriptedParticipant("a"), ScriptedParticipant("a")
+    a, unregistered = ScriptedParticipant("a"), ScriptedParticipant("a")
     async with open_engine(a) as bench:
         with pytest.raises(ConfigurationError, match="not a participant of this coordinator"):
             async with bench.scope() as transaction:
-                await transaction.enlist(stranger)
+                await transaction.enlist(unregistered)
 
 
 async def test_transactions_of_two_coordinators_do_not_nest() -> None:
@@ -365,7 +365,7 @@ async def test_heuristic_outcome_is_raised_and_stored_for_operator() -> None:
 
 async def test_close_waits_for_phase_two_and_aborts_active_transactions() -> None:
     a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
-    gate = a.hold("commit")
+    release = a.hold("commit")
     async with open_engine(a, b) as bench:
         async with bench.scope(timeout=0.02) as transaction:
             await transaction.enlist(a)
@@ -381,7 +381,7 @@ async def test_close_waits_for_phase_two_and_aborts_active_transactions() -> Non
         with pytest.raises(TransactionAborted, match="closing"):
             await working
         assert not stopping.done()
-        gate.set()
+        release.set()
         await stopping
         assert not a.prepared
         with pytest.raises(TransactionError, match="closing"):
@@ -391,7 +391,7 @@ async def test_close_waits_for_phase_two_and_aborts_active_transactions() -> Non
 
 async def test_published_event_is_rejected_only_in_one_phase() -> None:
     a = OnePhaseParticipant("a")
-    gate = a.hold("commit_one_phase")
+    release = a.hold("commit_one_phase")
     async with open_engine(a) as bench:
 
         async def body() -> None:
@@ -408,5 +408,5 @@ async def test_published_event_is_rejected_only_in_one_phase() -> None:
         await bench.engine.members.send_heartbeat(bench.engine._build_heartbeat())
         alive = await bench.engine.members.alive()
         assert not alive[bench.engine.member].in_flight
-        gate.set()
+        release.set()
         await task

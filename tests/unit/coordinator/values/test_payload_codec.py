@@ -35,9 +35,9 @@ class Declined(Exception):
 class Clinic:
     """A service whose payloads all contain the word "private"."""
 
-    def __init__(self, folder, codec=None):
+    def __init__(self, directory, codec=None):
         self.coordinator = coordinator = Coordinator(
-            f"sqlite:///{folder}/log.db",
+            f"sqlite:///{directory}/log.db",
             cluster="clinic",
             settings=Settings(sweep_interval=0.02),
             payload_codec=codec,
@@ -102,8 +102,8 @@ class FlakyCodec:
         return self.codec
 
 
-def stored_values(folder):
-    with closing(sqlite3.connect(folder / "log.db")) as db:
+def stored_values(directory):
+    with closing(sqlite3.connect(directory / "log.db")) as db:
         tables = db.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
         rows = [row for (table,) in tables for row in db.execute(f'SELECT * FROM "{table}"')]
     return [value for row in rows for value in row if isinstance(value, bytes | str)]

@@ -43,8 +43,8 @@ def test_tampered_message_is_rejected(
     message: CallMessage | VotesMessage | SecondPhaseRequest | SecondPhaseResponse,
 ) -> None:
     text = SIGNER.sign(message)
-    for place, letter in enumerate(text):
-        changed = text[:place] + ("x" if letter != "x" else "y") + text[place + 1 :]
+    for position, letter in enumerate(text):
+        changed = text[:position] + ("x" if letter != "x" else "y") + text[position + 1 :]
         with pytest.raises(InvalidMessage):
             SIGNER.verify(changed, type(message))
 

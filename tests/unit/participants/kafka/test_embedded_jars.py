@@ -49,9 +49,9 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
     """Serve a directory as a Maven repository with `JARS`, and configure it as the mirror."""
     root = tmp_path / "repository"
     for name, content in CONTENT.items():
-        folder = root / "org" / "example" / name / "1.0"
-        folder.mkdir(parents=True)
-        (folder / f"{name}-1.0.jar").write_bytes(content)
+        directory = root / "org" / "example" / name / "1.0"
+        directory.mkdir(parents=True)
+        (directory / f"{name}-1.0.jar").write_bytes(content)
     with ThreadingHTTPServer(
         ("127.0.0.1", 0), partial(QuietHandler, directory=str(root))
     ) as server:
@@ -202,9 +202,9 @@ class TestJava:
         monkeypatch.setattr(conda, "CHANNEL", (tmp_path / "channel").as_uri())
         monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
 
-    def install(self, folder: Path, version: str) -> Path:
-        program = folder / "java"
-        folder.mkdir(parents=True)
+    def install(self, directory: Path, version: str) -> Path:
+        program = directory / "java"
+        directory.mkdir(parents=True)
         program.write_text(f"#!/bin/sh\necho 'openjdk version \"{version}\"' >&2\n")
         program.chmod(0o755)
         return program

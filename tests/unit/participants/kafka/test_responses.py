@@ -84,9 +84,9 @@ def test_unexpected_epoch_means_foreign_producer(state: str, raised: int) -> Non
 @pytest.mark.parametrize("most_ms", [900_000, 60_000, 10_000, 2**31 - 1])
 def test_timeout_abort_on_kafka_4_0_0(most_ms: int) -> None:
     """It raises the epoch by two, like a foreign producer. The timeout distinguishes them."""
-    for wanted_ms in (5_000, 41_234, 8_000_000):
-        ours = marked_timeout(wanted_ms, most_ms)
-        assert min(wanted_ms, most_ms) - 1000 < ours <= min(wanted_ms, most_ms)
+    for requested_ms in (5_000, 41_234, 8_000_000):
+        ours = marked_timeout(requested_ms, most_ms)
+        assert min(requested_ms, most_ms) - 1000 < ours <= min(requested_ms, most_ms)
         for state in ("PrepareAbort", "CompleteAbort"):
             assert (
                 transaction_status(described(state, 5, timeout_ms=ours), SAVED)

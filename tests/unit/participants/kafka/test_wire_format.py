@@ -116,6 +116,6 @@ def test_responses_match_aiokafka(
     request_: KafkaRequest, same: Any, fields: tuple[object, ...]
 ) -> None:
     expected = same.RESPONSE_TYPE(*fields)
-    answer = request_.codec.read(NUMBER.to_bytes(4) + expected.encode())
-    names = answer._fields if len(answer) < len(fields) else expected.SCHEMA.names
-    assert list(answer) == [getattr(expected, name) for name in names]
+    response = request_.codec.read(NUMBER.to_bytes(4) + expected.encode())
+    names = response._fields if len(response) < len(fields) else expected.SCHEMA.names
+    assert list(response) == [getattr(expected, name) for name in names]

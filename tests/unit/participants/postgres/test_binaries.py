@@ -33,9 +33,9 @@ def answer(major: int) -> str:
     return f"#!/bin/sh\necho 'postgres (PostgreSQL) {major}.2 (Debian)'\n"
 
 
-def package(folder: Path, major: int) -> Path:
+def package(directory: Path, major: int) -> Path:
     """Create an installation in Debian's layout."""
-    bin_directory = folder / "packaged" / str(major) / "bin"
+    bin_directory = directory / "packaged" / str(major) / "bin"
     bin_directory.mkdir(parents=True)
     (bin_directory / "postgres").write_text(answer(major))
     (bin_directory / "postgres").chmod(0o755)
@@ -102,7 +102,7 @@ def test_directory_access_is_derived_from_permissions(tmp_path: Path) -> None:
 
 
 def test_binaries_that_do_not_run_are_reported(tmp_path: Path) -> None:
-    folder = package(tmp_path, 15)
-    (folder / "postgres").write_text("#!/bin/sh\necho no library >&2\nexit 127\n")
+    directory = package(tmp_path, 15)
+    (directory / "postgres").write_text("#!/bin/sh\necho no library >&2\nexit 127\n")
     with pytest.raises(ConfigurationError, match=r"bin/postgres does not run: no library"):
-        read_major_version(folder)
+        read_major_version(directory)

@@ -13,10 +13,15 @@ def test_databases_on_one_server_are_grouped_but_clones_are_not() -> None:
         if name != "late":
             database.register(lambda name=name: servers[name])
 
-    def beside(name: str) -> list[int]:
+    def colocated_pool_sizes(name: str) -> list[int]:
         return sorted(database.pool_size for database in databases[name].group)
 
-    assert [beside(name) for name in databases] == [[0, 1], [0, 1], [2], [3]]
+    assert [colocated_pool_sizes(name) for name in databases] == [[0, 1], [0, 1], [2], [3]]
     servers |= {"a": (7, 3), "b": (7, 3)}  # restarted
     databases["late"].register(lambda: servers["late"])
-    assert [beside(name) for name in databases] == [[0, 1, 3], [0, 1, 3], [2], [0, 1, 3]]
+    assert [colocated_pool_sizes(name) for name in databases] == [
+        [0, 1, 3],
+        [0, 1, 3],
+        [2],
+        [0, 1, 3],
+    ]

@@ -16,13 +16,15 @@ SYSTEM = 7
 
 
 def server_info(
-    life: int, next_number: int, timeline: int = 1, system: int = SYSTEM
+    incarnation: int, next_number: int, timeline: int = 1, system: int = SYSTEM
 ) -> PostgresServerInfo:
-    return PostgresServerInfo(False, system, timeline, "on", 10, "shop", 1, 1, life, next_number)
+    return PostgresServerInfo(
+        False, system, timeline, "on", 10, "shop", 1, 1, incarnation, next_number
+    )
 
 
-def token(number: int, life: int, timeline: int = 1) -> PostgresBranchToken:
-    return PostgresBranchToken(number, SYSTEM, timeline, life)
+def token(number: int, incarnation: int, timeline: int = 1) -> PostgresBranchToken:
+    return PostgresBranchToken(number, SYSTEM, timeline, incarnation)
 
 
 def tracker_for(
@@ -40,17 +42,25 @@ def tracker_for(
 @pytest.mark.parametrize(
     ("voted", "now", "lost"),
     [
-        (token(120, life=1), server_info(1, 100), False),  # still running, with no checkpoint since
-        (token(120, life=1), server_info(2, 121), False),  # restarted
-        (token(120, life=1), server_info(2, 120), True),
-        (token(120, life=1), server_info(2, 90), True),
         (
-            token(120, life=1),
+            token(120, incarnation=1),
+            server_info(1, 100),
+            False,
+        ),  # still running, with no checkpoint since
+        (token(120, incarnation=1), server_info(2, 121), False),  # restarted
+        (token(120, incarnation=1), server_info(2, 120), True),
+        (token(120, incarnation=1), server_info(2, 90), True),
+        (
+            token(120, incarnation=1),
             server_info(2, 90, timeline=2),
             False,
         ),  # promoted: detected by other means
-        (token(120, life=0), server_info(2, 90), False),  # voted under an earlier version
-        (token(120, life=1), server_info(0, 0), False),  # the role lacks the privilege to query it
+        (token(120, incarnation=0), server_info(2, 90), False),  # voted under an earlier version
+        (
+            token(120, incarnation=1),
+            server_info(0, 0),
+            False,
+        ),  # the role lacks the privilege to query it
     ],
 )
 def test_xid_that_server_never_had_is_detected(
@@ -61,7 +71,9 @@ def test_xid_that_server_never_had_is_detected(
 
 
 def test_stored_history_informs_later_process() -> None:
-    kept, is_behind = tracker_for(server_info(1, 100), promised=token(120, life=1)).recall("")
+    kept, is_behind = tracker_for(server_info(1, 100), promised=token(120, incarnation=1)).recall(
+        ""
+    )
     assert not is_behind
     assert tracker_for(server_info(1, 100)).recall(kept) == (kept, False)
     assert not tracker_for(server_info(2, 121)).recall(kept)[1]
@@ -73,8 +85,8 @@ def test_stored_history_informs_later_process() -> None:
     # Stored once. A process that starts after more checkpoints still knows where that incarnation
     # began.
     late = tracker_for(server_info(2, 700))
-    assert not late.has_lost(token(120, life=1), server_info(2, 700))
-    assert not late.recall(after)[1] and late.has_lost_on_latest(token(120, life=1))
+    assert not late.has_lost(token(120, incarnation=1), server_info(2, 700))
+    assert not late.recall(after)[1] and late.has_lost_on_latest(token(120, incarnation=1))
     # A process that has not yet noticed the new incarnation changes nothing.
     assert tracker_for(server_info(1, 100)).recall(after) == (after, False)
     # Another process missed a short incarnation, and was the first to report the next one.
@@ -83,9 +95,9 @@ def test_stored_history_informs_later_process() -> None:
         kept
     ) == (kept, False)
     # A process that was running throughout detects it without the log.
-    assert tracker_for(server_info(1, 100), server_info(2, 90), promised=token(120, life=1)).recall(
-        ""
-    )[1]
+    assert tracker_for(
+        server_info(1, 100), server_info(2, 90), promised=token(120, incarnation=1)
+    ).recall("")[1]
     assert not tracker_for(server_info(2, 90)).recall("damaged")[1]
 
 
@@ -104,13 +116,13 @@ def test_stored_history_informs_later_process() -> None:
 async def test_cloned_servers_with_shared_history(
     one: list[int], other: list[int], apart: bool | None
 ) -> None:
-    def asking(lives: list[int]) -> FetchIncarnation:
-        async def ask() -> int:
-            return lives.pop(0)
+    def fetcher_for(incarnations: list[int]) -> FetchIncarnation:
+        async def fetch() -> int:
+            return incarnations.pop(0)
 
-        return ask
+        return fetch
 
-    comparing = are_different_servers("'a' and 'b'", asking(one), asking(other))
+    comparing = are_different_servers("'a' and 'b'", fetcher_for(one), fetcher_for(other))
     if apart is None:
         with pytest.raises(ConfigurationError, match="'a' and 'b' are one database, or on two"):
             await comparing

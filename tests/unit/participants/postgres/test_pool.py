@@ -33,10 +33,10 @@ class FakeConnection:
 
 
 class FakeServer:
-    """Server with `room` sessions. Further ones are rejected, or wait if `queues` is set."""
+    """Server that allows `max_sessions`. Further sessions are rejected, or wait if `queues`."""
 
-    def __init__(self, room: int, *, queues: bool = False, seconds: float = 0.01) -> None:
-        self.room, self.queues, self.seconds = room, queues, seconds
+    def __init__(self, max_sessions: int, *, queues: bool = False, seconds: float = 0.01) -> None:
+        self.room, self.queues, self.seconds = max_sessions, queues, seconds
         self.sessions: list[FakeConnection] = []
 
     @property

@@ -90,7 +90,7 @@ def test_program_identity_distinguishes_services(case: str) -> None:
 
 @pytest.mark.parametrize(("one", "other"), RELEASES)
 def test_next_release_directory_is_same_service(one: str, other: str) -> None:
-    theirs, here = (parse_identity(f"main /srv/{folder}/main.py") for folder in (one, other))
+    theirs, here = (parse_identity(f"main /srv/{directory}/main.py") for directory in (one, other))
     assert explain_foreign(theirs, LocalProgram(here, ("place",), str.encode)) == ""
     theirs = parse_identity("main /srv/billing/main.py")
     assert "its file still exists" in explain_foreign(

@@ -53,9 +53,9 @@ def request(user="ann"):
     return Request(Account(logins={"a": [None, login(user)]}), (1, SecretStr(CLEAR)))
 
 
-async def run_service(folder):
+async def run_service(directory):
     """Pass secrets through every kind of payload; return the tracebacks of rejected calls."""
-    coordinator = Coordinator(f"sqlite:///{folder}/log.db", cluster="bank")
+    coordinator = Coordinator(f"sqlite:///{directory}/log.db", cluster="bank")
     sagas, tracebacks, received = Sagas(coordinator), [], []
 
     @sagas.step(harmless=True)

@@ -56,9 +56,9 @@ class Office:
         async def approve(order: str, days: float = 2) -> Approval:
             await enter(order)
             sagas.progress({"waits for": "the boss"})
-            answer = await sagas.event("approved", Approval, timeout=days * 86400)
+            approval = await sagas.event("approved", Approval, timeout=days * 86400)
             sagas.progress("approved")
-            return answer
+            return approval
 
         @sagas.saga
         async def collect(count: int) -> list[int]:

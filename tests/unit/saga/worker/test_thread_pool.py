@@ -117,13 +117,13 @@ async def test_sync_sagas_beyond_pool_size_make_progress() -> None:
 
     @sagas.saga
     def nap(number: int) -> tuple[list[int], bool]:
-        drawn = sagas.uuid()
+        generated = sagas.uuid()
         result = reserve(number)
         result.append(-number)
         began = sagas.now()
         sagas.sleep(3600)
         result += reserve(number + 100)
-        return result, sagas.now() > began and drawn != sagas.uuid()
+        return result, sagas.now() > began and generated != sagas.uuid()
 
     with saga_clock(coordinator) as clock:
         async with coordinator:
