@@ -80,15 +80,15 @@ async def check_all(label: str, urls: list[str], *, again: bool = False) -> int:
         paxos_url = PaxosURL.parse(url)
         if again:
             await _create_log(paxos_url)
-        place = LogHarness(lambda paxos_url=paxos_url: PaxosLog(paxos_url))  # type: ignore[misc]
+        harness = LogHarness(lambda paxos_url=paxos_url: PaxosLog(paxos_url))  # type: ignore[misc]
         try:
             async with asyncio.timeout(CHECK_SECONDS):
-                await check(place)
+                await check(harness)
         except (Exception, BaseExceptionGroup) as error:
             failures += 1
             print(f"{name}: {type(error).__name__}: {error}", flush=True)
         finally:
-            await place.close()
+            await harness.close()
     print(f"while {label}: {len(urls) - failures} of {len(urls)} checks passed", flush=True)
     return failures
 

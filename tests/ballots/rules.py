@@ -17,8 +17,8 @@ from syncpoint.coordinator.stores.paxos.proposer import BallotView, Broadcast, P
 
 
 class AnyMinority(Proposer):
-    def is_quorum(self, answers: Sequence[Any]) -> bool:
-        return any(answers)
+    def is_quorum(self, responses: Sequence[Any]) -> bool:
+        return any(responses)
 
 
 class LongestLog(Proposer):
@@ -60,8 +60,8 @@ class IgnoresRestarted(Proposer):
 
 
 class DoesNotWaitForAll(Proposer):
-    def is_enough_to_restore_votes(self, answers: Sequence[Any]) -> bool:
-        return self.is_quorum(answers)
+    def is_enough_to_restore_votes(self, responses: Sequence[Any]) -> bool:
+        return self.is_quorum(responses)
 
 
 class ReadsShortLog(Proposer):

@@ -43,16 +43,16 @@ class Worker:
     def _calls(self) -> list[Call]:
         if isinstance(self.pending, Backoff):
             return []
-        return [Call(place, request) for place, request in self.pending.calls]
+        return [Call(index, request) for index, request in self.pending.calls]
 
     @property
     def answers(self) -> list[Any]:
         return [call.answer for call in self.calls]
 
     def advance(self) -> None:
-        answers = None if isinstance(self.pending, Backoff) else self.answers
+        responses = None if isinstance(self.pending, Backoff) else self.answers
         try:
-            self.pending = self.plan.send(answers)
+            self.pending = self.plan.send(responses)
         except StopIteration:
             self.is_over = True
             return

@@ -79,7 +79,7 @@ class Bounds(NamedTuple):
 
     @property
     def transactions(self) -> tuple[TransactionId, ...]:
-        return IDS[: 1 + max(place.transaction for place in self.places)]
+        return IDS[: 1 + max(spec.transaction for spec in self.places)]
 
 
 class Parts(NamedTuple):

@@ -120,20 +120,20 @@ class Deliveries(World):
             self.hear(draft, mail._replace(what=mail.what.request), mail.what.answer)
             yield False, draft
             return
-        for served, answer in getattr(self, _SERVE[type(mail.what)])(draft, mail):
-            if mail.sender == NOBODY or answer is None:
+        for served, response in getattr(self, _SERVE[type(mail.what)])(draft, mail):
+            if mail.sender == NOBODY or response is None:
                 yield False, served
                 continue
             if self.bounds.slow_answers:
-                self.send(served, mail._replace(what=Slow(mail.what, answer)))
+                self.send(served, mail._replace(what=Slow(mail.what, response)))
                 yield False, served
                 continue
             if state.faults:
-                unheard = served.twin()
-                unheard.faults -= 1
-                self.miss(unheard, mail)
-                yield True, unheard
-            self.hear(served, mail, answer)
+                response_lost = served.twin()
+                response_lost.faults -= 1
+                self.miss(response_lost, mail)
+                yield True, response_lost
+            self.hear(served, mail, response)
             yield False, served
 
     # Requests. Each takes effect in one step.
@@ -143,10 +143,10 @@ class Deliveries(World):
         return self.place_of[branch.id]
 
     def prepare(self, draft: Draft, mail: Message) -> Served:
-        place = self.place(draft, mail.what.branch)
+        index = self.place(draft, mail.what.branch)
         branch = mail.what.branch.id
-        state = draft.branches[place]
-        if self.places[place].kind == "last resource" and state == WORKING:
+        state = draft.branches[index]
+        if self.places[index].kind == "last resource" and state == WORKING:
             yield draft, Voted(branch, YES)
             return
         if state not in UNENDED:
@@ -154,65 +154,65 @@ class Deliveries(World):
             return
         if state == WORKING:
             refusing = draft.twin()
-            self.end(refusing, place, ABORTED)
+            self.end(refusing, index, ABORTED)
             yield refusing, Voted(branch, NO)
             if self.bounds.reads:
                 reading = draft.twin()
-                reading.branches[place] = READING
+                reading.branches[index] = READING
                 yield reading, Voted(branch, READ)
             if mail.what.carries:
                 yield draft.twin(), Voted(branch, READY)
-        draft.branches[place] = PREPARED
+        draft.branches[index] = PREPARED
         yield draft, Voted(branch, YES)
 
     def commit(self, draft: Draft, mail: Message) -> Served:
-        place = self.place(draft, mail.what.branch)
-        state = draft.branches[place]
+        index = self.place(draft, mail.what.branch)
+        state = draft.branches[index]
         if state == READING:
-            self.leave(draft, place, commits=True)
+            self.leave(draft, index, commits=True)
         elif state in (PREPARED, QUARANTINED):
-            self.end(draft, place, COMMITTED)
+            self.end(draft, index, COMMITTED)
         elif state == COMMITTED and not mail.what.branch.token:
             raise Violation("person", "a stranger cannot tell what became of a branch: no token")
         elif state == ABORTED:
-            raise Violation("I1", f"{self.places[place].name} was to commit, but it has aborted")
+            raise Violation("I1", f"{self.places[index].name} was to commit, but it has aborted")
         elif state in UNENDED:
-            self.check_commit(draft, place)
+            self.check_commit(draft, index)
             return
         yield draft, Finished(mail.what.branch.id)
 
     def roll_back(self, draft: Draft, mail: Message) -> Served:
-        place = self.place(draft, mail.what.branch)
-        if mail.what.branch.xid.log != self.branches[place].xid.log:
-            raise Violation("I8", f"{self.places[place].name} of another log is rolled back")
-        if mail.sender != NOBODY and self.is_own(mail.sender, place):
-            self._cancel_prepare(draft, mail, place)
-            if draft.branches[place] == CUT and not self.unknown_is_done():
+        index = self.place(draft, mail.what.branch)
+        if mail.what.branch.xid.log != self.branches[index].xid.log:
+            raise Violation("I8", f"{self.places[index].name} of another log is rolled back")
+        if mail.sender != NOBODY and self.is_own(mail.sender, index):
+            self._cancel_prepare(draft, mail, index)
+            if draft.branches[index] == CUT and not self.unknown_is_done():
                 # The name is unknown while its PREPARE may still arrive: its xid8 is in progress.
                 draft.mail.append(self.mail_number(mail))
                 yield draft, None
                 return
-            if draft.branches[place] == WORKING:
-                self.end(draft, place, ABORTED)
-        if draft.branches[place] == READING:
-            self.leave(draft, place, commits=False)
-        elif draft.branches[place] in (PREPARED, QUARANTINED) or self._is_open_last(draft, place):
-            self.end(draft, place, ABORTED)
+            if draft.branches[index] == WORKING:
+                self.end(draft, index, ABORTED)
+        if draft.branches[index] == READING:
+            self.leave(draft, index, commits=False)
+        elif draft.branches[index] in (PREPARED, QUARANTINED) or self._is_open_last(draft, index):
+            self.end(draft, index, ABORTED)
         yield draft, Finished(mail.what.branch.id)
 
     def unknown_is_done(self) -> bool:
         return False
 
-    def _is_open_last(self, draft: Draft, place: int) -> bool:
-        return draft.branches[place] == WORKING and self.places[place].kind == "last resource"
+    def _is_open_last(self, draft: Draft, index: int) -> bool:
+        return draft.branches[index] == WORKING and self.places[index].kind == "last resource"
 
-    def is_own(self, sender: int, place: int) -> bool:
+    def is_own(self, sender: int, index: int) -> bool:
         """Return True if the sender owns the session on which the branch works."""
-        if sender >= self.originals or self.places[place].kind not in _HERE:
+        if sender >= self.originals or self.places[index].kind not in _HERE:
             return False
-        return self.bounds.drives[sender] == self.places[place].transaction
+        return self.bounds.drives[sender] == self.places[index].transaction
 
-    def _cancel_prepare(self, draft: Draft, rollback: Message, place: int) -> None:
+    def _cancel_prepare(self, draft: Draft, rollback: Message, index: int) -> None:
         """Abandon the PREPARE. Anything still in flight is on a disconnected session."""
         for number in draft.mail:
             mail = self.mails[number]
@@ -223,7 +223,7 @@ class Deliveries(World):
             draft.mail.remove(number)
             if what is mail.what:
                 self.send(draft, mail._replace(sender=NOBODY))
-                draft.branches[place] = CUT
+                draft.branches[index] = CUT
             return
 
     def decide(self, draft: Draft, mail: Message) -> Served:
@@ -236,16 +236,16 @@ class Deliveries(World):
             action.sagas,
             action.locks,
         )
-        answer = self.change_log(draft, mail, lambda log: log.propose(proposal))
-        yield draft, self.read_answer(answer)
+        response = self.change_log(draft, mail, lambda log: log.propose(proposal))
+        yield draft, self.read_answer(response)
 
     def carry(self, draft: Draft, mail: Message) -> Served:
         """The branch commits with the record in one transaction, or neither does."""
         action: CommitWithDecision = mail.what
-        place, branch = self.place(draft, action.branch), action.branch.id
-        if draft.branches[place] in UNENDED:
+        index, branch = self.place(draft, action.branch), action.branch.id
+        if draft.branches[index] in UNENDED:
             refusing = draft.twin()
-            self.end(refusing, place, ABORTED)
+            self.end(refusing, index, ABORTED)
             yield refusing, NotRecorded(NO.reason, False)
             proposal = Proposal(
                 IDS[mail.transaction],
@@ -255,53 +255,54 @@ class Deliveries(World):
                 action.sagas,
                 ended=branch,
             )
-            draft.branches[place] = COMMITTED
-            answer = self.change_log(draft, mail, lambda log: log.propose(proposal))
-            if isinstance(answer, Recorded) and answer.created:
-                self.end(draft, place, COMMITTED)
+            draft.branches[index] = COMMITTED
+            response = self.change_log(draft, mail, lambda log: log.propose(proposal))
+            if isinstance(response, Recorded) and response.created:
+                self.end(draft, index, COMMITTED)
                 yield draft, Decided(action.decision, frozenset((branch,)))
                 return
-            draft.branches[place] = WORKING
-            self.end(draft, place, ABORTED)
-            if isinstance(answer, ClaimHeld):
-                yield draft, ClaimConflict(answer.claim, answer.holder)
+            draft.branches[index] = WORKING
+            self.end(draft, index, ABORTED)
+            if isinstance(response, ClaimHeld):
+                yield draft, ClaimConflict(response.claim, response.holder)
                 return
         yield draft, NotRecorded(NO.reason, False)
 
-    def read_answer(self, answer: Any) -> Event:
-        if isinstance(answer, BelowHorizon):
+    def read_answer(self, response: Any) -> Event:
+        """Convert the log's result for a proposal to an event for the state machine."""
+        if isinstance(response, BelowHorizon):
             return ProposalRejected()
-        if isinstance(answer, ClaimHeld):
-            return ClaimConflict(answer.claim, answer.holder)
-        if isinstance(answer, LockNotHeld):
-            return ClaimConflict(answer.claim)
-        assert isinstance(answer, Recorded)
-        return Decided(answer.record.decision, answer.record.ended, answer.record.answer)
+        if isinstance(response, ClaimHeld):
+            return ClaimConflict(response.claim, response.holder)
+        if isinstance(response, LockNotHeld):
+            return ClaimConflict(response.claim)
+        assert isinstance(response, Recorded)
+        return Decided(response.record.decision, response.record.ended, response.record.answer)
 
     def record_answer(self, draft: Draft, mail: Message) -> Served:
         transaction, verdict = IDS[mail.transaction], mail.what.verdict
-        stands = self.change_log(draft, mail, lambda log: log.record_answer(transaction, verdict))
-        yield draft, ProposalRejected() if stands is None else Resolved(stands)
+        recorded = self.change_log(draft, mail, lambda log: log.record_answer(transaction, verdict))
+        yield draft, ProposalRejected() if recorded is None else Resolved(recorded)
 
     def ask(self, draft: Draft, mail: Message) -> Served:
-        place = self.place(draft, mail.what.branch)
-        if draft.branches[place] == WORKING:
-            self.end(draft, place, COMMITTED if mail.what.commit else ABORTED)
-        yield draft, COMMIT_ANSWER if draft.branches[place] == COMMITTED else ABORT_ANSWER
+        index = self.place(draft, mail.what.branch)
+        if draft.branches[index] == WORKING:
+            self.end(draft, index, COMMITTED if mail.what.commit else ABORTED)
+        yield draft, COMMIT_ANSWER if draft.branches[index] == COMMITTED else ABORT_ANSWER
 
     def commit_one_phase(self, draft: Draft, mail: Message) -> Served:
-        place = self.place(draft, mail.what.branch)
-        if draft.branches[place] in UNENDED:
+        index = self.place(draft, mail.what.branch)
+        if draft.branches[index] in UNENDED:
             refusing = draft.twin()
-            self.end(refusing, place, ABORTED)
+            self.end(refusing, index, ABORTED)
             yield refusing, ABORT_ANSWER
-            self.end(draft, place, COMMITTED, alone=True)
-        yield draft, COMMIT_ANSWER if draft.branches[place] == COMMITTED else ABORT_ANSWER
+            self.end(draft, index, COMMITTED, alone=True)
+        yield draft, COMMIT_ANSWER if draft.branches[index] == COMMITTED else ABORT_ANSWER
 
     def what_became(self, draft: Draft, mail: Message) -> Served:
-        place = self.place(draft, mail.what.action.branch)
-        if draft.branches[place] not in UNENDED:
-            yield draft, COMMIT_ANSWER if draft.branches[place] == COMMITTED else ABORT_ANSWER
+        index = self.place(draft, mail.what.action.branch)
+        if draft.branches[index] not in UNENDED:
+            yield draft, COMMIT_ANSWER if draft.branches[index] == COMMITTED else ABORT_ANSWER
 
     def mark(self, draft: Draft, mail: Message) -> Served:
         self.change_log(draft, mail.what, lambda log: log.finish([mail.what]))
@@ -314,14 +315,14 @@ class Deliveries(World):
 
     def serve(self, draft: Draft, mail: Message) -> Served:
         """Create and prepare a new branch, as a service does for every request that it receives."""
-        place = next((n for n, s in enumerate(draft.branches) if s == ABSENT), None)
-        if place is None:  # a duplicate request beyond the number of branches in the search
+        index = next((n for n, s in enumerate(draft.branches) if s == ABSENT), None)
+        if index is None:  # a duplicate request beyond the number of branches in the search
             if mail.sender != NOBODY:
                 self.rest(draft, mail.sender)
             yield draft, None
             return
-        draft.branches[place] = PREPARED
-        yield draft, Voted(self.branches[place].id, YES)
+        draft.branches[index] = PREPARED
+        yield draft, Voted(self.branches[index].id, YES)
 
     def settle(self, draft: Draft, mail: Message) -> Served:
         proposal = Proposal(mail.what.former, ABORT)
@@ -339,55 +340,59 @@ class Deliveries(World):
 
     # Responses.
 
-    def hear(self, draft: Draft, mail: Message, answer: Any) -> None:
+    def hear(self, draft: Draft, mail: Message, response: Any) -> None:
+        """Deliver a response to the sender of the request."""
         if mail.sender >= self.originals:
-            self.sweep_hears(draft, mail.sender - self.originals, answer)
+            self.sweep_hears(draft, mail.sender - self.originals, response)
         elif isinstance(mail.what, Serve):
-            self.enlist_remote(draft, mail, answer)
+            self.enlist_remote(draft, mail, response)
         elif isinstance(mail.what, Settle | Name | ReadKey):
-            self.caller_hears(draft, mail, answer)
+            self.caller_hears(draft, mail, response)
         else:
-            self.feed(draft, mail.sender, answer)
+            self.feed(draft, mail.sender, response)
 
     def sweep_hears(self, draft: Draft, sweeper: int, event: Event) -> None:
         raise NotImplementedError
 
-    def enlist_remote(self, draft: Draft, mail: Message, answer: Voted) -> None:
+    def enlist_remote(self, draft: Draft, mail: Message, response: Voted) -> None:
         """Enlist exactly one response per request, and none for an abandoned request."""
         core = draft.originals[mail.sender]
         active = core >= 0 and self.cores.cores[core].phase is Phase.ACTIVE
         if active and draft.answered < 0 and mail.what.request == draft.requests:
-            draft.answered = self.place_of[answer.branch]
-            self.feed(draft, mail.sender, Enlisted(self.branches[draft.answered], answer.vote))
+            draft.answered = self.place_of[response.branch]
+            self.feed(draft, mail.sender, Enlisted(self.branches[draft.answered], response.vote))
         elif core >= 0:
             self.rest(draft, mail.sender)
 
-    def caller_hears(self, draft: Draft, mail: Message, answer: Any) -> None:
+    def caller_hears(self, draft: Draft, mail: Message, response: Any) -> None:
+        """Handle the log's response to a second caller under the same key."""
         former = mail.what.former
         if isinstance(mail.what, Name):
-            self._named(draft, mail, answer)
-        elif isinstance(answer, BelowHorizon):
+            self._named(draft, mail, response)
+        elif isinstance(response, BelowHorizon):
             self.refused_caller(draft, mail)
-        elif isinstance(answer, KeyState) and answer.holder is not None:
-            self._key_has_committed(draft, mail, answer.holder)
-        elif isinstance(answer, Recorded) and answer.record.decision.verdict is not Verdict.ABORT:
-            self._key_has_committed(draft, mail, answer.record.transaction)
+        elif isinstance(response, KeyState) and response.holder is not None:
+            self._key_has_committed(draft, mail, response.holder)
+        elif (
+            isinstance(response, Recorded) and response.record.decision.verdict is not Verdict.ABORT
+        ):
+            self._key_has_committed(draft, mail, response.record.transaction)
         else:
             self.send(draft, mail._replace(what=Name(former)))
 
     def refused_caller(self, draft: Draft, mail: Message) -> None:
         self.send(draft, mail._replace(what=ReadKey(mail.what.former)))
 
-    def _named(self, draft: Draft, mail: Message, answer: KeyState) -> None:
-        if answer.holder is not None or answer.attempt != self.attempt(mail.transaction):
+    def _named(self, draft: Draft, mail: Message, response: KeyState) -> None:
+        if response.holder is not None or response.attempt != self.attempt(mail.transaction):
             draft.originals[mail.sender] = DONE
             return
         status = self.logs.views[draft.log].statuses[0]
         if status not in ("abort", "forgotten") or COMMITTED in self.writers(draft, 0):
             raise Violation("keys", "the next attempt begins while the former may still commit")
         draft.originals[mail.sender] = self.new_core(mail.transaction)
-        for number, place in enumerate(self.places):
-            if place.transaction == mail.transaction:
+        for number, spec in enumerate(self.places):
+            if spec.transaction == mail.transaction:
                 draft.branches[number] = WORKING
 
     def _key_has_committed(self, draft: Draft, mail: Message, holder: TransactionId) -> None:
@@ -408,10 +413,10 @@ class Deliveries(World):
             self.miss(draft, mail._replace(what=mail.what.request))
             return draft
         if original and isinstance(mail.what, ON_SESSION):
-            place = self.place(draft, mail.what.branch)
+            index = self.place(draft, mail.what.branch)
             self.send(draft, mail._replace(sender=NOBODY))  # it may still arrive
-            if draft.branches[place] == WORKING and self.places[place].kind != "last resource":
-                draft.branches[place] = CUT
+            if draft.branches[index] == WORKING and self.places[index].kind != "last resource":
+                draft.branches[index] = CUT
         self.miss(draft, mail)
         return draft
 

@@ -142,8 +142,8 @@ class Logs:
         if known is not None:
             return known
         register = _copied(self.registers[number])
-        answer = operation(register)
-        done = self.number(register), answer
+        result = operation(register)
+        done = self.number(register), result
         self._steps[number, name] = done
         return done
 

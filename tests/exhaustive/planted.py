@@ -130,7 +130,7 @@ class _AbsentIsAbort(SearchWorld):
     def recovers(self, draft: Draft, sender: int, transaction: int, seen: list[int]) -> int:
         if self.logs.views[draft.log].records[transaction] is not None:
             return super().recovers(draft, sender, transaction, seen)
-        branches = [self.found(place) for place in seen]
+        branches = [self.found(index) for index in seen]
         core = self.parts.transaction.in_doubt(self.transactions[transaction], branches)
         core.phase = Phase.ABORT_PROPOSED
         number, actions = self.cores.step(self.cores.number(core), ABORT_RECORDED)
@@ -139,7 +139,7 @@ class _AbsentIsAbort(SearchWorld):
 
 
 class _QuarantinesUnseen(SearchWorld):
-    def is_still_there(self, state: State, place: int) -> bool:
+    def is_still_there(self, state: State, index: int) -> bool:
         return True
 
 
@@ -151,25 +151,25 @@ class _NeverSweeps(SearchWorld):
 
 
 class _IgnoresRejection(SearchWorld):
-    def quarantine(self, draft: Draft, place: int) -> None:
+    def quarantine(self, draft: Draft, index: int) -> None:
         """Report nothing."""
 
 
 class _SeesAllLogs(SearchWorld):
     """A branch of another log is in the same resource, under an id like ours."""
 
-    def found(self, place: int) -> Any:
-        branch = super().found(place)
+    def found(self, index: int) -> Any:
+        branch = super().found(index)
         xid = structs.replace(branch.xid, log=OTHER_LOG)
         return structs.replace(branch, xid=xid)
 
 
 class _EnlistsEveryAnswer(SearchWorld):
-    def enlist_remote(self, draft: Draft, mail: Message, answer: Any) -> None:
+    def enlist_remote(self, draft: Draft, mail: Message, response: Any) -> None:
         core = draft.originals[mail.sender]
         if core >= 0 and self.cores.cores[core].phase is Phase.ACTIVE:
-            draft.answered = self.place_of[answer.branch]
-            self.feed(draft, mail.sender, Enlisted(self.branches[draft.answered], answer.vote))
+            draft.answered = self.place_of[response.branch]
+            self.feed(draft, mail.sender, Enlisted(self.branches[draft.answered], response.vote))
 
 
 class _DerivesNames(SearchWorld):
@@ -208,8 +208,8 @@ class _CommitsSeparately(SearchWorld):
     """The branch commits in a transaction of its own, before the decision."""
 
     def carry(self, draft: Draft, mail: Message) -> Served:
-        place = self.place(draft, mail.what.branch)
-        self.end(draft, place, COMMITTED)
+        index = self.place(draft, mail.what.branch)
+        self.end(draft, index, COMMITTED)
         yield from self.decide(draft, mail)
 
 

@@ -138,9 +138,9 @@ class Sweeping(Deliveries):
     def listed(self, state: State, resource: str) -> list[int]:
         """Return the branches that a scan finds and that do not need an operator."""
         return [
-            place
-            for place, branch in enumerate(self.branches)
-            if state.branches[place] == PREPARED and branch.participant == resource
+            index
+            for index, branch in enumerate(self.branches)
+            if state.branches[index] == PREPARED and branch.participant == resource
         ]
 
     def _judge(
@@ -177,14 +177,15 @@ class Sweeping(Deliveries):
 
     def recovers(self, draft: Draft, sender: int, transaction: int, seen: list[int]) -> int:
         """Create a core for a transaction found by a sweep, and request its abort."""
-        branches = [self.found(place) for place in seen]
+        branches = [self.found(index) for index in seen]
         core = self.parts.transaction.in_doubt(IDS[transaction], branches)
         number, actions = self.cores.step(self.cores.number(core), FOUND)
         self.send_all(draft, sender, transaction, actions)
         return number
 
-    def found(self, place: int) -> Branch:
-        branch = self.branches[place]
+    def found(self, index: int) -> Branch:
+        """Return the branch at `index` as a sweep finds it at its resource."""
+        branch = self.branches[index]
         return Branch(branch.xid, branch.participant, b"xid8")
 
     def sweep_hears(self, draft: Draft, sweeper: int, event: Event) -> None:
@@ -212,26 +213,26 @@ class Sweeping(Deliveries):
     def _look(self, state: State, stage: SweepStage) -> tuple[SweepStage, str, Draft]:
         """Recheck each branch after a rejection, and quarantine those still prepared."""
         draft = Draft(state)
-        place, rest = stage.seen[0], stage.seen[1:]
-        if self.is_still_there(state, place):
-            self.quarantine(draft, place)
+        index, rest = stage.seen[0], stage.seen[1:]
+        if self.is_still_there(state, index):
+            self.quarantine(draft, index)
         following = stage._replace(seen=rest) if rest else self.house(draft.log, stage)
-        return following, f"looks at {self.places[place].name} again", draft
+        return following, f"looks at {self.places[index].name} again", draft
 
-    def is_still_there(self, state: State, place: int) -> bool:
-        return state.branches[place] in (PREPARED, QUARANTINED)
+    def is_still_there(self, state: State, index: int) -> bool:
+        return state.branches[index] in (PREPARED, QUARANTINED)
 
-    def quarantine(self, draft: Draft, place: int) -> None:
-        transaction, name = self.places[place].transaction, self.places[place].name
-        if draft.branches[place] not in (PREPARED, QUARANTINED):
+    def quarantine(self, draft: Draft, index: int) -> None:
+        transaction, name = self.places[index].transaction, self.places[index].name
+        if draft.branches[index] not in (PREPARED, QUARANTINED):
             raise Violation("I7", f"{name} was quarantined although it had ended before")
         if self.bounds.rules:
             raise Violation("I7", f"{name} was quarantined without need")
         committed = COMMITTED in self.writers(draft, transaction)
         reported_committed = draft.told[transaction] == TOLD_COMMITTED
-        if self.accepted(draft, place) and (committed or reported_committed):
+        if self.accepted(draft, index) and (committed or reported_committed):
             raise Violation("I9", f"{name} was forgotten although its transaction committed")
-        draft.branches[place] = QUARANTINED
+        draft.branches[index] = QUARANTINED
 
     # Purging by the rules of `coordinator.engine.recovery_rules`.
 
@@ -252,8 +253,8 @@ class Sweeping(Deliveries):
     def _alive(
         self, flights: tuple[InFlightTransaction, ...], old: bool
     ) -> dict[MemberId, Heartbeat]:
-        beat = Heartbeat(OLD_MS if old else YOUNG_MS, 1, flights)
-        return {MemberId("20" * 8): beat}
+        heartbeat = Heartbeat(OLD_MS if old else YOUNG_MS, 1, flights)
+        return {MemberId("20" * 8): heartbeat}
 
     def _clears(self, stage: SweepStage, records: Any) -> tuple[tuple[str, TransactionId], ...]:
         known = {record.transaction: record for record in records if record is not None}
@@ -265,9 +266,9 @@ class Sweeping(Deliveries):
                     retention_ms=RETENTION_MS,
                     alive=self._alive(stage.flights, stage.old),
                     seen=[
-                        self.found(place)
-                        for place in stage.seen
-                        if self.branches[place].participant == resource
+                        self.found(index)
+                        for index in stage.seen
+                        if self.branches[index].participant == resource
                     ],
                     records=known,
                 ),

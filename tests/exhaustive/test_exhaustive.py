@@ -132,12 +132,12 @@ def test_stopped_search_reports_progress() -> None:
     code, row = _exit_code_and_last_line(*name, "--states", "2000")
     assert code == 1 and row.startswith("| large: three branches | 2,000 | ")
     assert row.endswith(" states wait: stopped at 2,000 states |")
-    for bound, said in (
+    for bound, expected in (
         (("--minutes", "0"), "stopped behind 0 minutes |"),
         (("--gigabytes", "0"), "stopped at 0.0 GB |"),
     ):
         code, row = _exit_code_and_last_line(*name, *bound)
-        assert code == 1 and row.endswith(said), row
+        assert code == 1 and row.endswith(expected), row
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it finds the child by /proc")

@@ -116,10 +116,10 @@ class SearchWorld(Sweeping):
     def _moves(self, state: State) -> Iterator[tuple[Label, bool, Draft]]:
         for number in dict.fromkeys(state.mail):
             self.note("arrives", number)
-            nobodys = self.mails[number].sender == NOBODY  # termination must not depend on it
-            for unheard, draft in self.arrives(state, number):
-                word = "answer is lost" if unheard else "arrives"
-                yield (word, number), unheard or nobodys, draft
+            abandoned = self.mails[number].sender == NOBODY  # termination must not depend on it
+            for response_lost, draft in self.arrives(state, number):
+                kind = "answer is lost" if response_lost else "arrives"
+                yield (kind, number), response_lost or abandoned, draft
             if state.faults and self.mails[number].sender != NOBODY:
                 yield from self._losses(state, number)
         for original, core in enumerate(state.originals):
@@ -130,8 +130,8 @@ class SearchWorld(Sweeping):
         yield from self._surroundings(state)
 
     def _losses(self, state: State, number: int) -> Iterator[tuple[Label, bool, Draft]]:
-        for word, becomes in (("is lost", self.lost), ("is doubled", self.doubled)):
-            label = self.note(word, number)
+        for kind, becomes in (("is lost", self.lost), ("is doubled", self.doubled)):
+            label = self.note(kind, number)
             draft = becomes(state, number)
             if draft is not None:
                 draft.faults -= 1
@@ -167,7 +167,7 @@ class SearchWorld(Sweeping):
     def _wishes(self, state: State, original: int, core: int) -> Iterator[Event]:
         phase = self.cores.cores[core].phase
         if phase is Phase.ACTIVE:
-            remote = any(place.kind == "remote" for place in self.places)
+            remote = any(spec.kind == "remote" for spec in self.places)
             if not remote or state.answered >= 0:
                 yield COMMIT
             yield BODY_RAISED
@@ -175,7 +175,7 @@ class SearchWorld(Sweeping):
             yield DEADLINE
 
     def _may_call(self, state: State) -> bool:
-        remote = sum(place.kind == "remote" for place in self.places)
+        remote = sum(spec.kind == "remote" for spec in self.places)
         return state.answered < 0 and state.requests < remote
 
     def _crash(self, state: State, sender: int) -> Draft:
@@ -194,9 +194,9 @@ class SearchWorld(Sweeping):
             draft.sweepers[sender - self.originals] = 0
             return draft
         draft.originals[sender] = GONE
-        for place, at in enumerate(draft.branches):
-            if self.is_own(sender, place):
-                draft.branches[place] = {WORKING: CUT, READING: LEFT}.get(at, at)
+        for index, at in enumerate(draft.branches):
+            if self.is_own(sender, index):
+                draft.branches[index] = {WORKING: CUT, READING: LEFT}.get(at, at)
         return draft
 
     def _sweeper_moves(self, state: State, sweeper: int) -> Iterator[tuple[Label, bool, Draft]]:
@@ -215,9 +215,9 @@ class SearchWorld(Sweeping):
     # Other events.
 
     def _surroundings(self, state: State) -> Iterator[tuple[Label, bool, Draft]]:
-        for place, at in enumerate(state.branches):
-            if at == CUT or (at == WORKING and self._expires(state, place)):
-                yield self.note("is cut off", place), False, self._cut_off(state, place)
+        for index, at in enumerate(state.branches):
+            if at == CUT or (at == WORKING and self._expires(state, index)):
+                yield self.note("is cut off", index), False, self._cut_off(state, index)
         if self.bounds.rules:
             if not state.late and not self._delays(state):
                 draft = Draft(state)
@@ -248,20 +248,20 @@ class SearchWorld(Sweeping):
         if draft.log != state.log:
             yield label, False, draft
 
-    def _expires(self, state: State, place: int) -> bool:
+    def _expires(self, state: State, index: int) -> bool:
         """Return True if a last resource may time out a branch that no coordinator drives."""
         waits = any(core >= 0 for core in state.originals)
-        return self.places[place].kind == "last resource" and not waits
+        return self.places[index].kind == "last resource" and not waits
 
-    def _cut_off(self, state: State, place: int) -> Draft:
+    def _cut_off(self, state: State, index: int) -> Draft:
         """Let the server notice a lost session. Work not done by then is never done."""
         draft = Draft(state)
-        branch = self.branches[place].id
+        branch = self.branches[index].id
         for number in state.mail:
             mail = self.mails[number]
             if isinstance(mail.what, ON_SESSION) and mail.what.branch.id == branch:
                 draft.mail.remove(number)
-        self.end(draft, place, ABORTED)
+        self.end(draft, index, ABORTED)
         return draft
 
     def _delays(self, state: State) -> bool:
@@ -292,19 +292,19 @@ class SearchWorld(Sweeping):
         return f"sweep {sender - self.originals + 1}"
 
     def say(self, label: Label) -> str:
-        word, *rest = label
-        if word in ("arrives", "answer is lost", "is lost", "is doubled", "is never delivered"):
+        kind, *rest = label
+        if kind in ("arrives", "answer is lost", "is lost", "is doubled", "is never delivered"):
             mail = self.mails[rest[0]]
-            how = "arrives, its answer is lost" if word == "answer is lost" else word
+            how = "arrives, its answer is lost" if kind == "answer is lost" else kind
             return f"{self._who(mail.sender)}: {_brief(mail.what)} {how}"
-        if word == "is cut off":
+        if kind == "is cut off":
             return f"the session of {self.places[rest[0]].name} is cut off"
-        if word == "event":
+        if kind == "event":
             return f"{self._who(rest[0])}: {rest[1]}"
-        if word == "sweeps":
+        if kind == "sweeps":
             return f"{self._who(self.originals + rest[0])} {rest[1]}"
-        if word in ("crashes", "calls", "calls a service"):
-            return f"{self._who(rest[0])} {word}"
+        if kind in ("crashes", "calls", "calls a service"):
+            return f"{self._who(rest[0])} {kind}"
         return " ".join(str(part) for part in label)
 
     def describe(self, state: State) -> list[str]:

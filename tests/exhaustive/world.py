@@ -61,13 +61,13 @@ class World:
         self.parts = parts
         self.transactions = bounds.transactions
         self.places = bounds.places
-        self.branches = tuple(place.branch for place in bounds.places)
+        self.branches = tuple(spec.branch for spec in bounds.places)
         self.place_of = {branch.id: n for n, branch in enumerate(self.branches)}
         self.cores = Cores()
         self.logs = Logs(parts.register, self.transactions)
         self.mails: list[Message] = []
         self.waiting: list[int] = []
-        """The process that awaits each message's response; NOBODY for completion records."""
+        """The process that awaits each message's response; NO_SENDER for completion records."""
         self._mail_numbers: dict[Message, int] = {}
         self.originals = len(bounds.drives)
 
@@ -91,8 +91,8 @@ class World:
             sweepers=(0,) * bounds.sweepers,
             log=self.logs.number(register),
             branches=tuple(
-                ABSENT if bounds.keyed and place.transaction else initial.get(place.kind, WORKING)
-                for place in self.places
+                ABSENT if bounds.keyed and spec.transaction else initial.get(spec.kind, WORKING)
+                for spec in self.places
             ),
             mail=(),
             told=(NOT_TOLD,) * len(self.transactions),
@@ -112,18 +112,18 @@ class World:
 
     def new_core(self, transaction: int) -> int:
         """Create a coordinator's core with its branches enlisted and nothing requested yet."""
-        handed = any(place.kind == "handed" for place in self.places)
+        handed = any(spec.kind == "handed" for spec in self.places)
         claims = (KEY,) if self.bounds.keyed or self.bounds.claimed else ()
         number = self.cores.number(
             self.parts.transaction(IDS[transaction], claims=claims, votes_shared=handed)
         )
-        if self.bounds.meddles or any(place.kind == "remote" for place in self.places):
+        if self.bounds.meddles or any(spec.kind == "remote" for spec in self.places):
             number, _ = self.cores.step(number, Published())
-        for place, branch in zip(self.places, self.branches, strict=True):
-            if place.transaction == transaction and place.kind != "remote":
-                vote = YES if place.kind == "handed" else None
-                one_phase, last = place.kind == "one phase", place.kind == "last resource"
-                event = Enlisted(branch, vote, one_phase, last, place.kind == "carrier")
+        for spec, branch in zip(self.places, self.branches, strict=True):
+            if spec.transaction == transaction and spec.kind != "remote":
+                vote = YES if spec.kind == "handed" else None
+                one_phase, last = spec.kind == "one phase", spec.kind == "last resource"
+                event = Enlisted(branch, vote, one_phase, last, spec.kind == "carrier")
                 number, _ = self.cores.step(number, event)
         return number
 
@@ -177,6 +177,7 @@ class World:
     # Invariants that apply to every process.
 
     def tell(self, draft: Draft, transaction: int, reported: int) -> None:
+        """Record the outcome reported to the client and check it (invariant I4)."""
         before = draft.told[transaction]
         if before == reported:
             return
@@ -188,7 +189,7 @@ class World:
         if reported == TOLD_ABORTED and (COMMITTED in states or status == "commit"):
             raise Violation("I4", "told aborted, but the commit stands")
         if reported == TOLD_COMMITTED and status != "commit":
-            alone = all(place.kind == "one phase" for place in self.places)
+            alone = all(spec.kind == "one phase" for spec in self.places)
             if any(state not in (COMMITTED, LEFT, READING) for state in states):
                 raise Violation("I4", f"told committed, but {status} and {states}")
             if not alone and status == "abort":
@@ -202,19 +203,19 @@ class World:
             if self.places[number].transaction == transaction and self.accepted(draft, number)
         ]
 
-    def accepted(self, draft: Draft, place: int) -> bool:
+    def accepted(self, draft: Draft, index: int) -> bool:
         """Return True if the client's coordinator has enlisted this branch."""
-        if self.places[place].kind != "remote":
+        if self.places[index].kind != "remote":
             return True
-        return draft.answered == place
+        return draft.answered == index
 
     def change_log(self, draft: Draft, name: Any, operation: Any) -> Any:
         """Apply one atomic log operation and check the log's invariants."""
         before = draft.log
-        draft.log, answer = self.logs.step(before, name, operation)
+        draft.log, result = self.logs.step(before, name, operation)
         if draft.log != before:
             self._check_log(draft, before)
-        return answer
+        return result
 
     def _check_log(self, draft: Draft, before: int) -> None:
         old, new = self.logs.views[before], self.logs.views[draft.log]
@@ -240,9 +241,9 @@ class World:
             raise Violation("I9", "a delegation was deleted before it was answered")
         if old.statuses[transaction] == "commit":
             for branch in old.named[transaction]:
-                place = self.place_of[BranchId(branch)]
-                if draft.branches[place] != COMMITTED:
-                    what = f"{self.places[place].name} is {STATES[draft.branches[place]]}"
+                index = self.place_of[BranchId(branch)]
+                if draft.branches[index] != COMMITTED:
+                    what = f"{self.places[index].name} is {STATES[draft.branches[index]]}"
                     raise Violation("I9", f"a commit was deleted while {what}")
 
     def _check_decision(self, draft: Draft, transaction: int) -> None:
@@ -254,15 +255,15 @@ class World:
             return
         named = {branch.id for branch in record.decision.named}
         for number, state in enumerate(draft.branches):
-            place = self.places[number]
-            if place.transaction != transaction or not self.accepted(draft, number):
+            spec = self.places[number]
+            if spec.transaction != transaction or not self.accepted(draft, number):
                 continue
-            if place.kind == "last resource" or state in (READING, LEFT):
+            if spec.kind == "last resource" or state in (READING, LEFT):
                 continue
-            if place.kind == "carrier" and state == COMMITTED:  # with this very decision
+            if spec.kind == "carrier" and state == COMMITTED:  # with this very decision
                 continue
             if state not in (PREPARED, QUARANTINED) or self.branches[number].id not in named:
-                raise Violation("I2", f"a commit was recorded, but {place.name} is {STATES[state]}")
+                raise Violation("I2", f"a commit was recorded, but {spec.name} is {STATES[state]}")
         if self.bounds.keyed and all(s == "commit" for s in self.logs.views[draft.log].statuses):
             raise Violation("keys", "both attempts under one key are recorded as committed")
 
@@ -273,14 +274,14 @@ class World:
         if reported == TOLD_COMMITTED and now == "abort":
             raise Violation("I4", "told committed, and then an abort was recorded")
 
-    def end(self, draft: Draft, place: int, state: int, *, alone: bool = False) -> None:
+    def end(self, draft: Draft, index: int, state: int, *, alone: bool = False) -> None:
         """Complete a branch, in one phase if `alone`, and check the invariants."""
-        draft.branches[place] = state
-        transaction, name = self.places[place].transaction, self.places[place].name
+        draft.branches[index] = state
+        transaction, name = self.places[index].transaction, self.places[index].name
         states = self.writers(draft, transaction)
         reported = draft.told[transaction]
         if state == ABORTED:
-            if not self.accepted(draft, place):
+            if not self.accepted(draft, index):
                 return
             if COMMITTED in states:
                 raise Violation("I1", f"{name} aborts, but another branch has committed")
@@ -288,10 +289,10 @@ class World:
                 raise Violation("I4", f"{name} aborts, but committed was told")
             return
         if not alone:
-            self.check_commit(draft, place)
+            self.check_commit(draft, index)
         elif self.logs.views[draft.log].records[transaction] is not None:
             raise Violation("I5", f"{name} commits in one phase beside a record")
-        if not self.accepted(draft, place):
+        if not self.accepted(draft, index):
             raise Violation("I1", f"{name} commits, but no client's transaction rests on it")
         if ABORTED in states:
             raise Violation("I1", f"{name} commits, but another branch has aborted")
@@ -300,10 +301,10 @@ class World:
         if self.bounds.keyed and list(draft.branches).count(COMMITTED) > 1:
             raise Violation("keys", "both attempts under one key have committed")
 
-    def check_commit(self, draft: Draft, place: int) -> None:
+    def check_commit(self, draft: Draft, index: int) -> None:
         """Check I5: the decision is recorded before a branch commits."""
-        transaction, kind = self.places[place].transaction, self.places[place].kind
-        view, name = self.logs.views[draft.log], self.places[place].name
+        transaction, kind = self.places[index].transaction, self.places[index].kind
+        view, name = self.logs.views[draft.log], self.places[index].name
         record = view.records[transaction]
         if kind == "last resource":
             if record is None or record.decision.last_resource is None:
@@ -311,10 +312,10 @@ class World:
         elif view.statuses[transaction] != "commit":
             raise Violation("I5", f"{name} commits, but the log says {view.statuses[transaction]}")
 
-    def leave(self, draft: Draft, place: int, *, commits: bool) -> None:
+    def leave(self, draft: Draft, index: int, *, commits: bool) -> None:
         """Complete a read-only branch. On commit it sends its notifications."""
-        draft.branches[place] = LEFT
-        transaction, name = self.places[place].transaction, self.places[place].name
+        draft.branches[index] = LEFT
+        transaction, name = self.places[index].transaction, self.places[index].name
         status = self.logs.views[draft.log].statuses[transaction]
         if not commits or status in ("commit", "forgotten"):
             return

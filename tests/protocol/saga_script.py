@@ -100,28 +100,28 @@ class SagaScript:
         for line in text.splitlines():
             command = _COMMAND.fullmatch(line)
             if command is not None:
-                answers = self._perform(**command.groupdict())
-                lines += [line, *(_INDENT + answer for answer in answers)]
+                output = self._perform(**command.groupdict())
+                lines += [line, *(_INDENT + output_line for output_line in output)]
             elif not line.startswith(_INDENT):
                 lines.append(line)
         return "\n".join(lines) + "\n"
 
     def _perform(self, who: str, words: str) -> list[str]:
-        verb, *rest = words.split()
-        if verb in ("cancel", "resume", "skip", "send"):
-            self._journal.append(self._entry(who, (_parse_intervention(who, verb, rest),)))
+        keyword, *rest = words.split()
+        if keyword in ("cancel", "resume", "skip", "send"):
+            self._journal.append(self._entry(who, (_parse_intervention(who, keyword, rest),)))
             return [f"entry {len(self._journal) - 1} stands"]
-        if verb == "writes":
+        if keyword == "writes":
             self._write(who)
             return [f"entry {len(self._journal) - 1} stands"]
-        if verb == "open":
+        if keyword == "open":
             timeout = float(rest.pop()) if rest else None
             self._sagas[who] = SagaStateMachine(_token(who), MemberId(who), BEGAN_MS, timeout)
         saga = self._sagas[who]
         try:
-            actions = saga.step(self._event(who, verb, rest))
+            actions = saga.step(self._event(who, keyword, rest))
         except ProtocolError:
-            return [f"ProtocolError: {verb} is refused while {saga.phase}"]
+            return [f"ProtocolError: {keyword} is refused while {saga.phase}"]
         for action in actions:
             if isinstance(action, AppendEntry):
                 self._appends[who] = action
@@ -142,8 +142,8 @@ class SagaScript:
         self._drawn += 1
         return TransactionId(f"0199f3c2-7a10-7cc2-98a4-{self._drawn:012x}")
 
-    def _event(self, who: str, verb: str, rest: list[str]) -> SagaInput:
-        match verb, rest:
+    def _event(self, who: str, keyword: str, rest: list[str]) -> SagaInput:
+        match keyword, rest:
             case "open", []:
                 return JournalLoaded(tuple(self._journal))
             case "stands", []:
@@ -172,8 +172,8 @@ class SagaScript:
                 return TimerDue(StepId(sleep), BEGAN_MS)
             case "gone", []:
                 return JournalPurged()
-        asked, outcome = _parse_activation(verb, rest)
-        return ActivationCompleted(asked, outcome)
+        commands, outcome = _parse_activation(keyword, rest)
+        return ActivationCompleted(commands, outcome)
 
 
 _RESULTS = {
@@ -183,8 +183,8 @@ _RESULTS = {
 }
 
 
-def _parse_result(undo: list[str], step: str, answer: StepOutcome, **how: bool) -> CallCompleted:
-    return CallCompleted(StepId(step), _operation(undo), answer, BEGAN_MS, **how)
+def _parse_result(undo: list[str], step: str, outcome: StepOutcome, **how: bool) -> CallCompleted:
+    return CallCompleted(StepId(step), _operation(undo), outcome, BEGAN_MS, **how)
 
 
 def _operation(undo: list[str]) -> OperationKind:
@@ -195,20 +195,20 @@ def _token(who: str) -> WriterToken:
     return WriterToken(who.encode().hex().rjust(16, "0"))
 
 
-def _parse_intervention(who: str, verb: str, rest: list[str]) -> JournalEvent:
-    if verb == "skip":
+def _parse_intervention(who: str, keyword: str, rest: list[str]) -> JournalEvent:
+    if keyword == "skip":
         return CompensationSkipped(StepId(rest[0]), who, " ".join(rest[1:]))
-    if verb == "send":
+    if keyword == "send":
         name, key, value = rest
         return EventSent(name, key, value.encode(), who)
     reason = " ".join(rest)
-    return CancelRequested(who, reason) if verb == "cancel" else SagaResumed(who, reason)
+    return CancelRequested(who, reason) if keyword == "cancel" else SagaResumed(who, reason)
 
 
 def _parse_activation(
-    verb: str, rest: list[str]
+    keyword: str, rest: list[str]
 ) -> tuple[tuple[SagaCommand, ...], FunctionOutcome | None]:
-    match verb, rest:
+    match keyword, rest:
         case "asks", steps:
             return tuple(_parse_step_request(item) for item in steps if item != "nothing"), None
         case "sleeps", [name, seconds]:
@@ -221,14 +221,14 @@ def _parse_activation(
             return (), FunctionReturned(value.encode())
         case "raises", [error]:
             return (), FunctionRaised(CompensationCause(error, ""))
-    raise AssertionError(f"unknown command: {verb} {' '.join(rest)}")
+    raise AssertionError(f"unknown command: {keyword} {' '.join(rest)}")
 
 
 def _parse_step_request(text: str) -> StepCommand:
     name, *words = text.split("/")
-    manner = next((StepMode(word) for word in words if word in set(StepMode)), StepMode.PLAIN)
+    mode = next((StepMode(word) for word in words if word in set(StepMode)), StepMode.PLAIN)
     kind = StepPolicy(
-        manner,
+        mode,
         **{flag: flag in words for flag in FLAGS},
         attempts=2 if "twice" in words else 1,
         compensation_attempts=2 if "parks-after-2" in words else 0,

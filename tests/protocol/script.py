@@ -82,31 +82,31 @@ class Script:
         for line in text.splitlines():
             command = _COMMAND.fullmatch(line)
             if command is not None:
-                answers = self._perform(**command.groupdict())
-                lines += [line, *(_INDENT + answer for answer in answers)]
+                output = self._perform(**command.groupdict())
+                lines += [line, *(_INDENT + output_line for output_line in output)]
             elif not line.startswith(_INDENT):
                 lines.append(line)
         return "\n".join(lines) + "\n"
 
     def _perform(self, who: str, words: str) -> list[str]:
-        verb, *rest = words.split()
-        if verb in ("begin", "recover"):
-            self._transactions[who] = self._begin(verb, rest)
+        keyword, *rest = words.split()
+        if keyword in ("begin", "recover"):
+            self._transactions[who] = self._begin(keyword, rest)
             return [str(self._transactions[who].phase)]
         transaction = self._transactions.setdefault(who, TransactionStateMachine(ID))
-        event = self._event(verb, rest)
+        event = self._event(keyword, rest)
         try:
             actions = transaction.step(event)
         except ProtocolError:
-            return [f"ProtocolError: {verb} is refused while {transaction.phase}"]
-        told = [str(transaction.phase)]
+            return [f"ProtocolError: {keyword} is refused while {transaction.phase}"]
+        status = [str(transaction.phase)]
         if transaction.outcome is not None:
-            told.append(str(transaction.outcome))
-        head = ", ".join(told) + (f" ({transaction.reason})" if transaction.reason else "")
+            status.append(str(transaction.outcome))
+        head = ", ".join(status) + (f" ({transaction.reason})" if transaction.reason else "")
         return [head, *sorted(describe(action, self._names) for action in actions)]
 
-    def _begin(self, verb: str, rest: list[str]) -> TransactionStateMachine:
-        if verb == "recover":
+    def _begin(self, keyword: str, rest: list[str]) -> TransactionStateMachine:
+        if keyword == "recover":
             found = [branch(name) for name in rest]
             self._names |= {item.id: item.participant for item in found}
             return TransactionStateMachine.in_doubt(ID, found)
@@ -115,8 +115,8 @@ class Script:
             claims = (Claim("key", rest[rest.index("claiming") + 1]),)
         return TransactionStateMachine(ID, claims=claims, votes_shared="handed" in rest)
 
-    def _event(self, verb: str, rest: list[str]) -> Event:
-        match verb, rest:
+    def _event(self, keyword: str, rest: list[str]) -> Event:
+        match keyword, rest:
             case "enlist", [name, *more]:
                 return self._enlisted(name, more)
             case "publish", []:
@@ -158,7 +158,7 @@ class Script:
                     BranchOutcomeKind(kind.replace("-", " ")), " ".join(evidence)
                 )
                 return Finished(branch(name).id, ending)
-        raise AssertionError(f"unknown command: {verb} {' '.join(rest)}")
+        raise AssertionError(f"unknown command: {keyword} {' '.join(rest)}")
 
     def _enlisted(self, name: str, more: list[str]) -> Enlisted:
         enlisted = branch(name)
@@ -173,6 +173,7 @@ class Script:
         )
 
     def _stands(self, verdict: Verdict, more: list[str]) -> Decided:
+        """Parse the arguments of a `stands` command into the recorded decision."""
         if verdict is Verdict.ABORT:
             return Decided(ABORT)
         parts: dict[str, list[str]] = {"named": [], "to": [], "answered": [], "ended": []}

@@ -228,8 +228,8 @@ def test_commit_record_has_tokens_for_recovery() -> None:
 
 def test_foreign_branch_is_rejected() -> None:
     """I8: never touch a branch that is not ours."""
-    stranger = branch("A", transaction=OTHER_ID)
+    foreign_branch = branch("A", transaction=OTHER_ID)
     with pytest.raises(ProtocolError):
-        TransactionStateMachine(ID).step(Enlisted(stranger))
+        TransactionStateMachine(ID).step(Enlisted(foreign_branch))
     with pytest.raises(ProtocolError):
-        TransactionStateMachine.in_doubt(ID, [stranger])
+        TransactionStateMachine.in_doubt(ID, [foreign_branch])

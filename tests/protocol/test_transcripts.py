@@ -28,6 +28,8 @@ def test_transcript(story: Path, rewrite: bool) -> None:
 
 def test_transcripts_have_titles() -> None:
     untitled = [
-        story.name for story in TRANSCRIPTS if not story.read_text("utf-8").startswith("# ")
+        transcript.name
+        for transcript in TRANSCRIPTS
+        if not transcript.read_text("utf-8").startswith("# ")
     ]
     assert not untitled

@@ -128,8 +128,10 @@ def describe(action: Action, names: dict[BranchId, str]) -> str:
             begun = f", starting {' '.join(start.saga for start in sagas)}" if sagas else ""
             under = f", under {' '.join(lock.name for lock in locks)}" if locks else ""
             return f"Decide {describe_decision(decision)}{held}{noted}{begun}{under}"
-        case AskLastResource(asked, commit):
-            return f"AskLastResource {asked.participant} to {'commit' if commit else 'abort'}"
+        case AskLastResource(last_resource, commit):
+            return (
+                f"AskLastResource {last_resource.participant} to {'commit' if commit else 'abort'}"
+            )
         case RecordAnswer(verdict):
             return f"RecordAnswer {verdict}"
         case Forget(branch_id):

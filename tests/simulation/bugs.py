@@ -177,12 +177,12 @@ class _LastWriterWins(LogState):
 
 class _HorizonUnchecked(LogState):
     def propose(self, proposal: Proposal) -> Any:
-        answer = super().propose(proposal)
-        if isinstance(answer, BelowHorizon):
+        result = super().propose(proposal)
+        if isinstance(result, BelowHorizon):
             record = DecisionRecord(proposal.transaction, proposal.decision)
             self._records[proposal.transaction] = record
             return Recorded(record, created=True)
-        return answer
+        return result
 
 
 class _HorizonFalls(LogState):

@@ -40,9 +40,9 @@ from tests.simulation.sweeper import Sweeper
 class ErrorIsAbort(Driver):
     __slots__ = ()
 
-    def _decided(self, action: Decide, answer: ProposalResult | None) -> None:
-        if answer is not None:
-            super()._decided(action, answer)
+    def _decided(self, action: Decide, result: ProposalResult | None) -> None:
+        if result is not None:
+            super()._decided(action, result)
             return
         self.out -= 1
         self.post(Decided(ABORT))

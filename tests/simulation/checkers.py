@@ -190,18 +190,19 @@ class Checker:
 
     # The log.
 
-    def proposed(self, proposal: Proposal, answer: ProposalResult) -> None:
+    def proposed(self, proposal: Proposal, result: ProposalResult) -> None:
+        """Check the log's result for a proposal against the decision recorded earlier."""
         truth = self.truths.get(proposal.transaction)
-        if truth is None or not isinstance(answer, Recorded):
+        if truth is None or not isinstance(result, Recorded):
             return
-        stands = answer.record.decision
+        recorded = result.record.decision
         if truth.deleted:
             raise Violation("I9", f"{truth.id} was decided again after its record was deleted")
         if truth.decision is None:
-            truth.decision = stands
-            self._decided(truth, stands)
-        elif truth.decision != stands:
-            raise Violation("I3", f"{truth.id} held {truth.decision}, now {stands}")
+            truth.decision = recorded
+            self._decided(truth, recorded)
+        elif truth.decision != recorded:
+            raise Violation("I3", f"{truth.id} held {truth.decision}, now {recorded}")
 
     def _decided(self, truth: GroundTruth, decision: Decision) -> None:
         if truth.one_phase:
@@ -228,6 +229,7 @@ class Checker:
                     raise Violation("keys", f"{other.id} and {truth.id} recorded {truth.key}")
 
     def answered(self, transaction: TransactionId, answer: Verdict | None) -> None:
+        """Check the last resource's recorded outcome against what it really did."""
         truth = self.truths.get(transaction)
         if truth is None or answer is None:
             return
@@ -259,6 +261,7 @@ class Checker:
     # Outcomes reported to clients and operators.
 
     def told(self, truth: GroundTruth, outcome: Outcome, *, heuristic: bool = False) -> None:
+        """Check an outcome reported to a client against the ground truth (invariant I4)."""
         truth.heuristic_told = truth.heuristic_told or heuristic
         if outcome is Outcome.UNKNOWN:
             truth.told = truth.told or outcome

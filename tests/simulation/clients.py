@@ -137,6 +137,7 @@ class OutcomeReporter:
             self.tell()
 
     def tell(self) -> None:
+        """Report the driver's current outcome to the client and stop watching the driver."""
         self.told = True
         driver = self.driver
         driver.watcher = None
@@ -236,7 +237,7 @@ class Client:
             process, process.log, process.log.propose, proposal, self._meddled, None
         )
 
-    def _meddled(self, _: None, answer: ProposalResult | None) -> None:
+    def _meddled(self, _: None, result: ProposalResult | None) -> None:
         """Poll the recorded status, which `coordinator.abort` returns, so that it is checked."""
         self.world.poll(self.truth)
 

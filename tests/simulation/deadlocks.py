@@ -54,15 +54,15 @@ class DeadlockingClient(Client):
         self.process.later(self.plan.seconds, self.teller.deadline)
         self.lock(0)
 
-    def lock(self, place: int) -> None:
-        resource, writes, refuses = self.plan.branches[place]
+    def lock(self, branch_index: int) -> None:
+        resource, writes, refuses = self.plan.branches[branch_index]
         target = self.world.resources[resource]
-        if not self.enlist(target, writes, refuses, self.plan.deltas[place]):
+        if not self.enlist(target, writes, refuses, self.plan.deltas[branch_index]):
             self.teller.roll_back("a resource could not be reached")
             return
-        self.wait(place, target, self.truth.slots[-1])
+        self.wait(branch_index, target, self.truth.slots[-1])
 
-    def wait(self, place: int, target: Resource, slot: Slot) -> None:
+    def wait(self, branch_index: int, target: Resource, slot: Slot) -> None:
         """Wait until the row is free or the transaction is over."""
         if self.driver.core.phase is not Phase.ACTIVE:
             if self.deadlocked and self.driver.outcome is Outcome.ABORTED:
@@ -72,11 +72,11 @@ class DeadlockingClient(Client):
         if holder is not None and holder.state in (WORKING, PREPARED):
             self.waits = True
             self.deadlocked = self.deadlocked or all(client.waits for client in self.both)
-            self.process.later(POLL_INTERVAL, self.wait, place, target, slot)
+            self.process.later(POLL_INTERVAL, self.wait, branch_index, target, slot)
             return
         self.waits = False
         self.rows[target.name] = slot
-        if place == 0:
+        if branch_index == 0:
             self.process.later(0.05, self.lock, 1)
             return
         if any(client.deadlocked and client is not self for client in self.both):

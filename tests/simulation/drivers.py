@@ -111,8 +111,8 @@ class Driver:
         except ProtocolError as error:
             raise Violation("table", str(error)) from error
         if world.trace is not None:
-            asked = ", ".join(type(action).__name__ for action in actions) or "nothing"
-            world.note(f"{self.process} {self.core!r} took {type(event).__name__}: {asked}")
+            action_names = ", ".join(type(action).__name__ for action in actions) or "nothing"
+            world.note(f"{self.process} {self.core!r} took {type(event).__name__}: {action_names}")
         for action in actions:
             _START[type(action)](self, action)
         self.wake()
@@ -193,24 +193,24 @@ class Driver:
         slot = self.process.world.slots[action.branch.xid.branch]
         self.preparing[slot.id] = slot
         self.out += 1
-        beside = action.claims, action.attachment, action.sagas
-        proposal = Proposal(self.core.id, action.decision, *beside, ended=slot.id)
+        extras = action.claims, action.attachment, action.sagas
+        proposal = Proposal(self.core.id, action.decision, *extras, ended=slot.id)
         resource, request = slot.resource, (slot, proposal)
         slot.session_due = self.process.world.network.call(
             self.process, resource, resource.carry, request, self._carried, slot, True
         )
 
-    def _carried(self, slot: Slot, answer: Event | None) -> None:
+    def _carried(self, slot: Slot, response: Event | None) -> None:
         self.out -= 1
         if self.preparing.pop(slot.id, None) is None:
             self.wake()  # the log has reported the outcome in the meantime
             return
-        slot.doubt = answer is None
-        if answer is None:
+        slot.doubt = response is None
+        if response is None:
             self.process.world.count("the answer of a branch that carries the decision is lost")
             self.process.disconnect(slot)
-            answer = AbortRequested(NO_ANSWER.reason, NO_ANSWER.retryable)
-        self.post(answer)
+            response = AbortRequested(NO_ANSWER.reason, NO_ANSWER.retryable)
+        self.post(response)
 
     def _comes_to_propose(self) -> bool:
         """Maybe crash after collecting all votes. Return False if it crashed."""
@@ -229,16 +229,16 @@ class Driver:
         commits = not self.once and action.decision.verdict is not Verdict.ABORT
         if commits and not self._comes_to_propose():
             return
-        beside = action.claims, action.attachment, action.sagas, action.locks
-        proposal = Proposal(self.core.id, action.decision, *beside)
+        extras = action.claims, action.attachment, action.sagas, action.locks
+        proposal = Proposal(self.core.id, action.decision, *extras)
         self.ask(process.log, process.log.propose, proposal, self._decided, action)
 
-    def _decided(self, action: Decide, answer: ProposalResult | None) -> None:
-        if answer is None:
+    def _decided(self, action: Decide, response: ProposalResult | None) -> None:
+        if response is None:
             self._again(self.decide, action)
             return
         self.out -= 1
-        self.post(self.read_answer(answer))
+        self.post(self.read_answer(response))
         if not self.once and action.decision.verdict is not Verdict.ABORT:
             self._count_sleep()
 
@@ -252,15 +252,16 @@ class Driver:
         elif phase is Phase.UNKNOWN:
             world.count("S07 who slept with all votes in hand is refused below the horizon")
 
-    def read_answer(self, answer: ProposalResult) -> Event:
-        if isinstance(answer, BelowHorizon):
+    def read_answer(self, response: ProposalResult) -> Event:
+        """Convert the log's result for a proposal to an event for the state machine."""
+        if isinstance(response, BelowHorizon):
             self.refused_at = self.process.world.now
             return ProposalRejected()
-        if isinstance(answer, ClaimHeld):
-            return ClaimConflict(answer.claim, answer.holder)
-        if isinstance(answer, LockNotHeld):
-            return ClaimConflict(answer.claim)
-        record = answer.record
+        if isinstance(response, ClaimHeld):
+            return ClaimConflict(response.claim, response.holder)
+        if isinstance(response, LockNotHeld):
+            return ClaimConflict(response.claim)
+        record = response.record
         return Decided(record.decision, record.ended, record.answer)
 
     def commit_one_phase(self, action: CommitOnePhase) -> None:
@@ -315,12 +316,14 @@ class Driver:
             log, log.record_answer, (self.core.id, action.verdict), self._answer_recorded, action
         )
 
-    def _answer_recorded(self, action: RecordAnswer, answer: tuple[Verdict | None] | None) -> None:
-        if answer is None:
+    def _answer_recorded(
+        self, action: RecordAnswer, response: tuple[Verdict | None] | None
+    ) -> None:
+        if response is None:
             self._again(self.record_answer, action)
             return
         self.out -= 1
-        self.post(ProposalRejected() if answer[0] is None else Resolved(answer[0]))
+        self.post(ProposalRejected() if response[0] is None else Resolved(response[0]))
 
     def commit(self, action: Commit) -> None:
         branch = action.branch
@@ -346,10 +349,10 @@ class Driver:
         if slot.called is not None and not self.once:
             slot.called.order(self, action)
             return
-        manner = STRANGER
+        caller_role = STRANGER
         if slot.process is process and not self.once:
-            manner = self._manner(slot)
-        request = (branch, process.log, manner)
+            caller_role = self._manner(slot)
+        request = (branch, process.log, caller_role)
         self.ask(slot.resource, slot.resource.rollback, request, self._rolled_back, action)
 
     def _manner(self, slot: Slot) -> str:
@@ -383,8 +386,8 @@ class Driver:
         log = self.process.log
         self.ask(log, log.report, (incident, slot, NEVER), self._reported, action)
 
-    def _reported(self, action: ReportHeuristic, answer: bool | None) -> None:
-        if answer is None:
+    def _reported(self, action: ReportHeuristic, response: bool | None) -> None:
+        if response is None:
             self._again(self.report, action)
             return
         self.out -= 1

@@ -153,12 +153,12 @@ class Options:
 
     def rate(self, kind: str, least: float, most: float) -> float:
         """The rate of a kind, scaled into a range with small values more likely; 0.0 when off."""
-        drawn = self.rates.get(kind)
-        return 0.0 if drawn is None else least + (most - least) * drawn * drawn
+        sample = self.rates.get(kind)
+        return 0.0 if sample is None else least + (most - least) * sample * sample
 
-    def shape_at(self, drawn: float) -> str:
+    def shape_at(self, sample: float) -> str:
         """Map a random number from 0 to 1 to a shape, by weight."""
-        return self._by_weight[int(drawn * len(self._by_weight))]
+        return self._by_weight[int(sample * len(self._by_weight))]
 
     def command(self, bug: str = "") -> str:
         """Return the command that replays exactly this world."""

@@ -33,8 +33,8 @@ class KeyedClient(Client):
 
     def start(self) -> None:
         key = f"key {self.plan.number}"
-        for number, (place, after) in enumerate(self.plan.calls):
-            caller = self.world.parts.caller(self.world, self.plan, key, place, number)
+        for number, (process_index, after) in enumerate(self.plan.calls):
+            caller = self.world.parts.caller(self.world, self.plan, key, process_index, number)
             self.world.at(after if number else 0.0, caller.start)
             ends = self.world.now + after + 3 * self.plan.seconds
             self.world.quiet_at = max(self.world.quiet_at, ends)
@@ -43,11 +43,11 @@ class KeyedClient(Client):
 class Caller(Client):
     """One call under a key."""
 
-    def __init__(self, world: World, plan: Plan, key: str, place: int, number: int) -> None:
+    def __init__(self, world: World, plan: Plan, key: str, process_index: int, number: int) -> None:
         super().__init__(world, plan)
         self.key = key
         self.claim = Claim("key", key)
-        self.place = place
+        self.place = process_index
         self.number = number
         self.expected: TransactionId | None = None
         self.waited = False
@@ -72,12 +72,12 @@ class Caller(Client):
             (operation, request, done),
         )
 
-    def _answered(self, context: tuple[Any, Any, Any], answer: Any) -> None:
+    def _answered(self, context: tuple[Any, Any, Any], response: Any) -> None:
         operation, request, done = context
-        if answer is None:
+        if response is None:
             self.process.later(0.1, self.ask, operation, request, done)
             return
-        done(None, answer)
+        done(None, response)
 
     # Finding the key's holder.
 
@@ -100,17 +100,17 @@ class Caller(Client):
         self.expected = former
         self.ask(self.process.log.propose, Proposal(former, ABORT), self._settled)
 
-    def _settled(self, _: None, answer: ProposalResult) -> None:
-        if isinstance(answer, BelowHorizon):
+    def _settled(self, _: None, response: ProposalResult) -> None:
+        if isinstance(response, BelowHorizon):
             self.world.count("a key's former attempt is below the horizon")
             self.ask(self.process.log.read_key, self.claim, self._claim_read)
             return
-        assert not isinstance(answer, ClaimHeld)
-        if answer.record.decision.verdict is Verdict.ABORT:
+        assert not isinstance(response, ClaimHeld)
+        if response.record.decision.verdict is Verdict.ABORT:
             self.world.count("a key's next attempt begins after a recorded abort")
             self.attempt(self.expected)
         else:
-            self.already_committed(answer.record.transaction)
+            self.already_committed(response.record.transaction)
 
     def _claim_read(self, _: None, state: KeyState) -> None:
         if state.holder is None:

@@ -72,33 +72,35 @@ class LogServer:
     def propose(self, proposal: Proposal) -> ProposalResult | None:
         if self._refuses("a decision") or self._is_poisoned(proposal.transaction):
             return None
-        answer = self.register.propose(proposal)
-        self.world.checker.proposed(proposal, answer)
-        if isinstance(answer, BelowHorizon):
+        result = self.register.propose(proposal)
+        self.world.checker.proposed(proposal, result)
+        if isinstance(result, BelowHorizon):
             self.world.count("a proposal is refused below the horizon")
-        elif isinstance(answer, Recorded) and not answer.created:
-            self._count_loser(proposal.decision, answer.record.decision)
+        elif isinstance(result, Recorded) and not result.created:
+            self._count_loser(proposal.decision, result.record.decision)
         if self.world.trace is not None:
-            shown: object = answer
-            if isinstance(answer, Recorded):  # without its unordered set of completed branches
-                shown = f"{answer.record.decision.verdict} stands, ours: {answer.created}"
-            self.world.note(f"{self}: {proposal.decision.verdict} {proposal.transaction}: {shown}")
-        return answer
+            summary: object = result
+            if isinstance(result, Recorded):  # without its unordered set of completed branches
+                summary = f"{result.record.decision.verdict} stands, ours: {result.created}"
+            self.world.note(
+                f"{self}: {proposal.decision.verdict} {proposal.transaction}: {summary}"
+            )
+        return result
 
-    def _count_loser(self, proposed: Decision, stands: Decision) -> None:
-        if proposed.verdict is Verdict.ABORT and stands.verdict is not Verdict.ABORT:
+    def _count_loser(self, proposed: Decision, recorded: Decision) -> None:
+        if proposed.verdict is Verdict.ABORT and recorded.verdict is not Verdict.ABORT:
             self.world.count("S04 recovery finds a commit standing and obeys")
-        elif proposed.verdict is not Verdict.ABORT and stands.verdict is Verdict.ABORT:
+        elif proposed.verdict is not Verdict.ABORT and recorded.verdict is Verdict.ABORT:
             self.world.count("S10 a commit comes after another's abort")
 
     def record_answer(self, request: tuple[TransactionId, Verdict]) -> tuple[Verdict | None] | None:
         if self._refuses("an answer") or self._is_poisoned(request[0]):
             return None
-        stands = self.register.record_answer(*request)
-        self.world.checker.answered(request[0], stands)
+        recorded = self.register.record_answer(*request)
+        self.world.checker.answered(request[0], recorded)
         if self.world.trace is not None:
-            self.world.note(f"{self}: answer {request[1]} for {request[0]}: {stands}")
-        return (stands,)
+            self.world.note(f"{self}: answer {request[1]} for {request[0]}: {recorded}")
+        return (recorded,)
 
     def read(self, transaction: TransactionId) -> ReadResult:
         return self.register.read(transaction)

@@ -58,16 +58,12 @@ class Network:
         once: bool = False,
         extra: float = 0.0,
     ) -> float:
-        """Send a request, then call `done(context, answer)` in the process, with None on timeout.
-
-        With `once` the message uses a dedicated session and is never duplicated. `extra` adds
-        delay. Returns the arrival time, or `NEVER`.
-        """
+        """Send a request, then call `done(context, response)` in the process; None on timeout."""
         if not process.alive:
             return NEVER
         if process.paused:
-            asked = (process, server, operation, request, done, context, once, extra)
-            process.backlog.append((self.call, asked))
+            arguments = (process, server, operation, request, done, context, once, extra)
+            process.backlog.append((self.call, arguments))
             return NEVER
         world = self.world
         draw = world.random
@@ -122,24 +118,24 @@ class Network:
         lost: bool,
     ) -> None:
         world = self.world
-        answer = None
+        response = None
         if server.down:
             world.count(_DOWN.get(operation.__name__, "a request finds its server down"))
         elif (primary := getattr(server, "isolated", None)) is not None:
-            answer = primary.serve(operation, request)
+            response = primary.serve(operation, request)
         elif process.disk_fails and operation.__name__ in WRITES:
             self._break_disk(process, operation, request)
         else:
-            answer = operation(request)
+            response = operation(request)
             if lost:
                 world.count(_LOST.get(operation.__name__, "an answer is lost"))
         if lost or not process.alive:
             return
-        if answer is HANGS:
+        if response is HANGS:
             request.answer = lambda vote: self._let_go(process, done, context, vote)
             return
         if world.healed:
-            process.deliver(done, context, answer)
+            process.deliver(done, context, response)
             return
         world.sequence += 1
         heappush(
@@ -148,15 +144,15 @@ class Network:
                 world.now + 0.002 + 0.02 * world.random(),
                 world.sequence,
                 process.deliver,
-                (done, context, answer),
+                (done, context, response),
             ),
         )
 
     def _let_go(
-        self, process: Process, done: Callable[[Any, Any], None], context: Any, answer: Any
+        self, process: Process, done: Callable[[Any, Any], None], context: Any, response: Any
     ) -> None:
         """Deliver the response of a server that kept its caller waiting."""
-        self.world.at(0.01, process.deliver, done, context, answer)
+        self.world.at(0.01, process.deliver, done, context, response)
 
     def _break_disk(self, process: Process, operation: Callable[[Any], Any], request: Any) -> None:
         """Fail an fsync. The write may persist; the process exits and is restarted."""

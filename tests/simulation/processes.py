@@ -35,9 +35,9 @@ if TYPE_CHECKING:
 class Process:
     """One incarnation of a coordinator."""
 
-    def __init__(self, world: World, place: int, log: LogServer) -> None:
+    def __init__(self, world: World, index: int, log: LogServer) -> None:
         self.world = world
-        self.place = place
+        self.place = index
         self.log = log
         self.member = MemberId(f"{world.number():016x}")
         self.alive = True
@@ -89,7 +89,7 @@ class Process:
     # Lifecycle.
 
     def start(self) -> None:
-        """Join, so that the horizon waits for this clock, then learn where the horizon stands."""
+        """Join, so that the horizon waits for this clock, then read the current horizon."""
         self.beat()
         self.later(0.0, self._learn_horizon)
 
@@ -121,17 +121,17 @@ class Process:
             return
         call(*arguments)
 
-    def deliver(self, done: Callable[[Any, Any], None], context: Any, answer: Any) -> None:
+    def deliver(self, done: Callable[[Any, Any], None], context: Any, response: Any) -> None:
         """Deliver a response. The request has taken effect, and the process may crash here too."""
         if not self.alive:
             return
         if self.paused:
-            self.backlog.append((self.deliver, (done, context, answer)))
+            self.backlog.append((self.deliver, (done, context, response)))
             return
         if self.crash_rate and self.world.random() < self.crash_rate:
             self.crash()
             return
-        done(context, answer)
+        done(context, response)
 
     def crash(self) -> None:
         if not self.alive:
@@ -228,6 +228,7 @@ class Process:
     # Background work.
 
     def beat(self) -> None:
+        """Publish a heartbeat and schedule the next one."""
         self.world.members[self.log.id][self.member] = (self._beat(), self, self.world.now)
         self.later(BEAT_INTERVAL, self.beat)
 
@@ -268,8 +269,8 @@ class Process:
             return
         world.network.call(self, self.log, self.log.finish, marks, self._marked, marks)
 
-    def _marked(self, marks: list[CompletionMark], answer: bool | None) -> None:
-        if answer is None:
+    def _marked(self, marks: list[CompletionMark], response: bool | None) -> None:
+        if response is None:
             for mark in marks:
                 self.mark(mark)
 
@@ -279,14 +280,14 @@ def alive(process: Process) -> dict[MemberId, Heartbeat]:
     world = process.world
     now = world.now
     found: dict[MemberId, Heartbeat] = {}
-    for member, (beat, owner, beaten_at) in world.members[process.log.id].items():
+    for member, (heartbeat, owner, sent_at) in world.members[process.log.id].items():
         if world.members_linger:
-            if now - beaten_at > world.members_linger:
+            if now - sent_at > world.members_linger:
                 continue  # a heartbeat store drops dead members late, and drops paused ones too
         elif not owner.alive:
             continue
         if world.members_wrong and owner is not process and world.random() < world.members_wrong:
             world.count("a living member looks dead")
             continue
-        found[member] = beat
+        found[member] = heartbeat
     return found

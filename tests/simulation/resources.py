@@ -209,12 +209,12 @@ class Resource:
         """End the wait for the standby: confirmed, or cancelled with a warning."""
         for slot in self.slots.values():
             slot.held = False
-            answer, slot.answer = slot.answer, None
-            if answer is not None and canceled:
+            respond, slot.answer = slot.answer, None
+            if respond is not None and canceled:
                 self.world.count("S23 a PREPARE succeeds with a warning and counts as no")
-                answer(VOTED_UNCONFIRMED)
-            elif answer is not None:
-                answer(VOTED_PREPARED if slot.state == PREPARED else VOTED_GONE)
+                respond(VOTED_UNCONFIRMED)
+            elif respond is not None:
+                respond(VOTED_PREPARED if slot.state == PREPARED else VOTED_GONE)
 
     def carry(self, request: tuple[Slot, Proposal]) -> Event | None:
         """COMMIT on the session itself, in one transaction with the record in the log."""
@@ -224,16 +224,16 @@ class Resource:
         if slot.state != WORKING:
             return NotRecorded(VOTED_GONE.reason)
         slot.carried = True
-        answer = slot.log.propose(proposal)
-        if isinstance(answer, Recorded) and answer.created:
+        result = slot.log.propose(proposal)
+        if isinstance(result, Recorded) and result.created:
             self._end(slot, COMMITTED)
             self.world.count("a branch commits together with the decision")
             return Decided(proposal.decision, frozenset((slot.id,)))
         slot.carried = False
         self._end(slot, ABORTED)
         self.world.count("the log refuses a decision to the branch that carries it")
-        if isinstance(answer, ClaimHeld):
-            return ClaimConflict(answer.claim, answer.holder)
+        if isinstance(result, ClaimHeld):
+            return ClaimConflict(result.claim, result.holder)
         return NotRecorded(VOTED_FULL.reason)
 
     def commit_one_phase(self, slot: Slot) -> Verdict | None:
@@ -308,18 +308,18 @@ class Resource:
         return FINISHED
 
     def rollback(self, request: tuple[Branch, LogServer, str]) -> BranchOutcome | None:
-        branch, log, manner = request
+        branch, log, caller_role = request
         slot = self.slots[branch.xid.branch]
         if slot.log is not log:
             self.world.checker.touched(slot, log)
-        if manner is not SESSION and self._is_refused(slot, "ROLLBACK PREPARED"):
+        if caller_role is not SESSION and self._is_refused(slot, "ROLLBACK PREPARED"):
             return None
         if slot.state == PREPARED and slot.held:
             self.world.count("S22 a rollback finds its branch busy and is tried again")
             return None
-        if slot.state == PREPARED or (slot.state == WORKING and manner is SESSION):
+        if slot.state == PREPARED or (slot.state == WORKING and caller_role is SESSION):
             self._end(slot, ABORTED)
-        elif slot.state == WORKING and manner is DOUBT:
+        elif slot.state == WORKING and caller_role is DOUBT:
             # The name is unknown while its PREPARE may still arrive: its xid8 is in progress.
             self.world.count("a rollback waits for a PREPARE under way")
             return None
@@ -352,8 +352,8 @@ class Resource:
             if slot.state == WORKING and not slot.last:
                 self._end(slot, ABORTED)
 
-    def person_rolls_back(self) -> None:
-        """Run ROLLBACK PREPARED manually on the oldest prepared branch."""
+    def roll_back_manually(self) -> None:
+        """Roll back a prepared branch manually, as an operator would."""
         slot = next((s for s in self.prepared.values() if not s.shown), None)
         if slot is None:
             return

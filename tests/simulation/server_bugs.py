@@ -115,16 +115,19 @@ class _BeginsNearHorizon(Process):
 
 
 def _behind_the_fastest(**seen: Any) -> Any:
-    fastest = max([beat.clock_ms for beat in seen["alive"].values()] + [seen["now_ms"]])
+    fastest = max([heartbeat.clock_ms for heartbeat in seen["alive"].values()] + [seen["now_ms"]])
     alive = {
-        member: structs.replace(beat, clock_ms=fastest) for member, beat in seen["alive"].items()
+        member: structs.replace(heartbeat, clock_ms=fastest)
+        for member, heartbeat in seen["alive"].items()
     }
     return REAL.horizon_candidate(**{**seen, "alive": alive, "now_ms": fastest})
 
 
 class _TimesByTheFastest(Sweeper):
     def clock_ms(self) -> int:
-        return max([self.process.wall_ms(), *(beat.clock_ms for beat in self.alive.values())])
+        return max(
+            [self.process.wall_ms(), *(heartbeat.clock_ms for heartbeat in self.alive.values())]
+        )
 
 
 def _forgotten_is_aborted(world: Any, truth: Any, reading: Any) -> Status:

@@ -166,8 +166,8 @@ class RemoteClient(Client):
         if request == self.request and self.driver.core.phase is Phase.ACTIVE:
             self.send(repeat)
 
-    def vote_arrives(self, answer: tuple[int, Slot, Vote]) -> bool:
-        self.process.run(self.take_vote, answer)
+    def vote_arrives(self, response: tuple[int, Slot, Vote]) -> bool:
+        self.process.run(self.take_vote, response)
         return True
 
     def take_vote(self, request: int, slot: Slot, vote: Vote) -> None:
@@ -184,18 +184,18 @@ class RemoteClient(Client):
     # In the service's process.
 
     def arrives(self, request: tuple[Process, int, int]) -> bool:
-        service, number, wanted = request
-        service.run(self.serve, (service, number, wanted))
+        service, number, branch_index = request
+        service.run(self.serve, (service, number, branch_index))
         return True
 
-    def serve(self, service: Process, number: int, wanted: int) -> None:
+    def serve(self, service: Process, number: int, branch_index: int) -> None:
         """Join, work, and prepare when the request ends."""
-        resource, writes, refuses = self.plan.branches[wanted]
+        resource, writes, refuses = self.plan.branches[branch_index]
         target = self.world.resources[resource]
         if target.down or not service.ready or not service.has(target):
             return
         slot = open_slot(service, target, self.truth)
-        slot.refuses, slot.delta = refuses, self.deltas[wanted]
+        slot.refuses, slot.delta = refuses, self.deltas[branch_index]
         slot.called = self
         slot.writes = writes
         self.prepared.append((service, number, slot))
@@ -224,8 +224,8 @@ class RemoteClient(Client):
         else:
             self.tell_vote(*context, vote)
         if self.plan.number % STALKED == 0:
-            stranger = (service, Commit(slot.full), None, False)
-            self.world.at(0.01, self.order_arrives, stranger)
+            unsigned_order = (service, Commit(slot.full), None, False)
+            self.world.at(0.01, self.order_arrives, unsigned_order)
 
     def tell_vote(self, service: Process, number: int, slot: Slot, vote: Vote) -> None:
         self.world.network.call(
@@ -268,11 +268,11 @@ class RemoteClient(Client):
     def obeyed(self, context: tuple[Process, PendingOrder], ending: BranchOutcome | None) -> None:
         service, waiting = context
         if ending is not None and waiting is not None:
-            answer = (waiting, ending)
-            self.world.network.call(service, WIRE, self.ending_arrives, answer, _nothing, None)
+            response = (waiting, ending)
+            self.world.network.call(service, WIRE, self.ending_arrives, response, _nothing, None)
 
-    def ending_arrives(self, answer: tuple[PendingOrder, BranchOutcome]) -> bool:
-        waiting, ending = answer
+    def ending_arrives(self, response: tuple[PendingOrder, BranchOutcome]) -> bool:
+        waiting, ending = response
         waiting.driver.process.run(waiting.take, (ending,))
         return True
 
@@ -380,10 +380,10 @@ class HandedClient(Client):
         if not to.ready or transaction in to.drivers:
             return
         driver = to.drive(transaction, self.plan.seconds, (), votes_shared=True)
-        teller = HandedOutcomeReporter(driver, self.truth, lambda: self.tell_back(to))
+        reporter = HandedOutcomeReporter(driver, self.truth, lambda: self.tell_back(to))
         for slot, vote in self.votes.values():
             driver.post(Enlisted(slot.branch, vote))
-        to.later(self.plan.seconds, teller.deadline)
+        to.later(self.plan.seconds, reporter.deadline)
         driver.post(wish)
 
     def tell_back(self, to: Process) -> None:
@@ -395,9 +395,9 @@ class HandedOutcomeReporter(OutcomeReporter):
 
     __slots__ = ("tell_back",)
 
-    def __init__(self, driver: Any, truth: Any, tell_back: Callable[[], None]) -> None:
+    def __init__(self, driver: Any, truth: Any, notify_preparer: Callable[[], None]) -> None:
         super().__init__(driver, truth)
-        self.tell_back = tell_back
+        self.tell_back = notify_preparer
 
     def tell(self) -> None:
         super().tell()

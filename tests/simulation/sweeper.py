@@ -292,8 +292,8 @@ class Sweeper:
             return branches
         return [branch for branch in branches if str(branch.xid) not in self.quarantined]
 
-    def _swept(self, _: int, answer: bool | None) -> None:
-        if answer is None:
+    def _swept(self, _: int, response: bool | None) -> None:
+        if response is None:
             self._rest()
             return
         self._step(self._read_resources)
@@ -329,5 +329,5 @@ class Sweeper:
     def _forget(self) -> None:
         self._ask(self.log.forget, self.began_ms, self._forgotten)
 
-    def _forgotten(self, _: int, answer: tuple[int] | None) -> None:
+    def _forgotten(self, _: int, response: tuple[int] | None) -> None:
         self._rest()

@@ -39,7 +39,7 @@ def check_termination(world: World) -> None:
         world.poll(truth)
     old = max(world.checker.truths, default=None)
     _let_time_pass(world)
-    probes = [Probe(world, place) for place in range(world.options.processes)]
+    probes = [Probe(world, process_index) for process_index in range(world.options.processes)]
     world.run_until(world.now + BEAT_INTERVAL)
     for probe in probes:
         probe.begin_now()
@@ -149,10 +149,10 @@ def _remains(world: World, newest: TransactionId) -> DecisionRecord | None:
 class Probe:
     """A new transaction after healing, which must commit."""
 
-    def __init__(self, world: World, place: int) -> None:
+    def __init__(self, world: World, process_index: int) -> None:
         self.world = world
-        plan = Plan(1000 + place, Random(place), world.options)
-        plan.shape, plan.place, plan.seconds, plan.work = "plain", place, 1.0, 0.01
+        plan = Plan(1000 + process_index, Random(process_index), world.options)
+        plan.shape, plan.place, plan.seconds, plan.work = "plain", process_index, 1.0, 0.01
         plan.error, plan.meddle_at, plan.polls, plan.saga = False, -1.0, [], ""
         plan.branches = [(0, True, False), (1, True, False)]
         self.client = Client(world, plan)

@@ -128,42 +128,42 @@ class ReliableCluster:
 
 @virtual
 async def test_new_member_is_not_considered_dead(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = ReliableCluster(monkeypatch)
-    await place.village.open()
-    first = place.village.start()
-    await place.begin(first)  # it reads the live members
-    xid, _ = await place.begin(place.village.start())
-    await place.begin(first)
-    assert (await place.village.log.read(xid.transaction)).record is None
+    cluster = ReliableCluster(monkeypatch)
+    await cluster.village.open()
+    first = cluster.village.start()
+    await cluster.begin(first)  # it reads the live members
+    xid, _ = await cluster.begin(cluster.village.start())
+    await cluster.begin(first)
+    assert (await cluster.village.log.read(xid.transaction)).record is None
 
 
 @virtual
 async def test_brokers_may_expire_idle_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    place = ReliableCluster(monkeypatch)
-    await place.village.open()
-    process = place.village.start()
-    xid, branch = await place.begin(process)
+    cluster = ReliableCluster(monkeypatch)
+    await cluster.village.open()
+    process = cluster.village.start()
+    xid, branch = await cluster.begin(process)
     await process.finisher.rollback(branch)
     process.ids.release(xid.branch)
     await asyncio.sleep(8 * 86_400)
-    place.village.broker.ids.clear()
-    await place.begin(process)
-    assert len(await place.village.log.remembered()) == 1
+    cluster.village.broker.ids.clear()
+    await cluster.begin(process)
+    assert len(await cluster.village.log.remembered()) == 1
 
 
 @virtual
 async def test_late_completion_of_empty_branch_affects_no_other(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    place = ReliableCluster(monkeypatch)
-    await place.village.open()
-    process, other = place.village.start(), place.village.start()
-    xid, _, branch = await place.take(process)
+    cluster = ReliableCluster(monkeypatch)
+    await cluster.village.open()
+    process, other = cluster.village.start(), cluster.village.start()
+    xid, _, branch = await cluster.take(process)
     process.ids.release(xid.branch, is_unused=True)
     await asyncio.sleep(1)
-    later, _ = await place.begin(process)
+    later, _ = await cluster.begin(process)
     await other.finisher.rollback(branch)
-    assert [state.open for state in place.village.broker.ids.values()] == [later.transaction]
+    assert [state.open for state in cluster.village.broker.ids.values()] == [later.transaction]
 
 
 async def _always(self: object, *arguments: Any, **options: Any) -> bool:

@@ -168,9 +168,9 @@ class Process:
         transaction = rules.ticket_after(self.generate_id(), self.world.register.horizon)
         held = tuple(lock.held)
         proposal = Proposal(transaction, Decision(Verdict.COMMIT), locks=held)
-        answer = await self.log.propose(proposal)
+        result = await self.log.propose(proposal)
         named = self.world.register.read_key(held[0].claim).attempt
-        if isinstance(answer, Recorded) and (named is None or named.transaction != held[0].ticket):
+        if isinstance(result, Recorded) and (named is None or named.transaction != held[0].ticket):
             raise AssertionError("a former holder has committed")
 
 

@@ -198,6 +198,7 @@ class World:
         self.checker.status_read(truth, self.parts.status(self, truth, reading))
 
     def tell(self, truth: GroundTruth, outcome: Outcome, heuristic: bool) -> None:
+        """Count the outcome reported to a client and pass it to the checker."""
         label = "heuristic" if heuristic else outcome.value
         self.outcomes[label] = self.outcomes.get(label, 0) + 1
         if self.trace is not None:
@@ -227,9 +228,9 @@ class World:
             return "the resource went back to a time when it was prepared"
         if slot.truth.restored:
             return "the log was restored from a backup"
-        drawn = (id_time_ms(slot.truth.id) - self.epoch_ms) / 1000
+        generated_at = (id_time_ms(slot.truth.id) - self.epoch_ms) / 1000
         counted_at = slot.process.joined_at if slot.attended else slot.prepared_at
-        if counted_at + self.fastest - drawn >= RETENTION:
+        if counted_at + self.fastest - generated_at >= RETENTION:
             return "its transaction was older than the retention before anybody could know of it"
         return ""
 
@@ -269,21 +270,21 @@ class World:
 
     # Processes.
 
-    def log_of(self, place: int) -> LogServer:
-        return self.logs[place % len(self.logs)]
+    def log_of(self, process_index: int) -> LogServer:
+        return self.logs[process_index % len(self.logs)]
 
-    def boot(self, place: int) -> Process:
-        process = self.parts.process(self, place, self.log_of(place))
+    def boot(self, process_index: int) -> Process:
+        process = self.parts.process(self, process_index, self.log_of(process_index))
         if self.healed:
             process.crash_rate = 0.0
-        if place < len(self.processes):
-            self.processes[place] = process
+        if process_index < len(self.processes):
+            self.processes[process_index] = process
         else:
             self.processes.append(process)
         if self.trace is not None:
             self.note(f"{process} starts on {process.log}")
         process.start()
-        absent = self.options.on("absent-sweeper") and place % 2 == 0
+        absent = self.options.on("absent-sweeper") and process_index % 2 == 0
         if self.healed or not absent:
             sweeper = self.parts.sweeper(process)
             self.sweepers.append(sweeper)
@@ -297,15 +298,15 @@ class World:
         if self.processes[dead.place] is dead:
             self.boot(dead.place)
 
-    def some_process(self, place: int) -> Process | None:
+    def some_process(self, process_index: int) -> Process | None:
         """Find a coordinator that can serve a client now, starting at the given index."""
         for offset in range(len(self.processes)):
-            process = self.processes[(place + offset) % len(self.processes)]
+            process = self.processes[(process_index + offset) % len(self.processes)]
             if process.alive and process.ready and not process.paused:
                 return process
         return None
 
-    def key_process(self, first: int, place: int) -> Process | None:
+    def key_process(self, first: int, process_index: int) -> Process | None:
         """A coordinator on the log of the key's first caller."""
         candidates = [
             candidate
@@ -315,7 +316,7 @@ class World:
             and candidate.ready
             and not candidate.paused
         ]
-        return candidates[place % len(candidates)] if candidates else None
+        return candidates[process_index % len(candidates)] if candidates else None
 
     def other_process(self, process: Process) -> Process | None:
         candidates = [
@@ -336,8 +337,8 @@ class World:
         """Run the whole history. Raises `Violation` as soon as an invariant breaks."""
         options = self.options
         draw = Random(f"plans {options.seed}")
-        for place in range(options.processes):
-            self.boot(place)
+        for process_index in range(options.processes):
+            self.boot(process_index)
         self.run_until(0.3)
         for number in range(options.transactions):
             plan = clients.Plan(number, draw, options)
@@ -402,10 +403,13 @@ class World:
         self.processes[int(which * len(self.processes))].crash()
 
     def _clock_jump(self, which: float, amount: float) -> None:
-        place = int(which * len(self.skew))
-        before, self.skew[place] = self.skew[place], self.jump_most * (2.0 * amount - 1.0)
-        jump = abs(self.skew[place] - before)
-        if self.processes[place].alive and jump > RETENTION / 2:
+        process_index = int(which * len(self.skew))
+        before, self.skew[process_index] = (
+            self.skew[process_index],
+            self.jump_most * (2.0 * amount - 1.0),
+        )
+        jump = abs(self.skew[process_index] - before)
+        if self.processes[process_index].alive and jump > RETENTION / 2:
             self.count("S43 the clock of a living coordinator jumps")
             if jump > RETENTION:
                 self.count("S43 it jumps by more than the retention")
@@ -421,7 +425,7 @@ class World:
         log.register.raise_horizon(to)
 
     def _person(self, which: float, amount: float) -> None:
-        self.resources[int(which * len(self.resources))].person_rolls_back()
+        self.resources[int(which * len(self.resources))].roll_back_manually()
 
     def _heal(self) -> None:
         """Stop all faults and restart what is down. Paused processes resume on schedule."""
