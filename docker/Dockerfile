@@ -1,5 +1,5 @@
 # The coordinator daemon: `docker build -f docker/Dockerfile -t syncpoint .`, at the top of the
-# repository. Its file is /etc/syncpoint/syncpoint.toml; compose.yaml shows it at work.
+# repository. It reads /etc/syncpoint/syncpoint.toml; compose.yaml shows how to run it.
 
 FROM python:3.13-slim AS build
 RUN python -m venv /opt/syncpoint

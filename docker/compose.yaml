@@ -7,7 +7,7 @@ x-postgresql: &postgresql
   image: postgres:18
   command: ["postgres", "-c", "config_file=/etc/postgresql/postgresql.conf"]
   restart: unless-stopped
-  healthcheck: &soon
+  healthcheck: &healthcheck
     test: ["CMD-SHELL", "pg_isready --host 127.0.0.1 --username app"]
     interval: 1s
     timeout: 3s
@@ -25,7 +25,7 @@ x-etcd: &etcd
     ETCD_AUTO_COMPACTION_MODE: periodic
     ETCD_AUTO_COMPACTION_RETENTION: 5m
   healthcheck:
-    <<: *soon
+    <<: *healthcheck
     test: ["CMD", "/usr/local/bin/etcdctl", "endpoint", "health"]
 
 x-coordinator: &coordinator
@@ -50,7 +50,7 @@ x-coordinator: &coordinator
     - ./syncpoint.toml:/etc/syncpoint/syncpoint.toml:ro
     - coordinators:/var/lib/syncpoint  # tokens and the audit log, of all three
   healthcheck:
-    <<: *soon
+    <<: *healthcheck
     test: ["CMD", "python", "-c", "import ssl, urllib.request as web; web.urlopen('https://127.0.0.1:7979/readyz', timeout=3, context=ssl._create_unverified_context())"]
   depends_on:
     etcd-1: &started
@@ -138,7 +138,7 @@ services:
     ports: ["127.0.0.1:19092:19092"]
     volumes: ["kafka:/var/lib/kafka/data"]
     healthcheck:
-      <<: *soon
+      <<: *healthcheck
       test: ["CMD", "bash", "-c", "</dev/tcp/127.0.0.1/9092"]
 
 volumes:

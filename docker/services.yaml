@@ -2,14 +2,14 @@
 #   docker compose -f docker/services.yaml up -d --wait
 #   curl -X POST http://127.0.0.1:8001/transfers -H 'Idempotency-Key: 1' -H 'Content-Type: application/json' \
 #       -d '{"source": "alice", "target": "bob", "amount": 30}'
-# Kill either service in the middle of its work: the other one finishes what it leaves.
+# Kill either service in the middle of its work: the other one recovers its transactions.
 name: syncpoint-services
 
 x-postgresql: &postgresql
   image: postgres:18
   command: ["postgres", "-c", "max_prepared_transactions=64"]
   restart: unless-stopped
-  healthcheck: &soon
+  healthcheck: &healthcheck
     test: ["CMD-SHELL", "pg_isready --host 127.0.0.1 --username app"]
     interval: 1s
     timeout: 3s
@@ -31,10 +31,10 @@ x-service: &service
   environment:
     ACCOUNTS_URL: postgresql://app:${DATABASE_PASSWORD:-app}@accounts/accounts
     LEDGER_URL: postgresql://app:${DATABASE_PASSWORD:-app}@ledger/ledger
-    # In the first database, in a schema of its own that the first service makes.
+    # In the first database, in a schema of its own that the first service creates.
     SYNCPOINT_LOG: postgresql://app:${DATABASE_PASSWORD:-app}@accounts/accounts
   healthcheck:
-    <<: *soon
+    <<: *healthcheck
     test: ["CMD", "python", "-c", "import urllib.request as web; web.urlopen('http://127.0.0.1:8000/docs', timeout=3)"]
   depends_on:
     accounts: &healthy

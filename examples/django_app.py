@@ -31,7 +31,7 @@ url = conninfo_to_dict(os.environ["ACCOUNTS_URL"])
 settings.configure(
     ALLOWED_HOSTS=["127.0.0.1"],
     ROOT_URLCONF=__name__,
-    MIDDLEWARE=[f"{__name__}.Answers"],
+    MIDDLEWARE=[f"{__name__}.ErrorMiddleware"],
     LOGGING={
         "version": 1,
         "disable_existing_loggers": False,
@@ -72,14 +72,14 @@ class Account(models.Model):
         managed = False
 
 
-def key_of(request: HttpRequest) -> str:
+def get_key(request: HttpRequest) -> str:
     if not (key := request.headers.get("Idempotency-Key")):
-        raise BadRequest("give an Idempotency-Key")
+        raise BadRequest("missing Idempotency-Key")
     return key
 
 
 def post_transfer(request: HttpRequest) -> JsonResponse:
-    return JsonResponse({"balance": transfer(key_of(request), **json.loads(request.body))})
+    return JsonResponse({"balance": transfer(get_key(request), **json.loads(request.body))})
 
 
 @coordinator.transactional(timeout=5, idempotency_key=lambda key, **_: key, record_result=True)
@@ -97,7 +97,7 @@ def transfer(key: str, source: str, target: str, amount: int) -> int:
 
 @transaction.non_atomic_requests  # ATOMIC_REQUESTS is for synchronous views only
 async def post_deposit(request: HttpRequest) -> JsonResponse:
-    await deposit(key_of(request), **json.loads(request.body))
+    await deposit(get_key(request), **json.loads(request.body))
     return JsonResponse({})
 
 
@@ -109,7 +109,7 @@ async def deposit(key: str, source: str, target: str, amount: int) -> None:
     await conn.execute("INSERT INTO entry VALUES (%s, %s, %s)", (key, source, -amount))
 
 
-class Answers(MiddlewareMixin):
+class ErrorMiddleware(MiddlewareMixin):
     def process_exception(self, request: HttpRequest, error: Exception) -> JsonResponse | None:
         match error:
             case AlreadyDecided():
@@ -119,8 +119,8 @@ class Answers(MiddlewareMixin):
             case OutcomeUnknown():
                 return JsonResponse({"transaction": error.transaction_id}, status=202)
             case TransactionAborted(retryable=True) | LogUnavailable():
-                wait = {"Retry-After": "1"}
-                return JsonResponse({"error": str(error)}, status=503, headers=wait)
+                headers = {"Retry-After": "1"}
+                return JsonResponse({"error": str(error)}, status=503, headers=headers)
             case TransactionAborted():
                 return JsonResponse({"error": str(error)}, status=409)
         return None

@@ -86,15 +86,15 @@ def deposit(order: Order, key: Key) -> None:  # synchronous: FastAPI calls it in
 
 
 @app.exception_handler(TransactionError)
-async def answer(request: Request, error: TransactionError) -> JSONResponse:
+async def handle_error(request: Request, error: TransactionError) -> JSONResponse:
     match error:
         case AlreadyDecided():  # only where no result was recorded
             return JSONResponse({"transaction": error.transaction_id, "outcome": error.outcome})
         case IdempotencyKeyConflict():  # the message describes the first request
             return JSONResponse({"error": "this key was used for another request"}, 422)
         case OutcomeUnknown():
-            where = {"Location": f"/transactions/{error.transaction_id}"}
-            return JSONResponse({"transaction": error.transaction_id}, 202, where)
+            headers = {"Location": f"/transactions/{error.transaction_id}"}
+            return JSONResponse({"transaction": error.transaction_id}, 202, headers)
         case TransactionAborted(retryable=True) | LogUnavailable():
             return JSONResponse({"error": str(error)}, 503, {"Retry-After": "1"})
         case TransactionAborted():

@@ -28,7 +28,7 @@ app = Flask(__name__)
 
 @app.post("/transfers")
 def post_transfer() -> ResponseReturnValue:
-    key = request.headers.get("Idempotency-Key") or abort(400, "give an Idempotency-Key")
+    key = request.headers.get("Idempotency-Key") or abort(400, "missing Idempotency-Key")
     return {"balance": transfer(key, **request.get_json())}
 
 
@@ -57,14 +57,14 @@ def status(transaction_id: str) -> ResponseReturnValue:
 
 
 @app.errorhandler(IdempotencyKeyConflict)
-def another(error: IdempotencyKeyConflict) -> ResponseReturnValue:
+def key_conflict(error: IdempotencyKeyConflict) -> ResponseReturnValue:
     return {"error": "this key was used for another request"}, 422
 
 
 @app.errorhandler(OutcomeUnknown)
 def unknown(error: OutcomeUnknown) -> ResponseReturnValue:
-    where = {"Location": f"/transactions/{error.transaction_id}"}
-    return {"transaction": error.transaction_id}, 202, where
+    headers = {"Location": f"/transactions/{error.transaction_id}"}
+    return {"transaction": error.transaction_id}, 202, headers
 
 
 @app.errorhandler(TransactionAborted)

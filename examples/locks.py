@@ -12,57 +12,57 @@ from syncpoint import Coordinator, Lock, LockLost
 
 
 class Stock:
-    """A resource of your own. If `compares` is set, it rejects stale lock holders."""
+    """A resource of your own. If `fenced` is set, it rejects stale lock holders."""
 
-    def __init__(self, *, compares: bool) -> None:
+    def __init__(self, *, fenced: bool) -> None:
         self.items = 10
-        self._compares = compares
-        self._greatest = 0
+        self._fenced = fenced
+        self._max_token = 0
 
     def read(self, lock: Lock) -> int:
-        self._arrive(lock)
+        self._check_token(lock)
         return self.items
 
     def write(self, lock: Lock, items: int) -> None:
-        self._arrive(lock)
+        self._check_token(lock)
         self.items = items
 
-    def _arrive(self, lock: Lock) -> None:
-        if self._compares and lock.token < self._greatest:
-            raise LockLost(lock.names[0], "another shop has it by now")
-        self._greatest = max(self._greatest, lock.token)
+    def _check_token(self, lock: Lock) -> None:
+        if self._fenced and lock.token < self._max_token:
+            raise LockLost(lock.names[0], "another shop holds it now")
+        self._max_token = max(self._max_token, lock.token)
 
 
-async def sell(shop: Coordinator, stock: Stock, asleep: float = 0.0) -> None:
+async def sell(shop: Coordinator, stock: Stock, stall: float = 0.0) -> None:
     async with shop.lock("stock", ttl=0.1, wait=5) as lock:
         items = stock.read(lock)
-        await asyncio.sleep(asleep)
+        await asyncio.sleep(stall)
         stock.write(lock, items - 1)
 
 
-async def sell_two(*, compares: bool) -> int:
+async def sell_two(*, fenced: bool) -> int:
     """Sell two of ten items concurrently, and return the remaining stock."""
-    stock = Stock(compares=compares)
+    stock = Stock(fenced=fenced)
     async with (
         Coordinator("memory:shops", cluster="shops") as first,
         Coordinator("memory:shops", cluster="shops") as second,
     ):
-        sleeper = asyncio.create_task(sell(first, stock, asleep=0.5))
+        stalled = asyncio.create_task(sell(first, stock, stall=0.5))
         await asyncio.sleep(0.01)  # let the first shop acquire the lock
         await sell(second, stock)
         try:
-            await sleeper
+            await stalled
         except LockLost as lost:
-            print(f"  the sleeper is told: {lost}")
-            if compares:  # its write was rejected, so a retry is safe
+            print(f"  the stalled shop gets LockLost: {lost}")
+            if fenced:  # its write was rejected, so a retry is safe
                 await sell(first, stock)
     return stock.items
 
 
 async def main() -> None:
     print("Two items are sold out of ten, by two shops with a lock.")
-    print(f"Without the token {await sell_two(compares=False)} are left: a sale was lost.")
-    print(f"With the token {await sell_two(compares=True)} are left.")
+    print(f"Without the token {await sell_two(fenced=False)} are left: a sale was lost.")
+    print(f"With the token {await sell_two(fenced=True)} are left.")
 
 
 if __name__ == "__main__":

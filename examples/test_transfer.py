@@ -50,13 +50,13 @@ async def bank(urls: tuple[str, str]) -> AsyncIterator[Bank]:
         await (await bank.ledger.connection()).execute("DROP TABLE entry")
 
 
-async def test_a_transfer_is_in_both_databases(bank: Bank) -> None:
+async def test_transfer_commits_in_both_databases(bank: Bank) -> None:
     async with bank.coordinator:
         await bank.transfer("alice", "bob", 30)
         assert await tables(bank) == AFTER
 
 
-async def test_what_the_statements_do_without_keeping_it(bank: Bank) -> None:
+async def test_rolled_back_block_discards_transfer(bank: Bank) -> None:
     async with bank.coordinator:
         async with rolled_back(bank.coordinator):
             await bank.transfer("alice", "bob", 30)
@@ -64,14 +64,14 @@ async def test_what_the_statements_do_without_keeping_it(bank: Bank) -> None:
         assert await tables(bank) == BEFORE
 
 
-async def test_a_ledger_that_refuses_leaves_the_account_as_it_was(bank: Bank) -> None:
+async def test_no_vote_leaves_account_unchanged(bank: Bank) -> None:
     async with bank.coordinator:
         with vote_no(bank.ledger, "the disk is full"), pytest.raises(TransactionAborted):
             await bank.transfer("alice", "bob", 30)
         assert await tables(bank) == BEFORE
 
 
-async def test_a_lost_answer_does_not_move_money_twice(bank: Bank) -> None:
+async def test_lost_response_does_not_transfer_twice(bank: Bank) -> None:
     async with bank.coordinator:
         with lose_response(bank.ledger, "commit", times=2):
             await bank.transfer("alice", "bob", 30)
@@ -79,20 +79,18 @@ async def test_a_lost_answer_does_not_move_money_twice(bank: Bank) -> None:
 
 
 @pytest.mark.parametrize(
-    ("point", "end"),
+    ("point", "expected"),
     [("prepare:after", BEFORE), ("decide:before", BEFORE), ("decide:after", AFTER)],
 )
-async def test_after_a_crash_the_transfer_has_happened_or_not(
-    bank: Bank, point: str, end: object
-) -> None:
+async def test_transfer_is_atomic_after_crash(bank: Bank, point: str, expected: object) -> None:
     async with bank.coordinator, crash_at(bank.coordinator, point):
         await bank.transfer("alice", "bob", 30)
     await assert_atomic(bank.coordinator)  # opens it again, as a restart would
     async with bank.coordinator:
-        assert await tables(bank) == end
+        assert await tables(bank) == expected
 
 
-async def test_an_unknown_outcome_can_be_asked_for_later(bank: Bank) -> None:
+async def test_unknown_outcome_can_be_queried_later(bank: Bank) -> None:
     async with bank.coordinator:
         with unreachable(bank.coordinator), pytest.raises(OutcomeUnknown) as raised:
             async with bank.coordinator.transaction(timeout=0.5):

@@ -1,4 +1,4 @@
-# A Prometheus beside a daemon on the same machine: prometheus --config.file=prometheus.yml
+# Prometheus on the same machine as the daemon: prometheus --config.file=prometheus.yml
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
@@ -11,5 +11,5 @@ scrape_configs:
       - targets: ["127.0.0.1:7979"]
     # syncpoint token create prometheus --role reader --days 365 > syncpoint.token
     authorization: {credentials_file: syncpoint.token}
-    # A daemon on another machine answers by TLS:
+    # A daemon on another machine is reached over TLS:
     # scheme: https

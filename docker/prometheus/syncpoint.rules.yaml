@@ -1,4 +1,4 @@
-# Alerts on the metrics of `syncpoint serve`, or of a service that shows coordinator.metrics.
+# Alerts on the metrics of `syncpoint serve`, or of a service that exports coordinator.metrics.
 # In prometheus.yml: rule_files: [syncpoint.rules.yaml]. The meaning of each, and the steps to take:
 # docs/operations.md, "Alerts".
 groups:
@@ -24,14 +24,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.participant }}: {{ $value }} branches are quarantined"
-          description: They hold their locks until an operator ends them. `syncpoint list --state needs-person` names them.
+          description: They hold their locks until an operator resolves them. `syncpoint list --state needs-person` names them.
 
       - alert: SyncpointUnreadable
         expr: max(syncpoint_unreadable_records) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} records of the decision log cannot be read"
-          description: Their transactions wait; all others go on. `syncpoint list --state needs-person` names them.
+          description: Their transactions wait; all others continue. `syncpoint list --state needs-person` names them.
 
       - alert: SyncpointParticipantDown
         expr: max by (job, participant) (syncpoint_participant_up) == 0
@@ -39,7 +39,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.participant }} cannot be reached by any coordinator"
-          description: Decided transactions end there once it is back. `syncpoint check` says what is wrong.
+          description: Decided transactions complete there once it is back. `syncpoint check` reports the cause.
 
       - alert: SyncpointSlots
         expr: max by (job, participant) (syncpoint_prepared_slots_used / syncpoint_prepared_slots) > 0.8
@@ -56,8 +56,8 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }}: the decision log is slow, or does not answer ({{ $labels.work }})"
-          description: Every commit waits for it. `syncpoint check` looks at its disk, or its cluster.
+          summary: "{{ $labels.instance }}: the decision log is slow, or does not respond ({{ $labels.work }})"
+          description: Every commit waits for it. `syncpoint check` inspects its disk or its cluster.
 
       - alert: SyncpointNoSweep
         expr: (sum(rate(syncpoint_sweep_seconds_count[5m])) or vector(0)) == 0
@@ -65,4 +65,4 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No coordinator sweeps
-          description: Transactions that crashes leave behind keep their locks. Start `syncpoint serve`, or look into its log.
+          description: Transactions that crashes leave behind keep their locks. Start `syncpoint serve`, or check its log.

@@ -32,15 +32,15 @@ async def place_approved(order: Order) -> None:
 
 @sagas.saga
 async def order_with_approval(order: Order) -> str:
-    sagas.progress(f"somebody has to approve {order.price}")
+    sagas.progress(f"waiting for approval of {order.price}")
     try:
-        answer = await sagas.event("approved", Approval, timeout=WEEK)
+        approval = await sagas.event("approved", Approval, timeout=WEEK)
     except TimeoutError:
-        return "nobody has answered"
-    if not answer.granted:
-        return f"refused by {answer.by}"
+        return "no response"
+    if not approval.granted:
+        return f"rejected by {approval.by}"
     await place_approved(order)
-    return f"placed, approved by {answer.by}"
+    return f"placed, approved by {approval.by}"
 
 
 @app.post("/requests", status_code=202)
@@ -59,12 +59,12 @@ async def show(order: str) -> dict[str, Any]:
 
 @app.post("/requests/{order}/approval")
 async def approve(order: str, approval: Approval) -> dict[str, str]:
-    await sagas.send(order, "approved", approval, key="answer")  # the first decision wins
+    await sagas.send(order, "approved", approval, key="decision")  # the first decision wins
     return {"request": order}
 
 
 @app.exception_handler(NoSuchSaga)
 @app.exception_handler(SagaEnded)
 @app.exception_handler(IdempotencyKeyConflict)
-async def tell(request: Request, error: Exception) -> JSONResponse:
+async def handle_error(request: Request, error: Exception) -> JSONResponse:
     return JSONResponse({"error": str(error)}, 404 if isinstance(error, NoSuchSaga) else 409)

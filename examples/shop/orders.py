@@ -71,7 +71,7 @@ async def place(order: Order) -> dict[str, str]:
 
 @app.exception_handler(httpx.HTTPError)
 @app.exception_handler(TransactionError)
-async def answer(request: Request, error: Exception) -> JSONResponse:
+async def handle_error(request: Request, error: Exception) -> JSONResponse:
     if isinstance(error, OutcomeUnknown):
         return JSONResponse({"transaction": error.transaction_id}, 202)
     busy = isinstance(error, LogUnavailable) or getattr(error, "retryable", True)
