@@ -16,7 +16,7 @@ import pytest
 
 ROOT = Path(__file__).parent.parent
 PACKAGES = ("syncpoint", "coordinator", "participants", "saga")
-FOLDERS = (*PACKAGES, "tests", "examples")
+SOURCE_DIRECTORIES = (*PACKAGES, "tests", "examples")
 
 MAX_FILE_LINES = 600
 MAX_FUNCTION_LINES = 70
@@ -86,14 +86,14 @@ def count_lines(node: ast.AST, last_line: int, first_line: int = 1) -> int:
 
 
 def test_file_lists_are_not_empty() -> None:
-    assert len(python_files(*FOLDERS)) > 20
+    assert len(python_files(*SOURCE_DIRECTORIES)) > 20
     assert markdown_files()
 
 
 def test_file_length_is_limited() -> None:
     long = {
         relative_path(path)
-        for path in python_files(*FOLDERS)
+        for path in python_files(*SOURCE_DIRECTORIES)
         if count_lines(parse_file(path), len(read_text(path).splitlines())) > MAX_FILE_LINES
     }
     assert long - LONGER_FILES.keys() == set(), "split these files by responsibility"
@@ -103,7 +103,7 @@ def test_file_length_is_limited() -> None:
 def test_function_length_is_limited() -> None:
     long = [
         f"{relative_path(path)}:{node.lineno} {node.name}"
-        for path in python_files(*FOLDERS)
+        for path in python_files(*SOURCE_DIRECTORIES)
         for node in ast.walk(parse_file(path))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
         and count_lines(node, node.end_lineno, node.lineno) > MAX_FUNCTION_LINES
@@ -121,7 +121,7 @@ def test_files_have_no_hidden_characters() -> None:
     hidden = re.compile("[\x00-\x08\x0b-\x1f\x7f\u200b\u202a-\u202e\u2066-\u2069\ufeff\t]")
     wrong = [
         relative_path(path)
-        for path in (*python_files(*FOLDERS), *markdown_files())
+        for path in (*python_files(*SOURCE_DIRECTORIES), *markdown_files())
         if hidden.search(read_text(path))
         or (read_text(path) and not read_text(path).endswith("\n"))
     ]
@@ -146,7 +146,7 @@ def test_imports_within_a_folder_are_relative(folder: str) -> None:
 def test_legacy_import_names_are_unused() -> None:
     # Applications may have their own packages with these names.
     legacy = re.compile(r"^\s*(from|import) (coordinator|participants|saga)\b", re.MULTILINE)
-    paths = (path for path in python_files(*FOLDERS) if "released" not in path.parts)
+    paths = (path for path in python_files(*SOURCE_DIRECTORIES) if "released" not in path.parts)
     assert not [relative_path(path) for path in paths if legacy.search(read_text(path))]
 
 
@@ -204,7 +204,7 @@ def _entry_points() -> set[str]:
 
 def test_no_module_is_an_orphan() -> None:
     needed = _entry_points()
-    for path in python_files(*FOLDERS):
+    for path in python_files(*SOURCE_DIRECTORIES):
         needed |= set(_imported_by(path)) - {module_name(path)}
     orphans = [
         relative_path(path)

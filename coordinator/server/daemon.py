@@ -92,7 +92,7 @@ async def run(
             if not stopping:
                 raise
         finally:
-            health.obstacle = "it is stopping"
+            health.unready_reason = "it is stopping"
             polling.cancel()
             await asyncio.wait({polling})
             if lra is not None:
@@ -109,13 +109,13 @@ async def _open_coordinator(coordinator: Coordinator, health: HealthMonitor) -> 
         try:
             await coordinator.open(tolerate_unreachable=True)
         except LogUnavailable as error:
-            if health.obstacle != str(error):
-                health.obstacle = reason = str(error)
+            if health.unready_reason != str(error):
+                health.unready_reason = reason = str(error)
                 message = "waiting for the decision log: %s"
                 log_event(logger, logging.WARNING, "waiting", message, reason, reason=reason)
             await asyncio.sleep(OPEN_RETRY_SECONDS)
         else:
-            health.obstacle = ""
+            health.unready_reason = ""
             # A coordinator that has sagas also runs them in this process.
             coordinator.engine().is_daemon = not coordinator.companions
             return

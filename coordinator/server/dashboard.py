@@ -97,7 +97,9 @@ class Dashboard:
         principal, context, path = require_principal(request), self._context, get_raw_path(request)
         status = values["found"]
         if not isinstance(status, Overview):
-            status = build_overview(context.coordinator, context.poller, context.health.obstacle)
+            status = build_overview(
+                context.coordinator, context.poller, context.health.unready_reason
+            )
         paths = {endpoint.path: endpoint.role for endpoint in ACTION_ENDPOINTS}
         allowed = {path.replace(":path", "") for path, role in paths.items() if principal.may(role)}
         root = get_root_path(request)

@@ -30,7 +30,7 @@ class HealthMonitor:
     """Checks a daemon's readiness. `obstacle` is why its coordinator is not running, or empty."""
 
     def __init__(self, coordinator: Coordinator) -> None:
-        self.obstacle = "it is starting"
+        self.unready_reason = "it is starting"
         self._coordinator = coordinator
         self._check_task: asyncio.Task[Readiness] | None = None
 
@@ -41,8 +41,8 @@ class HealthMonitor:
         return await asyncio.shield(self._check_task)
 
     async def _check(self) -> Readiness:
-        if self.obstacle:
-            return Readiness(False, [self.obstacle], {})
+        if self.unready_reason:
+            return Readiness(False, [self.unready_reason], {})
         latest_round = self._coordinator.latest_round
         unreachable = dict(
             self._coordinator.unreachable if latest_round is None else latest_round.unreachable

@@ -114,7 +114,7 @@ class CalleeTransaction(GlobalTransaction):
         return self._driver.remote_branches
 
     @property
-    def has_worked(self) -> bool:
+    def has_enlistments(self) -> bool:
         """True if any participant is enlisted here."""
         return bool(self._driver.core.branches)
 

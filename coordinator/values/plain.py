@@ -17,7 +17,7 @@ from . import records, scalars
 from .errors import UnknownToThisCode
 from .hints import UnionMember, describe, field_annotations, is_typed_dict, reachable_classes
 
-WHAT_CAN_BE_RECORDED = (
+RECORDABLE_TYPES_HINT = (
     "plain values, dataclasses, msgspec structs and pydantic models can be recorded"
 )
 _BY_IDENTITY: Any = object.__eq__
@@ -36,7 +36,7 @@ def read_model(cls: Any, node: Any) -> Any:
 def write_model(value: Any) -> Any:
     """Serialize a pydantic model with its secrets masked; an `enc_hook` for msgspec."""
     if not records.is_model(type(value)):
-        raise TypeError(f"it holds a {type(value).__name__}: {WHAT_CAN_BE_RECORDED}")
+        raise TypeError(f"it holds a {type(value).__name__}: {RECORDABLE_TYPES_HINT}")
     return msgspec.Raw(value.model_dump_json(by_alias=True, round_trip=True).encode())
 
 

@@ -143,7 +143,7 @@ class ValueWriter:
                 content, state = objects.content(value), objects.attributes(value)
                 is_restorable = bool(objects.build(cls, content, state) == value)
         if not is_restorable or isinstance(value, defaultdict):
-            raise CodecError(f"it holds a {cls.__name__}: {plain.WHAT_CAN_BE_RECORDED}", path)
+            raise CodecError(f"it holds a {cls.__name__}: {plain.RECORDABLE_TYPES_HINT}", path)
         self.is_compatible = False
         node = {
             stored.STATE: {

@@ -42,7 +42,7 @@ _UNDEFINED_TABLE = "42P01"
 _UNDEFINED_COLUMN = "42703"
 _INSUFFICIENT_PRIVILEGE = "42501"
 
-NO_OFFSETS = (
+OFFSETS_UNSUPPORTED_MESSAGE = (
     "send_offsets is not possible in mode outbox: the records are sent later by a relay, so the "
     "offsets would be committed without them. Use mode prepared or last_resource, or write the "
     "offsets into a table of the database"
@@ -187,8 +187,8 @@ class Outbox:
     def reject_offsets(self, method: str, *, blocking: bool) -> TransactionError:
         """Doom the transaction, and return the error that `send_offsets` raises in this mode."""
         transaction = required(f"{self.name}.{method}", blocking=blocking)
-        transaction.doom(TransactionAborted(NO_OFFSETS))
-        return TransactionError(NO_OFFSETS)
+        transaction.doom(TransactionAborted(OFFSETS_UNSUPPORTED_MESSAGE))
+        return TransactionError(OFFSETS_UNSUPPORTED_MESSAGE)
 
     def _validate(
         self,

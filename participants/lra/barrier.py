@@ -95,7 +95,7 @@ class LRABarrier:
         self._row = (context.participant.name, context.action.id.partition("?")[0])
         self._request = current_request.get()
         self._number: int | None = None
-        self._keeps_block = True
+        self._commits_block = True
         self._stack: Any = None
 
     async def __aenter__(self) -> bool:
@@ -108,12 +108,12 @@ class LRABarrier:
                     cursor = await self._connection.execute(*statement)
                     state = _read_state(await cursor.fetchone() if _is_query(statement) else None)
                 if self._runs_block(is_outermost):
-                    if not self._keeps_block:
+                    if not self._commits_block:
                         stack.enter_context(suppress(Exception))
                         await stack.enter_async_context(self._connection.transaction())
                         stack.push(_force_rollback)
                     self._stack = stack.pop_all()
-                    return self._keeps_block
+                    return self._commits_block
         except BaseException:
             self._release_number()
             raise
@@ -128,7 +128,7 @@ class LRABarrier:
         has_committed = False
         try:
             is_suppressed: bool = await self._stack.__aexit__(kind, error, traceback)
-            has_committed = error is None or not self._keeps_block
+            has_committed = error is None or not self._commits_block
             return is_suppressed
         finally:
             if not has_committed:
@@ -144,12 +144,12 @@ class LRABarrier:
                     cursor = self._connection.execute(*statement)
                     state = _read_state(cursor.fetchone() if _is_query(statement) else None)
                 if self._runs_block(is_outermost):
-                    if not self._keeps_block:
+                    if not self._commits_block:
                         stack.enter_context(suppress(Exception))
                         stack.enter_context(self._connection.transaction())
                         stack.push(_force_rollback)
                     self._stack = stack.pop_all()
-                    return self._keeps_block
+                    return self._commits_block
         except BaseException:
             self._release_number()
             raise
@@ -164,7 +164,7 @@ class LRABarrier:
         has_committed = False
         try:
             is_suppressed: bool = self._stack.__exit__(kind, error, traceback)
-            has_committed = error is None or not self._keeps_block
+            has_committed = error is None or not self._commits_block
             return is_suppressed
         finally:
             if not has_committed:
@@ -179,14 +179,14 @@ class LRABarrier:
         An endpoint must still make its other calls and its response. A callback is left by an
         exception, unless that would roll back the barrier's row with an enclosing transaction.
         """
-        return self._keeps_block or self._task == "work" or not is_outermost
+        return self._commits_block or self._task == "work" or not is_outermost
 
     def _advance(self, statements: _Statements, state: str | None) -> _Statement | None:
         """Return the next statement, or record the decision after the last one."""
         try:
             return statements.send(state)
         except StopIteration as end:
-            self._keeps_block = end.value
+            self._commits_block = end.value
             return None
 
     def _decide(self) -> _Statements:

@@ -117,7 +117,7 @@ class FunctionRunner(DeterministicLoop):
         self._waiting: dict[StepId, _ResponseFuture] = {}
         self._listening: dict[StepId, _EventFuture] = {}
         self._occurrences: dict[str, int] = {}
-        self._declaring: dict[str, DeclaredErrorCodec] = {}
+        self._error_codecs: dict[str, DeclaredErrorCodec] = {}
         self._versions: dict[str, int] = {}
         self._random: Random | None = None
         self._has_warned = False
@@ -240,7 +240,7 @@ class FunctionRunner(DeterministicLoop):
         }
         message = "saga run %s: its function raised %s at %s"
         log_event(logger, logging.INFO, "raised", message, *fields.values(), **fields)
-        return FunctionRaised(to_cause(error, self._declaring.items()))
+        return FunctionRaised(to_cause(error, self._error_codecs.items()))
 
     # Used by the saga function.
 
@@ -264,7 +264,7 @@ class FunctionRunner(DeterministicLoop):
                     self._newer_code_error = error
                     raise
             case DeclaredError(value):
-                self._declaring[step.name] = step.errors
+                self._error_codecs[step.name] = step.errors
                 raise step.errors.decode(value)
             case StepFailure(error, message):
                 raise StepFailed(error, message)

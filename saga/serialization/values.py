@@ -24,7 +24,7 @@ from syncpoint.coordinator.values import objects, records
 from syncpoint.coordinator.values.codec import UnsupportedClass, ValueCodec
 from syncpoint.coordinator.values.errors import CodecError, UnknownToThisCode
 from syncpoint.coordinator.values.hints import UnionMember, describe, field_annotations
-from syncpoint.coordinator.values.plain import WHAT_CAN_BE_RECORDED
+from syncpoint.coordinator.values.plain import RECORDABLE_TYPES_HINT
 from syncpoint.coordinator.values.scalars import is_scalar
 
 MAX_VALUE_BYTES = 64 * 1024
@@ -243,12 +243,12 @@ def make_codec(kind: Any, subject: str) -> ValueCodec:
         return ValueCodec(kind)
     except UnsupportedClass as error:
         raise ConfigurationError(
-            f"{subject} cannot be recorded: {error}. {WHAT_CAN_BE_RECORDED.capitalize()}; "
+            f"{subject} cannot be recorded: {error}. {RECORDABLE_TYPES_HINT.capitalize()}; "
             "open connections and files inside the step, by a name that it is given"
         ) from None
     except (TypeError, NameError) as error:
         raise ConfigurationError(
-            f"{subject} cannot be recorded: {error}. {WHAT_CAN_BE_RECORDED.capitalize()}; "
+            f"{subject} cannot be recorded: {error}. {RECORDABLE_TYPES_HINT.capitalize()}; "
             "the classes "
             "of a union have to be told apart, as tagged msgspec structs and pydantic models are"
         ) from error

@@ -48,7 +48,7 @@ class BenchResult(msgspec.Struct, frozen=True, omit_defaults=True):
     """Records that arrived after the last transfer of their round had finished."""
 
 
-def summarise(case: str, clients: int, rounds: Rounds) -> BenchResult:
+def summarize(case: str, clients: int, rounds: Rounds) -> BenchResult:
     """Return the medians and the spread of the rounds, without ratios."""
     rates = [measurement.per_second for measurement in rounds]
     return BenchResult(

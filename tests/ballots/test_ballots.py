@@ -168,7 +168,7 @@ def test_restored_follower_and_lagging_member_do_not_elect(without: str) -> None
     scenario.slow = 0
     with expect_contradiction(without):
         scenario.write(scenario.process(), "third")
-        assert len(scenario.world.told) == 3
+        assert len(scenario.world.acknowledged) == 3
 
 
 @pytest.mark.parametrize("without", ["", "newest log"])
@@ -182,7 +182,7 @@ def test_restarted_member_with_newest_log_takes_part_in_election(without: str) -
     primary.crash()
     with expect_contradiction(without):
         scenario.write(scenario.process(), "third")
-        assert len(scenario.world.told) == 3
+        assert len(scenario.world.acknowledged) == 3
 
 
 def test_member_with_proven_loss_stops_the_log_until_the_others_are_back() -> None:
@@ -194,4 +194,4 @@ def test_member_with_proven_loss_stops_the_log_until_the_others_are_back() -> No
     primary.crash(copy)
     scenario.write(scenario.process(), "refused", lost={1})
     scenario.write(scenario.process(), "third")
-    assert [write.key for write in scenario.world.told] == ["first", "second", "third"]
+    assert [write.key for write in scenario.world.acknowledged] == ["first", "second", "third"]

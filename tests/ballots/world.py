@@ -24,9 +24,9 @@ RESTORE_FAULTS = ("late", "backup", "restore", "restore")
 class Call(msgspec.Struct):
     """A request in flight to one database. A join first fetches the primary's copy."""
 
-    place: int
+    index: int
     request: AcceptorRequest | PrimaryCopy
-    answer: Any = None
+    response: Any = None
     is_over: bool = False
 
 
@@ -46,11 +46,11 @@ class Worker:
         return [Call(index, request) for index, request in self.pending.calls]
 
     @property
-    def answers(self) -> list[Any]:
-        return [call.answer for call in self.calls]
+    def responses(self) -> list[Any]:
+        return [call.response for call in self.calls]
 
     def advance(self) -> None:
-        responses = None if isinstance(self.pending, Backoff) else self.answers
+        responses = None if isinstance(self.pending, Backoff) else self.responses
         try:
             self.pending = self.plan.send(responses)
         except StopIteration:
@@ -66,7 +66,7 @@ class World:
         self.draw = rng = Random(seed)
         self.without = without
         self.kind = RULES[without].proposer if without else Proposer
-        self.told: History = ()
+        self.acknowledged: History = ()
         """The longest log that was returned to any process."""
         count = rng.choice((3, 3, 3, 5))
         spare = rng.choice((0, 0, 0, 1, 2))
@@ -151,7 +151,7 @@ class World:
 
     def _read(self, proposer: Proposer) -> Plan[None]:
         for _ in range(4):
-            before = len(self.told)
+            before = len(self.acknowledged)
             if proposer.view is None:
                 yield from proposer.find_view()
             if proposer.view is not None:
@@ -173,12 +173,12 @@ class World:
 
     def _acknowledge(self, log: History, before: int = 0) -> None:
         """Check that a returned log is consistent with all earlier ones, and not stale."""
-        short, long = sorted((log, self.told), key=len)
+        short, long = sorted((log, self.acknowledged), key=len)
         if long[: len(short)] != short:
-            raise InvariantViolation(f"told {log} after {self.told}")
+            raise InvariantViolation(f"told {log} after {self.acknowledged}")
         if len(log) < before:
-            raise InvariantViolation(f"read {log} when {self.told[:before]} was known")
-        self.told = long
+            raise InvariantViolation(f"read {log} when {self.acknowledged[:before]} was known")
+        self.acknowledged = long
 
     # Message delivery and faults.
 
@@ -192,33 +192,33 @@ class World:
                 if rng.random() >= self.loss
                 else rng.choice(("mute", "late", "late", "lost"))
             )
-            self.steps.append((id(worker.proposer), call.place, delivery, call.request))
+            self.steps.append((id(worker.proposer), call.index, delivery, call.request))
             if delivery in ("done", "mute"):
                 response = self._execute(call)
                 if isinstance(response, PrimaryCopy):
                     call.request = response
                     return
                 if delivery == "done":
-                    call.answer = response
+                    call.response = response
                     if isinstance(response, LogPosition):
                         worker.proposer.note_position(response)
             elif delivery == "late":
-                self.late.append(Call(call.place, call.request))
+                self.late.append(Call(call.index, call.request))
             call.is_over = True
         waiting = [call for call in worker.calls if not call.is_over]
         if (
             waiting
             and isinstance(worker.pending, Broadcast)
-            and worker.pending.is_enough(worker.answers)
+            and worker.pending.is_enough(worker.responses)
             and rng.random() < 0.5
         ):
-            self.late += [Call(call.place, call.request) for call in waiting]
+            self.late += [Call(call.index, call.request) for call in waiting]
             waiting = []
         if not waiting:
             worker.advance()
 
     def _execute(self, call: Call) -> Any:
-        acceptor = self.acceptors[call.place]
+        acceptor = self.acceptors[call.index]
         match call.request:
             case PrimaryCopy():
                 return acceptor.join(call.request)
@@ -236,7 +236,7 @@ class World:
             call = self.late.pop(rng.randrange(len(self.late)))
             response = self._execute(call)
             if isinstance(response, PrimaryCopy):
-                self.late.append(Call(call.place, response))
+                self.late.append(Call(call.index, response))
         elif kind == "crash" and self.crashes:
             self.crashes -= 1
             victim.crash()
@@ -292,7 +292,7 @@ class RestoredWorld(World):
 
     def _write_without_loss(self, *, is_prompt: bool) -> None:
         """Write with a new process; with `is_prompt`, every member responds in time."""
-        proposer, before = self.kind(self.count), len(self.told)
+        proposer, before = self.kind(self.count), len(self.acknowledged)
         worker = Worker(proposer, self._write(proposer, Write("restored", "yes")))
         loss, self.loss = self.loss, 0.0
         while not worker.is_over:
@@ -304,7 +304,7 @@ class RestoredWorld(World):
                 worker.pending = Broadcast(worker.pending.calls)
             self._step(worker)
         self.loss = loss
-        if len(self.told) == before:
+        if len(self.acknowledged) == before:
             raise InvariantViolation("nothing can be written although all members respond")
 
 

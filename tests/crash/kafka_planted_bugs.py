@@ -74,7 +74,7 @@ def _list_nothing() -> None:
     KafkaBranchCompleter.recover = blind  # type: ignore[method-assign]
 
 
-def _answer_unasked() -> None:
+def _assume_last_resource_committed() -> None:
     async def hopeful(self: Kafka, branch: Branch, *, commit: bool) -> Verdict:
         return Verdict.COMMIT
 
@@ -111,7 +111,7 @@ PLANTED = {
     # The horizon protects another log's old branches, so recovery reports a failure instead.
     "recovery lists those of every log": Bug(_list_every_log, _killed_at(SENT), "I6"),
     "the last resource answers unasked": Bug(
-        _answer_unasked, _killed_at("ask:after", KafkaMode.LAST_RESOURCE), "I1"
+        _assume_last_resource_committed, _killed_at("ask:after", KafkaMode.LAST_RESOURCE), "I1"
     ),
 }
 """The bugs by description."""

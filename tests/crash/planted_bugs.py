@@ -54,7 +54,7 @@ def _commit_with_the_vote() -> None:
     PostgreSQL.prepare_at_once = lambda self, xid: None  # type: ignore[method-assign]
 
 
-def _answer_without_writing() -> None:
+def _acknowledge_without_writing() -> None:
     async def lying(self: SQLiteLog, proposal: Proposal) -> ProposalResult:
         return Recorded(DecisionRecord(proposal.transaction, proposal.decision), created=True)
 
@@ -69,7 +69,7 @@ def _take_silence_for_yes() -> None:
     vars(work)["classify_prepare"] = hopeful
 
 
-def _always_say_committed() -> None:
+def _always_report_committed() -> None:
     GlobalTransaction._raise_unless_committed = (  # type: ignore[method-assign]
         lambda self: None
     )
@@ -132,13 +132,13 @@ PLANTED = {
     "recovery presumes abort": Bug(_presume_abort, _killed_at("decide:after"), "I1"),
     "COMMIT PREPARED with the vote": Bug(_commit_with_the_vote, _killed_at("decide:before"), "I5"),
     "the log answers and has not written": Bug(
-        _answer_without_writing, _killed_at("commit:after", occurrence=2), "I5"
+        _acknowledge_without_writing, _killed_at("commit:after", occurrence=2), "I5"
     ),
     "a lost answer to PREPARE is a yes": Bug(
         _take_silence_for_yes, Case(Scenario.EXAMINED, "accounts PREPARE", 1, Fault.CUT), "I2"
     ),
     "every caller is told committed": Bug(
-        _always_say_committed, Case(Scenario.VOTE_NO, "ledger PREPARE", 1, Fault.CUT), "I4"
+        _always_report_committed, Case(Scenario.VOTE_NO, "ledger PREPARE", 1, Fault.CUT), "I4"
     ),
     "recovery leaves what is committed": Bug(
         _leave_what_is_committed, _killed_at("decide:after"), "I6"

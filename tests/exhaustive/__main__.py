@@ -91,7 +91,7 @@ class _SearchLimit:
         self.reached = ""
         self.interrupted = False
         self._most = most
-        self._began = self._told = time.monotonic()
+        self._began = self._printed_at = time.monotonic()
 
     def interrupt(self, *_: object) -> None:
         self.interrupted = True
@@ -101,8 +101,8 @@ class _SearchLimit:
         if sys.stderr.isatty():
             progress = f"\r\x1b[K{states:,} states, {waiting:,} wait\r"
             print(progress, end="", file=sys.stderr, flush=True)
-        elif now - self._told > SECONDS_BETWEEN_LINES:
-            self._told = now
+        elif now - self._printed_at > SECONDS_BETWEEN_LINES:
+            self._printed_at = now
             print(f"{states:,} states, {waiting:,} wait", file=sys.stderr, flush=True)
         most = self._most
         if self.interrupted:
@@ -133,7 +133,7 @@ def _search(name: str, bounds: Bounds, most: argparse.Namespace) -> None:
     row = (name, f"{result.states:,}", f"{result.moves:,}", f"{seconds:.0f}", size, what)
     print(f"| {' | '.join(row)} |", flush=True)
     if result.violation is not None:
-        print(result.story(), flush=True)
+        print(result.format_trace(), flush=True)
         sys.exit(FOUND)
     if bound.reached:
         sys.exit(INTERRUPTED if bound.interrupted else UNFINISHED)
@@ -167,7 +167,9 @@ def bug_table() -> int:
 
 def print_bug_trace(name: str) -> int:
     planted = next(candidate for candidate in PLANTED if candidate.name == name)
-    print(f"{planted.name}, against the rule that {planted.rule}\n\n{planted.find().story()}")
+    print(
+        f"{planted.name}, against the rule that {planted.rule}\n\n{planted.find().format_trace()}"
+    )
     return 0
 
 

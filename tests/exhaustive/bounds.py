@@ -64,7 +64,7 @@ class Bounds(NamedTuple):
             request's effect and its response.
     """
 
-    places: tuple[BranchSpec, ...]
+    specs: tuple[BranchSpec, ...]
     drives: tuple[int, ...] = (0,)
     sweepers: int = 1
     crashes: int = 1
@@ -79,7 +79,7 @@ class Bounds(NamedTuple):
 
     @property
     def transactions(self) -> tuple[TransactionId, ...]:
-        return IDS[: 1 + max(spec.transaction for spec in self.places)]
+        return IDS[: 1 + max(spec.transaction for spec in self.specs)]
 
 
 class Parts(NamedTuple):

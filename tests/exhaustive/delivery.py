@@ -45,11 +45,11 @@ from tests.exhaustive.state import (
     COMMITTED,
     CUT,
     DONE,
-    NOBODY,
+    NO_SENDER,
     PREPARED,
     QUARANTINED,
     READING,
-    TOLD_COMMITTED,
+    REPORTED_COMMITTED,
     WORKING,
     YES,
     Became,
@@ -69,7 +69,7 @@ READY = Vote(VoteKind.READY, b"nothing prepared")
 READ = Vote(VoteKind.READ_ONLY)
 NO = Vote(VoteKind.ABORTED, reason="a constraint failed")
 SILENT = Vote(VoteKind.ABORTED, reason="did not answer prepare", retryable=True)
-COMMIT_ANSWER, ABORT_ANSWER = (
+COMMIT_RESPONSE, ABORT_RESPONSE = (
     ResourceDecided(Verdict.COMMIT),
     ResourceDecided(Verdict.ABORT, "no", True),
 )
@@ -117,11 +117,11 @@ class Deliveries(World):
         draft = Draft(state)
         draft.mail.remove(number)
         if isinstance(mail.what, Slow):
-            self.hear(draft, mail._replace(what=mail.what.request), mail.what.answer)
+            self.handle_response(draft, mail._replace(what=mail.what.request), mail.what.answer)
             yield False, draft
             return
         for served, response in getattr(self, _SERVE[type(mail.what)])(draft, mail):
-            if mail.sender == NOBODY or response is None:
+            if mail.sender == NO_SENDER or response is None:
                 yield False, served
                 continue
             if self.bounds.slow_answers:
@@ -133,20 +133,20 @@ class Deliveries(World):
                 response_lost.faults -= 1
                 self.miss(response_lost, mail)
                 yield True, response_lost
-            self.hear(served, mail, response)
+            self.handle_response(served, mail, response)
             yield False, served
 
     # Requests. Each takes effect in one step.
 
-    def place(self, draft: Draft, branch: Branch) -> int:
+    def branch_index(self, draft: Draft, branch: Branch) -> int:
         """Return the index of the branch with that name."""
-        return self.place_of[branch.id]
+        return self.index_by_id[branch.id]
 
     def prepare(self, draft: Draft, mail: Message) -> Served:
-        index = self.place(draft, mail.what.branch)
+        index = self.branch_index(draft, mail.what.branch)
         branch = mail.what.branch.id
         state = draft.branches[index]
-        if self.places[index].kind == "last resource" and state == WORKING:
+        if self.specs[index].kind == "last resource" and state == WORKING:
             yield draft, Voted(branch, YES)
             return
         if state not in UNENDED:
@@ -166,7 +166,7 @@ class Deliveries(World):
         yield draft, Voted(branch, YES)
 
     def commit(self, draft: Draft, mail: Message) -> Served:
-        index = self.place(draft, mail.what.branch)
+        index = self.branch_index(draft, mail.what.branch)
         state = draft.branches[index]
         if state == READING:
             self.leave(draft, index, commits=True)
@@ -175,17 +175,17 @@ class Deliveries(World):
         elif state == COMMITTED and not mail.what.branch.token:
             raise Violation("person", "a stranger cannot tell what became of a branch: no token")
         elif state == ABORTED:
-            raise Violation("I1", f"{self.places[index].name} was to commit, but it has aborted")
+            raise Violation("I1", f"{self.specs[index].name} was to commit, but it has aborted")
         elif state in UNENDED:
             self.check_commit(draft, index)
             return
         yield draft, Finished(mail.what.branch.id)
 
     def roll_back(self, draft: Draft, mail: Message) -> Served:
-        index = self.place(draft, mail.what.branch)
+        index = self.branch_index(draft, mail.what.branch)
         if mail.what.branch.xid.log != self.branches[index].xid.log:
-            raise Violation("I8", f"{self.places[index].name} of another log is rolled back")
-        if mail.sender != NOBODY and self.is_own(mail.sender, index):
+            raise Violation("I8", f"{self.specs[index].name} of another log is rolled back")
+        if mail.sender != NO_SENDER and self.is_own(mail.sender, index):
             self._cancel_prepare(draft, mail, index)
             if draft.branches[index] == CUT and not self.unknown_is_done():
                 # The name is unknown while its PREPARE may still arrive: its xid8 is in progress.
@@ -204,13 +204,13 @@ class Deliveries(World):
         return False
 
     def _is_open_last(self, draft: Draft, index: int) -> bool:
-        return draft.branches[index] == WORKING and self.places[index].kind == "last resource"
+        return draft.branches[index] == WORKING and self.specs[index].kind == "last resource"
 
     def is_own(self, sender: int, index: int) -> bool:
         """Return True if the sender owns the session on which the branch works."""
-        if sender >= self.originals or self.places[index].kind not in _HERE:
+        if sender >= self.originals or self.specs[index].kind not in _HERE:
             return False
-        return self.bounds.drives[sender] == self.places[index].transaction
+        return self.bounds.drives[sender] == self.specs[index].transaction
 
     def _cancel_prepare(self, draft: Draft, rollback: Message, index: int) -> None:
         """Abandon the PREPARE. Anything still in flight is on a disconnected session."""
@@ -222,7 +222,7 @@ class Deliveries(World):
                 continue
             draft.mail.remove(number)
             if what is mail.what:
-                self.send(draft, mail._replace(sender=NOBODY))
+                self.send(draft, mail._replace(sender=NO_SENDER))
                 draft.branches[index] = CUT
             return
 
@@ -237,12 +237,12 @@ class Deliveries(World):
             action.locks,
         )
         response = self.change_log(draft, mail, lambda log: log.propose(proposal))
-        yield draft, self.read_answer(response)
+        yield draft, self.result_to_event(response)
 
     def carry(self, draft: Draft, mail: Message) -> Served:
         """The branch commits with the record in one transaction, or neither does."""
         action: CommitWithDecision = mail.what
-        index, branch = self.place(draft, action.branch), action.branch.id
+        index, branch = self.branch_index(draft, action.branch), action.branch.id
         if draft.branches[index] in UNENDED:
             refusing = draft.twin()
             self.end(refusing, index, ABORTED)
@@ -268,7 +268,7 @@ class Deliveries(World):
                 return
         yield draft, NotRecorded(NO.reason, False)
 
-    def read_answer(self, response: Any) -> Event:
+    def result_to_event(self, response: Any) -> Event:
         """Convert the log's result for a proposal to an event for the state machine."""
         if isinstance(response, BelowHorizon):
             return ProposalRejected()
@@ -285,24 +285,24 @@ class Deliveries(World):
         yield draft, ProposalRejected() if recorded is None else Resolved(recorded)
 
     def ask(self, draft: Draft, mail: Message) -> Served:
-        index = self.place(draft, mail.what.branch)
+        index = self.branch_index(draft, mail.what.branch)
         if draft.branches[index] == WORKING:
             self.end(draft, index, COMMITTED if mail.what.commit else ABORTED)
-        yield draft, COMMIT_ANSWER if draft.branches[index] == COMMITTED else ABORT_ANSWER
+        yield draft, COMMIT_RESPONSE if draft.branches[index] == COMMITTED else ABORT_RESPONSE
 
     def commit_one_phase(self, draft: Draft, mail: Message) -> Served:
-        index = self.place(draft, mail.what.branch)
+        index = self.branch_index(draft, mail.what.branch)
         if draft.branches[index] in UNENDED:
             refusing = draft.twin()
             self.end(refusing, index, ABORTED)
-            yield refusing, ABORT_ANSWER
+            yield refusing, ABORT_RESPONSE
             self.end(draft, index, COMMITTED, alone=True)
-        yield draft, COMMIT_ANSWER if draft.branches[index] == COMMITTED else ABORT_ANSWER
+        yield draft, COMMIT_RESPONSE if draft.branches[index] == COMMITTED else ABORT_RESPONSE
 
     def what_became(self, draft: Draft, mail: Message) -> Served:
-        index = self.place(draft, mail.what.action.branch)
+        index = self.branch_index(draft, mail.what.action.branch)
         if draft.branches[index] not in UNENDED:
-            yield draft, COMMIT_ANSWER if draft.branches[index] == COMMITTED else ABORT_ANSWER
+            yield draft, COMMIT_RESPONSE if draft.branches[index] == COMMITTED else ABORT_RESPONSE
 
     def mark(self, draft: Draft, mail: Message) -> Served:
         self.change_log(draft, mail.what, lambda log: log.finish([mail.what]))
@@ -317,7 +317,7 @@ class Deliveries(World):
         """Create and prepare a new branch, as a service does for every request that it receives."""
         index = next((n for n, s in enumerate(draft.branches) if s == ABSENT), None)
         if index is None:  # a duplicate request beyond the number of branches in the search
-            if mail.sender != NOBODY:
+            if mail.sender != NO_SENDER:
                 self.rest(draft, mail.sender)
             yield draft, None
             return
@@ -340,31 +340,33 @@ class Deliveries(World):
 
     # Responses.
 
-    def hear(self, draft: Draft, mail: Message, response: Any) -> None:
+    def handle_response(self, draft: Draft, mail: Message, response: Any) -> None:
         """Deliver a response to the sender of the request."""
         if mail.sender >= self.originals:
-            self.sweep_hears(draft, mail.sender - self.originals, response)
+            self.handle_sweep_response(draft, mail.sender - self.originals, response)
         elif isinstance(mail.what, Serve):
             self.enlist_remote(draft, mail, response)
         elif isinstance(mail.what, Settle | Name | ReadKey):
-            self.caller_hears(draft, mail, response)
+            self.handle_caller_response(draft, mail, response)
         else:
             self.feed(draft, mail.sender, response)
 
-    def sweep_hears(self, draft: Draft, sweeper: int, event: Event) -> None:
+    def handle_sweep_response(self, draft: Draft, sweeper: int, event: Event) -> None:
         raise NotImplementedError
 
     def enlist_remote(self, draft: Draft, mail: Message, response: Voted) -> None:
         """Enlist exactly one response per request, and none for an abandoned request."""
         core = draft.originals[mail.sender]
         active = core >= 0 and self.cores.cores[core].phase is Phase.ACTIVE
-        if active and draft.answered < 0 and mail.what.request == draft.requests:
-            draft.answered = self.place_of[response.branch]
-            self.feed(draft, mail.sender, Enlisted(self.branches[draft.answered], response.vote))
+        if active and draft.enlisted_branch < 0 and mail.what.request == draft.requests:
+            draft.enlisted_branch = self.index_by_id[response.branch]
+            self.feed(
+                draft, mail.sender, Enlisted(self.branches[draft.enlisted_branch], response.vote)
+            )
         elif core >= 0:
             self.rest(draft, mail.sender)
 
-    def caller_hears(self, draft: Draft, mail: Message, response: Any) -> None:
+    def handle_caller_response(self, draft: Draft, mail: Message, response: Any) -> None:
         """Handle the log's response to a second caller under the same key."""
         former = mail.what.former
         if isinstance(mail.what, Name):
@@ -391,13 +393,13 @@ class Deliveries(World):
         if status not in ("abort", "forgotten") or COMMITTED in self.writers(draft, 0):
             raise Violation("keys", "the next attempt begins while the former may still commit")
         draft.originals[mail.sender] = self.new_core(mail.transaction)
-        for number, spec in enumerate(self.places):
+        for number, spec in enumerate(self.specs):
             if spec.transaction == mail.transaction:
                 draft.branches[number] = WORKING
 
     def _key_has_committed(self, draft: Draft, mail: Message, holder: TransactionId) -> None:
         draft.originals[mail.sender] = DONE
-        self.tell(draft, IDS.index(holder), TOLD_COMMITTED)
+        self.report_outcome(draft, IDS.index(holder), REPORTED_COMMITTED)
 
     # Timeouts.
 
@@ -413,9 +415,9 @@ class Deliveries(World):
             self.miss(draft, mail._replace(what=mail.what.request))
             return draft
         if original and isinstance(mail.what, ON_SESSION):
-            index = self.place(draft, mail.what.branch)
-            self.send(draft, mail._replace(sender=NOBODY))  # it may still arrive
-            if draft.branches[index] == WORKING and self.places[index].kind != "last resource":
+            index = self.branch_index(draft, mail.what.branch)
+            self.send(draft, mail._replace(sender=NO_SENDER))  # it may still arrive
+            if draft.branches[index] == WORKING and self.specs[index].kind != "last resource":
                 draft.branches[index] = CUT
         self.miss(draft, mail)
         return draft
@@ -442,8 +444,8 @@ class Deliveries(World):
 
     def doubled(self, state: State, number: int) -> Draft | None:
         mail = self.mails[number]
-        if isinstance(mail.what, ONCE) or mail.sender == NOBODY:
+        if isinstance(mail.what, ONCE) or mail.sender == NO_SENDER:
             return None
         draft = Draft(state)
-        self.send(draft, mail._replace(sender=NOBODY))
+        self.send(draft, mail._replace(sender=NO_SENDER))
         return draft

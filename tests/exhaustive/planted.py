@@ -130,7 +130,7 @@ class _AbsentIsAbort(SearchWorld):
     def recovers(self, draft: Draft, sender: int, transaction: int, seen: list[int]) -> int:
         if self.logs.views[draft.log].records[transaction] is not None:
             return super().recovers(draft, sender, transaction, seen)
-        branches = [self.found(index) for index in seen]
+        branches = [self.recovered_branch(index) for index in seen]
         core = self.parts.transaction.in_doubt(self.transactions[transaction], branches)
         core.phase = Phase.ABORT_PROPOSED
         number, actions = self.cores.step(self.cores.number(core), ABORT_RECORDED)
@@ -158,18 +158,20 @@ class _IgnoresRejection(SearchWorld):
 class _SeesAllLogs(SearchWorld):
     """A branch of another log is in the same resource, under an id like ours."""
 
-    def found(self, index: int) -> Any:
-        branch = super().found(index)
+    def recovered_branch(self, index: int) -> Any:
+        branch = super().recovered_branch(index)
         xid = structs.replace(branch.xid, log=OTHER_LOG)
         return structs.replace(branch, xid=xid)
 
 
-class _EnlistsEveryAnswer(SearchWorld):
+class _EnlistsEveryResponse(SearchWorld):
     def enlist_remote(self, draft: Draft, mail: Message, response: Any) -> None:
         core = draft.originals[mail.sender]
         if core >= 0 and self.cores.cores[core].phase is Phase.ACTIVE:
-            draft.answered = self.place_of[response.branch]
-            self.feed(draft, mail.sender, Enlisted(self.branches[draft.answered], response.vote))
+            draft.enlisted_branch = self.index_by_id[response.branch]
+            self.feed(
+                draft, mail.sender, Enlisted(self.branches[draft.enlisted_branch], response.vote)
+            )
 
 
 class _DerivesNames(SearchWorld):
@@ -179,10 +181,10 @@ class _DerivesNames(SearchWorld):
         super().__init__(bounds, parts)
         local, first, _ = self.branches
         self.branches = (local, first, first)
-        self.place_of = {local.id: 0, first.id: 1}
+        self.index_by_id = {local.id: 0, first.id: 1}
 
-    def place(self, draft: Draft, branch: Branch) -> int:
-        number = super().place(draft, branch)
+    def branch_index(self, draft: Draft, branch: Branch) -> int:
+        number = super().branch_index(draft, branch)
         return 2 if number == 1 and draft.branches[2] == PREPARED else number
 
     def glimpses(self, state: State) -> Iterator[tuple[int, ...]]:
@@ -208,7 +210,7 @@ class _CommitsSeparately(SearchWorld):
     """The branch commits in a transaction of its own, before the decision."""
 
     def carry(self, draft: Draft, mail: Message) -> Served:
-        index = self.place(draft, mail.what.branch)
+        index = self.branch_index(draft, mail.what.branch)
         self.end(draft, index, COMMITTED)
         yield from self.decide(draft, mail)
 
@@ -295,7 +297,7 @@ OTHERS = (
         "every-answer-enlisted",
         "an answer to a request that was given up is dropped",
         SMALL["a called service"],
-        world=_EnlistsEveryAnswer,
+        world=_EnlistsEveryResponse,
     ),
     PlantedBug(
         "names-derived",

@@ -25,7 +25,7 @@ from tests.exhaustive.state import (
     COMMITTED,
     PREPARED,
     QUARANTINED,
-    TOLD_COMMITTED,
+    REPORTED_COMMITTED,
     Draft,
     State,
 )
@@ -153,7 +153,7 @@ class Sweeping(Deliveries):
             clears = self._clears(stage, records)
         due = False
         for transaction, record in enumerate(records):
-            seen = [n for n in stage.seen if self.places[n].transaction == transaction]
+            seen = [n for n in stage.seen if self.specs[n].transaction == transaction]
             if not seen and (record is None or record.finished):
                 continue
             due = True
@@ -177,18 +177,18 @@ class Sweeping(Deliveries):
 
     def recovers(self, draft: Draft, sender: int, transaction: int, seen: list[int]) -> int:
         """Create a core for a transaction found by a sweep, and request its abort."""
-        branches = [self.found(index) for index in seen]
+        branches = [self.recovered_branch(index) for index in seen]
         core = self.parts.transaction.in_doubt(IDS[transaction], branches)
         number, actions = self.cores.step(self.cores.number(core), FOUND)
         self.send_all(draft, sender, transaction, actions)
         return number
 
-    def found(self, index: int) -> Branch:
+    def recovered_branch(self, index: int) -> Branch:
         """Return the branch at `index` as a sweep finds it at its resource."""
         branch = self.branches[index]
         return Branch(branch.xid, branch.participant, b"xid8")
 
-    def sweep_hears(self, draft: Draft, sweeper: int, event: Event) -> None:
+    def handle_sweep_response(self, draft: Draft, sweeper: int, event: Event) -> None:
         stage = self.stages[draft.sweepers[sweeper]]
         core, actions = self.cores.step(stage.core, event)
         sender = self.originals + sweeper
@@ -217,19 +217,19 @@ class Sweeping(Deliveries):
         if self.is_still_there(state, index):
             self.quarantine(draft, index)
         following = stage._replace(seen=rest) if rest else self.house(draft.log, stage)
-        return following, f"looks at {self.places[index].name} again", draft
+        return following, f"looks at {self.specs[index].name} again", draft
 
     def is_still_there(self, state: State, index: int) -> bool:
         return state.branches[index] in (PREPARED, QUARANTINED)
 
     def quarantine(self, draft: Draft, index: int) -> None:
-        transaction, name = self.places[index].transaction, self.places[index].name
+        transaction, name = self.specs[index].transaction, self.specs[index].name
         if draft.branches[index] not in (PREPARED, QUARANTINED):
             raise Violation("I7", f"{name} was quarantined although it had ended before")
         if self.bounds.rules:
             raise Violation("I7", f"{name} was quarantined without need")
         committed = COMMITTED in self.writers(draft, transaction)
-        reported_committed = draft.told[transaction] == TOLD_COMMITTED
+        reported_committed = draft.reported[transaction] == REPORTED_COMMITTED
         if self.accepted(draft, index) and (committed or reported_committed):
             raise Violation("I9", f"{name} was forgotten although its transaction committed")
         draft.branches[index] = QUARANTINED
@@ -266,7 +266,7 @@ class Sweeping(Deliveries):
                     retention_ms=RETENTION_MS,
                     alive=self._alive(stage.flights, stage.old),
                     seen=[
-                        self.found(index)
+                        self.recovered_branch(index)
                         for index in stage.seen
                         if self.branches[index].participant == resource
                     ],

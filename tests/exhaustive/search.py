@@ -29,7 +29,7 @@ class SearchResult(NamedTuple):
     violation: Violation | None
     trace: list[str]
 
-    def story(self) -> str:
+    def format_trace(self) -> str:
         """The shortest path to the violation, followed by the violation."""
         return "\n".join([*self.trace, str(self.violation)])
 
@@ -136,11 +136,11 @@ class _Search:
         lines = []
         last = number
         while number >= 0:
-            lines.append(self.world.say(self.labels[number]))
+            lines.append(self.world.format_label(self.labels[number]))
             number = self.parents[number]
         return [*reversed(lines), *self.world.describe(self.states[last])]
 
     def _found(self, violation: Violation, trace: list[str]) -> SearchResult:
         if violation.name != "I6":
-            trace = [*trace, f"then: {self.world.say(self.world.last)}"]
+            trace = [*trace, f"then: {self.world.format_label(self.world.last)}"]
         return SearchResult(len(self.states), self.moves, 0, violation, trace)

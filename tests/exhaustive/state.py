@@ -26,12 +26,12 @@ STATES = (
 GONE, DONE, CALLS = -1, -2, -3
 """Markers in place of a core: crashed; finished; has not yet requested the key."""
 
-NOBODY = -1
+NO_SENDER = -1
 """The sender of an abandoned request."""
 
 YES = Vote(VoteKind.PREPARED, b"xid8")
 
-NOT_TOLD, TOLD_COMMITTED, TOLD_ABORTED = range(3)
+NOT_REPORTED, REPORTED_COMMITTED, REPORTED_ABORTED = range(3)
 
 
 class Message(NamedTuple):
@@ -50,12 +50,12 @@ class State(NamedTuple):
     log: int
     branches: tuple[int, ...]
     mail: tuple[int, ...]
-    told: tuple[int, ...]
+    reported: tuple[int, ...]
     crashes: tuple[int, ...]
     faults: int
     requests: int
     """Number of requests made to a called service."""
-    answered: int
+    enlisted_branch: int
     """The branch whose response was enlisted, or -1."""
     late: bool
     """Longer than the retention has passed since the beginning."""
@@ -66,18 +66,18 @@ class Draft:
     """Mutable copy of a state."""
 
     __slots__ = (
-        "answered",
         "branches",
         "crashes",
+        "enlisted_branch",
         "faults",
         "late",
         "log",
         "mail",
         "meddled",
         "originals",
+        "reported",
         "requests",
         "sweepers",
-        "told",
     )
 
     def __init__(self, state: State) -> None:
@@ -86,11 +86,11 @@ class Draft:
         self.log = state.log
         self.branches = list(state.branches)
         self.mail = list(state.mail)
-        self.told = list(state.told)
+        self.reported = list(state.reported)
         self.crashes = list(state.crashes)
         self.faults = state.faults
         self.requests = state.requests
-        self.answered = state.answered
+        self.enlisted_branch = state.enlisted_branch
         self.late = state.late
         self.meddled = state.meddled
 
@@ -105,11 +105,11 @@ class Draft:
             self.log,
             tuple(self.branches),
             tuple(self.mail),
-            tuple(self.told),
+            tuple(self.reported),
             tuple(self.crashes),
             self.faults,
             self.requests,
-            self.answered,
+            self.enlisted_branch,
             self.late,
             self.meddled,
         )

@@ -31,7 +31,7 @@ Record = Callable[[str, object], None]
 @pytest.mark.parametrize("name", SMALL)
 def test_no_state_breaks_an_invariant(name: str, record_property: Record) -> None:
     result = search(SearchWorld(SMALL[name]))
-    assert result.violation is None, result.story()
+    assert result.violation is None, result.format_trace()
     assert result.states > 1_000
     record_property("states", result.states)
     print(f"{name}: {result.states} states")
@@ -41,7 +41,7 @@ def test_duplicate_request_beyond_branch_limit_gets_response() -> None:
     """Otherwise its coordinator would wait forever, which looks like a violation of I6."""
     places = (BranchSpec("A"), BranchSpec("r1", "remote"))
     result = search(SearchWorld(Bounds(places, crashes=0, sweep_crashes=0)))
-    assert result.violation is None, result.story()
+    assert result.violation is None, result.format_trace()
 
 
 @pytest.mark.parametrize("planted", PLANTED, ids=[planted.name for planted in PLANTED])
@@ -107,7 +107,9 @@ def test_reductions_do_not_change_reachable_states(bounds: Bounds) -> None:
 
 def _visible(world: SearchWorld) -> set[tuple[Any, ...]]:
     states = reached(world)
-    return {(state.branches, world.logs.views[state.log].statuses, state.told) for state in states}
+    return {
+        (state.branches, world.logs.views[state.log].statuses, state.reported) for state in states
+    }
 
 
 def _exit_code_and_last_line(

@@ -32,7 +32,7 @@ from tests.exhaustive.state import (
     DONE,
     GONE,
     LEFT,
-    NOBODY,
+    NO_SENDER,
     QUARANTINED,
     READING,
     STATES,
@@ -90,7 +90,7 @@ class SearchWorld(Sweeping):
                     )
                     if again:
                         draft.mail.remove(number)
-                elif mail.sender == NOBODY and isinstance(mail.what, Decide):
+                elif mail.sender == NO_SENDER and isinstance(mail.what, Decide):
                     again = self._is_closed(draft, mail)
                     if again:
                         draft.mail.remove(number)
@@ -104,23 +104,23 @@ class SearchWorld(Sweeping):
         return forgotten or view.records[mail.transaction] is not None
 
     def _has_ended(self, draft: Draft, number: int, mail: Message) -> bool:
-        if draft.branches[self.place(draft, mail.what.branch)] not in _FINAL:
+        if draft.branches[self.branch_index(draft, mail.what.branch)] not in _FINAL:
             return False
         if isinstance(mail.what, Rollback) or mail.what.branch.token:
             draft.mail.remove(number)
-            if mail.sender != NOBODY:
-                self.hear(draft, mail, Finished(mail.what.branch.id))
+            if mail.sender != NO_SENDER:
+                self.handle_response(draft, mail, Finished(mail.what.branch.id))
             return True
         return False
 
     def _moves(self, state: State) -> Iterator[tuple[Label, bool, Draft]]:
         for number in dict.fromkeys(state.mail):
             self.note("arrives", number)
-            abandoned = self.mails[number].sender == NOBODY  # termination must not depend on it
+            abandoned = self.mails[number].sender == NO_SENDER  # termination must not depend on it
             for response_lost, draft in self.arrives(state, number):
                 kind = "answer is lost" if response_lost else "arrives"
                 yield (kind, number), response_lost or abandoned, draft
-            if state.faults and self.mails[number].sender != NOBODY:
+            if state.faults and self.mails[number].sender != NO_SENDER:
                 yield from self._losses(state, number)
         for original, core in enumerate(state.originals):
             if core >= 0 or core == CALLS:
@@ -167,16 +167,16 @@ class SearchWorld(Sweeping):
     def _wishes(self, state: State, original: int, core: int) -> Iterator[Event]:
         phase = self.cores.cores[core].phase
         if phase is Phase.ACTIVE:
-            remote = any(spec.kind == "remote" for spec in self.places)
-            if not remote or state.answered >= 0:
+            remote = any(spec.kind == "remote" for spec in self.specs)
+            if not remote or state.enlisted_branch >= 0:
                 yield COMMIT
             yield BODY_RAISED
         elif phase in _IN_PROGRESS:
             yield DEADLINE
 
     def _may_call(self, state: State) -> bool:
-        remote = sum(spec.kind == "remote" for spec in self.places)
-        return state.answered < 0 and state.requests < remote
+        remote = sum(spec.kind == "remote" for spec in self.specs)
+        return state.enlisted_branch < 0 and state.requests < remote
 
     def _crash(self, state: State, sender: int) -> Draft:
         """Crash a process: its requests are abandoned and its sessions end."""
@@ -189,7 +189,7 @@ class SearchWorld(Sweeping):
             if mail.sender != sender:
                 draft.mail.append(number)
             elif not isinstance(mail.what, Slow | Serve | Settle | Name | ReadKey):
-                self.send(draft, mail._replace(sender=NOBODY))
+                self.send(draft, mail._replace(sender=NO_SENDER))
         if sender >= self.originals:
             draft.sweepers[sender - self.originals] = 0
             return draft
@@ -230,7 +230,7 @@ class SearchWorld(Sweeping):
         if self.bounds.meddles and not state.meddled:
             draft = Draft(state)
             draft.meddled = True
-            self.send(draft, Message(NOBODY, 0, Decide(ABORT)))
+            self.send(draft, Message(NO_SENDER, 0, Decide(ABORT)))
             yield self.note("somebody asks for an abort by id"), True, draft
 
     def forgets(
@@ -251,7 +251,7 @@ class SearchWorld(Sweeping):
     def _expires(self, state: State, index: int) -> bool:
         """Return True if a last resource may time out a branch that no coordinator drives."""
         waits = any(core >= 0 for core in state.originals)
-        return self.places[index].kind == "last resource" and not waits
+        return self.specs[index].kind == "last resource" and not waits
 
     def _cut_off(self, state: State, index: int) -> Draft:
         """Let the server notice a lost session. Work not done by then is never done."""
@@ -277,43 +277,43 @@ class SearchWorld(Sweeping):
     def is_end(self, state: State) -> bool:
         """Return True if everything has completed and the log has purged it."""
         return (
-            all(self.mails[number].sender == NOBODY for number in state.mail)
+            all(self.mails[number].sender == NO_SENDER for number in state.mail)
             and not any(state.sweepers)
             and all(core in (GONE, DONE) for core in state.originals)
             and all(at in _ENDED for at in state.branches)
             and all(status == "forgotten" for status in self.logs.views[state.log].statuses)
         )
 
-    def _who(self, sender: int) -> str:
-        if sender == NOBODY:
+    def _format_sender(self, sender: int) -> str:
+        if sender == NO_SENDER:
             return "somebody who waits no more"
         if sender < self.originals:
             return f"coordinator {sender + 1}"
         return f"sweep {sender - self.originals + 1}"
 
-    def say(self, label: Label) -> str:
+    def format_label(self, label: Label) -> str:
         kind, *rest = label
         if kind in ("arrives", "answer is lost", "is lost", "is doubled", "is never delivered"):
             mail = self.mails[rest[0]]
             how = "arrives, its answer is lost" if kind == "answer is lost" else kind
-            return f"{self._who(mail.sender)}: {_brief(mail.what)} {how}"
+            return f"{self._format_sender(mail.sender)}: {_brief(mail.what)} {how}"
         if kind == "is cut off":
-            return f"the session of {self.places[rest[0]].name} is cut off"
+            return f"the session of {self.specs[rest[0]].name} is cut off"
         if kind == "event":
-            return f"{self._who(rest[0])}: {rest[1]}"
+            return f"{self._format_sender(rest[0])}: {rest[1]}"
         if kind == "sweeps":
-            return f"{self._who(self.originals + rest[0])} {rest[1]}"
+            return f"{self._format_sender(self.originals + rest[0])} {rest[1]}"
         if kind in ("crashes", "calls", "calls a service"):
-            return f"{self._who(rest[0])} {kind}"
+            return f"{self._format_sender(rest[0])} {kind}"
         return " ".join(str(part) for part in label)
 
     def describe(self, state: State) -> list[str]:
         lines = [
-            f"  {p.name}: {STATES[at]}" for p, at in zip(self.places, state.branches, strict=True)
+            f"  {p.name}: {STATES[at]}" for p, at in zip(self.specs, state.branches, strict=True)
         ]
         view = self.logs.views[state.log]
         lines.append(f"  the log: {', '.join(view.statuses)}")
-        lines += [f"  under way: {self.say(('arrives', n))}" for n in state.mail]
+        lines += [f"  under way: {self.format_label(('arrives', n))}" for n in state.mail]
         return lines
 
 

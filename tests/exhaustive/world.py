@@ -36,14 +36,14 @@ from tests.exhaustive.state import (
     COMMITTED,
     DONE,
     LEFT,
-    NOBODY,
-    NOT_TOLD,
+    NO_SENDER,
+    NOT_REPORTED,
     PREPARED,
     QUARANTINED,
     READING,
+    REPORTED_ABORTED,
+    REPORTED_COMMITTED,
     STATES,
-    TOLD_ABORTED,
-    TOLD_COMMITTED,
     WORKING,
     YES,
     Draft,
@@ -60,9 +60,9 @@ class World:
         self.bounds = bounds
         self.parts = parts
         self.transactions = bounds.transactions
-        self.places = bounds.places
-        self.branches = tuple(spec.branch for spec in bounds.places)
-        self.place_of = {branch.id: n for n, branch in enumerate(self.branches)}
+        self.specs = bounds.specs
+        self.branches = tuple(spec.branch for spec in bounds.specs)
+        self.index_by_id = {branch.id: n for n, branch in enumerate(self.branches)}
         self.cores = Cores()
         self.logs = Logs(parts.register, self.transactions)
         self.mails: list[Message] = []
@@ -92,17 +92,17 @@ class World:
             log=self.logs.number(register),
             branches=tuple(
                 ABSENT if bounds.keyed and spec.transaction else initial.get(spec.kind, WORKING)
-                for spec in self.places
+                for spec in self.specs
             ),
             mail=(),
-            told=(NOT_TOLD,) * len(self.transactions),
+            reported=(NOT_REPORTED,) * len(self.transactions),
             crashes=(
                 *(bounds.crashes for _ in bounds.drives),
                 *(bounds.sweep_crashes for _ in range(bounds.sweepers)),
             ),
             faults=bounds.faults,
             requests=0,
-            answered=-1,
+            enlisted_branch=-1,
             late=False,
             meddled=False,
         )
@@ -112,14 +112,14 @@ class World:
 
     def new_core(self, transaction: int) -> int:
         """Create a coordinator's core with its branches enlisted and nothing requested yet."""
-        handed = any(spec.kind == "handed" for spec in self.places)
+        handed = any(spec.kind == "handed" for spec in self.specs)
         claims = (KEY,) if self.bounds.keyed or self.bounds.claimed else ()
         number = self.cores.number(
             self.parts.transaction(IDS[transaction], claims=claims, votes_shared=handed)
         )
-        if self.bounds.meddles or any(spec.kind == "remote" for spec in self.places):
+        if self.bounds.meddles or any(spec.kind == "remote" for spec in self.specs):
             number, _ = self.cores.step(number, Published())
-        for spec, branch in zip(self.places, self.branches, strict=True):
+        for spec, branch in zip(self.specs, self.branches, strict=True):
             if spec.transaction == transaction and spec.kind != "remote":
                 vote = YES if spec.kind == "handed" else None
                 one_phase, last = spec.kind == "one phase", spec.kind == "last resource"
@@ -133,7 +133,7 @@ class World:
         number = self._mail_numbers.setdefault(mail, len(self.mails))
         if number == len(self.mails):
             self.mails.append(mail)
-            self.waiting.append(NOBODY if isinstance(mail.what, CompletionMark) else mail.sender)
+            self.waiting.append(NO_SENDER if isinstance(mail.what, CompletionMark) else mail.sender)
         return number
 
     def send(self, draft: Draft, mail: Message) -> None:
@@ -149,9 +149,9 @@ class World:
         self.send_all(draft, original, transaction, actions)
         outcome = self.cores.cores[core].outcome
         if outcome is Outcome.COMMITTED:
-            self.tell(draft, transaction, TOLD_COMMITTED)
+            self.report_outcome(draft, transaction, REPORTED_COMMITTED)
         elif outcome is Outcome.ABORTED:
-            self.tell(draft, transaction, TOLD_ABORTED)
+            self.report_outcome(draft, transaction, REPORTED_ABORTED)
         self.rest(draft, original)
 
     def send_all(
@@ -176,20 +176,20 @@ class World:
 
     # Invariants that apply to every process.
 
-    def tell(self, draft: Draft, transaction: int, reported: int) -> None:
+    def report_outcome(self, draft: Draft, transaction: int, reported: int) -> None:
         """Record the outcome reported to the client and check it (invariant I4)."""
-        before = draft.told[transaction]
+        before = draft.reported[transaction]
         if before == reported:
             return
-        if before != NOT_TOLD:
+        if before != NOT_REPORTED:
             raise Violation("I4", f"transaction {transaction + 1} is told two outcomes")
-        draft.told[transaction] = reported
+        draft.reported[transaction] = reported
         states = self.writers(draft, transaction)
         status = self.logs.views[draft.log].statuses[transaction]
-        if reported == TOLD_ABORTED and (COMMITTED in states or status == "commit"):
+        if reported == REPORTED_ABORTED and (COMMITTED in states or status == "commit"):
             raise Violation("I4", "told aborted, but the commit stands")
-        if reported == TOLD_COMMITTED and status != "commit":
-            alone = all(spec.kind == "one phase" for spec in self.places)
+        if reported == REPORTED_COMMITTED and status != "commit":
+            alone = all(spec.kind == "one phase" for spec in self.specs)
             if any(state not in (COMMITTED, LEFT, READING) for state in states):
                 raise Violation("I4", f"told committed, but {status} and {states}")
             if not alone and status == "abort":
@@ -200,14 +200,14 @@ class World:
         return [
             state
             for number, state in enumerate(draft.branches)
-            if self.places[number].transaction == transaction and self.accepted(draft, number)
+            if self.specs[number].transaction == transaction and self.accepted(draft, number)
         ]
 
     def accepted(self, draft: Draft, index: int) -> bool:
         """Return True if the client's coordinator has enlisted this branch."""
-        if self.places[index].kind != "remote":
+        if self.specs[index].kind != "remote":
             return True
-        return draft.answered == index
+        return draft.enlisted_branch == index
 
     def change_log(self, draft: Draft, name: Any, operation: Any) -> Any:
         """Apply one atomic log operation and check the log's invariants."""
@@ -232,7 +232,7 @@ class World:
             if former is None and record is not None:
                 self._check_decision(draft, transaction)
             if was != now:
-                self._check_told(draft, transaction, now)
+                self._check_reported(draft, transaction, now)
 
     def _check_deletion(self, draft: Draft, transaction: int, old: Any, new: Any) -> None:
         if new.statuses[transaction] != "forgotten":
@@ -241,9 +241,9 @@ class World:
             raise Violation("I9", "a delegation was deleted before it was answered")
         if old.statuses[transaction] == "commit":
             for branch in old.named[transaction]:
-                index = self.place_of[BranchId(branch)]
+                index = self.index_by_id[BranchId(branch)]
                 if draft.branches[index] != COMMITTED:
-                    what = f"{self.places[index].name} is {STATES[draft.branches[index]]}"
+                    what = f"{self.specs[index].name} is {STATES[draft.branches[index]]}"
                     raise Violation("I9", f"a commit was deleted while {what}")
 
     def _check_decision(self, draft: Draft, transaction: int) -> None:
@@ -255,7 +255,7 @@ class World:
             return
         named = {branch.id for branch in record.decision.named}
         for number, state in enumerate(draft.branches):
-            spec = self.places[number]
+            spec = self.specs[number]
             if spec.transaction != transaction or not self.accepted(draft, number):
                 continue
             if spec.kind == "last resource" or state in (READING, LEFT):
@@ -267,25 +267,25 @@ class World:
         if self.bounds.keyed and all(s == "commit" for s in self.logs.views[draft.log].statuses):
             raise Violation("keys", "both attempts under one key are recorded as committed")
 
-    def _check_told(self, draft: Draft, transaction: int, now: str) -> None:
-        reported = draft.told[transaction]
-        if reported == TOLD_ABORTED and now == "commit":
+    def _check_reported(self, draft: Draft, transaction: int, now: str) -> None:
+        reported = draft.reported[transaction]
+        if reported == REPORTED_ABORTED and now == "commit":
             raise Violation("I4", "told aborted, and then a commit was recorded")
-        if reported == TOLD_COMMITTED and now == "abort":
+        if reported == REPORTED_COMMITTED and now == "abort":
             raise Violation("I4", "told committed, and then an abort was recorded")
 
     def end(self, draft: Draft, index: int, state: int, *, alone: bool = False) -> None:
         """Complete a branch, in one phase if `alone`, and check the invariants."""
         draft.branches[index] = state
-        transaction, name = self.places[index].transaction, self.places[index].name
+        transaction, name = self.specs[index].transaction, self.specs[index].name
         states = self.writers(draft, transaction)
-        reported = draft.told[transaction]
+        reported = draft.reported[transaction]
         if state == ABORTED:
             if not self.accepted(draft, index):
                 return
             if COMMITTED in states:
                 raise Violation("I1", f"{name} aborts, but another branch has committed")
-            if reported == TOLD_COMMITTED:
+            if reported == REPORTED_COMMITTED:
                 raise Violation("I4", f"{name} aborts, but committed was told")
             return
         if not alone:
@@ -296,15 +296,15 @@ class World:
             raise Violation("I1", f"{name} commits, but no client's transaction rests on it")
         if ABORTED in states:
             raise Violation("I1", f"{name} commits, but another branch has aborted")
-        if reported == TOLD_ABORTED:
+        if reported == REPORTED_ABORTED:
             raise Violation("I4", f"{name} commits, but aborted was told")
         if self.bounds.keyed and list(draft.branches).count(COMMITTED) > 1:
             raise Violation("keys", "both attempts under one key have committed")
 
     def check_commit(self, draft: Draft, index: int) -> None:
         """Check I5: the decision is recorded before a branch commits."""
-        transaction, kind = self.places[index].transaction, self.places[index].kind
-        view, name = self.logs.views[draft.log], self.places[index].name
+        transaction, kind = self.specs[index].transaction, self.specs[index].kind
+        view, name = self.logs.views[draft.log], self.specs[index].name
         record = view.records[transaction]
         if kind == "last resource":
             if record is None or record.decision.last_resource is None:
@@ -315,7 +315,7 @@ class World:
     def leave(self, draft: Draft, index: int, *, commits: bool) -> None:
         """Complete a read-only branch. On commit it sends its notifications."""
         draft.branches[index] = LEFT
-        transaction, name = self.places[index].transaction, self.places[index].name
+        transaction, name = self.specs[index].transaction, self.specs[index].name
         status = self.logs.views[draft.log].statuses[transaction]
         if not commits or status in ("commit", "forgotten"):
             return

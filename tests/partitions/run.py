@@ -22,7 +22,7 @@ from tests.torture.failover.processes import Client
 from tests.torture.failover.run import Result
 from tests.torture.failover.servers import wait_until
 
-PATIENCE = 150.0
+RECOVERY_TIMEOUT = 150.0
 """Seconds after healing in which clients must resume, and in which all work must end."""
 PARTITION_SECONDS = (3.0, 12.0)
 """Shorter and longer than the transaction timeout of the workload."""
@@ -138,7 +138,9 @@ class _Runner:
                 }.issuperset(kinds)
             ]
 
-        wait_until(lambda: not any(client.is_running for client in find_stalled()), PATIENCE, 0.2)
+        wait_until(
+            lambda: not any(client.is_running for client in find_stalled()), RECOVERY_TIMEOUT, 0.2
+        )
         for client in find_stalled():
             self._stalls.append(f"client {client.plan.name} did not resume after {event}")
 
@@ -146,7 +148,7 @@ class _Runner:
         """Return the evidence once no work is left and two reads of the databases agree."""
         for client in self._clients.values():
             client.send("drain")
-        deadline, previous = time.monotonic() + PATIENCE, None
+        deadline, previous = time.monotonic() + RECOVERY_TIMEOUT, None
         while True:
             evidence = self._collect()
             is_final = evidence == previous and not any(check_completion(evidence))

@@ -137,9 +137,9 @@ class ReportsEarly(OutcomeReporter):
 
     def look(self) -> None:
         core = self.driver.core
-        if not self.told and core.phase is Phase.COMMIT_PROPOSED:
-            self.told = True
-            self.world.tell(self.truth, Outcome.COMMITTED, False)
+        if not self.has_reported and core.phase is Phase.COMMIT_PROPOSED:
+            self.has_reported = True
+            self.world.report_outcome(self.truth, Outcome.COMMITTED, False)
             return
         super().look()
 
@@ -147,12 +147,12 @@ class ReportsEarly(OutcomeReporter):
 class ReportsUnknownAsAborted(OutcomeReporter):
     __slots__ = ()
 
-    def tell(self) -> None:
+    def report(self) -> None:
         outcome = self.driver.outcome
-        self.told = True
+        self.has_reported = True
         self.driver.watcher = None
         reported = Outcome.ABORTED if outcome is Outcome.UNKNOWN else outcome
-        self.world.tell(self.truth, reported, bool(self.driver.core.heuristic))
+        self.world.report_outcome(self.truth, reported, bool(self.driver.core.heuristic))
 
 
 class MovesByLease(Caller):

@@ -28,23 +28,23 @@ class GroundTruth:
     __slots__ = (
         "aborted",
         "answer",
+        "by_operator",
         "committed",
         "decision",
         "deleted",
-        "heuristic_told",
+        "heuristic_reported",
         "id",
         "key",
         "log",
         "lost",
         "money",
         "one_phase",
-        "person",
         "quarantined",
+        "reported",
         "restored",
         "saga",
         "slots",
         "status",
-        "told",
         "undone",
     )
 
@@ -59,13 +59,13 @@ class GroundTruth:
         self.aborted = 0
         self.money = 0
         self.one_phase = False
-        self.person = False
+        self.by_operator = False
         self.undone = False
         self.lost = False
         self.restored = False
         self.quarantined = 0
-        self.told: Outcome | None = None
-        self.heuristic_told = False
+        self.reported: Outcome | None = None
+        self.heuristic_reported = False
         self.status = Status.UNDECIDED
         self.key: str | None = None
         self.saga: SagaStart | None = None
@@ -82,7 +82,7 @@ class GroundTruth:
     @property
     def disturbed(self) -> bool:
         """An operator completed a branch, or its resource lost acknowledged work."""
-        return self.person or self.undone
+        return self.by_operator or self.undone
 
 
 _RANKS = {Status.UNDECIDED: 0, Status.ABORTED: 1, Status.COMMITTED: 1, Status.FORGOTTEN: 2}
@@ -108,7 +108,7 @@ class Checker:
         slot.accepted = True
         if slot.state == ABORTED and slot.writes:
             slot.truth.aborted += 1
-            slot.truth.person = slot.truth.person or slot.by_person
+            slot.truth.by_operator = slot.truth.by_operator or slot.by_operator
 
     def branch_ended(self, slot: Slot) -> None:
         truth = slot.truth
@@ -123,12 +123,12 @@ class Checker:
         if not slot.accepted or not slot.writes:
             return
         truth.aborted += 1
-        if slot.by_person:
-            truth.person = True
+        if slot.by_operator:
+            truth.by_operator = True
             return
         if truth.committed and not truth.disturbed:
             raise Violation("I1", f"{slot} aborted, but {truth.committed} of its kind committed")
-        if truth.told is Outcome.COMMITTED and not truth.disturbed:
+        if truth.reported is Outcome.COMMITTED and not truth.disturbed:
             raise Violation("I4", f"{slot} aborted after the client was told committed")
         delegated = truth.decision is not None and truth.decision.last_resource is not None
         if delegated and truth.answer is None and slot.named_in(truth.decision):
@@ -141,7 +141,7 @@ class Checker:
             raise Violation("I1", f"{slot} committed, but no client's transaction rests on it")
         if truth.aborted and not truth.disturbed:
             raise Violation("I1", f"{slot} committed, but {truth.aborted} of its kind aborted")
-        if truth.told is Outcome.ABORTED:
+        if truth.reported is Outcome.ABORTED:
             raise Violation("I4", f"{slot} committed after the client was told aborted")
         if slot.last:
             if truth.decision is None or truth.decision.last_resource is None:
@@ -208,14 +208,14 @@ class Checker:
         if truth.one_phase:
             raise Violation("I1", f"{truth.id} committed in one phase, its register says otherwise")
         if decision.verdict is Verdict.ABORT:
-            if truth.told is Outcome.COMMITTED:
+            if truth.reported is Outcome.COMMITTED:
                 raise Violation("I4", f"{truth.id}: told committed, an abort was recorded")
             return
-        if truth.told is Outcome.ABORTED:
+        if truth.reported is Outcome.ABORTED:
             raise Violation("I4", f"{truth.id}: told aborted, {decision.verdict} was recorded")
         named = {branch.id for branch in decision.branches}
         for slot in truth.slots:
-            if not slot.accepted or slot.last or slot.by_person or slot.lost:
+            if not slot.accepted or slot.last or slot.by_operator or slot.lost:
                 continue
             if slot.carried and slot.id in named and slot.state == WORKING:
                 continue  # it commits with this very record
@@ -254,21 +254,23 @@ class Checker:
                 continue
             named = {branch.id for branch in truth.decision.branches}
             for slot in truth.slots:
-                undone = slot.by_person or slot.lost or slot.came_back
+                undone = slot.by_operator or slot.lost or slot.came_back
                 if slot.id in named and slot.state != COMMITTED and not undone:
                     raise Violation("I9", f"{truth.id} was deleted while {slot} had not ended")
 
     # Outcomes reported to clients and operators.
 
-    def told(self, truth: GroundTruth, outcome: Outcome, *, heuristic: bool = False) -> None:
+    def outcome_reported(
+        self, truth: GroundTruth, outcome: Outcome, *, heuristic: bool = False
+    ) -> None:
         """Check an outcome reported to a client against the ground truth (invariant I4)."""
-        truth.heuristic_told = truth.heuristic_told or heuristic
+        truth.heuristic_reported = truth.heuristic_reported or heuristic
         if outcome is Outcome.UNKNOWN:
-            truth.told = truth.told or outcome
+            truth.reported = truth.reported or outcome
             return
-        if truth.told not in (None, Outcome.UNKNOWN, outcome):
-            raise Violation("I4", f"{truth.id}: told {truth.told}, then {outcome}")
-        truth.told = outcome
+        if truth.reported not in (None, Outcome.UNKNOWN, outcome):
+            raise Violation("I4", f"{truth.id}: told {truth.reported}, then {outcome}")
+        truth.reported = outcome
         if outcome is Outcome.COMMITTED:
             if truth.outcome is Verdict.ABORT or (truth.aborted and not truth.disturbed):
                 raise Violation("I4", f"{truth.id}: told committed, but it aborted")
@@ -284,12 +286,12 @@ class Checker:
             _RANKS[status] == _RANKS[before] == 1 and status is not before
         ):
             raise Violation("I11", f"{truth.id} was {before}, now {status}")
-        if truth.told is Outcome.COMMITTED and status is Status.ABORTED:
+        if truth.reported is Outcome.COMMITTED and status is Status.ABORTED:
             raise Violation("I4", f"{truth.id}: told committed, its status is aborted")
-        if truth.told is Outcome.ABORTED and status is Status.COMMITTED:
+        if truth.reported is Outcome.ABORTED and status is Status.COMMITTED:
             raise Violation("I4", f"{truth.id}: told aborted, its status is committed")
 
-    def shown(self, slot: Slot) -> None:
+    def heuristic_reported(self, slot: Slot) -> None:
         """Check that a reported heuristic outcome was caused by outside interference."""
         slot.shown = True
         promoted = slot.timeline != slot.resource.timeline
@@ -369,7 +371,7 @@ class Checker:
         if truth.restored and any(slot.state == PREPARED for slot in truth.slots):
             return  # it was undecided, and is quarantined
         writers = [s for s in truth.slots if s.accepted and s.writes]
-        if truth.told is Outcome.COMMITTED and any(s.state != COMMITTED for s in writers):
+        if truth.reported is Outcome.COMMITTED and any(s.state != COMMITTED for s in writers):
             raise Violation("I4", f"{truth.id}: told committed, but {writers}")
         if truth.outcome is Verdict.COMMIT and any(s.state != COMMITTED for s in writers):
             raise Violation("I6", f"{truth.id} is decided commit, but {writers}")

@@ -35,8 +35,8 @@ class Plan:
         "error",
         "meddle_at",
         "number",
-        "place",
         "polls",
+        "process_index",
         "saga",
         "seconds",
         "shape",
@@ -48,7 +48,7 @@ class Plan:
         self.number = number
         self.shape = options.shape_at(draw.random())
         self.start = options.safety * 0.85 * draw.random()
-        self.place = int(draw.random() * options.processes)
+        self.process_index = int(draw.random() * options.processes)
         self.seconds = DEADLINE
         short, seconds = draw.random(), draw.random()
         if short < 0.3 and options.on("short-deadline"):
@@ -94,14 +94,14 @@ class Plan:
 class OutcomeReporter:
     """Waits for one driver as a caller of `commit()` does, and reports the outcome."""
 
-    __slots__ = ("driver", "late", "told", "truth", "world")
+    __slots__ = ("driver", "has_reported", "late", "truth", "world")
 
     def __init__(self, driver: Driver, truth: GroundTruth) -> None:
         self.driver = driver
         self.truth = truth
         self.world: World = driver.process.world
         self.late = False
-        self.told = False
+        self.has_reported = False
         driver.watcher = self.look
 
     def commit(self, sagas: tuple[SagaStart, ...] = ()) -> None:
@@ -114,34 +114,34 @@ class OutcomeReporter:
 
     def look(self) -> None:
         """Report the outcome if the transaction is over, or is late and decided."""
-        if self.told:
+        if self.has_reported:
             return
         driver = self.driver
         if driver.over or (self.late and driver.core.decided):
-            self.tell()
+            self.report()
 
     def deadline(self) -> None:
-        if self.told:
+        if self.has_reported:
             return
         driver = self.driver
         self.late = True
         if driver.core.decided:
-            self.tell()
+            self.report()
             return
         driver.post(AbortRequested("the deadline passed", True))
-        if not self.told:
+        if not self.has_reported:
             driver.process.later(GRACE, self.give_up)
 
     def give_up(self) -> None:
-        if not self.told:
-            self.tell()
+        if not self.has_reported:
+            self.report()
 
-    def tell(self) -> None:
+    def report(self) -> None:
         """Report the driver's current outcome to the client and stop watching the driver."""
-        self.told = True
+        self.has_reported = True
         driver = self.driver
         driver.watcher = None
-        self.world.tell(self.truth, driver.outcome, bool(driver.core.heuristic))
+        self.world.report_outcome(self.truth, driver.outcome, bool(driver.core.heuristic))
 
 
 class Client:
@@ -152,11 +152,11 @@ class Client:
         self.plan = plan
         self.process: Process
         self.driver: Driver
-        self.teller: OutcomeReporter
+        self.reporter: OutcomeReporter
         self.truth: GroundTruth
 
     def start(self) -> None:
-        process = self.world.some_process(self.plan.place)
+        process = self.world.some_process(self.plan.process_index)
         if process is None:
             self.world.count("no coordinator to begin at")
             return
@@ -166,7 +166,7 @@ class Client:
             return
         self.driver = driver
         self.truth = self.world.checker.truths[driver.core.id]
-        self.teller = self.world.parts.teller(driver, self.truth)
+        self.reporter = self.world.parts.teller(driver, self.truth)
         self.world.started(self.truth, self.plan)
         self.work()
 
@@ -174,21 +174,21 @@ class Client:
         return process.begin(self.plan.seconds)
 
     def work(self) -> None:
-        self.process.later(self.plan.seconds, self.teller.deadline)
+        self.process.later(self.plan.seconds, self.reporter.deadline)
         if self.plan.meddle_at >= 0.0:
             self.meddle_soon()
         if self.enlist_all():
             self.process.later(self.plan.work, self.finish)
         else:
-            self.teller.roll_back("a resource could not be reached")
+            self.reporter.roll_back("a resource could not be reached")
 
     def finish(self) -> None:
-        if self.teller.told or self.driver.core.phase is not Phase.ACTIVE:
+        if self.reporter.has_reported or self.driver.core.phase is not Phase.ACTIVE:
             return
         if self.plan.error:
-            self.teller.roll_back("the body raised")
+            self.reporter.roll_back("the body raised")
         else:
-            self.teller.commit(self.sagas())
+            self.reporter.commit(self.sagas())
 
     def sagas(self) -> tuple[SagaStart, ...]:
         """Return the saga to start on commit. Some transactions use the same saga id."""
@@ -228,7 +228,7 @@ class Client:
         self.world.at(self.plan.meddle_at, self.meddle)
 
     def meddle(self) -> None:
-        process = self.world.some_process(self.plan.place + 1)
+        process = self.world.some_process(self.plan.process_index + 1)
         if process is None or process.log is not self.process.log:
             return
         proposal = Proposal(self.truth.id, ABORT)

@@ -51,14 +51,14 @@ class DeadlockingClient(Client):
         self.waits = self.deadlocked = False
 
     def work(self) -> None:
-        self.process.later(self.plan.seconds, self.teller.deadline)
+        self.process.later(self.plan.seconds, self.reporter.deadline)
         self.lock(0)
 
     def lock(self, branch_index: int) -> None:
         resource, writes, refuses = self.plan.branches[branch_index]
         target = self.world.resources[resource]
         if not self.enlist(target, writes, refuses, self.plan.deltas[branch_index]):
-            self.teller.roll_back("a resource could not be reached")
+            self.reporter.roll_back("a resource could not be reached")
             return
         self.wait(branch_index, target, self.truth.slots[-1])
 

@@ -46,7 +46,7 @@ from syncpoint.coordinator.model import BranchId, BranchOutcome, Outcome, Verdic
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from tests.simulation.checkers import Violation
 from tests.simulation.network import NEVER
-from tests.simulation.resources import DOUBT, SESSION, STRANGER, Slot
+from tests.simulation.resources import DOUBT, OTHER_PROCESS, SESSION, Slot
 
 if TYPE_CHECKING:
     from tests.simulation.processes import Process
@@ -238,7 +238,7 @@ class Driver:
             self._again(self.decide, action)
             return
         self.out -= 1
-        self.post(self.read_answer(response))
+        self.post(self.result_to_event(response))
         if not self.once and action.decision.verdict is not Verdict.ABORT:
             self._count_sleep()
 
@@ -252,7 +252,7 @@ class Driver:
         elif phase is Phase.UNKNOWN:
             world.count("S07 who slept with all votes in hand is refused below the horizon")
 
-    def read_answer(self, response: ProposalResult) -> Event:
+    def result_to_event(self, response: ProposalResult) -> Event:
         """Convert the log's result for a proposal to an event for the state machine."""
         if isinstance(response, BelowHorizon):
             self.refused_at = self.process.world.now
@@ -332,7 +332,7 @@ class Driver:
             slot.called.order(self, action)
             return
         resource = slot.resource
-        request = (branch, self.process.log, STRANGER)
+        request = (branch, self.process.log, OTHER_PROCESS)
         self.ask(resource, resource.commit, request, self._committed, action)
 
     def _committed(self, action: Commit, ending: BranchOutcome | None) -> None:
@@ -349,13 +349,13 @@ class Driver:
         if slot.called is not None and not self.once:
             slot.called.order(self, action)
             return
-        caller_role = STRANGER
+        caller_role = OTHER_PROCESS
         if slot.process is process and not self.once:
-            caller_role = self._manner(slot)
+            caller_role = self._caller_role(slot)
         request = (branch, process.log, caller_role)
         self.ask(slot.resource, slot.resource.rollback, request, self._rolled_back, action)
 
-    def _manner(self, slot: Slot) -> str:
+    def _caller_role(self, slot: Slot) -> str:
         """Choose to complete on the session, or by name if PREPARE may have been sent."""
         if slot.id in self.preparing:
             slot.doubt = True

@@ -47,13 +47,13 @@ class Caller(Client):
         super().__init__(world, plan)
         self.key = key
         self.claim = Claim("key", key)
-        self.place = process_index
+        self.process_index = process_index
         self.number = number
         self.expected: TransactionId | None = None
         self.waited = False
 
     def start(self) -> None:
-        process = self.world.key_process(self.plan.place, self.place)
+        process = self.world.key_process(self.plan.process_index, self.process_index)
         if process is None:
             return
         self.process = process
@@ -121,7 +121,7 @@ class Caller(Client):
     def already_committed(self, holder: TransactionId) -> None:
         self.world.count("a caller learns that its key has committed")
         truth = self.world.checker.truths[holder]
-        self.world.checker.told(truth, Outcome.COMMITTED)
+        self.world.checker.outcome_reported(truth, Outcome.COMMITTED)
 
     # This caller's own attempt.
 
@@ -131,9 +131,9 @@ class Caller(Client):
             return
         self.driver = driver
         self.truth = self.world.checker.truths[driver.core.id]
-        self.teller = self.world.parts.teller(driver, self.truth)
+        self.reporter = self.world.parts.teller(driver, self.truth)
         self.world.started(self.truth, self.plan)
-        self.process.later(self.plan.seconds, self.teller.deadline)
+        self.process.later(self.plan.seconds, self.reporter.deadline)
         self.name = KeyAttempt(driver.core.id, int(self.plan.seconds * 1000), self.process.member)
         self.ask(self.process.log.name_attempt, (self.claim, self.name, former), self._named)
 
@@ -145,10 +145,10 @@ class Caller(Client):
             return
         if state.holder is not None or state.attempt != self.name:
             self.world.count("two callers race for a key")
-            self.teller.roll_back("another attempt holds the key")
+            self.reporter.roll_back("another attempt holds the key")
             return
         self.world.checker.attempt_begins(self.key, self.truth)
         if self.enlist_all():
             self.process.later(self.plan.work, self.finish)
         else:
-            self.teller.roll_back("a resource could not be reached")
+            self.reporter.roll_back("a resource could not be reached")

@@ -182,10 +182,10 @@ class LogServer:
         if incident.kind is None:
             self.world.quarantined(slot, refused_at)
         else:
-            self.world.checker.shown(slot)
+            self.world.checker.heuristic_reported(slot)
             if slot.lost:
                 self.world.count("S28 a lost branch of a commit is shown to a person")
-            elif slot.by_person:
+            elif slot.by_operator:
                 self.world.count("S31 what a person ended against the decision is shown")
         return True
 

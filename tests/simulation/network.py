@@ -68,7 +68,7 @@ class Network:
         world = self.world
         draw = world.random
         if (process.lacks or process.log_broken) and not process.reaches(server, operation):
-            self._no_answer(process, done, context, world.now + 0.02)
+            self._time_out(process, done, context, world.now + 0.02)
             return NEVER
         if process.crash_rate and draw() < process.crash_rate:
             process.crash()
@@ -81,7 +81,7 @@ class Network:
             if chance < self.delay:
                 if chance < self.loss:
                     world.count("a request is lost")
-                    self._no_answer(process, done, context, now + CALL_TIMEOUT)
+                    self._time_out(process, done, context, now + CALL_TIMEOUT)
                     return NEVER
                 if chance < self.lost_answer:
                     lost = True
@@ -104,7 +104,7 @@ class Network:
             ),
         )
         if lost:
-            self._no_answer(process, done, context, now + CALL_TIMEOUT)
+            self._time_out(process, done, context, now + CALL_TIMEOUT)
         return arrival
 
     def _arrive(
@@ -184,7 +184,7 @@ class Network:
         else:
             operation(request)
 
-    def _no_answer(
+    def _time_out(
         self, process: Process, done: Callable[[Any, Any], None], context: Any, at: float
     ) -> None:
         self.world.at(at - self.world.now, process.deliver, done, context, None)

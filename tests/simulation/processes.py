@@ -18,8 +18,8 @@ from syncpoint.coordinator.protocol import Phase, Published
 from tests.simulation import disasters
 from tests.simulation.drivers import Driver
 from tests.simulation.faults import (
-    BEAT_INTERVAL,
     DEADLINE,
+    HEARTBEAT_INTERVAL,
     MARKS_INTERVAL,
     PUBLISHED_AFTER,
     RETENTION,
@@ -37,7 +37,7 @@ class Process:
 
     def __init__(self, world: World, index: int, log: LogServer) -> None:
         self.world = world
-        self.place = index
+        self.index = index
         self.log = log
         self.member = MemberId(f"{world.number():016x}")
         self.alive = True
@@ -57,12 +57,12 @@ class Process:
         self.horizon = self.created
         self.seen_horizon_at = 0.0
         self.latest_clock_ms = 0
-        self._beats = 0
+        self._heartbeat_count = 0
         self._marks: list[CompletionMark] = []
         self._marking = False
 
     def __repr__(self) -> str:
-        return f"P{self.place}.{self.member[-3:]}"
+        return f"P{self.index}.{self.member[-3:]}"
 
     def has(self, resource: Resource) -> bool:
         """Return True if its settings include this participant."""
@@ -80,17 +80,17 @@ class Process:
     # Clocks.
 
     def monotonic(self) -> float:
-        return self.world.now * self.world.tempo[self.place] + 7.0 * self.place
+        return self.world.now * self.world.tempo[self.index] + 7.0 * self.index
 
     def wall_ms(self) -> int:
         world = self.world
-        return world.epoch_ms + int((world.now + world.skew[self.place]) * 1000)
+        return world.epoch_ms + int((world.now + world.skew[self.index]) * 1000)
 
     # Lifecycle.
 
     def start(self) -> None:
         """Join, so that the horizon waits for this clock, then read the current horizon."""
-        self.beat()
+        self.send_heartbeat()
         self.later(0.0, self._learn_horizon)
 
     def _learn_horizon(self) -> None:
@@ -227,13 +227,17 @@ class Process:
 
     # Background work.
 
-    def beat(self) -> None:
+    def send_heartbeat(self) -> None:
         """Publish a heartbeat and schedule the next one."""
-        self.world.members[self.log.id][self.member] = (self._beat(), self, self.world.now)
-        self.later(BEAT_INTERVAL, self.beat)
+        self.world.members[self.log.id][self.member] = (
+            self._build_heartbeat(),
+            self,
+            self.world.now,
+        )
+        self.later(HEARTBEAT_INTERVAL, self.send_heartbeat)
 
-    def _beat(self) -> Heartbeat:
-        self._beats += 1
+    def _build_heartbeat(self) -> Heartbeat:
+        self._heartbeat_count += 1
         in_flight: list[InFlightTransaction] = []
         if self.drivers:
             now = self.monotonic()
@@ -246,7 +250,7 @@ class Process:
                 in_flight.append(InFlightTransaction(driver.core.id, left, driver.core.phase.value))
         clock_ms = self.wall_ms()
         self.latest_clock_ms = max(self.latest_clock_ms, clock_ms)
-        return Heartbeat(clock_ms, self._beats, in_flight)
+        return Heartbeat(clock_ms, self._heartbeat_count, in_flight)
 
     def mark(self, mark: CompletionMark) -> None:
         """Queue a completion record, to be written later in a batch."""

@@ -55,7 +55,7 @@ HANGS = object()
 NO_LIMIT = 1_000_000
 
 # The relationship of a rollback's caller to the branch.
-SESSION, DOUBT, STRANGER = "session", "doubt", "stranger"
+SESSION, DOUBT, OTHER_PROCESS = "session", "doubt", "stranger"
 
 
 class Slot:
@@ -67,7 +67,7 @@ class Slot:
         "attended",
         "begun_at",
         "branch",
-        "by_person",
+        "by_operator",
         "called",
         "came_back",
         "carried",
@@ -114,7 +114,7 @@ class Slot:
         """Its xid, and how often its server had crashed before assigning it."""
         self.state = WORKING
         self.accepted = False
-        self.by_person = False
+        self.by_operator = False
         self.called: Any = None
         """The client whose called service prepared it and completes it on request."""
         self.may_stay = self.carried = False
@@ -357,7 +357,7 @@ class Resource:
         slot = next((s for s in self.prepared.values() if not s.shown), None)
         if slot is None:
             return
-        slot.by_person = True
+        slot.by_operator = True
         self.world.count("S31 a person rolls a branch back by hand")
         self._end(slot, ABORTED)
 

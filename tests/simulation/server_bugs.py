@@ -26,7 +26,7 @@ from tests.simulation.keys import Caller
 from tests.simulation.logserver import LogServer
 from tests.simulation.planting import Bug, mutant
 from tests.simulation.processes import Process
-from tests.simulation.resources import STRANGER, VOTED_PREPARED, Resource, Slot
+from tests.simulation.resources import OTHER_PROCESS, VOTED_PREPARED, Resource, Slot
 from tests.simulation.sweeper import Sweeper
 from tests.simulation.world import REAL
 
@@ -39,7 +39,7 @@ class _RollsBackWhenRejected(Sweeper):
     def _look_again(self, driver: Driver, branches: list[Branch]) -> None:
         for branch in branches:
             resource = self.world.slots[branch.xid.branch].resource
-            request = (branch, self.log, STRANGER)
+            request = (branch, self.log, OTHER_PROCESS)
             self.world.network.call(
                 self.process, resource, resource.rollback, request, _nothing, None
             )

@@ -33,7 +33,7 @@ from syncpoint.coordinator.protocol import Phase
 from tests.simulation.clients import Client, OutcomeReporter, Plan, open_slot
 from tests.simulation.drivers import Driver
 from tests.simulation.processes import Process
-from tests.simulation.resources import STRANGER, Slot
+from tests.simulation.resources import OTHER_PROCESS, Slot
 
 if TYPE_CHECKING:
     from tests.simulation.world import World
@@ -111,28 +111,28 @@ class RemoteClient(Client):
     def __init__(self, world: World, plan: Plan) -> None:
         super().__init__(world, plan)
         self.request = 0
-        self.wanted = 0
+        self.branch_index = 0
         self.service: Process | None = None
         self.prepared: list[tuple[Process, int, Slot]] = []
         self.is_hasty = plan.number % HASTY == 0 and len(plan.branches) > 1
         self.deltas = [0] * len(plan.branches) if self.is_hasty else plan.deltas
 
     def work(self) -> None:
-        self.process.later(self.plan.seconds, self.teller.deadline)
+        self.process.later(self.plan.seconds, self.reporter.deadline)
         self.driver.post(Published())  # before the header leaves
         resource, writes, refuses = self.plan.branches[0]
         if not self.enlist(self.world.resources[resource], writes, refuses, self.deltas[0]):
-            self.teller.roll_back("a resource could not be reached")
+            self.reporter.roll_back("a resource could not be reached")
             return
         self.call_next()
 
     def call_next(self) -> None:
-        self.wanted += 1
-        if self.wanted >= len(self.plan.branches):
+        self.branch_index += 1
+        if self.branch_index >= len(self.plan.branches):
             self.process.later(self.plan.work, self.finish)
             return
         self.send(1)
-        if self.is_hasty and self.wanted == len(self.plan.branches) - 1:
+        if self.is_hasty and self.branch_index == len(self.plan.branches) - 1:
             self.world.count("a caller commits while a call still runs")
             self.process.later(0.02 + self.plan.work, self.finish)
 
@@ -141,13 +141,13 @@ class RemoteClient(Client):
         self.request += 1
         self.service = self.world.other_process(self.process)
         if self.service is None or repeat > MAX_REQUESTS:
-            self.teller.roll_back("the service does not answer")
+            self.reporter.roll_back("the service does not answer")
             return
-        request = (self.service, self.request, self.wanted)
+        request = (self.service, self.request, self.branch_index)
         self.world.network.call(self.process, WIRE, self.arrives, request, _nothing, None)
-        self.process.later(RESPONSE_TIMEOUT, self.no_answer, self.request, repeat)
+        self.process.later(RESPONSE_TIMEOUT, self.response_timed_out, self.request, repeat)
 
-    def no_answer(self, request: int, repeat: int) -> None:
+    def response_timed_out(self, request: int, repeat: int) -> None:
         if request != self.request or self.driver.core.phase is not Phase.ACTIVE:
             return
         self.world.count("a request without an answer is repeated under another branch")
@@ -220,14 +220,14 @@ class RemoteClient(Client):
             service.disconnect(slot)
         if self.plan.number % SLEEPY == 0:
             self.world.count("a called service sleeps between its PREPARE and the answer")
-            service.later(self.plan.seconds * self.plan.polls[0], self.tell_vote, *context, vote)
+            service.later(self.plan.seconds * self.plan.polls[0], self.send_vote, *context, vote)
         else:
-            self.tell_vote(*context, vote)
+            self.send_vote(*context, vote)
         if self.plan.number % STALKED == 0:
             unsigned_order = (service, Commit(slot.full), None, False)
             self.world.at(0.01, self.order_arrives, unsigned_order)
 
-    def tell_vote(self, service: Process, number: int, slot: Slot, vote: Vote) -> None:
+    def send_vote(self, service: Process, number: int, slot: Slot, vote: Vote) -> None:
         self.world.network.call(
             service, WIRE, self.vote_arrives, (number, slot, vote), _nothing, None
         )
@@ -260,7 +260,7 @@ class RemoteClient(Client):
             return
         slot = self.world.slots[action.branch.xid.branch]
         end = slot.resource.commit if isinstance(action, Commit) else slot.resource.rollback
-        request = (action.branch, service.log, STRANGER)
+        request = (action.branch, service.log, OTHER_PROCESS)
         self.world.network.call(
             service, slot.resource, end, request, self.obeyed, (service, waiting)
         )
@@ -288,7 +288,7 @@ class RemoteClient(Client):
                     service,
                     slot.resource,
                     slot.resource.rollback,
-                    (slot.branch, service.log, STRANGER),
+                    (slot.branch, service.log, OTHER_PROCESS),
                     _nothing,
                     None,
                 )
@@ -305,7 +305,7 @@ class HandedClient(Client):
         self.answered = False
 
     def start(self) -> None:
-        process = self.world.some_process(self.plan.place)
+        process = self.world.some_process(self.plan.process_index)
         if process is None:
             return
         self.process = process
@@ -345,7 +345,7 @@ class HandedClient(Client):
         if len(kinds) < len(self.plan.branches) or VoteKind.ABORTED in kinds:
             # Never handed over and never proposed, so it cannot commit. The sweep resolves its
             # branches.
-            self.world.tell(self.truth, Outcome.ABORTED, False)
+            self.world.report_outcome(self.truth, Outcome.ABORTED, False)
             return
         self.hand(CommitRequested())
 
@@ -380,26 +380,26 @@ class HandedClient(Client):
         if not to.ready or transaction in to.drivers:
             return
         driver = to.drive(transaction, self.plan.seconds, (), votes_shared=True)
-        reporter = HandedOutcomeReporter(driver, self.truth, lambda: self.tell_back(to))
+        reporter = HandedOutcomeReporter(driver, self.truth, lambda: self.notify_preparer(to))
         for slot, vote in self.votes.values():
             driver.post(Enlisted(slot.branch, vote))
         to.later(self.plan.seconds, reporter.deadline)
         driver.post(wish)
 
-    def tell_back(self, to: Process) -> None:
+    def notify_preparer(self, to: Process) -> None:
         self.world.network.call(to, WIRE, self.answer_arrives, None, _nothing, None)
 
 
 class HandedOutcomeReporter(OutcomeReporter):
     """Also notifies the preparer, so that it need not contact another coordinator."""
 
-    __slots__ = ("tell_back",)
+    __slots__ = ("notify_preparer",)
 
     def __init__(self, driver: Any, truth: Any, notify_preparer: Callable[[], None]) -> None:
         super().__init__(driver, truth)
-        self.tell_back = notify_preparer
+        self.notify_preparer = notify_preparer
 
-    def tell(self) -> None:
-        super().tell()
+    def report(self) -> None:
+        super().report()
         if self.driver.outcome is not Outcome.UNKNOWN:
-            self.tell_back()
+            self.notify_preparer()

@@ -14,7 +14,7 @@ from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import Outcome, TransactionId, Verdict
 from tests.simulation.checkers import COMMITTED, PREPARED, WORKING, Violation, saga_has_started
 from tests.simulation.clients import Client, Plan
-from tests.simulation.faults import BEAT_INTERVAL, RETENTION, SWEEP_INTERVAL, TIMEOUT_MAX
+from tests.simulation.faults import HEARTBEAT_INTERVAL, RETENTION, SWEEP_INTERVAL, TIMEOUT_MAX
 
 if TYPE_CHECKING:
     from tests.simulation.logserver import LogServer
@@ -40,7 +40,7 @@ def check_termination(world: World) -> None:
     old = max(world.checker.truths, default=None)
     _let_time_pass(world)
     probes = [Probe(world, process_index) for process_index in range(world.options.processes)]
-    world.run_until(world.now + BEAT_INTERVAL)
+    world.run_until(world.now + HEARTBEAT_INTERVAL)
     for probe in probes:
         probe.begin_now()
     world.run_until(world.now + 0.8)
@@ -62,7 +62,7 @@ def _check_sagas_started_with_commits(world: World) -> None:
             continue
         log: LogServer = truth.log  # type: ignore[assignment]
         begun = saga_has_started(truth, log.register)
-        committed = truth.outcome is Verdict.COMMIT or truth.told is Outcome.COMMITTED
+        committed = truth.outcome is Verdict.COMMIT or truth.reported is Outcome.COMMITTED
         if begun is not committed:
             raise Violation("sagas", f"{truth.id} committed: {committed}, its saga stands: {begun}")
         world.count("a saga begins with its transaction", begun)
@@ -152,7 +152,7 @@ class Probe:
     def __init__(self, world: World, process_index: int) -> None:
         self.world = world
         plan = Plan(1000 + process_index, Random(process_index), world.options)
-        plan.shape, plan.place, plan.seconds, plan.work = "plain", process_index, 1.0, 0.01
+        plan.shape, plan.process_index, plan.seconds, plan.work = "plain", process_index, 1.0, 0.01
         plan.error, plan.meddle_at, plan.polls, plan.saga = False, -1.0, [], ""
         plan.branches = [(0, True, False), (1, True, False)]
         self.client = Client(world, plan)

@@ -197,13 +197,13 @@ class World:
         reading = log.register.read(truth.id)
         self.checker.status_read(truth, self.parts.status(self, truth, reading))
 
-    def tell(self, truth: GroundTruth, outcome: Outcome, heuristic: bool) -> None:
+    def report_outcome(self, truth: GroundTruth, outcome: Outcome, heuristic: bool) -> None:
         """Count the outcome reported to a client and pass it to the checker."""
         label = "heuristic" if heuristic else outcome.value
         self.outcomes[label] = self.outcomes.get(label, 0) + 1
         if self.trace is not None:
             self.note(f"the client of {truth.id} is told {label}")
-        self.checker.told(truth, outcome, heuristic=heuristic)
+        self.checker.outcome_reported(truth, outcome, heuristic=heuristic)
 
     def quarantined(self, slot: Slot, refused_at: float) -> None:
         self.count("a branch is quarantined")
@@ -295,8 +295,8 @@ class World:
         self.at(0.1 + 1.5 * self.random() ** 2, self._reboot, process)
 
     def _reboot(self, dead: Process) -> None:
-        if self.processes[dead.place] is dead:
-            self.boot(dead.place)
+        if self.processes[dead.index] is dead:
+            self.boot(dead.index)
 
     def some_process(self, process_index: int) -> Process | None:
         """Find a coordinator that can serve a client now, starting at the given index."""
@@ -363,7 +363,7 @@ class World:
             ("crash", 2, self._crash),
             ("clocks", 2, self._clock_jump),
             ("early-horizon", 3, self._early_horizon),
-            ("person", 3, self._person),
+            ("person", 3, self._operator_rolls_back),
             *((kind, most, partial(fault, self)) for kind, most, fault in DISASTERS),
         ):
             times = [(draw.random(), draw.random(), draw.random()) for _ in range(most)]
@@ -424,7 +424,7 @@ class World:
         self.note(f"the horizon of {log} is raised to {to}")
         log.register.raise_horizon(to)
 
-    def _person(self, which: float, amount: float) -> None:
+    def _operator_rolls_back(self, which: float, amount: float) -> None:
         self.resources[int(which * len(self.resources))].roll_back_manually()
 
     def _heal(self) -> None:
@@ -452,7 +452,7 @@ class World:
                 process.crash()
         absent = self.options.on("absent-sweeper")
         for process in self.processes:
-            if absent and process.alive and process.place % 2 == 0:
+            if absent and process.alive and process.index % 2 == 0:
                 self.parts.sweeper(process).start()
 
     def _require_an_end(self) -> None:

@@ -22,7 +22,7 @@ from tests.support.servers.clusters import STORES
 from tests.torture.model import Options
 from tests.torture.run import TortureReport, check_run, torture
 
-VIOLATIONS_SHOWN = 20
+MAX_PRINTED_VIOLATIONS = 20
 
 
 def print_line(line: str) -> None:
@@ -93,10 +93,10 @@ async def _run(options: Options, directory: Path) -> None:
 def print_report(report: TortureReport) -> int:
     """Print the result and return the exit code."""
     print_line(report.seen)
-    for violation in report.violations[:VIOLATIONS_SHOWN]:
+    for violation in report.violations[:MAX_PRINTED_VIOLATIONS]:
         print_line(f"VIOLATION {violation}")
-    if len(report.violations) > VIOLATIONS_SHOWN:
-        print_line(f"... and {len(report.violations) - VIOLATIONS_SHOWN} more")
+    if len(report.violations) > MAX_PRINTED_VIOLATIONS:
+        print_line(f"... and {len(report.violations) - MAX_PRINTED_VIOLATIONS} more")
     print_line("violations were found" if report.violations else "no violations")
     return 1 if report.violations else 0
 

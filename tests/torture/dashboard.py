@@ -40,7 +40,7 @@ async def serve(transactions: int, changes: int) -> None:
     with tempfile.TemporaryDirectory() as directory, listen("127.0.0.1", 0) as listener:
         harness = DashboardHarness(Path(directory))
         await harness.coordinator.open(sweep=False)
-        harness.house.desk.health.obstacle = ""
+        harness.house.desk.health.unready_reason = ""
         for _ in range(transactions):
             harness.leave(harness.stock)
         serving = asyncio.create_task(

@@ -20,7 +20,7 @@ from syncpoint.participants.postgres.twophase.statements import PostgresBranchTo
 from tests.support.participants.kafka.sending import ids_in_states, wait_for_markers
 from tests.support.servers.kafka import read_visible, stable_offset_lag
 from tests.torture.environment import TortureEnvironment
-from tests.torture.history import read_folder
+from tests.torture.history import read_histories
 from tests.torture.model import (
     DATABASES,
     TOPIC,
@@ -180,7 +180,7 @@ def load(directory: Path) -> Evidence:
     lines = faults.read_bytes().splitlines() if faults.exists() else []
     return Evidence(
         options=msgspec.json.decode((directory / "options.json").read_bytes(), type=Options),
-        histories=read_folder(directory / "history"),
+        histories=read_histories(directory / "history"),
         exits=msgspec.json.decode((directory / "exits.json").read_bytes(), type=tuple[Exit, ...]),
         faults=tuple(msgspec.json.decode(line, type=Fault) for line in lines),
         found=msgspec.json.decode((directory / "found.json").read_bytes(), type=FinalState),

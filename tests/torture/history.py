@@ -59,7 +59,7 @@ def read(name: str, data: bytes) -> History:
     return History(name, tuple(lines), tuple(damage))
 
 
-def read_folder(directory: Path) -> tuple[History, ...]:
+def read_histories(directory: Path) -> tuple[History, ...]:
     """All histories of a run, in the order of their names."""
     return tuple(read(path.stem, path.read_bytes()) for path in sorted(directory.glob("*.jsonl")))
 

@@ -36,7 +36,7 @@ EXIT_UNSUPPORTED = 3
 CUTS_PER_DISK = 5
 WORK_SECONDS = (0.1, 1.2)
 START_TIMEOUT = 30.0
-LINES_SHOWN = 5
+MAX_PRINTED_LINES = 5
 
 
 class Acknowledgements(msgspec.Struct):
@@ -215,7 +215,7 @@ def _print_cut(kind: str, synchronous: str, number: int, cut: Cut) -> None:
         flush=True,
     )
     if synchronous == "FULL":
-        for line in cut.wrong[:LINES_SHOWN]:
+        for line in cut.wrong[:MAX_PRINTED_LINES]:
             print(f"    {line}")
 
 

@@ -11,7 +11,7 @@ import pytest
 from tests.torture.checker import INVARIANTS, MAX_SCAN_GAP_SECONDS, check
 from tests.torture.damage import DAMAGE, change, markers, records, with_final_state, without
 from tests.torture.evidence import load
-from tests.torture.history import HistoryFile, read, read_folder
+from tests.torture.history import HistoryFile, read, read_histories
 from tests.torture.model import Change, Ended, Invoked, OutcomeLine
 from tests.torture.sample_run import SampleRun, transaction
 
@@ -57,7 +57,7 @@ class TestHistoryFile:
             history.write(Invoked, op=op, how="", changes=(Change("ledger", 1, 2),))
             history.write(OutcomeLine, op=op, outcome="committed")
         history.write(Ended)
-        (read_back,) = read_folder(tmp_path)
+        (read_back,) = read_histories(tmp_path)
         assert read_back.name == "client-0-0"
         assert [type(line) for line in read_back.lines] == [
             Invoked,

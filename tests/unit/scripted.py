@@ -51,13 +51,13 @@ class ScriptedParticipant:
         self.prepared: dict[str, Branch] = {}
         self.failures: dict[str, int] = {}
         self.endings: dict[str, BranchOutcome] = {}
-        self.gates: dict[str, asyncio.Event] = {}
+        self._holds: dict[str, asyncio.Event] = {}
         self.opened = False
 
     def hold(self, method: str) -> asyncio.Event:
         """Block the given method until the returned event is set."""
-        self.gates[method] = asyncio.Event()
-        return self.gates[method]
+        self._holds[method] = asyncio.Event()
+        return self._holds[method]
 
     async def open(self, binding: ParticipantBinding) -> str:
         self.opened = True
@@ -69,8 +69,8 @@ class ScriptedParticipant:
     async def _did(self, method: str) -> None:
         """Record the call, wait while the method is held, and raise if a failure is scripted."""
         self.calls.append(method)
-        if method in self.gates:
-            await self.gates[method].wait()
+        if method in self._holds:
+            await self._holds[method].wait()
         if self.failures.get(method, 0) > 0:
             self.failures[method] -= 1
             raise ConnectionError(f"{self.name} does not answer {method}")
@@ -132,7 +132,7 @@ class EngineHarness:
         self.log = log
         self._table = table
 
-    def other_member_beats(self, member: MemberId, heartbeat: Heartbeat) -> None:
+    def send_heartbeat_for(self, member: MemberId, heartbeat: Heartbeat) -> None:
         """Send a heartbeat for another member of the cluster."""
         self._table[member] = heartbeat
 

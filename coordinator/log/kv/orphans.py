@@ -40,7 +40,7 @@ class OrphanCollector:
         """The keys that scans have found for digests."""
         self._missed: dict[str, float] = {}
         """For each digest that a scan did not find, when that scan ended."""
-        self._sought: set[str] = set()
+        self._search_targets: set[str] = set()
         self._unscanned: list[tuple[bytes, bytes]] = []
         """The ranges that the current scan has yet to read."""
 
@@ -63,8 +63,10 @@ class OrphanCollector:
         await self._check_owners(by_owner)
         if not self._unscanned:
             ripe = now - GRACE_PERIOD
-            self._sought = {name for name in digests if self._missed.get(name, ripe) <= ripe}
-            self._unscanned = self._list_tables() if self._sought else []
+            self._search_targets = {
+                name for name in digests if self._missed.get(name, ripe) <= ripe
+            }
+            self._unscanned = self._list_tables() if self._search_targets else []
         if self._unscanned:
             await self._continue_scan()
 
@@ -100,10 +102,10 @@ class OrphanCollector:
             if claims := [get for key in keys for get in self._locate_claims(key)]:
                 used |= await self.client.read_part_names(claims)
             for key, names in used.items():
-                self._owners |= dict.fromkeys(self._sought.intersection(names), key)
+                self._owners |= dict.fromkeys(self._search_targets.intersection(names), key)
             self._unscanned[:1] = [(keys[-1] + b"\0", end)] if len(keys) > _PAGE else []
             if not self._unscanned:
-                missed = self._sought - self._owners.keys()
+                missed = self._search_targets - self._owners.keys()
                 if orphans := sorted(missed & self._missed.keys()):
                     await self.client.delete_parts(orphans)
                 self._missed |= dict.fromkeys(missed, asyncio.get_running_loop().time())

@@ -241,7 +241,7 @@ class SQLiteWriter:
         self._lock.acquire(LOCK_TIMEOUT_SECONDS)
         try:
             if self._suspended:
-                self._check_in_place()
+                self._check_files_not_moved()
             self._connection, self._identity = file.open_file(self.path, self._lock.read_note())
             self._suspended = False
             self._move_detector = MovedFileDetector(self.path, self._lock)
@@ -266,7 +266,7 @@ class SQLiteWriter:
             raise LogUnavailable(f"the decision log {self.path} is not open")
         lock.acquire(LOCK_TIMEOUT_SECONDS)
         try:
-            self._check_in_place()
+            self._check_files_not_moved()
             yield connection, store
         finally:
             lock.release()
@@ -325,7 +325,7 @@ class SQLiteWriter:
         connection.execute("RELEASE work")
         return outcome
 
-    def _check_in_place(self) -> None:
+    def _check_files_not_moved(self) -> None:
         if self._move_detector is None or not self._move_detector.files_in_place():
             reason = (
                 f"the decision log {self.path} or its .lock file was moved, deleted or replaced "

@@ -67,13 +67,13 @@ class AccessMiddleware:
 
     def __init__(self, app: ASGIApp, entrance: Authenticator) -> None:
         self._app = app
-        self._entrance = entrance
+        self._authenticator = entrance
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         started = False
         client: AuthenticatedClient | None = None
         body = RequestBody(scope, receive)
-        scope = strip_root_path(scope, self._entrance.path)
+        scope = strip_root_path(scope, self._authenticator.path)
 
         async def guarded_send(message: Message) -> None:
             nonlocal started
@@ -83,7 +83,11 @@ class AccessMiddleware:
                 headers = MutableHeaders(scope=message)
                 for name, value in SECURITY_HEADERS.items():
                     headers.setdefault(name, value)
-            elif message.get("more_body") and client and not self._entrance.is_still_valid(client):
+            elif (
+                message.get("more_body")
+                and client
+                and not self._authenticator.is_still_valid(client)
+            ):
                 await send({"type": "http.response.body"})
                 raise _AccessRevoked
             await send(message)
@@ -100,7 +104,7 @@ class AccessMiddleware:
                 await response(scope, receive, guarded_send)
 
     async def _check_request(self, scope: Scope) -> AuthenticatedClient | None:
-        authenticator, headers = self._entrance, Headers(scope=scope)
+        authenticator, headers = self._authenticator, Headers(scope=scope)
         state = scope.setdefault("state", {})
         state.update(principal=None, session=None, csrf="", root=authenticator.path)
         peer, port = scope.get("client") or ("", 0)

@@ -102,7 +102,7 @@ class ActionEndpoint(msgspec.Struct, frozen=True):
 
 
 async def _overview(context: APIContext, target: str, request: EmptyQuery) -> schemas.Overview:
-    return build_overview(context.coordinator, context.poller, context.health.obstacle)
+    return build_overview(context.coordinator, context.poller, context.health.unready_reason)
 
 
 async def _transactions(

@@ -114,7 +114,7 @@ async def _await_or_503(context: APIContext, awaitable: Awaitable[T]) -> T:
     try:
         return await awaitable
     except TransactionError as error:
-        reason = context.health.obstacle or one_line(error)
+        reason = context.health.unready_reason or one_line(error)
         raise HTTPProblem(503, reason, "try again once that is fixed") from error
 
 

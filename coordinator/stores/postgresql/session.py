@@ -87,7 +87,7 @@ class _SessionGroup:
         self.numbers = itertools.count()
         self.open_sessions: set[int] = set()
         self.may_linger = False
-        self.refused_until = 0.0
+        self.reconnect_after = 0.0
         self._connecting = threading.Lock()
 
     @asynccontextmanager
@@ -146,7 +146,7 @@ class StoreSession:
         group = _groups.setdefault((os.getpid(), url, purpose), _SessionGroup())
         try:
             async with asyncio.timeout(seconds), group.throttle_connect():
-                if time.monotonic() < group.refused_until:
+                if time.monotonic() < group.reconnect_after:
                     raise _too_many_lingering(url)
                 raw = await psycopg.AsyncConnection.connect(url.conninfo, autocommit=True)
                 raw.prepare_threshold = None
@@ -184,7 +184,7 @@ class StoreSession:
                 break
             await asyncio.sleep(_POLL_SECONDS)
         if lingering > backends.MAX_LINGERING:
-            group.refused_until = time.monotonic() + _RECONNECT_DELAY_SECONDS
+            group.reconnect_after = time.monotonic() + _RECONNECT_DELAY_SECONDS
             raise _too_many_lingering(self._url)
 
     async def _query_if_permitted(self, query: str, seconds: float) -> Rows:

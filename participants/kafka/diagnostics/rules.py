@@ -30,7 +30,7 @@ from .formatting import (
 )
 from .hanging import hanging_findings
 
-LIST_TRANSACTIONS_OF_4_1 = 2
+KAFKA_4_1_LIST_TRANSACTIONS_VERSION = 2
 """The ListTransactions version introduced by Kafka 4.1."""
 
 BYTES_PER_ID = 1_000
@@ -114,7 +114,7 @@ class KafkaCheckRules:
         old = [
             number
             for number, max_version in max_versions.items()
-            if max_version < LIST_TRANSACTIONS_OF_4_1
+            if max_version < KAFKA_4_1_LIST_TRANSACTIONS_VERSION
         ]
         if old and self._mode is KafkaMode.PREPARED:
             yield _must_change(

@@ -191,11 +191,11 @@ async def _connect_shielded(connect: Callable[[], BaseConnection[Any]]) -> BaseC
     try:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
-        task.add_done_callback(_close_late)
+        task.add_done_callback(_close_abandoned_connection)
         raise
 
 
-def _close_late(task: asyncio.Future[BaseConnection[Any]]) -> None:
+def _close_abandoned_connection(task: asyncio.Future[BaseConnection[Any]]) -> None:
     if not task.cancelled() and task.exception() is None:
         task.result().pgconn.finish()
 

@@ -25,7 +25,7 @@ from .read_only_session import open_read_only, text_array
 
 QUERY_TIMEOUT = 5.0
 MAX_QUERY_LENGTH = 120
-MAX_HOLDERS_SHOWN = 2
+MAX_LISTED_HOLDERS = 2
 
 Execute = Callable[[bytes], Awaitable[PostgresReply]]
 
@@ -214,7 +214,8 @@ async def describe_wait(
     if not holders or (process_id is None and len(holders) > 1):
         return running
     return (
-        f"{name} waited for a lock in `{text}`, held by {' and '.join(holders[:MAX_HOLDERS_SHOWN])}"
+        f"{name} waited for a lock in `{text}`, held by "
+        f"{' and '.join(holders[:MAX_LISTED_HOLDERS])}"
     )
 
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from syncpoint._bench.cases import select_kafka_cases
 from syncpoint._bench.kafka.cases import BY_HAND, KAFKA_CASES, BenchTopic
 from syncpoint._bench.kafka.verification import check_records
-from syncpoint._bench.stats import BenchResult, p50_ratio, summarise, throughput_ratio
+from syncpoint._bench.stats import BenchResult, p50_ratio, summarize, throughput_ratio
 from syncpoint._bench.steps import BenchStep, rotate
 from syncpoint._bench.workload import BenchDatabases, Measurement, measure
 from syncpoint.participants.kafka.embedded import Brokers
@@ -105,7 +105,7 @@ class KafkaBenchmark:
         counts = self._record_counts[clients, name]
         late = [count.late for count in counts if count.late is not None]
         result = replace(
-            summarise(name, clients, rounds),
+            summarize(name, clients, rounds),
             records=sum(count.records for count in counts),
             late_records=sum(late) if late else None,
         )

@@ -15,7 +15,7 @@ from uuid_utils import uuid7
 
 from syncpoint._bench.cases import LOG
 from syncpoint._bench.log.records import CommitFactory
-from syncpoint._bench.stats import BenchResult, summarise
+from syncpoint._bench.stats import BenchResult, summarize
 from syncpoint._bench.steps import BenchStep, LogFactory, rotate
 from syncpoint._bench.usage import LogUsageCounter
 from syncpoint._bench.workload import Call, Measurement, warm_and_measure
@@ -53,7 +53,7 @@ class LogBenchmark:
     def results(self) -> list[BenchResult]:
         """Return the results so far. Their `clients` is the number of proposers."""
         return [
-            summarise(name, number, rounds)
+            summarize(name, number, rounds)
             for (name, number), rounds in self._measured.items()
             if rounds
         ]

@@ -20,7 +20,7 @@ from syncpoint._bench.stats import (
     extra_memory,
     median_memory,
     p50_ratio,
-    summarise,
+    summarize,
     throughput_ratio,
 )
 from syncpoint._bench.steps import BenchStep, rotate
@@ -47,7 +47,7 @@ class GrowthBenchmark:
         self._seconds = DURATION_FACTOR * seconds
         self._directory = directory
         self._finished = finished
-        self._filling = prefill_log(directory / KEPT, finished)
+        self._prefill = prefill_log(directory / KEPT, finished)
         self._measured: dict[str, list[Measurement]] = {name: [] for name in CASES}
 
     def steps(self) -> Iterator[BenchStep]:
@@ -65,10 +65,10 @@ class GrowthBenchmark:
         return [self._compare(name, rounds) for name, rounds in self._measured.items() if rounds]
 
     def _fill(self) -> None:
-        next(self._filling)
+        next(self._prefill)
 
     def _copy(self) -> None:
-        self._filling.close()
+        self._prefill.close()
         shutil.copyfile(self._directory / KEPT, self._directory / FORGETTING)
 
     def _measure(self, name: str, round_number: int) -> None:
@@ -80,7 +80,7 @@ class GrowthBenchmark:
         self._measured[name].append(measure_in_child(request))
 
     def _compare(self, name: str, rounds: list[Measurement]) -> BenchResult:
-        result = summarise(name, CLIENTS, rounds)
+        result = summarize(name, CLIENTS, rounds)
         result = replace(result, memory_mb=median_memory(rounds))
         empty = self._measured[EMPTY]
         if name == EMPTY or not empty:

@@ -10,7 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from syncpoint._bench.log.child import MeasurementRequest, measure_in_children
-from syncpoint._bench.stats import BenchResult, summarise, throughput_ratio
+from syncpoint._bench.stats import BenchResult, summarize, throughput_ratio
 from syncpoint._bench.steps import BenchStep, LogFactory, rotate
 from syncpoint._bench.workload import BenchDatabases, Measurement
 
@@ -61,7 +61,7 @@ class MultiprocessBenchmark:
 
     def _compare(self, log: str, number: int) -> BenchResult:
         rounds, alone = self._measured[log, number], self._measured[log, PROCESS_COUNTS[0]]
-        result = summarise(_case_name(log, number), CLIENTS, rounds)
+        result = summarize(_case_name(log, number), CLIENTS, rounds)
         if not alone:
             return result
         return replace(

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from syncpoint._bench.sagas import cases, dbos_cases
 from syncpoint._bench.sagas.cases import STEPS, SagaCase
 from syncpoint._bench.sagas.databases import create_database
-from syncpoint._bench.stats import BenchResult, p50_ratio, summarise, throughput_ratio
+from syncpoint._bench.stats import BenchResult, p50_ratio, summarize, throughput_ratio
 from syncpoint._bench.steps import BenchStep, rotate
 from syncpoint._bench.workload import BenchDatabases, Measurement, measure
 from syncpoint.coordinator.cli.messages import notify
@@ -101,7 +101,7 @@ class SagaBenchmark:
 
 
 def _compare(name: str, clients: int, measured: dict[str, list[Measurement]]) -> BenchResult:
-    rounds, result = measured[name], summarise(name, clients, measured[name])
+    rounds, result = measured[name], summarize(name, clients, measured[name])
     journal_rounds = measured.get(JOURNAL)
     if journal_rounds:
         result = replace(result, ratio_to_journal=throughput_ratio(rounds, journal_rounds))

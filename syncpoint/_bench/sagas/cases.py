@@ -36,7 +36,7 @@ class SagaCase(BenchCase):
 
     def __init__(self, *, does_nothing: bool = False) -> None:
         self.changes = (0,) * STEPS if does_nothing else (-1,) * STEPS
-        self._does_nothing = does_nothing
+        self._skips_update = does_nothing
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         self._stack = AsyncExitStack()
@@ -62,7 +62,7 @@ class SagaCase(BenchCase):
 
     async def debit(self, step: int, account: int) -> None:
         """Debit one unit from `account` in this step's database."""
-        if not self._does_nothing:
+        if not self._skips_update:
             async with self.connection(step) as connection:
                 await connection.execute(UPDATE_BALANCE, (-1, account))
 

@@ -12,7 +12,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from syncpoint._bench.cases import CASES, UNBOUNDED, baseline_candidates, select_transfer_cases
-from syncpoint._bench.stats import BenchResult, find_fastest, p50_ratio, summarise, throughput_ratio
+from syncpoint._bench.stats import BenchResult, find_fastest, p50_ratio, summarize, throughput_ratio
 from syncpoint._bench.steps import BenchStep, LogFactory, rotate
 from syncpoint._bench.transfers.narayana import NARAYANA, NarayanaBaseline
 from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
@@ -97,7 +97,7 @@ def _compare(clients: int, measured: dict[str, list[Measurement]]) -> Iterator[B
     for name, rounds in measured.items():
         if not rounds:
             continue
-        result = summarise(name, clients, rounds)
+        result = summarize(name, clients, rounds)
         if baseline is not None:
             result = replace(
                 result,

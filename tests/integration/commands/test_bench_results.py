@@ -21,7 +21,7 @@ from syncpoint._bench.kafka.cases import KAFKA_CASES
 from syncpoint._bench.log import growth
 from syncpoint._bench.log.child import MeasurementRequest
 from syncpoint._bench.report import print_results
-from syncpoint._bench.stats import BenchResult, find_fastest, p50_ratio, summarise, throughput_ratio
+from syncpoint._bench.stats import BenchResult, find_fastest, p50_ratio, summarize, throughput_ratio
 from syncpoint._bench.transfers.benchmark import TransferBenchmark
 from syncpoint._bench.workload import BenchDatabases, Measurement
 
@@ -31,7 +31,7 @@ def rounds(*rates: float, p50_ms: float = 1.0) -> list[Measurement]:
 
 
 def test_summary_has_median_and_range() -> None:
-    summary = summarise("case", 8, rounds(10, 50, 30))
+    summary = summarize("case", 8, rounds(10, 50, 30))
     assert (summary.per_second, summary.per_second_lowest, summary.per_second_highest) == (
         30,
         10,
@@ -105,7 +105,7 @@ def test_rounds_interleave_and_rotate_cases() -> None:
 
 
 def result(case: str, clients: int) -> BenchResult:
-    return summarise(case, clients, rounds(100))
+    return summarize(case, clients, rounds(100))
 
 
 def passing_results() -> list[BenchResult]:

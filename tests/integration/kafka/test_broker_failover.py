@@ -287,14 +287,14 @@ class RetryingProxy:
     """
 
     def __init__(self, target: BranchFactory | KafkaBranchCompleter) -> None:
-        self._asked = target
+        self._target = target
 
     def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
         async def call_with_retries(*arguments: Any, **options: Any) -> Any:
             async with asyncio.timeout(FAILOVER_TIMEOUT):
                 while True:
                     try:
-                        return await getattr(self._asked, name)(*arguments, **options)
+                        return await getattr(self._target, name)(*arguments, **options)
                     except KafkaUnavailable as error:
                         if "CONCURRENT_TRANSACTIONS" in str(error):
                             raise

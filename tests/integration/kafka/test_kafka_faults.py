@@ -51,22 +51,22 @@ class MessageDropper:
     def __init__(self, store: SendingService, name: str, *, answer: bool) -> None:
         opened = store.events._manager
         assert opened is not None
-        self._ask = opened.cluster.request
+        self._send_request = opened.cluster.request
         self._name = name
-        self._answer = answer
+        self._drops_response = answer
         self.count = 0
         opened.cluster.request = self  # type: ignore[method-assign, assignment]
         opened.cluster.connection_to = lambda _: None  # type: ignore[method-assign]
 
     async def __call__(self, node: int, request: requests.KafkaRequest, *rest: Any) -> Any:
         if request.name != self._name:
-            return await self._ask(node, request, *rest)
+            return await self._send_request(node, request, *rest)
         self.count += 1
         if self.count > 1:
-            return await self._ask(node, request, *rest)
-        if self._answer:
-            await self._ask(node, request, *rest)
-        raise KafkaUnavailable(f"{self._name} was lost", sent=self._answer)
+            return await self._send_request(node, request, *rest)
+        if self._drops_response:
+            await self._send_request(node, request, *rest)
+        raise KafkaUnavailable(f"{self._name} was lost", sent=self._drops_response)
 
 
 @pytest.mark.parametrize("answer", [True, False], ids=["answer", "request"])

@@ -29,12 +29,12 @@ class Shards:
     """
 
     def __init__(self, directory: Path, first: EmbeddedServer, second: EmbeddedServer) -> None:
-        self.folder = directory
+        self.directory = directory
         self.servers = first, second
         self.urls = first.url(DATABASE), second.url(DATABASE)
 
     def bank(self, second: str = "") -> DurableBank:
-        return DurableBank(self.folder, self.urls[0], second or self.urls[1])
+        return DurableBank(self.directory, self.urls[0], second or self.urls[1])
 
 
 @pytest.fixture(scope="module")

@@ -121,11 +121,11 @@ def test_held_cursor_side_effects_run_before_vote(
 ) -> None:
     held = "DECLARE held CURSOR WITH HOLD FOR SELECT writes_here()"
     disturbed.run("connection", [Step("execute", 0, held), Step("execute", 1, GIVE)])
-    assert (disturbed.told, disturbed.bank.balances()) == (ABORTED, (100, 100))
+    assert (disturbed.reported_outcome, disturbed.bank.balances()) == (ABORTED, (100, 100))
     assert "23505" in str(disturbed.error)
     held = """DECLARE "It's" CURSOR WITH HOLD FOR SELECT takes_here()"""
     disturbed.run("connection", [Step("execute", 0, held), Step("execute", 1, GIVE)])
-    assert (disturbed.told, disturbed.bank.balances()) == (COMMITTED, (99, 101))
+    assert (disturbed.reported_outcome, disturbed.bank.balances()) == (COMMITTED, (99, 101))
 
 
 async def test_held_cursor_on_external_connection_is_readable_after_commit(
@@ -159,7 +159,7 @@ def test_foreign_write_with_second_branch_is_rejected_with_hint(
 ) -> None:
     for statement in FOREIGN_WRITES if face == "connection" else FOREIGN_WRITES[:1]:
         disturbed.run(face, [Step("execute", 0, statement), Step("execute", 1, GIVE)])
-        assert disturbed.told == ABORTED, statement
+        assert disturbed.reported_outcome == ABORTED, statement
         assert "accounts: cannot PREPARE" in str(disturbed.error), disturbed.error
         assert FOREIGN_TABLE_HINT in str(disturbed.error)
         assert (disturbed.bank.balances(), databases.notes()) == ((100, 100), [])
@@ -170,7 +170,9 @@ def test_foreign_read_commits(disturbed: FaultyBank, databases: Databases, face:
     query(databases.far, "INSERT INTO entry (note) VALUES ('read')")
     read = Step("execute", 0, "SELECT 1 / count(*) FROM far_entry")
     disturbed.run(face, [read, Step("execute", 1, GIVE)])
-    assert (disturbed.told, disturbed.bank.balances()) == (COMMITTED, (100, 101)), disturbed.error
+    assert (disturbed.reported_outcome, disturbed.bank.balances()) == (COMMITTED, (100, 101)), (
+        disturbed.error
+    )
 
 
 @pytest.mark.parametrize(

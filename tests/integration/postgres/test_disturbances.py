@@ -39,9 +39,10 @@ def disturbed(
 def check(disturbed: FaultyBank, outcome: str, reason: str = "") -> None:
     """Assert that the caller saw this outcome and that both databases agree with it."""
     balances = disturbed.bank.balances()
-    assert (disturbed.told, balances) == (outcome, BOTH if outcome == COMMITTED else NEITHER), (
-        f"{disturbed.told}, {balances}: {disturbed.error!r}"
-    )
+    assert (disturbed.reported_outcome, balances) == (
+        outcome,
+        BOTH if outcome == COMMITTED else NEITHER,
+    ), f"{disturbed.reported_outcome}, {balances}: {disturbed.error!r}"
     assert reason in str(disturbed.error)
 
 
@@ -118,7 +119,7 @@ def test_work_before_raw_commit_stays_committed(disturbed: FaultyBank, face: str
     """It cannot be undone: the error says so, and the rest is rolled back."""
     first, second = transfer()
     disturbed.run(face, [first, Step("execute", 0, "COMMIT"), first, second])
-    assert (disturbed.told, disturbed.bank.balances()) == (ABORTED, (99, 100))
+    assert (disturbed.reported_outcome, disturbed.bank.balances()) == (ABORTED, (99, 100))
     assert "part of the work may no longer be in the transaction" in str(disturbed.error)
 
 
@@ -168,7 +169,7 @@ def test_set_role_commits_and_is_reset(disturbed: FaultyBank, face: str, stateme
     query(url, "GRANT ALL ON account TO tenant")
     for _ in range(2):  # and the next borrower of the session is not that role
         disturbed.run(face, [Step("execute", 0, "SELECT 1 / (current_user <> 'tenant')::int")])
-        assert disturbed.told == COMMITTED, disturbed.error
+        assert disturbed.reported_outcome == COMMITTED, disturbed.error
     disturbed.run(face, [Step("execute", 0, statement), *transfer()])
     check(disturbed, COMMITTED)
 

@@ -29,7 +29,7 @@ QUIET_SESSION = "options=-cclient_min_messages%3Derror%20-csynchronous_commit%3D
 
 
 @asynccontextmanager
-async def open_place(url):
+async def open_log_with_harness(url):
     harness = LogHarness(lambda: open_log(url)[0])
     try:
         yield await harness.open(), harness
@@ -72,8 +72,11 @@ async def find_by_conflicting_insert(log, transaction):
 async def test_found_rows_are_withheld_until_replicated(postgres_server, find):
     admin, url = postgres_server.url(), new_log(postgres_server)
     async with (
-        open_place(f"{url}&application_name=writer&{QUIET_SESSION}") as (writer, harness),
-        open_place(f"{url}&application_name=finder&{QUIET_SESSION}") as (finder, _),
+        open_log_with_harness(f"{url}&application_name=writer&{QUIET_SESSION}") as (
+            writer,
+            harness,
+        ),
+        open_log_with_harness(f"{url}&application_name=finder&{QUIET_SESSION}") as (finder, _),
     ):
         transaction = harness.draw()
         async with missing_standby(admin):
@@ -89,7 +92,7 @@ async def test_found_rows_are_withheld_until_replicated(postgres_server, find):
 
 async def test_failed_compare_waits_for_replication(postgres_server):
     admin, url = postgres_server.url(), new_log(postgres_server)
-    async with open_place(f"{url}&application_name=finder&{QUIET_SESSION}") as (log, _):
+    async with open_log_with_harness(f"{url}&application_name=finder&{QUIET_SESSION}") as (log, _):
         await log.remember("server", "first")
         async with missing_standby(admin):
             finding = asyncio.create_task(log.exchange("server", "other", None))
@@ -127,7 +130,7 @@ async def test_colocated_commit_is_not_obeyed_until_replicated(database, second_
 
 async def test_reads_write_no_wal_without_synchronous_standby(primary):
     next_xid = "SELECT pg_snapshot_xmax(pg_current_snapshot())::text"
-    async with open_place(new_log(primary)) as (log, harness):
+    async with open_log_with_harness(new_log(primary)) as (log, harness):
         before = query(primary.url(), next_xid)
         await log.read(harness.draw())
         assert query(primary.url(), next_xid) == before
@@ -135,7 +138,7 @@ async def test_reads_write_no_wal_without_synchronous_standby(primary):
 
 async def test_check_works_while_synchronous_standby_is_down(postgres_server):
     url = new_log(postgres_server)
-    async with open_place(url) as (log, harness), missing_standby(postgres_server.url()):
+    async with open_log_with_harness(url) as (log, harness), missing_standby(postgres_server.url()):
         assert (await log.check(Settings())).log == harness.identity.id
 
 
@@ -178,7 +181,7 @@ async def test_pooler_does_not_hide_replaced_server(primary, replacement):
     copy = Standby(primary) if replacement == "promoted standby" else BaseBackup(primary)
     settings = {"pool_mode": "transaction", "server_login_retry": "0"}
     with closing(copy), Pgbouncer([primary.url()], settings) as pooler:
-        async with open_place(f"{pooler.urls[0]}?schema={schema}") as (log, harness):
+        async with open_log_with_harness(f"{pooler.urls[0]}?schema={schema}") as (log, harness):
             await asyncio.to_thread(copy.take)
             lost = harness.draw()
             await log.propose(Proposal(lost, COMMIT))
@@ -239,7 +242,7 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
         try:
             synchronous = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
             await until(lambda: query(primary.url(), synchronous))
-            async with open_place(url) as (log, harness):
+            async with open_log_with_harness(url) as (log, harness):
                 decided = harness.draw()
                 await log.propose(Proposal(decided, COMMIT))
                 heartbeats = log.connect_heartbeats()
@@ -267,7 +270,7 @@ async def test_lossless_failover_ignores_lost_heartbeats(primary):
 async def test_crash_that_loses_unflushed_revisions_is_not_a_restore(primary):
     url = new_log(primary)
     schema = PostgresURL.parse(url).schema
-    async with open_place(url) as (log, harness):
+    async with open_log_with_harness(url) as (log, harness):
         decided = harness.draw()
         await log.propose(Proposal(decided, COMMIT))
         heartbeats = log.connect_heartbeats()
@@ -291,7 +294,7 @@ async def test_crash_that_loses_unflushed_revisions_is_not_a_restore(primary):
 
 
 async def test_forgotten_decision_is_not_taken_for_a_lost_one(postgres_server):
-    async with open_place(new_log(postgres_server)) as (log, harness):
+    async with open_log_with_harness(new_log(postgres_server)) as (log, harness):
         decided = harness.draw()
         await log.propose(Proposal(decided, COMMIT))
         other = await harness.open()

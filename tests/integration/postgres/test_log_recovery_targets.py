@@ -17,7 +17,7 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.postgres.test_log_failover import (
     COMMIT,
     cancel_replication_wait,
-    open_place,
+    open_log_with_harness,
     replace_server,
 )
 from tests.integration.stores.test_rollback import assert_fenced
@@ -60,10 +60,10 @@ async def test_running_process_rejects_restore_that_has_all_its_own_writes(serve
     """It must not abort a transaction that another process committed after the backup."""
     url = restricted_log(server, "pg_settings")
     with closing(BaseBackup(server)) as backup:
-        async with open_place(url) as (bystander, harness):
+        async with open_log_with_harness(url) as (bystander, harness):
             await asyncio.to_thread(backup.take)
             lost = harness.draw()
-            async with open_place(url) as (writer, _):
+            async with open_log_with_harness(url) as (writer, _):
                 await writer.propose(Proposal(lost, COMMIT))
             await restore(server, backup, target)
             with pytest.raises(LogUnavailable, match=r"restored.*is recorded in the log"):
@@ -73,7 +73,7 @@ async def test_running_process_rejects_restore_that_has_all_its_own_writes(serve
 
 async def test_running_process_survives_two_promotions_with_revoked_functions(server):
     url = restricted_log(server, "pg_settings", "FUNCTION pg_last_wal_receive_lsn")
-    async with open_place(url) as (log, harness):
+    async with open_log_with_harness(url) as (log, harness):
         with closing(Standby(server)) as first, closing(Standby(first)) as second:
             for primary, standby in (server, first), (first, second):
                 decided = harness.draw()
@@ -93,7 +93,7 @@ async def test_reads_wait_for_standby_without_pg_logical_emit_message(server):
     database = PostgresURL.parse(url.partition("&failover")[0]).conninfo
     for (function,) in query(database, functions):
         query(database, f"REVOKE ALL ON FUNCTION {function} FROM PUBLIC")
-    async with open_place(url) as (log, harness):
+    async with open_log_with_harness(url) as (log, harness):
         decided = harness.draw()
         await log.propose(Proposal(decided, COMMIT))
         async with missing_standby(admin):
@@ -109,10 +109,10 @@ async def test_restarts_after_acknowledged_restore_raise_no_further_incident(ser
     settings = {"pool_mode": "session", "server_login_retry": "0"}
     with closing(BaseBackup(server)) as backup, Pgbouncer([server.url()], settings) as pooler:
         url = f"{pooler.urls[0]}?schema={schema}&failover=lossless"
-        async with open_place(url):
+        async with open_log_with_harness(url):
             await asyncio.to_thread(backup.take)
         await restore(server, backup, RECOVERY_TARGET)
-        async with open_place(url) as (log, harness):
+        async with open_log_with_harness(url) as (log, harness):
             (incident,) = await log.incidents()
             assert await log.acknowledge(incident.gid)
             for mode in ("fast", "immediate"):

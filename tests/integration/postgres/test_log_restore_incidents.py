@@ -35,12 +35,12 @@ def server():
         yield server
 
 
-def place_at(url):
+def create_harness(url):
     return LogHarness(lambda: open_log(url)[0])
 
 
 async def test_older_copy_stays_fenced_after_a_restart(server):
-    harness = place_at(new_log(server))
+    harness = create_harness(new_log(server))
     log = await harness.open()
     backup = BaseBackup(server)
     await asyncio.to_thread(backup.take)
@@ -58,7 +58,7 @@ async def test_older_copy_stays_fenced_after_a_restart(server):
     "target", ["recovery_target = 'immediate'\nrecovery_target_action = promote", ""]
 )
 async def test_lossless_log_notices_a_restore_while_no_process_runs(server, target):
-    harness = place_at(new_log(server) + LOSSLESS)
+    harness = create_harness(new_log(server) + LOSSLESS)
     log = await harness.open()
     backup = BaseBackup(server)
     await asyncio.to_thread(backup.take)
@@ -91,7 +91,7 @@ def test_log_promotion_is_shown_until_acknowledged(
     url = new_log(server) + option
 
     async def promote(standby):
-        harness = place_at(url)
+        harness = create_harness(url)
         await decide(harness, await harness.open())
         undecided = harness.draw()
         await harness.close()

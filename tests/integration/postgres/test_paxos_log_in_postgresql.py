@@ -65,12 +65,12 @@ class Writers:
 
     def __init__(self, log_harness: LogHarness, *logs: Log) -> None:
         self.acknowledged: list[TransactionId] = []
-        self._place = log_harness
+        self._harness = log_harness
         self._tasks = [asyncio.ensure_future(self._decide(log)) for log in logs for _ in range(4)]
 
     async def _decide(self, log: Log) -> None:
         while True:
-            transaction = self._place.draw()
+            transaction = self._harness.draw()
             try:
                 await log.propose(Proposal(transaction, COMMIT))
             except LogUnavailable:

@@ -75,7 +75,7 @@ async def test_logs_commit_and_deferred_constraint_abort(
 ) -> None:
     async with bank.coordinator:
         await bank.transfer(CANARY)
-        history = records.told(bank.id)
+        history = records.summarize(bank.id)
         assert history.took_part == {"accounts", "ledger"}
         assert history.votes == {"accounts": "prepared", "ledger": "prepared"}
         assert (history.decided, history.heard) == ([("commit", True)], ("committed", None))
@@ -84,7 +84,7 @@ async def test_logs_commit_and_deferred_constraint_abort(
         with pytest.raises(TransactionAborted, match=CANARY):
             await bank.transfer(CANARY)
     assert query(second_database, "SELECT count(*) FROM entry") == [(1,)]
-    history = records.told(bank.id)
+    history = records.summarize(bank.id)
     assert history.votes["ledger"] == "aborted" and history.heard == (
         "aborted",
         "TransactionAborted",
@@ -118,7 +118,7 @@ async def test_logs_failed_statement(
     (name,) = records.transactions()
     assert records.one("statement-failed", name).error == kind
     error = "TransactionAborted" if swallowed else kind
-    assert records.told(name).heard == ("aborted", error)
+    assert records.summarize(name).heard == ("aborted", error)
     if swallowed:
         assert records.one("refused", name).reason.startswith("a statement failed")
 
@@ -143,7 +143,7 @@ async def test_logs_no_vote_reason(
                     await (await bank.ledger.connection()).execute(text)
     rejection = records.one("refused", bank.id)
     assert (rejection.participant, rejection.reason) == ("ledger", reason)
-    assert records.told(bank.id).votes["ledger"] == "aborted"
+    assert records.summarize(bank.id).votes["ledger"] == "aborted"
 
 
 async def test_logs_unreachable_database(
@@ -156,7 +156,7 @@ async def test_logs_unreachable_database(
         await bank.coordinator.open(sweep=False)
     with pytest.raises(TransactionAborted, match="cannot be reached"):
         await bank.transfer("x")
-    assert records.told(bank.id).heard == ("aborted", "TransactionAborted")
+    assert records.summarize(bank.id).heard == ("aborted", "TransactionAborted")
     unreachable = records.one("unreachable", bank.id)
     assert unreachable.participant == "ledger" and f"127.0.0.1:{proxy.port}" in unreachable.reason
 
@@ -171,7 +171,7 @@ async def test_logs_lost_prepare_and_commit_responses(
         async with bank.coordinator:
             proxy.on(b"COMMIT PREPARED", Fault.LOSE_ANSWER)
             await bank.transfer(CANARY)
-            committed = records.told(bank.id)
+            committed = records.summarize(bank.id)
             assert committed.decided == [("commit", True)]
             assert committed.ended == {"accounts": "finished", "ledger": "finished"}
 
@@ -181,7 +181,7 @@ async def test_logs_lost_prepare_and_commit_responses(
             await assert_atomic(bank.coordinator)
             silent = records.one("no-answer", bank.id)
             assert (silent.participant, silent.error) == ("ledger", "DatabaseUnavailable")
-            aborted = records.told(bank.id)
+            aborted = records.summarize(bank.id)
             assert aborted.votes == {"accounts": "prepared", "ledger": "aborted"}
             assert aborted.ended == {"accounts": "finished", "ledger": "finished"}
     assert query(direct, "SELECT note FROM entry") == [(CANARY,)]
@@ -211,7 +211,7 @@ async def test_logs_lost_one_phase_commit_response(
     first = next(record for record in records.of(name) if record.what == "retry")
     assert (first.participant, first.attempt, first.levelname) == ("accounts", 1, "WARNING")
     assert records.one("answered", name).verdict == "commit"
-    assert records.told(name).heard == ("committed", None)
+    assert records.summarize(name).heard == ("committed", None)
 
 
 async def test_logs_recovery_and_heuristic_outcome(
@@ -225,7 +225,7 @@ async def test_logs_recovery_and_heuristic_outcome(
     records.all.clear()
     await bank.coordinator.open(sweep=False)
     await bank.coordinator.recover()
-    history = records.told(bank.id)
+    history = records.summarize(bank.id)
     assert records.one("seen", bank.id).participants == ["accounts"]
     assert history.decided == [("commit", False)]
     assert history.ended == {"accounts": "finished", "ledger": "heuristic rollback"}
@@ -246,7 +246,7 @@ async def test_logs_connection_revoked_at_deadline(bank: Bank, records: Captured
     lost = records.one("connection-lost", name)
     assert lost.participant == "accounts" and lost.branch == records.one("enlisted").branch
     assert "a statement was still running" in lost.reason
-    outcome, error = records.told(name).heard or ("", None)
+    outcome, error = records.summarize(name).heard or ("", None)
     assert outcome == "aborted" and str(error).startswith("TransactionAborted")
 
 

@@ -52,7 +52,7 @@ async def test_lra_calls_participants_in_order_with_headers(
         "cancel": ("compensate", "Cancelled"),
     }[way]
     assert (ended.status_code, ended.text) == (200, status)
-    assert shop.said == [f"orders {task}", f"stock {task}", "orders after", "stock after"]
+    assert shop.call_names == [f"orders {task}", f"stock {task}", "orders after", "stock after"]
     called, after = shop.calls[0], shop.calls[2]
     assert (called.method, called.body) == ("PUT", "")
     assert called.headers["long-running-action"] == lra
@@ -78,8 +78,8 @@ async def test_lra_polls_status_of_slow_participant(
     await lras.join(lra, shop.link("stock"))
     assert await lras.close_action(lra) == "Closing"
     assert [item["lraId"] for item in (await lras.get("/recovery")).json()] == [lra]
-    await until(lambda: shop.said[-1] == "stock after")
-    assert shop.said == ["stock complete", *3 * ["stock status"], "stock after"]
+    await until(lambda: shop.call_names[-1] == "stock after")
+    assert shop.call_names == ["stock complete", *3 * ["stock status"], "stock after"]
     assert await lras.status(lra) == "Closed"
 
 
@@ -96,7 +96,7 @@ async def test_lra_participant_without_status_link_is_polled_or_retried(
     await lras.get("/recovery")
     assert await lras.status(lra) == "Cancelled"
     called = ["orders compensate", "orders compensate", "stock compensate", "stock how"]
-    assert sorted(shop.said) == called
+    assert sorted(shop.call_names) == called
 
 
 async def test_lra_failure_is_retained_until_acknowledged(
@@ -110,9 +110,9 @@ async def test_lra_failure_is_retained_until_acknowledged(
     assert await lras.close_action(lra) == "Closing"
     refused = await lras.delete(f"/recovery/{lra.rpartition('/')[2]}")
     assert (refused.status_code, refused.text) == (412, "Closing")
-    await until(lambda: shop.said[-1] == "stock after")
+    await until(lambda: shop.call_names[-1] == "stock after")
     tasks = ["complete", "status", "status", "forget", "forget", "after"]
-    assert shop.said == [f"stock {item}" for item in tasks]
+    assert shop.call_names == [f"stock {item}" for item in tasks]
     assert shop.calls[-1].body == "FailedToClose" and shop.calls[-2].method == "DELETE"
     (failed,) = (await lras.get("/recovery/failed")).json()
     assert (failed["lraId"], failed["status"]) == (lra, "FailedToClose")
@@ -137,17 +137,17 @@ async def test_nested_lra_ends_with_parent(lras: LRATestClient, shop: MockPartic
         again = await lras.join(inner, shop.link("inner"))
         assert again.status_code == 200, "it may be cancelled, and those that know it may ask"
         assert (await lras.join(inner, shop.link("late"))).status_code == 412
-        assert shop.said == ["inner complete"]
+        assert shop.call_names == ["inner complete"]
         assert shop.calls[0].headers["long-running-action-parent"] == outer
         await lras.put(f"{outer}/{way}")
         ended = "Closed" if way == "close" else "Cancelled"
         assert [await lras.status(item) for item in (outer, inner, still)] == 3 * [ended]
         inner_calls = [
-            item.removeprefix("inner ") for item in shop.said if item.startswith("inner")
+            item.removeprefix("inner ") for item in shop.call_names if item.startswith("inner")
         ]
         assert inner_calls == ["complete", *remaining]
         task = "complete" if way == "close" else "compensate"
-        assert {f"still {task}", "still after", f"outer {task}"} <= set(shop.said)
+        assert {f"still {task}", "still after", f"outer {task}"} <= set(shop.call_names)
     assert (await lras.post("/start", params={"ParentLRA": outer})).status_code == 412
 
 
@@ -160,7 +160,7 @@ async def test_nested_lra_cancel_does_not_affect_parent(
     assert await lras.close_action(inner) == "Closed"
     assert await lras.cancel(inner) == "Cancelled"
     assert await lras.close_action(outer) == "Closed"
-    assert shop.said == ["inner complete", "inner compensate", "inner after"]
+    assert shop.call_names == ["inner complete", "inner compensate", "inner after"]
 
 
 async def test_lra_time_limit_cancels_and_can_be_renewed(
@@ -170,8 +170,8 @@ async def test_lra_time_limit_cancels_and_can_be_renewed(
     assert (await lras.put(f"{renewed}/renew", params={"TimeLimit": 60_000})).status_code == 200
     await lras.join(late, shop.link("late"))
     await lras.put(joined, params={"TimeLimit": 50}, headers={"Link": shop.link("joined")})
-    await until(lambda: {"late after", "joined after"} <= set(shop.said))
-    assert {"late compensate", "joined compensate"} <= set(shop.said)
+    await until(lambda: {"late after", "joined after"} <= set(shop.call_names))
+    assert {"late compensate", "joined compensate"} <= set(shop.call_names)
     assert [await lras.status(item) for item in (late, joined)] == ["Cancelled", "Cancelled"]
     assert await lras.status(renewed) == "Active"
     assert (await lras.join(late, shop.link("later"))).status_code == 412
@@ -195,7 +195,7 @@ async def test_lra_participant_leaves_rejoins_and_moves(
     listener = await lras.join(lra, shop.link("news", "after"))
     assert (await lras.put(f"{lra}/remove", content=listener.text)).status_code == 200
     assert await lras.close_action(lra) == "Closed"
-    assert shop.said == ["shelf complete", "shelf after"]
+    assert shop.call_names == ["shelf complete", "shelf after"]
 
 
 async def test_lra_invalid_requests_report_reason(
@@ -296,9 +296,9 @@ async def test_another_daemon_takes_over_lra(tmp_path: Path, shop: MockParticipa
         shop.calls.clear()
         shop.answers["stock status"] = [(200, "Compensated")]
         shop.answers["orders compensate"] = [(200, "")]
-        await until(lambda: "stock after" in shop.said)
+        await until(lambda: "stock after" in shop.call_names)
         assert await successor.status(lra) == "Cancelled"
-        assert "stock compensate" not in shop.said, "it was asked how it stands first"
+        assert "stock compensate" not in shop.call_names, "it was asked how it stands first"
 
 
 async def test_lra_recovery_scan_works_from_any_daemon(

@@ -199,7 +199,7 @@ async def test_forbidden_location_repeats_the_callback(
         assert await lras.cancel(lra) == "Cancelling"
         await lras.get("/recovery")
         assert await lras.status(lra) == "Cancelled"
-        assert shop.said == 2 * ["stock compensate"]
+        assert shop.call_names == 2 * ["stock compensate"]
 
 
 @pytest.mark.parametrize("through", ["command", "api"])
@@ -235,7 +235,7 @@ async def test_vanished_participant_is_logged_and_can_be_skipped(
         assert (await lras.get("/recovery")).json() == []
         assert await lras.status(lra) == "FailedToCancel"
         assert (await lras.get("/")).json() == []
-        assert shop.said[-1] == "stock after" and "gone after" not in shop.said
+        assert shop.call_names[-1] == "stock after" and "gone after" not in shop.call_names
         entry = (await lras.get(page, headers=resolver)).json()["line"]["said"][0]
         assert (entry["what"], entry["reason"]) == ("skip 1", "undone by hand")
 
@@ -251,7 +251,7 @@ async def test_failing_status_link_repeats_the_callback(
     for _ in range(2):
         await lras.get("/recovery")
     assert await lras.status(lra) == "Closed"
-    assert shop.said == ["stock complete", "stock status", "stock status", "stock complete"]
+    assert shop.call_names == ["stock complete", "stock status", "stock status", "stock complete"]
 
 
 async def test_lra_limit_errors_name_the_limit(lras: LRATestClient, shop: MockParticipants) -> None:
@@ -331,7 +331,7 @@ async def test_text_appended_to_a_nested_id_is_understood(
     assert (await lras.get(f"{cancelled}/status")).text == "Cancelled"
     link = f"<{shop.url}/camel/compensate?item=two words>; rel=compensate"
     assert (await lras.join(f"{limited}?TimeLimit=50", link)).status_code == 200
-    await until(lambda: shop.said == ["camel compensate"])
+    await until(lambda: shop.call_names == ["camel compensate"])
     assert await lras.status(outer) == "Active"
 
 

@@ -174,7 +174,7 @@ def test_check_reports_non_database_file(path: Path) -> None:
 
 
 @contextmanager
-def as_nobody() -> Iterator[None]:
+def as_unprivileged_user() -> Iterator[None]:
     """Switch to an unprivileged user, since root passes all permission checks."""
     user = os.geteuid()
     if user == 0:
@@ -193,7 +193,7 @@ async def test_check_reports_missing_permissions(tmp_path: Path) -> None:
         await create(path)
         os.chmod(path, 0o444)
         os.chmod(public, 0o555)
-        with as_nobody():
+        with as_unprivileged_user():
             findings = run_check(path)
         assert "rights" in must_change(findings)
         message = findings["rights"].message

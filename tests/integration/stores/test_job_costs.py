@@ -19,7 +19,7 @@ from tests.support.coordinator.job_costs import LOCK_SEARCH, History, grow, meas
 from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
 from tests.support.servers.clusters import shared_log
 
-FOLDER_MS = 4096
+DIRECTORY_SPAN_MS = 4096
 LISTING_STORES = ("zookeeper", "consul")
 
 
@@ -34,7 +34,7 @@ async def harness(store, request):
 @pytest.mark.parametrize("store", ["postgresql", "etcd", *LISTING_STORES])
 async def test_job_cost_is_independent_of_log_size(store, request):
     # A job may list a whole directory of 256 items, so both sizes end at the same offset in one.
-    url, history = shared_log(store, request), History(1_750_000_000_000, FOLDER_MS, 5)
+    url, history = shared_log(store, request), History(1_750_000_000_000, DIRECTORY_SPAN_MS, 5)
     costs = []
     for previous, size in ((0, 300), (300, 300 + 5 * 256)):
         await grow(url, history, previous, size, rounds=3)
@@ -55,7 +55,7 @@ async def test_range_reads_see_keys_that_others_add_anywhere(harness, table):
 
     def key_at(directory: float) -> bytes:
         if table == "runs":
-            return kept.key(pack_transaction(id_floor(now + int(directory * FOLDER_MS))))
+            return kept.key(pack_transaction(id_floor(now + int(directory * DIRECTORY_SPAN_MS))))
         return kept.key((now + int(directory * 2**20)).to_bytes(8, "big") + b"run")
 
     keys = {key_at(directory * 3) for directory in range(300)}
@@ -80,7 +80,9 @@ async def test_range_reads_see_keys_that_others_add_anywhere(harness, table):
 async def test_new_folders_do_not_cause_a_listing_of_the_table(harness, monkeypatch):
     log = await harness.open()
     runs, lister, longest = log.layout.runs, log._client._lister, []
-    keys = [runs.key(pack_transaction(id_floor(10**12 + n * FOLDER_MS))) for n in range(330)]
+    keys = [
+        runs.key(pack_transaction(id_floor(10**12 + n * DIRECTORY_SPAN_MS))) for n in range(330)
+    ]
     await write_in_bulk(log, (Put(key, b"") for key in keys[:300]))
     await log.oldest_run()
     read = lister._read

@@ -59,7 +59,7 @@ class CapturedRecords(logging.Handler):
         ids = [getattr(entry, "transaction", None) for entry in self.all]
         return list(dict.fromkeys(entry for entry in ids if entry is not None))
 
-    def told(self, transaction: str) -> TransactionSummary:
+    def summarize(self, transaction: str) -> TransactionSummary:
         """Summarize a transaction from the fields of its records."""
         summary = TransactionSummary()
         for record in self.of(transaction):

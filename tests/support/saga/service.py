@@ -15,9 +15,9 @@ from pathlib import Path
 from syncpoint import Coordinator, Sagas, Settings, Unknown
 from syncpoint._demo.kill import wait_to_be_killed
 
-FOLDER = Path(os.environ.get("SAGA_SERVICE", "."))
+SERVICE_DIRECTORY = Path(os.environ.get("SAGA_SERVICE", "."))
 coordinator = Coordinator(
-    os.environ.get("SAGA_LOG", f"sqlite:///{FOLDER.absolute()}/syncpoint.db"),
+    os.environ.get("SAGA_LOG", f"sqlite:///{SERVICE_DIRECTORY.absolute()}/syncpoint.db"),
     cluster="shop",
     settings=Settings(sweep_interval=0.2),
 )
@@ -26,7 +26,7 @@ sagas = Sagas(coordinator)
 
 def read(name: str) -> str:
     """Return the content of a file in the directory, or an empty string if it is missing."""
-    path = FOLDER / name
+    path = SERVICE_DIRECTORY / name
     return path.read_text() if path.exists() else ""
 
 
@@ -36,7 +36,7 @@ async def do(what: str) -> None:
         await asyncio.to_thread(wait_to_be_killed)
     if read("failing") == what:
         raise OSError(f"{what} is out of order")
-    with open(FOLDER / "done", "a") as file:  # noqa: ASYNC230
+    with open(SERVICE_DIRECTORY / "done", "a") as file:  # noqa: ASYNC230
         file.write(f"{what}\n")
 
 

@@ -19,7 +19,7 @@ from tests.released.versions import SECOND
 from tests.torture.failover.run import Options, Result, available_faults, run
 from tests.torture.failover.servers import SETUPS
 
-VIOLATIONS_SHOWN = 5
+MAX_PRINTED_VIOLATIONS = 5
 
 
 def parse_arguments() -> tuple[Options, Path | None]:
@@ -58,7 +58,7 @@ def print_result(result: Result) -> None:
         print(f"  {kind}: {', '.join(f'{count} {outcome}' for (_, outcome), count in counts)}")
     for name, violations in result.violations.items():
         print(f"VIOLATED {name}: {len(violations)}")
-        for violation in violations[:VIOLATIONS_SHOWN]:
+        for violation in violations[:MAX_PRINTED_VIOLATIONS]:
             print(f"  {violation}")
 
 

@@ -19,7 +19,7 @@ import psycopg
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.servers.postgres import query
 from tests.support.servers.signals import child_pids
-from tests.torture.failover.model import COMMIT_GATE
+from tests.torture.failover.model import COMMIT_LOCK_KEY
 from tests.torture.failover.processes import Client, paused
 from tests.torture.failover.servers import (
     SERVER_TIMEOUT,
@@ -148,7 +148,7 @@ def kill_commit(context: Context) -> str:
     with psycopg.connect(server.url(), autocommit=True) as lock_holder:
         lock_holder.execute(f"SET lock_timeout = '{AIM_TIMEOUT}s'")
         with suppress(psycopg.errors.LockNotAvailable):
-            lock_holder.execute("SELECT pg_advisory_lock(%s)", (COMMIT_GATE,))
+            lock_holder.execute("SELECT pg_advisory_lock(%s)", (COMMIT_LOCK_KEY,))
         wait_until(lambda: len(lock_holder.execute(held).fetchall()) >= 3, AIM_TIMEOUT / 2)
         count = len(lock_holder.execute(held).fetchall())
         with paused(context.clients):

@@ -10,7 +10,7 @@ from typing import Literal
 import msgspec
 
 DATABASES = ("accounts", "ledger")
-COMMIT_GATE = 36
+COMMIT_LOCK_KEY = 36
 """Advisory lock that every COMMIT and PREPARE takes in shared mode, so a fault can hold them."""
 CRASH_EXIT_CODE = 9
 
@@ -19,7 +19,7 @@ CREATE TABLE effect (position bigserial PRIMARY KEY, operation text NOT NULL, ki
     step text NOT NULL, branches int NOT NULL, name text NOT NULL, token bigint NOT NULL,
     transaction text NOT NULL);
 CREATE FUNCTION pass_gate() RETURNS trigger LANGUAGE plpgsql
-    AS 'BEGIN PERFORM pg_advisory_xact_lock_shared({COMMIT_GATE}); RETURN NULL; END';
+    AS 'BEGIN PERFORM pg_advisory_xact_lock_shared({COMMIT_LOCK_KEY}); RETURN NULL; END';
 CREATE CONSTRAINT TRIGGER gate AFTER INSERT ON effect INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION pass_gate();
 """

@@ -51,7 +51,7 @@ class MockParticipants:
         self.answers: defaultdict[str, list[tuple[int, str]]] = defaultdict(lambda: [(200, "")])
 
     @property
-    def said(self) -> list[str]:
+    def call_names(self) -> list[str]:
         """The calls as "NAME CALLBACK", in order."""
         return [f"{call.who} {call.what}" for call in self.calls]
 

@@ -60,7 +60,7 @@ class FaultyBank:
             proxy.url(url) for proxy, url in zip(self.proxies, direct, strict=True)
         )
         self.bank = Bank(direct, self._through)
-        self.told = ""
+        self.reported_outcome = ""
         self.error: Exception | None = None
         self._held: list[Any] = []
         self._cursor: Any = SimpleNamespace()
@@ -75,7 +75,7 @@ class FaultyBank:
 
     def run(self, variant: str, steps: Sequence[Step]) -> None:
         """Run the steps in one transaction, and record the outcome that the caller sees."""
-        self.told, self.error = COMMITTED, None
+        self.reported_outcome, self.error = COMMITTED, None
         try:
             if variant.startswith("blocking"):
                 self._run_blocking(variant, steps)
@@ -143,9 +143,9 @@ class FaultyBank:
         try:
             yield
         except OutcomeUnknown as error:
-            self.told, self.error = UNKNOWN, error
+            self.reported_outcome, self.error = UNKNOWN, error
         except Exception as error:
-            self.told, self.error = ABORTED, error
+            self.reported_outcome, self.error = ABORTED, error
 
     @contextmanager
     def _made_elsewhere(self, face: str) -> Iterator[list[Any]]:

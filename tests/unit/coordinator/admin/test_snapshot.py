@@ -69,18 +69,18 @@ class RandomIncidents:
     """Seeded generator of every situation that a snapshot can detect."""
 
     def __init__(self, dashboard: DashboardHarness, seed: int) -> None:
-        self.place, self.random = dashboard, random.Random(seed)
+        self.dashboard, self.random = dashboard, random.Random(seed)
         self.members = dashboard.coordinator.engine().member, DEAD
 
     async def change(self) -> None:
         """Cause one random event."""
-        stock, bins = self.place.stock, self.place.bins
+        stock, bins = self.dashboard.stock, self.dashboard.bins
         held = [*stock.prepared.values(), *bins.prepared.values()]
-        log, what = self.place.coordinator.engine().log, self.random.randrange(8)
+        log, what = self.dashboard.coordinator.engine().log, self.random.randrange(8)
         if what < 3 or not held:
             where = self.random.choice(([stock], [bins], [stock, bins]))
             ago_ms = self.random.choice((0, 60_000))
-            self.place.leave(*where, ago_ms=ago_ms, member=self.random.choice(self.members))
+            self.dashboard.leave(*where, ago_ms=ago_ms, member=self.random.choice(self.members))
             return
         branch = self.random.choice(held)
         transaction = branch.xid.transaction

@@ -30,7 +30,7 @@ async def test_open_and_close_are_logged(records: CapturedRecords) -> None:
     assert opened.log == engine.identity.id
     assert opened.levelno == closed.levelno == logging.INFO
     assert records.one("abort-requested").reason == "the coordinator is closing"
-    assert records.told(driver.core.id).outcome == "aborted"
+    assert records.summarize(driver.core.id).outcome == "aborted"
 
 
 async def test_participant_open_and_close_failures_are_logged(records: CapturedRecords) -> None:

@@ -90,7 +90,7 @@ def test_last_resource_is_logged(records: CapturedRecords) -> None:
     ]  # fmt: skip
     for what in ("answered", "recording-answer", "resolved"):
         assert records.one(what).verdict is Verdict.COMMIT
-    assert records.told(ID).decided == [("delegated", True)]
+    assert records.summarize(ID).decided == [("delegated", True)]
 
 
 def test_key_held_by_another_transaction_is_logged(records: CapturedRecords) -> None:
@@ -105,7 +105,7 @@ def test_key_held_by_another_transaction_is_logged(records: CapturedRecords) -> 
     held = records.one("claim-held")
     assert (held.key, held.holder) == ("order-1", OTHER)
     log_events(logger, Decided(ABORT))
-    assert records.told(ID).decided == [("abort", False)]
+    assert records.summarize(ID).decided == [("abort", False)]
     assert records.of(ID)[-1].verb == "roll back"
 
 
@@ -120,10 +120,10 @@ def test_abort_after_lost_response_may_be_our_own(records: CapturedRecords) -> N
     )
     logger.attempt_failed("the log", 1, ConnectionError("lost"))
     log_events(logger, Decided(ABORT))
-    assert records.told(ID).decided == [("abort", None)]
+    assert records.summarize(ID).decided == [("abort", None)]
     logger.wrote_decision = True
     log_events(logger, Decided(ABORT))
-    assert records.told(ID).decided[-1] == ("abort", True)
+    assert records.summarize(ID).decided[-1] == ("abort", True)
 
 
 def test_unknown_outcome_warns_even_without_debug_logging(records: CapturedRecords) -> None:

@@ -65,7 +65,9 @@ async def test_idempotency_key_attempts_are_logged(
     }
     assert records.one("begun", shop.id).key == "order-1"
     heard = ("committed", None)
-    assert records.told(shop.id) == shop.truth(["commit"], [("commit", True)], "committed", heard)
+    assert records.summarize(shop.id) == shop.truth(
+        ["commit"], [("commit", True)], "committed", heard
+    )
 
 
 async def test_cases_that_need_operator_are_logged(records: CapturedRecords) -> None:

@@ -33,7 +33,7 @@ async def test_commit_is_logged(shop: RecordingShop, records: CapturedRecords) -
     async with shop.coordinator:
         await shop.sell()
         assert await shop.verdict() == "commit"
-    timeline = records.told(shop.id)
+    timeline = records.summarize(shop.id)
     heard = ("committed", None)
     assert timeline == shop.truth(["commit"], [("commit", True)], "committed", heard)
     assert timeline.votes == {"stock": "prepared", "ledger": "prepared"}
@@ -59,7 +59,9 @@ async def test_sync_commit_is_logged(shop: RecordingShop, records: CapturedRecor
     async with shop.coordinator:
         await asyncio.to_thread(sell)
     heard = ("committed", None)
-    assert records.told(shop.id) == shop.truth(["commit"], [("commit", True)], "committed", heard)
+    assert records.summarize(shop.id) == shop.truth(
+        ["commit"], [("commit", True)], "committed", heard
+    )
 
 
 async def test_one_phase_commit_logs_no_decision_record(
@@ -68,7 +70,7 @@ async def test_one_phase_commit_logs_no_decision_record(
     async with shop.coordinator, shop.coordinator.transaction(timeout=5):
         await shop.stock.put("sold", 1)
     (shop.id,) = records.transactions()
-    assert records.told(shop.id) == shop.truth([], [], "committed", ("committed", None))
+    assert records.summarize(shop.id) == shop.truth([], [], "committed", ("committed", None))
     assert records.one("asked").verb == "commit in one phase"
     assert records.one("answered").verdict == "commit"
 
@@ -80,7 +82,7 @@ async def test_abort_by_vote_is_logged(shop: RecordingShop, records: CapturedRec
             await shop.sell()
         assert await shop.verdict() is None
     heard = ("aborted", "TransactionAborted")
-    timeline = records.told(shop.id)
+    timeline = records.summarize(shop.id)
     assert timeline == shop.truth([], [], "aborted", heard)
     assert timeline.votes["ledger"] == "aborted" and timeline.ended["stock"] == "finished"
     assert [e.retryable for e in records.of(shop.id) if getattr(e, "vote", "") == "aborted"] == [
@@ -96,7 +98,7 @@ async def test_body_exception_is_logged(shop: RecordingShop, records: CapturedRe
                 await shop.stock.put("sold", 1)
                 raise ZeroDivisionError("mine")
     heard = ("aborted", "ZeroDivisionError")
-    assert records.told(shop.id) == shop.truth([], [], "aborted", heard)
+    assert records.summarize(shop.id) == shop.truth([], [], "aborted", heard)
     assert records.one("abort-requested").reason == "the body raised ZeroDivisionError"
 
 
@@ -108,7 +110,9 @@ async def test_rollback_only_transaction_is_logged(
             async with shop.coordinator.transaction() as transaction:
                 shop.id = transaction.id
                 transaction.abort("enough")
-    assert records.told(shop.id) == shop.truth([], [], "aborted", ("aborted", "TransactionAborted"))
+    assert records.summarize(shop.id) == shop.truth(
+        [], [], "aborted", ("aborted", "TransactionAborted")
+    )
     assert (
         records.one("abort-requested").reason == "it is rollback-only because of TransactionAborted"
     )
@@ -118,7 +122,9 @@ async def test_deadline_is_logged(shop: RecordingShop, records: CapturedRecords)
     async with shop.coordinator:
         with pytest.raises(TransactionAborted, match="deadline"):
             await shop.sell(timeout=0.05, work=5)
-    assert records.told(shop.id) == shop.truth([], [], "aborted", ("aborted", "TransactionAborted"))
+    assert records.summarize(shop.id) == shop.truth(
+        [], [], "aborted", ("aborted", "TransactionAborted")
+    )
     assert levels(records, shop.id) == {"abort-requested": logging.INFO}
     assert records.one("abort-requested").reason == "the deadline of 0.05 s passed"
     assert records.one("begun").seconds == 0.05
@@ -147,7 +153,7 @@ async def test_cancelled_caller_is_logged(shop: RecordingShop, records: Captured
             with pytest.raises(asyncio.CancelledError):
                 await caller
         await assert_atomic(shop.coordinator)
-    assert records.told(shop.id).heard == ("aborted", "CancelledError")
+    assert records.summarize(shop.id).heard == ("aborted", "CancelledError")
 
 
 async def test_retry_after_lost_log_response_is_logged(
@@ -157,7 +163,9 @@ async def test_retry_after_lost_log_response_is_logged(
         with lose_answer(shop.coordinator, "propose"):
             await shop.sell()
     heard = ("committed", None)
-    assert records.told(shop.id) == shop.truth(["commit"], [("commit", True)], "committed", heard)
+    assert records.summarize(shop.id) == shop.truth(
+        ["commit"], [("commit", True)], "committed", heard
+    )
     assert levels(records, shop.id) == {"retry": logging.WARNING}
     retry = records.one("retry", shop.id)
     assert (retry.asked, retry.attempt) == ("the log", 1) and "lost" in retry.error
@@ -173,14 +181,14 @@ async def test_branch_retries_warn_only_occasionally(
     above_debug = [record.attempt for record in retries if record.levelno == logging.WARNING]
     assert ([record.attempt for record in retries], above_debug) == (list(range(1, 12)), [1, 10])
     assert {record.asked for record in retries} == {"ledger"}
-    assert records.told(shop.id).ended == {"stock": "finished", "ledger": "finished"}
+    assert records.summarize(shop.id).ended == {"stock": "finished", "ledger": "finished"}
 
 
 async def test_prepare_timeout_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     async with shop.coordinator:
         with lose_answer(shop.ledger, "prepare"), pytest.raises(TransactionAborted):
             await shop.sell()
-    timeline = records.told(shop.id)
+    timeline = records.summarize(shop.id)
     assert timeline.votes["ledger"] == "aborted" and timeline.heard == (
         "aborted",
         "TransactionAborted",
@@ -201,7 +209,9 @@ async def test_abort_recorded_by_another_member_is_logged(
                 await shop.stock.put("sold", 1)
                 assert await shop.coordinator.abort(shop.id) is Status.ABORTED
     heard = ("aborted", "TransactionAborted")
-    assert records.told(shop.id) == shop.truth(["commit"], [("abort", False)], "aborted", heard)
+    assert records.summarize(shop.id) == shop.truth(
+        ["commit"], [("abort", False)], "aborted", heard
+    )
     assert levels(records, shop.id) == {"abort-asked": logging.INFO}
     assert records.one("abort-asked").status is Status.ABORTED
 
@@ -221,7 +231,7 @@ async def test_unresponsive_log_is_logged(
         await assert_atomic(shop.coordinator)
     finally:
         await shop.coordinator.close()
-    timeline = records.told(shop.id)
+    timeline = records.summarize(shop.id)
     assert timeline.heard == ("unknown", "OutcomeUnknown")
     assert timeline.proposed == ["commit", "abort"]
     assert set(timeline.decided) == {(recorded, True)}, "whichever of our proposals came first"
@@ -251,14 +261,14 @@ async def test_recovery_after_crash_is_logged(
     await shop.coordinator.open(sweep=False)
     async with crash_at(shop.coordinator, point):
         await shop.sell()
-    crashed = records.told(shop.id)
+    crashed = records.summarize(shop.id)
     assert crashed.votes == {"stock": "prepared", "ledger": "prepared"}
     assert crashed.decided == [(verdict, True) for verdict in before]
     assert (crashed.ended, crashed.outcome) == ({}, None)
     records.all.clear()
 
     await assert_atomic(shop.coordinator)
-    timeline = records.told(shop.id)
+    timeline = records.summarize(shop.id)
     assert timeline.ended == {"stock": "finished", "ledger": "finished"}
     assert timeline.ended == shop.truth([], [], None, None).ended
     assert timeline.proposed == ["abort"] and timeline.heard is None
@@ -281,7 +291,7 @@ async def test_heuristic_outcome_is_logged(shop: RecordingShop, records: Capture
     async with shop.coordinator:
         while "recovered" not in records.whats(shop.id):
             await asyncio.sleep(0.01)
-    timeline = records.told(shop.id)
+    timeline = records.summarize(shop.id)
     assert timeline.decided == [("commit", False)]
     assert timeline.ended == shop.truth([], [], None, None).ended
     assert timeline.ended == {"stock": "finished", "ledger": "heuristic rollback"}
@@ -299,7 +309,7 @@ async def test_heuristic_outcome_raised_to_caller_is_logged(
     async with shop.coordinator:
         with pytest.raises(HeuristicOutcome):
             await shop.sell()
-    timeline = records.told(shop.id)
+    timeline = records.summarize(shop.id)
     assert timeline.heard == ("committed", "HeuristicOutcome")
     assert timeline.ended == {"stock": "finished", "ledger": "heuristic hazard"}
     assert levels(records, shop.id) == {"heuristic": logging.ERROR}

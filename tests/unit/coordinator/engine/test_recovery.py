@@ -110,7 +110,7 @@ async def test_branch_of_live_member_waits_for_its_published_deadline() -> None:
         transaction = new_id()
         leave_prepared(bench, a, transaction, OTHER)
         flights = [InFlightTransaction(transaction, 0.05, "preparing")]
-        bench.other_member_beats(OTHER, Heartbeat(now_ms(), 1, flights))
+        bench.send_heartbeat_for(OTHER, Heartbeat(now_ms(), 1, flights))
         recovery = RecoveryLoop(bench.engine, {})
         for _ in range(3):
             round_ = await recovery.sweep()
@@ -125,12 +125,12 @@ async def test_orphan_missing_from_members_heartbeats_is_resolved() -> None:
     a = ScriptedParticipant("a")
     async with open_engine(a) as bench:
         leave_prepared(bench, a, new_id(), OTHER)
-        bench.other_member_beats(OTHER, Heartbeat(now_ms(), 1))
+        bench.send_heartbeat_for(OTHER, Heartbeat(now_ms(), 1))
         recovery = RecoveryLoop(bench.engine, {})
         for count in (1, 2, 3):
-            bench.other_member_beats(OTHER, Heartbeat(now_ms(), count))
+            bench.send_heartbeat_for(OTHER, Heartbeat(now_ms(), count))
             assert not (await recovery.sweep()).cases
-        bench.other_member_beats(OTHER, Heartbeat(now_ms(), 4))
+        bench.send_heartbeat_for(OTHER, Heartbeat(now_ms(), 4))
         assert (await recovery.sweep()).aborted == 1
 
 
@@ -315,7 +315,7 @@ async def test_sweep_uses_slowest_live_clock() -> None:
     """A member that is an hour behind generates old ids, which no scan may count as clear."""
     async with open_engine(ScriptedParticipant("a")) as bench:
         behind = now_ms() - 3_600_000
-        bench.other_member_beats(OTHER, Heartbeat(behind, 1))
+        bench.send_heartbeat_for(OTHER, Heartbeat(behind, 1))
         await RecoveryLoop(bench.engine, {}).sweep()
         (swept,) = await bench.log.resources()
         assert swept.swept_ms == behind

@@ -105,7 +105,7 @@ async def test_sweep_starts_immediately_when_member_dies() -> None:
         a, settings=msgspec.structs.replace(FAST_SETTINGS, sweep_interval=60.0)
     ) as bench:
         other = LIVE_MEMBERS[1]
-        bench.other_member_beats(other, Heartbeat(now_ms(), 1, (), ("a",)))
+        bench.send_heartbeat_for(other, Heartbeat(now_ms(), 1, (), ("a",)))
         sweeping = asyncio.ensure_future(RecoveryLoop(bench.engine, {}).run())
         await wait_until(lambda: a.calls == ["recover"])
         leave_prepared(bench, a, id_floor(now_ms() + 10), other)

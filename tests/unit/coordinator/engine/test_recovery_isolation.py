@@ -64,7 +64,7 @@ async def test_unavailable_participant_commits_in_a_later_round() -> None:
 async def test_member_joining_during_round_is_not_considered_dead() -> None:
     class Busy(ScriptedParticipant):
         async def recover(self) -> Collection[Branch]:
-            bench.other_member_beats(OTHER, Heartbeat(now_ms(), 1))
+            bench.send_heartbeat_for(OTHER, Heartbeat(now_ms(), 1))
             leave_prepared(bench, self, new_id(), OTHER)
             return await super().recover()
 

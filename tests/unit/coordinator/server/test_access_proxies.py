@@ -266,7 +266,7 @@ async def test_session_cookies_of_daemons_on_one_host_coexist(tmp_path: Path) ->
 
 async def test_readyz_hides_details_from_anonymous_clients(tmp_path: Path) -> None:
     house = ServerHarness(tmp_path)
-    house.desk.health.obstacle = "canary-2291"
+    house.desk.health.unready_reason = "canary-2291"
     anonymous = await house.visitor().get("/readyz")
     assert (anonymous.status_code, anonymous.json()) == (503, {"ready": False})
     for client in (house.visitor(house.token(Role.READER)), await house.browser()):

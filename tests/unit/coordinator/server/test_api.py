@@ -32,7 +32,7 @@ MANY = 5_000
 async def place(tmp_path: Path) -> AsyncIterator[DashboardHarness]:
     dashboard = DashboardHarness(tmp_path)
     await dashboard.coordinator.open(sweep=False)
-    dashboard.house.desk.health.obstacle = ""
+    dashboard.house.desk.health.unready_reason = ""
     yield dashboard
     await dashboard.coordinator.close()
 
@@ -233,7 +233,7 @@ async def test_responses_escape_terminal_control_characters(place: DashboardHarn
 
 async def test_daemon_reports_unavailable_log(tmp_path: Path) -> None:
     dashboard = DashboardHarness(tmp_path)
-    dashboard.house.desk.health.obstacle = "etcd does not answer"
+    dashboard.house.desk.health.unready_reason = "etcd does not answer"
     for path in ("/overview", "/transactions", "/members", "/needs"):
         assert (await dashboard.get(path)).status_code == 200
     assert not (await dashboard.get("/overview")).json()["healthy"]

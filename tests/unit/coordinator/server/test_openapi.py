@@ -57,18 +57,18 @@ class ApiHarness:
         self.runner.run(self._begin(directory))
 
     async def _begin(self, directory: Any) -> None:
-        self.place = DashboardHarness(directory)
-        await self.place.coordinator.open(sweep=False)
-        self.place.house.desk.health.obstacle = ""
-        self.targets = [self.place.leave(self.place.stock) for _ in range(3)]
-        await self.place.look()
+        self.dashboard = DashboardHarness(directory)
+        await self.dashboard.coordinator.open(sweep=False)
+        self.dashboard.house.desk.health.unready_reason = ""
+        self.targets = [self.dashboard.leave(self.dashboard.stock) for _ in range(3)]
+        await self.dashboard.look()
 
     def request(self, method: str, path: str, **what: Any) -> httpx.Response:
-        client = self.place.visitors[Role.ADMIN]
+        client = self.dashboard.visitors[Role.ADMIN]
         return self.runner.run(client.request(method, path, **what))
 
     def close(self) -> None:
-        self.runner.run(self.place.coordinator.close())
+        self.runner.run(self.dashboard.coordinator.close())
         self.runner.close()
 
 
@@ -113,7 +113,7 @@ def test_openapi_document_is_complete(api: ApiHarness) -> None:
     assert names and names <= response.json()["components"]["schemas"].keys()
     routes = {
         route.path.replace(":path}", "}")
-        for route in api.place.house.app.routes
+        for route in api.dashboard.house.app.routes
         if getattr(route, "path", "").startswith(API)
     }
     assert routes == {*response.json()["paths"], f"{API}/openapi.json"}

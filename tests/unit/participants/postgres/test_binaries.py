@@ -17,7 +17,7 @@ from tests.support.coordinator.conda_channel import add_package
 @pytest.fixture(autouse=True)
 def nothing_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No installation, an empty cache, and a channel that has only PostgreSQL 17."""
-    add_package(tmp_path / "channel", "postgresql", "17.2", "postgres", answer(17))
+    add_package(tmp_path / "channel", "postgresql", "17.2", "postgres", version_script(17))
     monkeypatch.setattr(conda, "CHANNEL", (tmp_path / "channel").as_uri())
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
     monkeypatch.setattr(binaries, "_SYSTEM_INSTALL_DIR", tmp_path / "packaged")
@@ -29,7 +29,7 @@ def nothing_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(f"SYNCPOINT_POSTGRESQL_{major}", raising=False)
 
 
-def answer(major: int) -> str:
+def version_script(major: int) -> str:
     return f"#!/bin/sh\necho 'postgres (PostgreSQL) {major}.2 (Debian)'\n"
 
 
@@ -37,7 +37,7 @@ def package(directory: Path, major: int) -> Path:
     """Create an installation in Debian's layout."""
     bin_directory = directory / "packaged" / str(major) / "bin"
     bin_directory.mkdir(parents=True)
-    (bin_directory / "postgres").write_text(answer(major))
+    (bin_directory / "postgres").write_text(version_script(major))
     (bin_directory / "postgres").chmod(0o755)
     return bin_directory
 

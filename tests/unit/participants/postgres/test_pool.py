@@ -36,7 +36,7 @@ class FakeServer:
     """Server that allows `max_sessions`. Further sessions are rejected, or wait if `queues`."""
 
     def __init__(self, max_sessions: int, *, queues: bool = False, seconds: float = 0.01) -> None:
-        self.room, self.queues, self.seconds = max_sessions, queues, seconds
+        self.max_sessions, self.queues, self.seconds = max_sessions, queues, seconds
         self.sessions: list[FakeConnection] = []
 
     @property
@@ -45,7 +45,7 @@ class FakeServer:
 
     async def open(self) -> ServerConnection:
         await asyncio.sleep(self.seconds)
-        while self.used >= self.room:
+        while self.used >= self.max_sessions:
             if not self.queues:
                 raise psycopg.OperationalError("FATAL:  sorry, too many clients already")
             await asyncio.sleep(0.01)
