@@ -135,7 +135,7 @@ def test_undetectable_copy_of_primary_loses_its_vote(without: str) -> None:
     primary.roll_back(copy)
     with expect_contradiction(without):
         scenario.write(scenario.process(), "third")
-        assert len(scenario.world.told) == 3
+        assert len(scenario.world.acknowledged) == 3
 
 
 @pytest.mark.parametrize("without", ["", "known slots"])
@@ -144,7 +144,7 @@ def test_running_process_does_not_write_at_undetectable_copy(without: str) -> No
     primary.roll_back(copy)
     with expect_contradiction(without):
         scenario.write(process, "third")
-        assert len(scenario.world.told) == 3
+        assert len(scenario.world.acknowledged) == 3
 
 
 @pytest.mark.parametrize("without", ["", "known reads"])

@@ -142,7 +142,7 @@ async def test_check_notes_superuser(fresh: str) -> None:
 async def test_check_reports_unsafe_server_settings(misconfigured_server: EmbeddedServer) -> None:
     findings = await run_check(misconfigured_server.url(), pool_size=10)
     assert must_change_subjects(findings) == {"slots", "connections", "fsync", "full_page_writes"}
-    assert "4, of which 3 can be used" in findings["slots"].message
+    assert "4, of which 3 are usable" in findings["slots"].message
     assert "ALTER SYSTEM SET max_prepared_transactions = 100" in findings["slots"].fix
     assert "12 connections" in findings["connections"].message
     assert "up to 14" in findings["connections"].message

@@ -228,7 +228,7 @@ async def test_psycopg_that_bypasses_wait_is_rejected_at_open(urls, monkeypatch)
 def test_conformance_and_crash_tests_pass_with_renamed_internals(tmp_path):
     selection = (
         "tests/conformance/test_participant.py",
-        "tests/crash/test_process_crashes.py::test_money_markers_and_branches_agree",
+        "tests/crash/test_process_crashes.py::test_process_kills_and_pauses_preserve_invariants",
         "tests/integration/postgres/test_statement_tracking.py",
         "-k=(test_conformance and postgres and not TLS) or (killed and cases0) or can_prepare",
         "--log-cli-level=WARNING",
@@ -245,7 +245,7 @@ def test_conformance_and_crash_tests_pass_with_renamed_internals(tmp_path):
     assert result.returncode == 0, result.stdout + result.stderr
     assert result.stdout.count("has changed internals") == 1
     assert "test_enlisted_connection_can_prepare" in result.stdout
-    assert "test_money_markers" in result.stdout and "test_conformance" in result.stdout
+    assert "test_process_kills" in result.stdout and "test_conformance" in result.stdout
 
 
 def private_names(tree):

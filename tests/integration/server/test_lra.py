@@ -166,7 +166,8 @@ async def test_nested_lra_cancel_does_not_affect_parent(
 async def test_lra_time_limit_cancels_and_can_be_renewed(
     lras: LRATestClient, shop: MockParticipants
 ) -> None:
-    late, renewed, joined = [await lras.begin(TimeLimit=limit) for limit in (50, 50, 0)]
+    # The limits leave a busy machine enough time for the next two requests.
+    renewed, late, joined = [await lras.begin(TimeLimit=limit) for limit in (1500, 1500, 0)]
     assert (await lras.put(f"{renewed}/renew", params={"TimeLimit": 60_000})).status_code == 200
     await lras.join(late, shop.link("late"))
     await lras.put(joined, params={"TimeLimit": 50}, headers={"Link": shop.link("joined")})
