@@ -113,7 +113,7 @@ def test_failed_reload_keeps_page_and_shows_reason(
             lambda route: route.fulfill(response=route.fetch(url=missing), status=status),
         )
         page.evaluate("change()")
-        expect(page.get_by_role("alert")).to_contain_text("No member gone lives")
+        expect(page.get_by_role("alert")).to_contain_text("Member gone is not alive")
         expect(page.get_by_label("Owner")).to_have_value("typed")
         page.unroute("**/transactions")
         page.evaluate("change()")
