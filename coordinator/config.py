@@ -447,7 +447,7 @@ def _parse_settings(raw: dict[str, Any]) -> Settings:
     # Convert each key separately, so that "5" from the environment equals 5 under the other name.
     values = {}
     for key, value in table.items():
-        field = FORMER_SETTING_NAMES.get(key, key)
+        field = FORMER_SETTING_NAMES.get(key) or key
         try:
             parsed = _parse_table("settings", {"settings": {field: value}}, Settings)
         except ConfigurationError as error:
