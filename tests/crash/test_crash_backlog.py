@@ -49,6 +49,10 @@ async def test_recovery_drains_backlog_with_bounded_connections(
     account_ids = await leave_in_doubt(crash_harness, plan, processes, each=30)
     branches = sum(len(gids) for gids in crash_harness.prepared().values())
     assert branches == 2 * len(account_ids)
+    # The backends of the killed processes exit asynchronously and must not count as recovery's.
+    async with asyncio.timeout(60):
+        while any(sessions(url) for url in crash_harness.direct.values()):
+            await asyncio.sleep(0.01)
 
     config = str(crash_harness.config(log, plan.timeout))
     started = time.monotonic()
