@@ -6,8 +6,8 @@ BIN := .venv/bin
 INSTALLED := .venv/.installed
 ON_15 := $(foreach each,postgres_votes postgres_preflight postgres_faults barrier* session_failures coordinator \
 	limiter_on_servers,$(wildcard tests/integration/postgres/test_$(each).py))
-ON_MYSQL := tests/integration/mysql tests/conformance/test_mysql_participant.py \
-	tests/crash/test_mysql_crash.py
+ON_MYSQL := tests/integration/mysql tests/integration/conformance/test_mysql_participant.py \
+	tests/faults/crash/test_mysql_crash.py
 
 # Keep the directory order: the fastest tests come last, so that all workers finish together.
 PYTEST = $(BIN)/python -m pytest -q -n $(PARALLEL) --dist loadfile --no-loadscope-reorder
@@ -90,7 +90,7 @@ test-oldest: servers  ## run the driver-facing tests, or TESTS, on the lowest al
 	@$(BIN)/python -m tests.dependencies oldest $(TESTS)
 
 quick: setup  ## run the tests that need no server, in seconds
-	@$(BIN)/python -m pytest -q tests/unit tests/protocol
+	@$(BIN)/python -m pytest -q tests/unit
 
 stalls: setup  ## TESTS=tests/unit: run tests under simulated machine stalls
 	@$(BIN)/python -m tests.stalls $(TESTS)
@@ -105,56 +105,56 @@ demo-cluster: setup  ## watch coordinators, etcd's leader and a service being ki
 	@$(BIN)/syncpoint demo --cluster
 
 demo-services: setup  ## KILLS=12 KAFKA=1 ETCD=1: run a shop of three services under random kills
-	@$(BIN)/python -m tests.shop --kills $(or $(KILLS),12) $(if $(SEED),--seed $(SEED)) \
+	@$(BIN)/python -m tests.faults.shop --kills $(or $(KILLS),12) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(KAFKA),--kafka) $(if $(ETCD),--etcd)
 
 bench: setup  ## benchmark against hand-written 2PC on the same servers
 	@$(BIN)/syncpoint bench
 
 log-speed: setup  ## LOGS=postgresql,etcd: benchmark all or the given decision logs
-	@$(BIN)/python -m tests.log_speed $(if $(LOGS),--logs $(LOGS))
+	@$(BIN)/python -m benchmarks.log_speed $(if $(LOGS),--logs $(LOGS))
 
 log-scale: setup  ## LOGS=consul,etcd: measure the periodic jobs at 10,000 and 100,000 sagas and keys
-	@$(BIN)/python -m tests.log_scale $(if $(LOGS),--logs $(LOGS))
+	@$(BIN)/python -m benchmarks.log_scale $(if $(LOGS),--logs $(LOGS))
 
 exhaustive: setup  ## model-check the protocol core with larger bounds
-	@$(BIN)/python -m tests.exhaustive
+	@$(BIN)/python -m tests.models.exhaustive
 
 simulate: setup  ## SEED=7 replays one simulated history, SEEDS=1000 runs that many; SAGAS=1 simulates sagas
 	@$(BIN)/python -m tests.$(if $(SAGAS),saga_)simulation $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000))
 
 ballots: setup  ## HISTORIES=100000: simulate the Paxos log under faults; SUITES=1 adds real databases
-	@$(BIN)/python -m tests.ballots --histories $(or $(HISTORIES),100000) $(if $(SUITES),--suites) \
+	@$(BIN)/python -m tests.models.ballots --histories $(or $(HISTORIES),100000) $(if $(SUITES),--suites) \
 	    $(if $(RULES),--rules)
 
 crash: setup  ## KAFKA=1 MYSQL=mariadb STORE=paxos DRIVER=asyncpg: inject every fault at every effect boundary on real servers
-	@$(BIN)/python -m tests.crash --all $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) \
+	@$(BIN)/python -m tests.faults.crash --all $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) \
 	    $(if $(DRIVER),--driver $(DRIVER)) $(if $(MYSQL),--mysql $(MYSQL))
 
 torture: setup  ## MINUTES=3 SEED=7 KAFKA=1 STORE=etcd MYSQL=mariadb: kills, pauses, cuts; SETUP=separate|participant|paxos: failovers
-	@$(BIN)/python -m tests.torture$(if $(SETUP),.failover --setup $(SETUP)) \
+	@$(BIN)/python -m tests.faults.torture$(if $(SETUP),.failover --setup $(SETUP)) \
 	    --minutes $(or $(MINUTES),3) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) $(if $(MYSQL),--mysql $(MYSQL))
 
 partitions: setup  ## LOG=paxos MINUTES=2 PLANTED=1: drop packets between network namespaces (root only)
-	@$(BIN)/python -m tests.partitions --minutes $(or $(MINUTES),2) $(if $(LOG),--log $(LOG)) \
+	@$(BIN)/python -m tests.faults.partitions --minutes $(or $(MINUTES),2) $(if $(LOG),--log $(LOG)) \
 	    $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
 
 torture-sagas: setup  ## SAGAS=10000 KILLS=200: check that sagas finish under random kills, and count their effects
-	@$(BIN)/python -m tests.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200)
+	@$(BIN)/python -m tests.faults.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200)
 
 torture-lras: setup  ## ACTIONS=1000 KILLS=30: check that LRAs close or cancel consistently under random kills
-	@$(BIN)/python -m tests.torture.lras --actions $(or $(ACTIONS),1000) --kills $(or $(KILLS),30)
+	@$(BIN)/python -m tests.faults.torture.lras --actions $(or $(ACTIONS),1000) --kills $(or $(KILLS),30)
 
 tck: setup  ## TESTS=TckTests KILL_EVERY=4: the test suite of MicroProfile LRA; needs Java 17 and Maven
-	@$(BIN)/python -m tests.tck $(if $(TESTS),--tests $(TESTS)) \
+	@$(BIN)/python -m tests.faults.tck $(if $(TESTS),--tests $(TESTS)) \
 	    $(if $(KILL_EVERY),--kill-every $(KILL_EVERY))
 
 powercuts: setup  ## CUTS=30: simulate power loss on the log's disk; needs root and loop devices
-	@$(BIN)/python -m tests.torture.power --cuts $(or $(CUTS),30)
+	@$(BIN)/python -m tests.faults.torture.power --cuts $(or $(CUTS),30)
 
 leaks: setup  ## TRANSACTIONS=20000: check for resource leaks in transactions with Kafka
-	@$(BIN)/python -m tests.torture.leaks --transactions $(or $(TRANSACTIONS),20000)
+	@$(BIN)/python -m tests.faults.torture.leaks --transactions $(or $(TRANSACTIONS),20000)
 
 # The build cache does not track the Python source that the reference is generated from.
 docs: setup  ## build the manual into site/; broken links and anchors fail

@@ -29,9 +29,9 @@ HEADER = "# Versions for development and CI. `make constraints` rewrites this fi
 
 DRIVER_TESTS = (
     "tests/integration/postgres",
-    "tests/conformance/test_participant.py",
+    "tests/integration/conformance/test_participant.py",
     "tests/integration/mysql",
-    "tests/conformance/test_mysql_participant.py",
+    "tests/integration/conformance/test_mysql_participant.py",
     "tests/integration/kafka/test_consumer.py",
     "tests/integration/kafka/test_aiokafka_compat.py",
     "tests/integration/kafka/test_kafka_participant.py",

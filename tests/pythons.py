@@ -1,6 +1,6 @@
 """Run tests on every supported version of Python, installed from conda-forge.
 
-    python -m tests.pythons                         # tests/unit and tests/protocol on all of them
+    python -m tests.pythons                         # tests/unit on all of them
     python -m tests.pythons 3.14,3.15 tests/unit -x # or `all`; the other arguments go to pytest
 
 The first run creates an environment for each version in the user's cache. The exit code is 1 if
@@ -59,6 +59,6 @@ if __name__ == "__main__":
     wanted, *arguments = sys.argv[1:] or ["all"]
     versions = VERSIONS if wanted == "all" else wanted.split(",")
     try:
-        sys.exit(main(versions, arguments or ["tests/unit", "tests/protocol"]))
+        sys.exit(main(versions, arguments or ["tests/unit"]))
     except KeyboardInterrupt:
         sys.exit(130)

@@ -5,7 +5,7 @@ record*. The first writer wins, and every process follows its decision. `propose
 horizon, the claims and the register and writes them in one atomic step. The package docstring,
 `coordinator.log`, defines the horizon and claims.
 
-Every implementation guarantees the following, and `tests/conformance` checks it:
+Every implementation guarantees the following, and `tests/integration/conformance` checks it:
 
 * A result is durable: it survives `kill -9` of every process and a power failure.
 * After `LogUnavailable` the proposal may or may not be recorded. Propose again and compare.

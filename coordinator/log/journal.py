@@ -5,7 +5,7 @@ the *run* id, which identifies all other data. The journal consists of the run's
 0, 1, 2 and so on. A process that appends entry n gets the stored entry back, and so learns whether
 another process has taken over.
 
-Every implementation guarantees the following, and `tests/conformance` checks it:
+Every implementation guarantees the following, and `tests/integration/conformance` checks it:
 
 * Each method is one log transaction. It is durable and sees all earlier acknowledged writes.
 * After `LogUnavailable` the write may or may not be applied: retry and compare. A writer then often

@@ -6,7 +6,7 @@ import importlib
 import re
 
 from syncpoint import Settings
-from tests.docs.pages import DOCS
+from tests.repository.docs.pages import DOCS
 
 RENAME = re.compile(r"`(\w+)` → `(\w+)`")
 GUIDE = (DOCS / "operations/upgrading.md").read_text("utf-8")

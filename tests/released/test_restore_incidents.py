@@ -8,7 +8,7 @@ import json
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.incidents import advance_timeline, promotion_incident, timeline_key
 from syncpoint.coordinator.stores.base import StoreRolledBack
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.released.versions import run
 from tests.support.servers.postgres import new_log
 

@@ -12,7 +12,7 @@ from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import Branch, Decision, Verdict
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.testing import QUICK
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.released.versions import TIMEOUT, command, environment, run
 from tests.support.coordinator.lra.harness import lra_coordinator
 

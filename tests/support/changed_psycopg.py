@@ -2,7 +2,7 @@
 
 Run any tests on the fallback path, including the processes that they start:
 
-    python -m tests.support.changed_psycopg tests/conformance/test_participant.py tests/crash
+    python -m tests.support.changed_psycopg tests/integration/conformance/test_participant.py
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ leaves nothing to clean up. If the primary does not respond, any process starts 
 majority promises to reject all lower ballots, and the database among them with the longest log
 becomes the primary.
 
-`tests/ballots` checks these plans in random histories, and removes each rule in turn.
+`tests/models/ballots` checks these plans in random histories, and removes each rule in turn.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from syncpoint.coordinator.stores.etcd import client
 from syncpoint.coordinator.stores.etcd.status import EtcdMemberStatus
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.servers.etcd import connected, ensure_running, new_prefix
 
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK

@@ -47,9 +47,9 @@ from syncpoint.coordinator.stores.operations import (
     KVTransaction,
     Put,
 )
-from tests.conformance import test_journal_agreement as journals
-from tests.conformance import test_log_agreement as decisions
-from tests.conformance.log_suite import KEY, LogHarness, assert_recorded, finish_all
+from tests.integration.conformance import test_journal_agreement as journals
+from tests.integration.conformance import test_log_agreement as decisions
+from tests.integration.conformance.log_suite import KEY, LogHarness, assert_recorded, finish_all
 from tests.support.marks import long
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.etcd import administer, connected, new_prefix

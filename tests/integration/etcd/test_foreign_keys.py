@@ -24,7 +24,7 @@ from syncpoint.coordinator.log.kv.keyspace import Keyspace
 from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT, DatabaseEnvironment, service
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.support.servers.etcd import connected, new_prefix

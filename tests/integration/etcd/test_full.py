@@ -20,9 +20,9 @@ from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Delete, KVTransaction, Put
 from syncpoint.participants.memory import Memory
-from tests.conformance.journal_suite import create_finished_saga, open_with_journal
-from tests.conformance.journal_suite_commits import make_tombstone
-from tests.conformance.log_suite import LogHarness, assert_recorded, finish_all
+from tests.integration.conformance.journal_suite import create_finished_saga, open_with_journal
+from tests.integration.conformance.journal_suite_commits import make_tombstone
+from tests.integration.conformance.log_suite import LogHarness, assert_recorded, finish_all
 from tests.support.servers.etcd import administer, connected, new_prefix
 from tests.unit.scripted import FAST_SETTINGS
 

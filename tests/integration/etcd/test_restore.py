@@ -20,7 +20,7 @@ from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.stores.etcd import status
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
-from tests.conformance.log_suite import LogHarness, assert_recorded
+from tests.integration.conformance.log_suite import LogHarness, assert_recorded
 from tests.support.servers.etcd import connected
 from tests.support.servers.etcdctl import find_etcdctl
 

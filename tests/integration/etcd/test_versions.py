@@ -45,7 +45,7 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
-from tests.conformance.log_suite import KEY, MEMBER, assert_recorded
+from tests.integration.conformance.log_suite import KEY, MEMBER, assert_recorded
 from tests.support.servers.etcd import connected, new_prefix
 
 SAMPLE = Path(__file__).parent / "testdata" / "log_format_1.json"

@@ -241,7 +241,7 @@ async def test_sweep_completes_branches_of_killed_process(
     point: str,
     notes: set[str],
 ) -> None:
-    """`tests/crash` kills at every boundary, and recovers with the command instead."""
+    """`tests/faults/crash` kills at every boundary, and recovers with the command instead."""
     log = f"sqlite:///{tmp_path / 'log.db'}"
     arguments = (log, broker.bootstrap_servers, topic, database, mode, point)
     assert await asyncio.to_thread(_run, *arguments) == -signal.SIGKILL

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.howto.page import blocks, guide
+from tests.integration.howto.page import blocks, guide
 from tests.support.servers.mysql import MySQLDatabase
 from tests.support.servers.postgres import query
 

@@ -24,7 +24,7 @@ from syncpoint.participants.postgres.connection import backend_limit
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable
 from syncpoint.postgres import PostgreSQL as PostgreSQLParticipant
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.participants.postgres.branches import (
     missing_standby,
     sessions_waiting_for_standby,

@@ -17,7 +17,7 @@ from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
-from tests.conformance.log_suite import KEY, MEMBER, LogHarness
+from tests.integration.conformance.log_suite import KEY, MEMBER, LogHarness
 from tests.integration.postgres.test_coordinator import Bank
 from tests.support.participants.postgres.branches import WAIT_TIMEOUT, missing_standby, until
 from tests.support.servers.pgbouncer import Pgbouncer

@@ -24,7 +24,7 @@ from syncpoint.coordinator.stores.postgresql.sql import StoreSQL, create_tables_
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.durability import assert_acknowledged_decisions_survive
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import new_log, query

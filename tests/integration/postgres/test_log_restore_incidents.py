@@ -20,7 +20,7 @@ from syncpoint.coordinator.model import ABORT, Xid
 from syncpoint.coordinator.server.api.attention import list_attention_items
 from syncpoint.coordinator.server.monitor.poller import PollResult
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.integration.stores.test_rollback import assert_fenced, decide
 from tests.support.marks import long
 from tests.support.participants.postgres.branches import until

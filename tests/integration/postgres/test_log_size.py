@@ -14,9 +14,9 @@ from syncpoint.coordinator.model import Claim, Decision, Verdict
 from syncpoint.coordinator.stores.operations import Get, GetResult
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance.journal_suite import create_finished_saga, open_with_journal
-from tests.conformance.journal_suite_commits import make_tombstone
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.journal_suite import create_finished_saga, open_with_journal
+from tests.integration.conformance.journal_suite_commits import make_tombstone
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.servers import paxos as several
 from tests.support.servers import postgres as one
 from tests.support.servers.postgres import query

@@ -22,7 +22,7 @@ from syncpoint.coordinator.stores.paxos.messages import Append
 from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.marks import long
 from tests.support.proxy import Proxy
 from tests.support.servers.paxos import Servers, build_paxos_url, new_log

@@ -228,8 +228,8 @@ async def test_psycopg_that_bypasses_wait_is_rejected_at_open(urls, monkeypatch)
 @pytest.mark.long
 def test_conformance_and_crash_tests_pass_with_renamed_internals(tmp_path):
     selection = (
-        "tests/conformance/test_participant.py",
-        "tests/crash/test_process_crashes.py::test_process_kills_and_pauses_preserve_invariants",
+        "tests/integration/conformance/test_participant.py",
+        "tests/faults/crash/test_process_crashes.py::test_process_kills_and_pauses_preserve_invariants",
         "tests/integration/postgres/test_statement_tracking.py",
         "-k=(test_conformance and postgres and not TLS) or (killed and cases0) or can_prepare",
         "--log-cli-level=WARNING",

@@ -16,7 +16,7 @@ from werkzeug.serving import make_server
 from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.http import Services, WSGITransactionMiddleware
 from syncpoint.postgres import PostgreSQL
-from tests.howto.serving import wait_until
+from tests.integration.howto.serving import wait_until
 from tests.support.participants.http.services import SECRET, SETTINGS
 from tests.support.servers.postgres import gids, query
 

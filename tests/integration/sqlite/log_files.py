@@ -17,7 +17,7 @@ import apsw
 from syncpoint.coordinator.log.base import DecisionRecord, LogIdentity, Proposal, UndecodableRecord
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor
-from tests.conformance.log_suite import KEY, LogHarness
+from tests.integration.conformance.log_suite import KEY, LogHarness
 
 _Result = TypeVar("_Result")
 

@@ -11,7 +11,7 @@ import pytest
 from syncpoint.coordinator.log.base import Proposal, ProposalResult
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, TransactionId
-from tests.conformance.log_suite import LogHarness, assert_recorded
+from tests.integration.conformance.log_suite import LogHarness, assert_recorded
 
 
 @pytest.fixture

@@ -38,7 +38,13 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.participants.memory import Memory, MemoryStore
-from tests.conformance.log_suite import KEY, MEMBER, OTHER_KEY, LogHarness, assert_recorded
+from tests.integration.conformance.log_suite import (
+    KEY,
+    MEMBER,
+    OTHER_KEY,
+    LogHarness,
+    assert_recorded,
+)
 from tests.integration.sqlite.log_files import create_log, edit, id_above_all, query_file, with_log
 from tests.integration.sqlite.planted_damage_bugs import BUGS, Bug
 

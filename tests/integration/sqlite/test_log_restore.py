@@ -23,8 +23,8 @@ from syncpoint.coordinator.log.sqlite.backup import back_up
 from syncpoint.coordinator.log.sqlite.restore import RestoreResult
 from syncpoint.coordinator.model import ABORT, Status, TransactionId, id_floor, id_time_ms
 from syncpoint.participants.memory import Memory
-from tests.conformance.log_suite import LogHarness, assert_recorded
-from tests.crash.test_sqlite_crash import Process
+from tests.faults.crash.test_sqlite_crash import Process
+from tests.integration.conformance.log_suite import LogHarness, assert_recorded
 from tests.integration.sqlite.log_files import (
     create_log,
     edit,

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.crash.saga_shop import EFFECTS, Shop, read_effects
+from tests.faults.crash.saga_shop import EFFECTS, Shop, read_effects
 from tests.support.servers.postgres import query
 
 ROOT = Path(__file__).parents[3]

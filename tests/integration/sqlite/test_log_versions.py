@@ -13,7 +13,7 @@ from syncpoint.coordinator.log.base import CompletionMark, Proposal, Undecodable
 from syncpoint.coordinator.log.sqlite import SQLiteLog, file, schema
 from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.participant import Level
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.integration.sqlite.log_files import (
     create_log,
     edit,

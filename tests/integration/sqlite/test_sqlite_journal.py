@@ -15,15 +15,15 @@ from syncpoint.coordinator.log.sqlite.backup import back_up
 from syncpoint.coordinator.log.sqlite.restore import restore
 from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import RunId
-from tests.conformance.journal_suite import (
+from tests.integration.conformance.journal_suite import (
     LogWithJournal,
     create_finished_saga,
     create_running_saga,
     new_start,
     open_with_journal,
 )
-from tests.conformance.journal_suite_commits import commit_step
-from tests.conformance.log_suite import KEY, LogHarness
+from tests.integration.conformance.journal_suite_commits import commit_step
+from tests.integration.conformance.log_suite import KEY, LogHarness
 from tests.integration.sqlite.log_files import with_log
 
 LATER_THAN_ALL = 1 << 47

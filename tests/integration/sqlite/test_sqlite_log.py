@@ -23,7 +23,7 @@ from syncpoint.coordinator.log.base import (
 )
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, Claim, Decision, TransactionId, Verdict
-from tests.conformance.log_suite import KEY, MEMBER, LogHarness, assert_recorded
+from tests.integration.conformance.log_suite import KEY, MEMBER, LogHarness, assert_recorded
 
 ROOT = Path(__file__).parents[3]
 

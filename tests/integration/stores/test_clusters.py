@@ -12,7 +12,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import ABORT
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.durability import assert_acknowledged_decisions_survive
 from tests.support.servers.consul import EmbeddedConsul
 from tests.support.servers.etcd import new_prefix

@@ -12,9 +12,9 @@ from syncpoint.coordinator.log.kv import backlog, tombstone_count, tombstones
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from syncpoint.coordinator.stores.paxos import sql
-from tests.conformance.journal_suite import create_finished_saga, open_with_journal
-from tests.conformance.journal_suite_commits import make_tombstone
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.journal_suite import create_finished_saga, open_with_journal
+from tests.integration.conformance.journal_suite_commits import make_tombstone
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.job_costs import LOCK_SEARCH, History, grow, measure, write_in_bulk
 from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
 from tests.support.servers.clusters import shared_log

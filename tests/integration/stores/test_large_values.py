@@ -13,8 +13,8 @@ from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.log.kv import orphans
 from syncpoint.coordinator.model import Claim, Decision, Verdict
 from syncpoint.coordinator.stores.chunked import INLINE
-from tests.conformance.journal_suite import create_running_saga, open_with_journal
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.journal_suite import create_running_saga, open_with_journal
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.servers.clusters import shared_log
 
 LARGE = bytes(range(256)) * 250

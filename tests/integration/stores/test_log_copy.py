@@ -17,8 +17,8 @@ from syncpoint.coordinator.log.base import Incident, Word
 from syncpoint.coordinator.log.journal import SagaUndecided
 from syncpoint.coordinator.model import BranchOutcomeKind, Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.conformance import test_journal_agreement, test_log_agreement
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance import test_journal_agreement, test_log_agreement
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.servers.paxos import Servers
 from tests.support.servers.paxos import new_log as new_paxos_log
 from tests.support.servers.postgres import new_log

@@ -16,7 +16,7 @@ from syncpoint.coordinator.log.incidents import is_restore
 from syncpoint.coordinator.log.sqlite.restore import restore
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
 from tests.support.servers.etcd import new_prefix
 from tests.support.servers.zookeeper import EmbeddedZooKeeper

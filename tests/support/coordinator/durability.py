@@ -9,7 +9,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Decision, TransactionId, Verdict
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 
 PROPOSERS = 8
 

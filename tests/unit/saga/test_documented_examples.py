@@ -14,7 +14,7 @@ import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, StepFailed, Unknown
 from syncpoint.saga.core.commands import FunctionReturned
-from tests.howto.page import DOCS, blocks
+from tests.integration.howto.page import DOCS, blocks
 from tests.support.saga.manual_run import ManualRun, new_registry
 
 GUIDE = (DOCS / "guides/sagas.md").read_text("utf-8")

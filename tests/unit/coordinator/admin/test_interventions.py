@@ -33,8 +33,8 @@ from syncpoint.saga.core.model import SagaFinished
 from syncpoint.saga.journal import codec
 from syncpoint.saga.worker import engine as saga_engine
 from syncpoint.testing import QUICK
-from tests.saga_simulation.faults import Options
-from tests.saga_simulation.world import World
+from tests.models.saga_simulation.faults import Options
+from tests.models.saga_simulation.world import World
 from tests.support.saga.ordering import until
 
 

@@ -8,7 +8,7 @@ from syncpoint.coordinator.cli.log_store import _copy_log
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import PERMANENT_TIMEOUT_MS, KeyAttempt
 from syncpoint.coordinator.model import Claim, MemberId, id_time_ms
-from tests.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
 
 

@@ -1,0 +1,1 @@
+"""Programs that measure Syncpoint. `docs/performance.md` has their commands and results."""

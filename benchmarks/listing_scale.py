@@ -1,0 +1,171 @@
+"""Measure saga listings with common and selective filters on a log of 100,000 sagas.
+
+    python -m benchmarks.listing_scale
+    python -m benchmarks.listing_scale --logs paxos,etcd,zookeeper,consul --rounds 1
+
+One saga in a hundred is unfinished, or all with `--unfinished`. The rare ones are the oldest, and
+the 11,111 ids that begin with `order-1` are in the oldest fifth. Logs are filled by batched writes
+in the stored format, which takes some minutes in ZooKeeper and Consul.
+
+Each time is the lowest of three rounds, for a page of 50. On a busy machine, the sum of the CPU
+times is a better estimate than the elapsed time. SQLite, PostgreSQL and Paxos evaluate filters in
+SQL without an index, so only `since` and `until` narrow the scan. With other logs the client reads
+start records, and for a state filter journals, until the page is full. With a payload codec,
+`parked`, `failing` and `failed-to-compensate` decode every unfinished journal.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, asynccontextmanager, suppress
+from pathlib import Path
+
+from benchmarks.log_scale import start_store
+from syncpoint.coordinator.admin.saga_query import iter_selected_sagas
+from syncpoint.coordinator.admin.sagas import SagaReader
+from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log.base import LogIdentity
+from syncpoint.coordinator.log.codec import pack_transaction
+from syncpoint.coordinator.log.kv.migrate import import_log
+from syncpoint.coordinator.log.sqlite.migrate import KEYSPACE, open_importer
+from syncpoint.coordinator.model import LogId, id_floor
+from syncpoint.saga.listing.selection import select_sagas
+from tests.support.coordinator.job_costs import DAY_MS, Cost, counting_proxies, write_in_bulk
+from tests.support.saga.many_sagas import StoredSaga, saga_puts
+
+PAGE_SIZE = 50
+RARE = ("compensated", "parked", "failing")
+FILTERS = (
+    {},
+    {"until": "12h"},
+    {"function": "place_order", "service": "shop"},
+    {"prefix": "order-"},
+    {"prefix": "order-1"},
+    {"prefix": "rare-"},
+    {"state": "running"},
+    {"state": "parked"},
+    {"state": "failing"},
+    {"state": "completed"},
+    {"function": "refund"},
+    {"service": "billing"},
+    {"state": "compensated"},
+    {"state": "failed-to-compensate"},
+    {"state": "compensated", "since": "1h"},
+)
+
+
+def generate(size: int, *, unfinished: bool) -> Iterator[StoredSaga]:
+    first_ms = time.time_ns() // 1_000_000 - DAY_MS
+    for number in range(size):
+        at_ms = first_ms + number * (DAY_MS // size)
+        if number < len(RARE):
+            yield StoredSaga(f"rare-{number}", at_ms, RARE[number], "refund")
+        else:
+            kind = "running" if unfinished or number % 100 == 0 else "completed"
+            yield StoredSaga(f"order-{number}", at_ms, kind)
+
+
+async def fill(url: str, sagas: Iterator[StoredSaga]) -> None:
+    if url.startswith("sqlite:"):
+        start = LogIdentity(LogId("0" * 16), 1), pack_transaction(id_floor(1))
+        pairs = ((put.key, put.value) for put in saga_puts(sagas, KEYSPACE))
+        with open_importer(Path(url.removeprefix("sqlite:///"))) as file:
+            await import_log(file, start, pairs, lambda _: None)
+        return
+    async with opened(url) as log:
+        await write_in_bulk(log, saga_puts(sagas, log.layout))
+
+
+def server_cpu(parent: int) -> float:
+    """Return the CPU seconds of the running descendants of a process. Zero without `/proc`."""
+    seconds = 0.0
+    for children in Path(f"/proc/{parent}/task").glob("*/children"):
+        with suppress(OSError):  # the thread or the process has ended
+            for child in children.read_text().split():
+                fields = Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()
+                seconds += sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+                seconds += server_cpu(int(child))
+    return seconds
+
+
+async def list_page(log, fields: dict[str, str]) -> int:
+    selection, count = select_sagas(**fields, include_ended=True, newest_first=True), 0
+    async for _ in iter_selected_sagas(SagaReader(log, {}), selection):
+        if (count := count + 1) == PAGE_SIZE:
+            break
+    return count
+
+
+@asynccontextmanager
+async def opened(url: str):
+    log, _ = open_log(url)
+    await log.open()
+    try:
+        yield log
+    finally:
+        await log.close()
+
+
+async def measure(url: str, kind: str, fields: dict[str, str], rounds: int, parent: int) -> None:
+    """Print the cost of one filter. The servers are descendants of the process `parent`."""
+    samples, traffic = [], Cost()
+    async with opened(url) as log:
+        for _ in range(rounds):
+            server, began, cpu = server_cpu(parent), time.perf_counter(), time.process_time()
+            count = await list_page(log, fields)
+            wall, cpu = time.perf_counter() - began, time.process_time() - cpu
+            samples.append((wall, cpu, server_cpu(parent) - server))
+    # The proxies run in this process, so they get a round of their own.
+    async with counting_proxies(url, traffic) as proxied, opened(proxied) as log:
+        traffic.bytes = 0
+        await list_page(log, fields)
+    times = " | ".join(f"{min(column):.2f}" for column in zip(*samples, strict=True))
+    name = ", ".join(map("=".join, fields.items())) or "none"
+    print(f"| {kind} | {name} | {count} | {times} | {traffic.bytes / 1e6:.1f} |", flush=True)
+
+
+def measure_command(config: Path, kind: str, rounds: int) -> None:
+    command = [sys.executable, "-m", "syncpoint", "sagas", "list", "--config", str(config)]
+    for options in (["--all"], ["--state", "compensated"]):
+        times = []
+        for _ in range(rounds):
+            began, cpu = time.perf_counter(), sum(os.times()[2:4])
+            subprocess.run([*command, *options], check=True, capture_output=True)
+            times.append((time.perf_counter() - began, sum(os.times()[2:4]) - cpu))
+        seconds, cpu = min(times)
+        print(f"| {kind} | new process, {' '.join(options)} | | {seconds:.2f} | {cpu:.2f} | | |")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.listing_scale")
+    parser.add_argument("--logs", default="sqlite,postgresql")
+    parser.add_argument("--size", type=int, default=100_000)
+    parser.add_argument("--rounds", type=int, default=3, help="the fastest is reported")
+    parser.add_argument("--unfinished", action="store_true")
+    options = parser.parse_args()
+    print("| log | filter | sagas | seconds | client CPU | server CPU | MB read |")
+    print("|---" * 7 + "|")
+    for kind in options.logs.split(","):
+        with ExitStack() as stack:
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            url = f"sqlite:///{directory}/log.db" if kind == "sqlite" else start_store(kind, stack)
+            asyncio.run(fill(url, generate(options.size, unfinished=options.unfinished)))
+            for fields in FILTERS:
+                asyncio.run(measure(url, kind, fields, options.rounds, os.getpid()))
+            config = directory / "syncpoint.toml"
+            config.write_text(f'cluster = "shop"\nlog = "{url}"\n')
+            measure_command(config, kind, options.rounds)
+
+
+if __name__ == "__main__":
+    try:
+        main()
+    except KeyboardInterrupt:
+        sys.exit(130)

@@ -1,0 +1,132 @@
+"""The matrix with one of the two databases on MySQL or MariaDB, and the other on PostgreSQL.
+
+MySQL is `accounts`, which is enlisted first and is alone in the scenarios with one branch, or
+`ledger`. The boundaries are those of `tests.faults.crash.matrix`, with the MySQL adapter's
+statements. The process is also paused, and the MySQL server killed, between any two of those
+statements.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from tests.faults.crash.matrix import (
+    ABORTED,
+    ACCOUNTS,
+    BOUNDARIES,
+    COMMITTED,
+    LEDGER,
+    NETWORK_FAULTS,
+    PARTICIPANTS,
+    SERVER_FAULTS,
+    Case,
+    Fault,
+    Scenario,
+)
+
+MARKER, END, PREPARE = "MARKER", "XA END", "XA PREPARE"
+COMMIT, ROLLBACK, FATE = "XA COMMIT", "XA ROLLBACK", "FATE"
+
+_WRITER = (MARKER, END, PREPARE, COMMIT)
+STATEMENTS: dict[tuple[str, Scenario], tuple[str, ...]] = {
+    (ACCOUNTS, Scenario.COMMIT): _WRITER,
+    (ACCOUNTS, Scenario.EXAMINED): _WRITER,
+    (ACCOUNTS, Scenario.KEYED): _WRITER,
+    (ACCOUNTS, Scenario.READER): (END, COMMIT),
+    (ACCOUNTS, Scenario.ALONE): _WRITER,
+    (ACCOUNTS, Scenario.ONE_PHASE): (MARKER, END, COMMIT),
+    (ACCOUNTS, Scenario.KEYED_ABORT): (END, ROLLBACK),
+    (ACCOUNTS, Scenario.VOTE_NO): (ROLLBACK,),
+    (LEDGER, Scenario.COMMIT): _WRITER,
+    (LEDGER, Scenario.THREAD): _WRITER,
+    (LEDGER, Scenario.READER): _WRITER,
+    (LEDGER, Scenario.ABORT): (END, ROLLBACK),
+    (LEDGER, Scenario.VOTE_NO): (ROLLBACK,),
+}
+"""The statements that the MySQL participant sends, by its name and the scenario.
+
+Scenarios whose path through the adapter does not depend on the order run in one order only.
+"""
+
+_SERVER_KILLS = (Fault.FIRST_KILLED, Fault.SECOND_KILLED)
+_ALWAYS_RUN = {(LEDGER, Scenario.COMMIT), (ACCOUNTS, Scenario.ONE_PHASE)}
+
+
+class MySQLCase(Case, frozen=True, kw_only=True):
+    """`mysql` is the participant whose database is on MySQL."""
+
+    mysql: str
+
+    @property
+    def name(self) -> str:
+        return f"mysql {self.mysql} / {super().name}"
+
+    @property
+    def hits_mysql_server(self) -> bool:
+        return SERVER_FAULTS.get(self.fault) == PARTICIPANTS.index(self.mysql)
+
+    @property
+    def hits_first_voter(self) -> bool:
+        """PostgreSQL votes in one round trip and MySQL in several, whichever is enlisted first."""
+        return not self.hits_mysql_server
+
+    @property
+    def is_always_run(self) -> bool:
+        """Whether `make test` runs this case.
+
+        It kills the process at every statement of every scenario, and applies the other faults to
+        a commit in two phases and a commit in one.
+        """
+        if self.fault is Fault.KILLED and (
+            self.point.endswith(":answered") or self.way is Scenario.ABORT
+        ):
+            return True
+        if (self.mysql, self.way) not in _ALWAYS_RUN or self.is_inside_the_file:
+            return False
+        if self.fault in SERVER_FAULTS:
+            return self.hits_mysql_server and self.fault in _SERVER_KILLS
+        return self.fault is not Fault.SILENT
+
+    @property
+    def outcomes(self) -> frozenset[str]:
+        is_prepared = self.point == f"{self.mysql} {PREPARE}:answered"
+        if is_prepared and self.fault is not Fault.KILLED:
+            # Another process aborts a paused owner's transaction, but a restart changes nothing.
+            return frozenset({ABORTED if self.fault is Fault.PAUSED else COMMITTED})
+        is_last_of_reader = self.mysql not in self.writers and self.point.endswith(
+            f"{END}:answered"
+        )
+        if is_last_of_reader and self.hits_mysql_server:  # it has voted, and has nothing to lose
+            return frozenset({COMMITTED})
+        return super().outcomes
+
+
+def mysql_cases() -> Iterator[MySQLCase]:
+    """Yield the whole matrix."""
+    for (mysql, way), statements in STATEMENTS.items():
+        yield from _effect_cases(mysql, way)
+        yield from _statement_cases(mysql, way, statements)
+
+
+def _effect_cases(mysql: str, way: Scenario) -> Iterator[MySQLCase]:
+    """Yield the faults at the coordinator's boundaries. PostgreSQL fails in one scenario only."""
+    for fault in (Fault.KILLED, Fault.PAUSED, *SERVER_FAULTS):
+        for point, occurrence in BOUNDARIES[way]:
+            case = MySQLCase(way, point, occurrence, fault, mysql=mysql)
+            if fault not in SERVER_FAULTS or case.hits_mysql_server or way is Scenario.COMMIT:
+                yield case
+
+
+def _statement_cases(mysql: str, way: Scenario, statements: Iterable[str]) -> Iterator[MySQLCase]:
+    server_killed = _SERVER_KILLS[PARTICIPANTS.index(mysql)]
+    for statement in statements:
+        point = f"{mysql} {statement}"
+        yield MySQLCase(way, f"{point}:sent", 1, Fault.KILLED, mysql=mysql)
+        for fault in (Fault.KILLED, Fault.PAUSED, server_killed):
+            yield MySQLCase(way, f"{point}:answered", 1, fault, mysql=mysql)
+        for fault in NETWORK_FAULTS:
+            yield MySQLCase(way, point, 1, fault, mysql=mysql)
+    if way in (Scenario.COMMIT, Scenario.ONE_PHASE):
+        # The reply to XA COMMIT is lost, and then the query for the marker hits the fault.
+        for fault in (Fault.LOST, Fault.CUT):
+            yield MySQLCase(way, f"{mysql} {COMMIT} + {FATE}", 1, fault, mysql=mysql)

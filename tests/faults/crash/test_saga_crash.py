@@ -1,0 +1,139 @@
+"""Processes are killed at every boundary of a saga, and other processes complete it.
+
+Transactional and barrier steps must take effect exactly once, and plain steps at least once with a
+single key, both in sagas that complete and in sagas that compensate.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Iterable
+
+import pytest
+
+from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.worker.step_context import StepContext
+from tests.faults.crash.fork_server import ForkedProcess
+from tests.faults.crash.harness import CrashHarness
+from tests.faults.crash.matrix import Scenario
+from tests.faults.crash.process import Plan
+from tests.faults.crash.saga_shop import EFFECTS, Shop, read_effects
+from tests.faults.torture import sagas
+from tests.faults.torture.saga_evidence import check
+from tests.support.marks import long
+from tests.support.servers.postgres import query
+
+MAX_PROCESSES = 4
+WAIT_TIMEOUT = 60.0
+
+
+class SagaCrashRun:
+    """Many orders on one log and two databases."""
+
+    def __init__(self, harness: CrashHarness, way: Scenario) -> None:
+        self.harness = harness
+        self.way = way
+        self.log = f"sqlite:///{harness.folder}/sagas-{way}.db"
+
+    async def open(self) -> None:
+        for url in self.harness.direct.values():
+            query(url, "DROP TABLE IF EXISTS effect")
+            query(url, EFFECTS)
+        shop = self.shop()
+        async with shop.coordinator:
+            await shop.accounts.barriers.create()
+
+    def shop(self) -> Shop:
+        return Shop(self.log, **self.harness.direct)
+
+    async def order(self, killed_at: int | str) -> ForkedProcess:
+        """Place an order whose process is killed at a boundary, given by number or name."""
+        plan = Plan(
+            role="saga",
+            log=self.log,
+            way=self.way,
+            account=f"order-{killed_at}",
+            occurrence=killed_at if isinstance(killed_at, int) else 0,
+            point=killed_at if isinstance(killed_at, str) else "",
+            **self.harness.direct,
+        )
+        process = await self.harness.nursery.start(plan)
+        await process.ended()
+        return process
+
+    async def kill_at(self, boundaries: Iterable[int]) -> dict[str, str]:
+        """Place an order for each boundary. Return the point at which each was killed, if any."""
+        limit = asyncio.Semaphore(MAX_PROCESSES)
+
+        async def one(killed_at: int) -> tuple[str, str]:
+            async with limit:
+                process = await self.order(killed_at)
+            return f"order-{killed_at}", " ".join(process.tagged_lines("reached"))
+
+        return dict(await asyncio.gather(*(one(boundary) for boundary in boundaries)))
+
+    async def until_all_have_ended(self, sagas: list[str]) -> dict[str, SagaState]:
+        """Resume all sagas in this process, and start those that were never recorded."""
+        shop = self.shop()
+        async with shop.coordinator:
+            await _until_none_runs(shop)
+            declined = self.way is not Scenario.COMMIT
+            handles = [await shop.order.with_id(saga).start(saga, declined) for saga in sagas]
+            await _until_none_runs(shop)
+            return {handle.id: await handle.status() for handle in handles}
+
+
+async def _until_none_runs(shop: Shop) -> None:
+    deadline = time.monotonic() + WAIT_TIMEOUT
+    while (await shop.sagas.engine().journal.sagas(None, 1)).runs:
+        assert time.monotonic() < deadline, "some sagas do not end"
+        await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize("way", [long(Scenario.COMMIT), Scenario.ABORT])
+async def test_saga_steps_take_effect_despite_kill_at_any_boundary(
+    crash_harness: CrashHarness, way: Scenario
+) -> None:
+    crash_run = SagaCrashRun(crash_harness, way)
+    await crash_run.open()
+    whole = await crash_run.order(0)
+    assert whole.tagged_lines("told") == ["seat 7" if way is Scenario.COMMIT else "compensated"], (
+        crash_harness.nursery.errors()
+    )
+    points = int(whole.tagged_lines("points")[0])
+    assert points > 40
+    killed = await crash_run.kill_at(range(1, points + 1))
+    assert sum(map(bool, killed.values())) > points - 5, "nearly all must have been killed"
+    states = await crash_run.until_all_have_ended([saga for saga, point in killed.items() if point])
+    completed = way is Scenario.COMMIT
+    assert set(states.values()) == {SagaState.COMPLETED if completed else SagaState.COMPENSATED}
+    effects = read_effects(crash_harness.direct)
+    wrong = {
+        f"{saga}, killed at {killed[saga]}": errors
+        for saga in states
+        if (errors := effects[saga].wrong(completed=completed))
+    }
+    assert not wrong
+
+
+async def test_saga_check_detects_unstable_idempotency_key(
+    crash_harness: CrashHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crash_run = SagaCrashRun(crash_harness, Scenario.KEYED)
+    await crash_run.open()
+    killed = await crash_run.order("reserve:done")
+    assert killed.tagged_lines("reached")
+    monkeypatch.setattr(StepContext, "key", lambda self, operation: secrets.token_hex(8))
+    (order,) = await crash_run.until_all_have_ended(["order-reserve:done"])
+    assert "reserve had 2 keys" in read_effects(crash_harness.direct)[order].wrong(completed=False)
+
+
+async def test_saga_torture_completes_all_sagas(crash_harness: CrashHarness) -> None:
+    """A short run of `python -m tests.faults.torture.sagas`."""
+    load = sagas.Load(sagas=40, kills=4, processes=3, at_once=4)
+    orders, kills = await sagas.run(crash_harness, load)
+    assert check(orders) == []
+    assert len(orders) == load.sagas
+    assert kills

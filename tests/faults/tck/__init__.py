@@ -1,0 +1,1 @@
+"""The official test suite of MicroProfile LRA against our daemons; see `__main__`."""

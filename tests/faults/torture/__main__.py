@@ -1,0 +1,112 @@
+"""Run the torture test from the command line.
+
+    python -m tests.faults.torture --minutes 3 [--seed 7] [--clients 32] [--kafka] [--store etcd]
+        [--mysql mariadb]
+    python -m tests.faults.torture check FOLDER
+
+The first form runs it and prints the result; Ctrl-C ends the faults early and checks the run so
+far. The second form checks an earlier run again. The exit code is 1 if there is a violation.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import shutil
+import signal
+import sys
+import tempfile
+from pathlib import Path
+
+from syncpoint.coordinator.embedded.mysql_binaries import FLAVORS
+from tests.faults.torture.model import Options
+from tests.faults.torture.run import TortureReport, check_run, torture
+from tests.support.servers.clusters import STORES
+
+MAX_PRINTED_VIOLATIONS = 20
+
+
+def print_line(line: str) -> None:
+    print(line, flush=True)
+
+
+def main() -> int:
+    if sys.argv[1:2] == ["check"]:
+        parser = argparse.ArgumentParser(prog="python -m tests.faults.torture check")
+        parser.add_argument("folder", type=Path)
+        return print_report(check_run(parser.parse_args(sys.argv[2:]).folder))
+    parser = argparse.ArgumentParser(prog="python -m tests.faults.torture")
+    parser.add_argument("--minutes", type=float, default=3.0)
+    parser.add_argument("--seed", type=int, default=None)
+    parser.add_argument("--clients", type=int, help="by default 32, and 16 with --store")
+    parser.add_argument("--kafka", action="store_true", help="a topic takes part as well")
+    parser.add_argument(
+        "--store",
+        default="",
+        choices=["", *STORES],
+        help="the log in three servers of it, and three daemons; or in the first database",
+    )
+    parser.add_argument(
+        "--mysql", default="", choices=["", *FLAVORS], help="the server of the second database"
+    )
+    parser.add_argument("--every", type=float, default=3.5, help="seconds from fault to fault")
+    parser.add_argument("--longest", type=float, default=15.0, help="seconds of a fault at most")
+    parser.add_argument("--folder", type=Path, help="where to keep everything, also of a success")
+    arguments = parser.parse_args()
+    seed = random.randrange(1_000_000) if arguments.seed is None else arguments.seed
+    options = Options(
+        seed=seed,
+        seconds=60 * arguments.minutes,
+        clients=arguments.clients or (16 if arguments.store else 32),
+        kafka=arguments.kafka,
+        store=arguments.store,
+        mysql=arguments.mysql,
+        longest=arguments.longest,
+        interval=(arguments.every * 4 / 7, arguments.every * 10 / 7),
+    )
+    directory = arguments.folder or Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
+    command = f"python -m tests.faults.torture --minutes {arguments.minutes:g} --seed {seed}"
+    command += f" --clients {options.clients}" + (" --kafka" if arguments.kafka else "")
+    command += f" --every {arguments.every:g} --longest {arguments.longest:g}"
+    command += f" --store {arguments.store}" if arguments.store else ""
+    command += f" --mysql {arguments.mysql}" if arguments.mysql else ""
+    print_line(
+        f"seed {seed}: {options.clients} clients in {options.processes} processes, in {directory}"
+    )
+    try:
+        asyncio.run(_run(options, directory))
+        code = print_report(check_run(directory))
+    except BaseException:
+        print_line(f"the run itself failed; everything is in {directory}\nrun it again: {command}")
+        raise
+    if code:
+        print_line(
+            f"everything is in {directory}\ncheck it again: python -m tests.faults.torture check "
+            f"{directory}"
+        )
+        print_line(f"run it again: {command}")
+    elif arguments.folder is None:
+        shutil.rmtree(directory)
+    return code
+
+
+async def _run(options: Options, directory: Path) -> None:
+    stop = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGINT, stop.set)
+    await torture(options, directory, print_line, stop=stop)
+
+
+def print_report(report: TortureReport) -> int:
+    """Print the result and return the exit code."""
+    print_line(report.seen)
+    for violation in report.violations[:MAX_PRINTED_VIOLATIONS]:
+        print_line(f"VIOLATION {violation}")
+    if len(report.violations) > MAX_PRINTED_VIOLATIONS:
+        print_line(f"... and {len(report.violations) - MAX_PRINTED_VIOLATIONS} more")
+    print_line("violations were found" if report.violations else "no violations")
+    return 1 if report.violations else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,380 @@
+"""Pure checks of the invariants of a whole run.
+
+The invariants are named as in `docs/internals/design.md`, plus a few that only real processes can
+break. The checks use only observations: the outcomes that callers saw, the rows in the databases,
+and the records seen in the log.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
+from functools import cached_property
+
+import msgspec
+
+from tests.faults.torture.model import (
+    BALANCE,
+    DATABASES,
+    SETTINGS,
+    Change,
+    Ended,
+    Evidence,
+    Invoked,
+    Marker,
+    OutcomeLine,
+    StatusLine,
+)
+from tests.faults.torture.topic import check_records
+
+INVARIANTS = {
+    "I1": "agreement: of an operation all rows are there or none",
+    "I2": "validity: an operation whose body or branch failed is not there",
+    "I3": "irrevocability: what the log holds under an id never changes",
+    "I4": "truthful acknowledgement: what a caller was told holds",
+    "I5": "decision before phase two: what needs a record has one that commits it",
+    "I6": "completion: when the faults are over everything ends, and work goes on",
+    "I7": "no orphan: no branch of ours stays prepared, and no row stays locked",
+    "I8": "a branch of another log, or of nobody we know, is never touched",
+    "I9": "a record goes only below the horizon",
+    "I11": "a status never goes backwards, but to forgotten",
+    "once": "nothing is applied twice, and nothing that nobody asked for",
+    "money": "every balance is what its marker rows add up to, and the total never changes",
+    "keys": "an idempotency key commits once, and repeats are told of that one",
+    "order": "the records of a key are in the order of its transactions",
+    "purge": "MySQL's table syncpoint_marker is empty once the retention has passed",
+    "person": "nobody meddled, so no branch needs a person",
+    "told": "no caller meets an exception that is a bug, and no process dies by itself",
+    "history": "the histories are whole",
+}
+MAX_SCAN_GAP_SECONDS = SETTINGS.retention - SETTINGS.timeout_max - 4
+"""With longer pauses between its scans, the observer may have missed a record."""
+MAX_CLOSE_SECONDS = 25.0
+
+
+class Violation(msgspec.Struct, frozen=True):
+    """`name` is one of `INVARIANTS`."""
+
+    name: str
+    detail: str
+
+    def __str__(self) -> str:
+        return f"{self.name} ({INVARIANTS[self.name]}): {self.detail}"
+
+
+def check(evidence: Evidence) -> list[Violation]:
+    """Return all violations, in the order of the checks."""
+    run = _Run(evidence)
+    checks = (
+        run.histories, run.rows, run.reported_outcomes, run.keys, run.statuses, run.records,
+        run.decisions,
+        run.left_behind, run.money, run.topic, run.processes, run.end,
+    )  # fmt: skip
+    return [violation for item in checks for violation in item()]
+
+
+class _Run:
+    """The evidence, ordered by operation and by transaction."""
+
+    def __init__(self, evidence: Evidence) -> None:
+        self.evidence = evidence
+        self.found = evidence.found
+        self.markers: dict[str, list[Marker]] = defaultdict(list)
+        for marker in self.found.markers:
+            self.markers[marker.op].append(marker)
+        self.invoked: dict[str, Invoked] = {}
+        self.outcome_lines: dict[str, OutcomeLine] = {}
+        self.status_lines: list[StatusLine] = []
+        self._wrong: list[Violation] = []
+        for history in evidence.histories:
+            self._wrong += [Violation("history", damage) for damage in history.damage]
+            for line in history.lines:
+                self._take(line, history.name)
+
+    def _take(self, line: object, name: str) -> None:
+        if isinstance(line, StatusLine):
+            self.status_lines.append(line)
+        elif isinstance(line, Invoked):
+            if line.op in self.invoked:
+                self._wrong.append(Violation("history", f"{name}: {line.op} began twice"))
+            self.invoked[line.op] = line
+        elif isinstance(line, OutcomeLine):
+            if line.op in self.invoked and line.op not in self.outcome_lines:
+                self.outcome_lines[line.op] = line
+            else:
+                detail = f"{name}: {line.op} was told without having begun, or twice"
+                self._wrong.append(Violation("history", detail))
+
+    @cached_property
+    def transactions(self) -> dict[str, str]:
+        """The operation of each transaction whose id is known from its rows or its outcome."""
+        known = {
+            result.transaction: result.op
+            for result in self.outcome_lines.values()
+            if result.transaction is not None and result.outcome != "repeat"
+        }
+        return known | {m.transaction: m.op for m in self.found.markers if m.transaction}
+
+    def is_applied(self, op: str) -> bool:
+        return op in self.markers
+
+    # The checks.
+
+    def histories(self) -> Iterator[Violation]:
+        yield from self._wrong
+        for op in self.markers.keys() - self.invoked.keys():
+            yield Violation("history", f"rows of {op} are there, which no history mentions")
+
+    def rows(self) -> Iterator[Violation]:
+        for op, invoked in self.invoked.items():
+            rows = self.markers.get(op)
+            if rows:
+                yield from _check_rows(op, invoked.changes, rows)
+            if rows and invoked.must_abort:
+                yield Violation("I2", f"{op} ({invoked.how}) had to abort, but it is there")
+
+    def reported_outcomes(self) -> Iterator[Violation]:
+        for op, result in self.outcome_lines.items():
+            applied, expected = self.is_applied(op), bool(self.invoked[op].changes)
+            if result.outcome == "committed" and expected and not applied:
+                yield Violation("I4", f"{op} was told committed, and nothing of it is there")
+            if result.outcome == "aborted" and applied:
+                yield Violation("I4", f"{op} was told {result.error}, but it is there")
+            if result.outcome == "repeat" and applied:
+                yield Violation("keys", f"{op} was told to be a repeat, but it is there")
+            if result.outcome == "surprise":
+                yield Violation("told", f"{op} was told {result.error}")
+        for request in self.status_lines:
+            op = self.transactions.get(request.transaction)
+            if op not in self.invoked or not self.invoked[op].changes:
+                continue
+            if request.status == "committed" and not self._has(op, request.transaction):
+                yield Violation(
+                    "I4", f"{request.transaction} was said committed: {op} is not there"
+                )
+            if request.status == "aborted" and self._has(op, request.transaction):
+                yield Violation("I4", f"{request.transaction} was said aborted: {op} is there")
+
+    def _has(self, op: str, transaction: str) -> bool:
+        """Return whether this transaction of the operation was applied. It may have had several."""
+        return any(m.transaction in (None, transaction) for m in self.markers.get(op, ()))
+
+    def keys(self) -> Iterator[Violation]:
+        applied: dict[str, set[str]] = defaultdict(set)
+        for marker in self.found.markers:
+            if marker.key is not None:
+                applied[marker.key].add(marker.op)
+        for key, ops in applied.items():
+            if len(ops) > 1:
+                yield Violation("keys", f"key {key} was applied by {', '.join(sorted(ops))}")
+        for op, result in self.outcome_lines.items():
+            if result.outcome != "repeat":
+                continue
+            key = self.invoked[op].key
+            winners = self._winners(key)
+            if result.first is not None and result.first not in winners:
+                yield Violation("keys", f"{op} got the result of {result.first}, not of {winners}")
+            names = [self._names(item) for item in winners]
+            known = result.first is None and all(names)
+            if known and not any(result.transaction in item for item in names):
+                detail = (
+                    f"{op} was told that {result.transaction} has key {key}, but {winners} have"
+                )
+                yield Violation("keys", detail)
+
+    def _winners(self, key: str | None) -> list[str]:
+        """The operations that may have taken the key: applied, or with nothing to apply."""
+        return [
+            op
+            for op in self._by_key.get(key, ())
+            if self.is_applied(op)
+            or (not self.invoked[op].changes and self._may_have_committed(op))
+        ]
+
+    @cached_property
+    def _by_key(self) -> dict[str | None, list[str]]:
+        by_key: dict[str | None, list[str]] = defaultdict(list)
+        for op, invoked in self.invoked.items():
+            by_key[invoked.key].append(op)
+        by_key.pop(None, None)
+        return by_key
+
+    def _may_have_committed(self, op: str) -> bool:
+        result = self.outcome_lines.get(op)
+        return result is None or result.outcome in ("committed", "unknown")
+
+    def _names(self, op: str) -> set[str]:
+        """Return the transactions that applied an operation, as far as they are known."""
+        rows = self.markers.get(op, ())
+        names = {self.committed.get((m.database, m.writer)) for m in rows}
+        names |= {m.transaction for m in rows}
+        if op in self.outcome_lines and not self.invoked[op].changes:
+            names.add(self.outcome_lines[op].transaction)
+        return {name for name in names if name is not None}
+
+    @cached_property
+    def committed(self) -> dict[tuple[str, int | None], str]:
+        """The transaction of each branch that a commit record names."""
+        return {
+            (branch.database, branch.writer): record.transaction
+            for record in self.found.records
+            if record.verdict == "commit"
+            for branch in record.branches
+        }
+
+    def statuses(self) -> Iterator[Violation]:
+        """Check that a later status read never regresses from, or contradicts, an earlier one."""
+        reads: dict[str, list[tuple[float, float, str]]] = defaultdict(list)
+        for request in self.status_lines:
+            reads[request.transaction].append((request.since, request.mono, request.status))
+        for record in self.found.records:
+            for began, ended in {record.first, record.last}:
+                read = (began, ended, _STATUS.get(record.verdict, "undecided"))
+                reads[record.transaction].append(read)
+        for transaction, observations in reads.items():
+            yield from _check_status_order(transaction, observations)
+
+    def records(self) -> Iterator[Violation]:
+        verdicts: dict[str, set[str]] = defaultdict(set)
+        for record in self.found.records:
+            verdicts[record.transaction].add(record.verdict)
+            if record.verdict not in _STATUS:
+                yield Violation("I3", f"the log holds {record.verdict} under {record.transaction}")
+            is_purged = record.last[0] < self.found.last_scan
+            if is_purged and record.transaction >= self.found.horizon:
+                yield Violation("I9", f"the record of {record.transaction} went above the horizon")
+            op = self.transactions.get(record.transaction)
+            if op not in self.invoked or not self.invoked[op].changes:
+                continue
+            if record.verdict == "commit" and not self._has(op, record.transaction):
+                yield Violation("I4", f"{record.transaction} commits in the log: {op} is not there")
+            if record.verdict == "abort" and self._has_named(op, record.transaction):
+                yield Violation("I3", f"{record.transaction} aborts in the log, but {op} is there")
+        for transaction, distinct in verdicts.items():
+            if len(distinct) > 1:
+                yield Violation("I3", f"the log held {' and '.join(distinct)} under {transaction}")
+
+    def _has_named(self, op: str, transaction: str) -> bool:
+        return any(m.transaction == transaction for m in self.markers.get(op, ()))
+
+    def decisions(self) -> Iterator[Violation]:
+        """Check that rows and commit records match, by the servers' transaction ids."""
+        writers = {(m.database, m.writer) for m in self.found.markers}
+        for branch, transaction in self.committed.items():
+            if branch not in writers:
+                where, _ = branch
+                yield Violation("I1", f"{transaction} commits, but not its rows in {where}")
+        if self.found.longest_gap > MAX_SCAN_GAP_SECONDS:
+            return
+        commits = {item.transaction for item in self.found.records if item.verdict == "commit"}
+        for op, rows in self.markers.items():
+            request = self.invoked.get(op)
+            recorded = request is not None and (request.publishes or request.sends)
+            if len({m.database for m in rows}) < 2 and not recorded:
+                continue  # one phase: the database's own commit was the decision
+            # A MySQL row has no writer, so only a transaction id in the row names its record.
+            by = {self.committed.get((m.database, m.writer)) for m in rows if m.writer is not None}
+            named = {m.transaction for m in rows if m.writer is None and m.transaction}
+            by |= {name if name in commits else None for name in named}
+            if by == {None}:
+                yield Violation("I5", f"{op} is there without a record that commits it")
+            elif len(by) > 1:
+                yield Violation("I1", f"{op} is there by several decisions: {by}")
+
+    def left_behind(self) -> Iterator[Violation]:
+        prepared = Counter(self.found.prepared)
+        for gid in self.found.planted:
+            if prepared.pop(gid, 0) != 1:
+                yield Violation("I8", f"{gid}, which is not ours, is gone")
+        for gid in prepared:
+            ours = gid.startswith((f"sp:{self.found.log}:", f"syncpoint1:{self.found.log}:"))
+            yield Violation("I7" if ours else "I8", f"{gid} is prepared still")
+        for row in self.found.locked:
+            yield Violation("I7", f"{row} is still locked")
+
+    def money(self) -> Iterator[Violation]:
+        moved: Counter[tuple[str, int]] = Counter()
+        for marker in self.found.markers:
+            moved[marker.database, marker.account] += marker.amount
+        total = 0
+        for database in DATABASES:
+            for account, balance in self.found.balances[database].items():
+                total += balance - BALANCE
+                expected = BALANCE + moved[database, account]
+                if balance != expected:
+                    yield Violation(
+                        "money", f"account {account} of {database} has {balance}, not {expected}"
+                    )
+        if total:
+            yield Violation("money", f"there is {total:+} in all accounts together")
+
+    def topic(self) -> Iterator[Violation]:
+        for name, detail in check_records(self.found, self.invoked, self.markers):
+            yield Violation(name, detail)
+
+    def processes(self) -> Iterator[Violation]:
+        last = {item.name: item.lines[-1] for item in self.evidence.histories if item.lines}
+        for exited in self.evidence.exits:
+            if exited.how not in ("killed", "ended", "stopped"):
+                yield Violation("told", f"process {exited.name} {exited.how}")
+            begun = exited.has_history and (exited.how != "stopped" or exited.name in last)
+            if exited.how != "killed" and begun and not isinstance(last.get(exited.name), Ended):
+                yield Violation(
+                    "history", f"{exited.name} {exited.how}, but its history does not end"
+                )
+
+    def end(self) -> Iterator[Violation]:
+        found = self.found
+        if found.recover_exit:
+            yield Violation("I6", f"`syncpoint recover` left with {found.recover_exit}")
+        if not found.calm_commits:
+            yield Violation("I6", "nothing was committed after the faults had ended")
+        if found.close_seconds > MAX_CLOSE_SECONDS:
+            yield Violation("I6", f"a process took {found.close_seconds:.0f} s to end")
+        if found.markers_unpurged:
+            yield Violation("purge", f"{found.markers_unpurged} rows remain")
+        for incident in found.incidents:
+            yield Violation("person", incident)
+        for fault in self.evidence.faults:
+            if fault.error:
+                yield Violation("history", f"the fault {fault.kind} failed itself: {fault.error}")
+
+
+_STATUS = {"commit": "committed", "abort": "aborted"}
+_RANKS = {"undecided": 0, "committed": 1, "aborted": 1, "forgotten": 2}
+
+
+def _check_rows(op: str, changes: tuple[Change, ...], rows: list[Marker]) -> Iterator[Violation]:
+    counts = Counter(row.change for row in rows)
+    missing = [number for number in range(len(changes)) if not counts[number]]
+    if missing:
+        lost = ", ".join(f"{changes[n].database} {changes[n].amount:+}" for n in missing)
+        yield Violation("I1", f"of {op} only a part is there: {lost} is not")
+    for number, count in counts.items():
+        if count > 1:
+            yield Violation("once", f"change {number} of {op} is there {count} times")
+    if len({row.transaction for row in rows}) > 1:
+        yield Violation("once", f"{op} is there by two of its transactions")
+    for row in rows:
+        intended = changes[row.change] if row.change < len(changes) else None
+        if intended != Change(row.database, row.account, row.amount):
+            yield Violation("money", f"change {row.change} of {op} is another than intended")
+
+
+def _check_status_order(
+    transaction: str, reads: Iterable[tuple[float, float, str]]
+) -> Iterator[Violation]:
+    by_end = sorted(reads, key=lambda read: read[1])
+    earlier: set[str] = set()
+    position = 0
+    for began, _, status in sorted(by_end):
+        while by_end[position][1] < began:
+            earlier.add(by_end[position][2])
+            position += 1
+        for previous in earlier:
+            less = _RANKS[status] < _RANKS[previous]
+            if less or (_RANKS[status] == _RANKS[previous] and status != previous):
+                yield Violation("I11", f"{transaction} was {previous}, and later {status}")
+    # Overlapping reads must agree too.
+    if len({status for _, _, status in by_end} & {"committed", "aborted"}) > 1:
+        yield Violation("I11", f"{transaction} was said committed and aborted")

@@ -1,0 +1,270 @@
+"""A client process: several clients on one coordinator, each running operations in sequence.
+
+The torture starts it as `python -m tests.faults.torture.client PLAN`. On SIGTERM it finishes its
+current operations and exits; if its parent dies, it exits immediately. In an asynchronous process
+the last client is a thread. In a synchronous process all clients are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import logging
+import random
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator
+
+import msgspec
+
+from syncpoint import ConfigurationError, Coordinator, LogUnavailable, TransactionError
+from syncpoint.mysql import MySQL
+from syncpoint.postgres import PostgreSQL
+from tests.faults.torture.history import HistoryFile
+from tests.faults.torture.model import (
+    CLUSTER,
+    DATABASES,
+    SETTINGS,
+    Ended,
+    Invoked,
+    OutcomeLine,
+    Plan,
+    StatusLine,
+)
+from tests.faults.torture.operations import (
+    AsyncRunner,
+    Operation,
+    SQLParticipant,
+    SyncRunner,
+    Topic,
+    draw_operation,
+)
+from tests.faults.torture.outcomes import outcome_fields
+from tests.faults.torture.planted import GuessingMySQL
+
+LOCK_TIMEOUT_SECONDS = 1.0
+POOL_SIZE = 6
+MAX_THINK_SECONDS = 0.05
+OPEN_RETRY_DELAY = 0.1
+MAX_RECENT_IDS = 16
+_DIE_WITH_PARENT = 1  # PR_SET_PDEATHSIG
+
+
+class Client:
+    """One client, which generates operations and records their outcomes."""
+
+    def __init__(self, service: Service, number: int, *, blocking: bool) -> None:
+        self._plan = service.plan
+        self.draw = random.Random(f"{self._plan.seed} {self._plan.name} {number}")
+        self._service = service
+        self._number = number
+        self._blocking = blocking
+
+    def operations(self, stop: threading.Event) -> Iterator[Operation]:
+        """Yield operations, each after recording its invocation in the history."""
+        count = 0
+        while not stop.is_set():
+            count += 1
+            operation = draw_operation(
+                self.draw,
+                f"{self._plan.name}.{self._number}.{count}",
+                self._plan.accounts,
+                time.monotonic() - self._plan.epoch,
+                blocking=self._blocking,
+                kafka=bool(self._plan.brokers),
+            )
+            self._service.history.write(
+                Invoked,
+                op=operation.op,
+                how=("blocking " if self._blocking else "") + operation.how,
+                changes=operation.changes,
+                key=operation.key,
+                seconds=operation.seconds,
+                publishes=operation.publishes,
+                sends=operation.sends,
+                must_abort=operation.must_abort,
+            )
+            yield operation
+
+    def note(
+        self, operation: Operation, returned: str | None, error: BaseException | None = None
+    ) -> None:
+        fields = outcome_fields(operation, returned, error)
+        if fields["outcome"] == "surprise":
+            logging.error("%s: %s", operation.op, fields["error"], exc_info=error)
+        ids = self._service.ids
+        name = fields.get("transaction") or ids.get(operation.op)
+        self._service.history.write(OutcomeLine, **fields | {"transaction": name})
+        if name:
+            ids[operation.op] = name
+        while len(ids) > MAX_RECENT_IDS:
+            ids.pop(next(iter(ids)), None)
+
+    def question(self) -> tuple[str, str] | None:
+        """Sometimes return a recent transaction and a request for it: `status` or `abort`.
+
+        Another client of this process may have just started that transaction.
+        """
+        ids = list(self._service.ids.values())
+        if not ids or self.draw.random() < 0.7:
+            return None
+        return self.draw.choice(ids), self.draw.choice(("status", "status", "abort"))
+
+    def record_status(self, since: float, transaction: str, method: str, status: str) -> None:
+        self._service.history.write(
+            StatusLine, since=since, transaction=transaction, verb=method, status=status
+        )
+
+    def pause(self) -> float:
+        return self.draw.uniform(0, MAX_THINK_SECONDS)
+
+
+async def client_on_the_loop(
+    client: Client, runner: AsyncRunner, coordinator: Coordinator, stop: threading.Event
+) -> None:
+    for operation in client.operations(stop):
+        try:
+            client.note(operation, await runner.run(operation))
+        except (Exception, asyncio.CancelledError) as error:
+            client.note(operation, None, error)
+        if question := client.question():
+            transaction, method = question
+            since = time.monotonic()
+            try:
+                status = await getattr(coordinator, method)(transaction)
+                client.record_status(since, transaction, method, status)
+            except TransactionError as error:
+                logging.warning("%s of %s: %s", method, transaction, error)
+        await asyncio.sleep(client.pause())
+
+
+def client_in_a_thread(
+    client: Client, runner: SyncRunner, coordinator: Coordinator, stop: threading.Event
+) -> None:
+    for operation in client.operations(stop):
+        try:
+            client.note(operation, runner.run(operation))
+        except Exception as error:
+            client.note(operation, None, error)
+        if question := client.question():
+            transaction, method = question
+            since = time.monotonic()
+            try:
+                status = getattr(coordinator.blocking, method)(transaction)
+                client.record_status(since, transaction, method, status)
+            except TransactionError as error:
+                logging.warning("%s of %s: %s", method, transaction, error)
+        time.sleep(client.pause())
+
+
+def _participant(name: str, url: str, plan: Plan) -> SQLParticipant:
+    if not url.startswith("mysql:"):
+        return PostgreSQL(name, url, pool_size=POOL_SIZE, lock_timeout=LOCK_TIMEOUT_SECONDS)
+    adapter = GuessingMySQL if plan.planted_bug else MySQL
+    return adapter(name, url, pool_size=POOL_SIZE)
+
+
+class Service:
+    """The coordinator, participants and clients of the process."""
+
+    def __init__(self, plan: Plan) -> None:
+        self.plan = plan
+        self.stop = threading.Event()
+        self.history = HistoryFile(plan.history)
+        self.ids: dict[str, str] = {}
+        """The transactions of the latest operations that are known by their ids."""
+        self.participants = {
+            name: _participant(name, url, plan)
+            for name, url in zip(DATABASES, plan.urls, strict=True)
+        }
+        self.topic = Topic(plan.brokers, plan.topic) if plan.brokers else None
+        events = [] if self.topic is None else [self.topic.events]
+        self.coordinator = Coordinator(
+            plan.log,
+            cluster=CLUSTER,
+            participants=[*self.participants.values(), *events],
+            settings=SETTINGS,
+        )
+        signal.signal(signal.SIGTERM, lambda *_: self.stop.set())
+
+    def run(self) -> None:
+        if self.plan.is_blocking:
+            self._run_blocking()
+        else:
+            asyncio.run(self._run_on_a_loop())
+        self.history.write(Ended)
+
+    def _run_blocking(self) -> None:
+        while not self._opened_blocking():
+            time.sleep(OPEN_RETRY_DELAY)
+        self._log_member_id()
+        threads = [
+            threading.Thread(target=self._in_a_thread, args=(number,))
+            for number in range(self.plan.clients)
+        ]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            # An untimed join would not run the handler of a signal that another thread received.
+            while thread.is_alive():
+                thread.join(timeout=0.5)
+        self.coordinator.blocking.close()
+
+    def _opened_blocking(self) -> bool:
+        try:
+            self.coordinator.blocking.open()
+        except TransactionError as error:
+            self._raise_unless_transient(error)
+        return self.coordinator.loop is not None or self.stop.is_set()
+
+    async def _run_on_a_loop(self) -> None:
+        while self.coordinator.is_closed and not self.stop.is_set():
+            try:
+                await self.coordinator.open()
+            except TransactionError as error:
+                self._raise_unless_transient(error)
+                await asyncio.sleep(OPEN_RETRY_DELAY)
+        self._log_member_id()
+        runner = AsyncRunner(self.coordinator, self.participants, self.ids, self.topic)
+        last = self.plan.clients - 1
+        thread = asyncio.create_task(asyncio.to_thread(self._in_a_thread, last))
+        on_the_loop = [
+            client_on_the_loop(
+                Client(self, number, blocking=False), runner, self.coordinator, self.stop
+            )
+            for number in range(last)
+        ]
+        await asyncio.gather(thread, *on_the_loop)
+        await self.coordinator.close()
+
+    def _log_member_id(self) -> None:
+        """Log the member id, which the names of its branches contain."""
+        if not self.coordinator.is_closed:
+            logging.info("is member %s", self.coordinator.engine().member)
+
+    def _raise_unless_transient(self, error: TransactionError) -> None:
+        """Tolerate an unavailable server or log, and raise any other error."""
+        logging.warning("cannot open yet: %s", error)
+        if not isinstance(error, ConfigurationError | LogUnavailable):
+            raise error
+
+    def _in_a_thread(self, number: int) -> None:
+        runner = SyncRunner(self.coordinator, self.participants, self.ids, self.topic)
+        client = Client(self, number, blocking=True)
+        client_in_a_thread(client, runner, self.coordinator, self.stop)
+
+
+def main() -> None:
+    ctypes.CDLL(None).prctl(_DIE_WITH_PARENT, signal.SIGKILL)
+    logging.basicConfig(
+        format="%(asctime)s %(levelname)s %(name)s %(message)s",
+        level=logging.INFO,
+        stream=sys.stderr,
+    )
+    Service(msgspec.json.decode(sys.argv[1], type=Plan)).run()
+
+
+if __name__ == "__main__":
+    main()

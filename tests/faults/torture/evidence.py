@@ -1,0 +1,188 @@
+"""Collect the final state of a run, and load it again from the run's directory."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from syncpoint.coordinator.errors import LogUnavailable
+from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
+from syncpoint.coordinator.model import LogId, Xid, id_floor
+from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
+from tests.faults.torture.environment import TortureEnvironment
+from tests.faults.torture.history import read_histories
+from tests.faults.torture.model import (
+    TOPIC,
+    Evidence,
+    Exit,
+    Fault,
+    FinalState,
+    Marker,
+    Options,
+    Recorded,
+    RecordedBranch,
+    Sent,
+)
+from tests.faults.torture.purging import purge_markers
+from tests.support.participants.kafka.sending import ids_in_states, wait_for_markers
+from tests.support.servers.kafka import read_visible, stable_offset_lag
+
+SCAN_INTERVAL = 2.0
+XID_MASK = 0xFFFFFFFF
+"""A row's `xmin` is the lower half of its writer's 64-bit transaction id."""
+
+
+class Observer:
+    """Scans the whole log every few seconds, and remembers records that the log later purges."""
+
+    def __init__(self, stage: TortureEnvironment) -> None:
+        self._log, _ = open_log(stage.log_past_the_network)
+        self._postgresql = {item.name for item in stage.databases if item is not stage.mysql}
+        self._seen: dict[tuple[str, str, tuple[RecordedBranch, ...]], Recorded] = {}
+        self._task: asyncio.Task[None] | None = None
+        self.identity = ""
+        self.last_scan = 0.0
+        self.longest_gap = 0.0
+
+    async def start(self) -> None:
+        self.identity = (await self._log.open()).id
+        self._task = asyncio.get_running_loop().create_task(self._scan_loop())
+
+    async def stop(self) -> None:
+        """Stop scanning, after one final scan."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.gather(self._task, return_exceptions=True)
+        await self._scan()
+
+    async def close(self) -> None:
+        await self._log.close()
+
+    @property
+    def records(self) -> tuple[Recorded, ...]:
+        return tuple(self._seen.values())
+
+    async def horizon(self) -> str:
+        return (await self._log.read(id_floor(0))).horizon
+
+    async def incidents(self) -> tuple[str, ...]:
+        incidents = await self._log.incidents()
+        return tuple(
+            f"{incident.gid} of {incident.participant}: {incident.evidence}"
+            for incident in incidents
+        )
+
+    async def _scan_loop(self) -> None:
+        while True:
+            with suppress(LogUnavailable):  # the lock was held, so no process wrote meanwhile
+                await self._scan()
+            await asyncio.sleep(SCAN_INTERVAL)
+
+    async def _scan(self) -> None:
+        started = time.monotonic()
+        records = [record async for record in scan_all_records(self._log, unfinished_only=False)]
+        scan = (started, time.monotonic())
+        for record in records:
+            self._note(record, scan)
+        if self.last_scan:
+            self.longest_gap = max(self.longest_gap, started - self.last_scan)
+        self.last_scan = started
+
+    def _note(self, record: DecisionRecord | UndecodableRecord, scan: tuple[float, float]) -> None:
+        if isinstance(record, UndecodableRecord):
+            key = (str(record.transaction), "unreadable", ())
+        else:
+            branches = tuple(
+                RecordedBranch(branch.participant, _number(branch.token))
+                for branch in record.decision.branches
+                if branch.participant in self._postgresql
+            )
+            key = (str(record.transaction), str(record.decision.verdict), branches)
+        known = self._seen.get(key)
+        first = scan if known is None else known.first
+        self._seen[key] = Recorded(*key, first=first, last=scan)
+
+
+def _number(token: bytes) -> int:
+    read = PostgresBranchToken.decode(token)
+    return -1 if read is None else read.xid8 & XID_MASK
+
+
+async def collect(stage: TortureEnvironment, observer: Observer, **counted: Any) -> None:
+    """Save the final state after all work has stopped. `counted` holds additional fields."""
+    markers: list[Marker] = []
+    balances: dict[str, dict[int, int]] = {}
+    prepared: list[str] = []
+    locked: list[str] = []
+    for database in stage.databases:
+        markers += await database.markers()
+        balances[database.name] = await database.balances()
+        prepared += await database.prepared()
+        locked += [f"account {n} of {database.name}" for n in await database.locked_accounts()]
+    final_state = FinalState(
+        log=observer.identity,
+        planted=tuple(stage.planted),
+        balances=balances,
+        markers=tuple(markers),
+        prepared=tuple(prepared),
+        locked=tuple(locked),
+        records=observer.records,
+        last_scan=observer.last_scan,
+        horizon=await observer.horizon(),
+        longest_gap=observer.longest_gap,
+        incidents=await observer.incidents(),
+        **await _topic(stage, observer.identity),
+        **counted,
+    )
+    if stage.mysql is not None:
+        before, left = await purge_markers(stage, stage.mysql)
+        final_state = msgspec.structs.replace(
+            final_state, markers_at_end=before, markers_unpurged=left
+        )
+    (stage.folder / "found.json").write_bytes(msgspec.json.encode(final_state))
+    (stage.folder / "exits.json").write_bytes(msgspec.json.encode(stage.exits))
+
+
+async def _topic(stage: TortureEnvironment, log: str) -> dict[str, Any]:
+    """Return the committed records, and anything that blocks `read_committed` consumers."""
+    if stage.brokers is None:
+        return {}
+    servers = stage.brokers.bootstrap_servers
+    await wait_for_markers(servers)
+    prefix = Xid.prefix(LogId(log))
+    names = [name for name in await ids_in_states(servers, "Ongoing") if name.startswith(prefix)]
+    opened = [f"{name} is open still" for name in names]
+    if offsets := await stable_offset_lag(servers, TOPIC):
+        opened.append(f"readers wait behind {offsets} offsets")
+    sent = []
+    for record in await read_visible(servers, TOPIC):
+        op, transaction = msgspec.json.decode(record.value or b"", type=tuple[str, str | None])
+        key = (record.key or b"").decode()
+        sent.append(Sent(op, key, record.partition, record.offset, transaction))
+    return {"sent": tuple(sent), "waiting": "; ".join(opened)}
+
+
+def recovered_by_sweeps(directory: Path) -> int:
+    """Count the transactions that clients and daemons recovered, from their logs."""
+    pattern = re.compile(rb": recovered: ")
+    return sum(len(pattern.findall(path.read_bytes())) for path in directory.glob("*.log"))
+
+
+def load(directory: Path) -> Evidence:
+    """Load the checker's input from the directory of a run."""
+    faults = directory / "faults.jsonl"
+    lines = faults.read_bytes().splitlines() if faults.exists() else []
+    return Evidence(
+        options=msgspec.json.decode((directory / "options.json").read_bytes(), type=Options),
+        histories=read_histories(directory / "history"),
+        exits=msgspec.json.decode((directory / "exits.json").read_bytes(), type=tuple[Exit, ...]),
+        faults=tuple(msgspec.json.decode(line, type=Fault) for line in lines),
+        found=msgspec.json.decode((directory / "found.json").read_bytes(), type=FinalState),
+    )

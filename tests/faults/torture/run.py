@@ -1,0 +1,233 @@
+"""One torture run: start the environment, inject faults, heal, recover, collect and check."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+import msgspec
+
+from syncpoint.coordinator.embedded.mysql_binaries import MARIADB
+from tests.faults.torture.checker import MAX_SCAN_GAP_SECONDS, Violation, check
+from tests.faults.torture.environment import TortureEnvironment
+from tests.faults.torture.evidence import Observer, collect, load, recovered_by_sweeps
+from tests.faults.torture.faults import log_held
+from tests.faults.torture.history import Tail
+from tests.faults.torture.model import Evidence, Invoked, Options, OutcomeLine, StatusLine
+from tests.faults.torture.nemesis import Nemesis, applicable_faults
+
+PROGRESS_SECONDS = 5.0
+CALM_TIMEOUT = 20.0
+CALM_COMMITS_EACH = 5
+"""The commits per process to wait for after the faults, before stopping the clients."""
+RECOVERY_TIMEOUT = 30
+PREPARE_WAIT_TIMEOUT = 4.0
+
+Reporter = Callable[[str], None]
+
+
+async def torture(
+    options: Options,
+    directory: Path,
+    report_line: Reporter,
+    *,
+    kinds: Sequence[str] | None = None,
+    stop: asyncio.Event | None = None,
+) -> None:
+    """Run the torture, leaving the evidence in `directory`. `stop` ends the faults early.
+
+    `kinds` restricts the faults; by default all applicable ones occur.
+    """
+    stop = stop or asyncio.Event()
+    async with TortureEnvironment(options, directory) as stage:
+        observer = Observer(stage)
+        await observer.start()
+        try:
+            nemesis = Nemesis(stage, kinds or applicable_faults(options))
+            tail = Tail(directory / "history")
+            progress = asyncio.create_task(_report_progress(stage, nemesis, tail, report_line))
+            try:
+                await _wait_for_commits(stage, tail, each=1)
+                await nemesis.run(options.seconds, stop)
+            finally:
+                progress.cancel()
+            await _finish_run(stage, observer, tail, report_line)
+        finally:
+            await observer.close()
+
+
+async def _finish_run(
+    stage: TortureEnvironment, observer: Observer, tail: Tail, report_line: Reporter
+) -> None:
+    report_line("the faults are over: the clients go on for a while")
+    calm = await _wait_for_commits(stage, tail, each=CALM_COMMITS_EACH)
+    report_line(
+        f"{calm} commits in calm; half of the processes are stopped, then the others killed"
+    )
+    close_seconds = await _end_clients(stage)
+    code, last = await _recover(stage)
+    if hidden := await _restart_for_hidden_branches(stage):
+        code, more = await _recover(stage)
+        last += more
+    await asyncio.gather(*(daemon.end(signal.SIGTERM) for daemon in stage.daemons))
+    by_sweeps = recovered_by_sweeps(stage.folder / "clients")
+    await observer.stop()
+    await collect(
+        stage,
+        observer,
+        recover_exit=code,
+        recovered_by_sweeps=by_sweeps,
+        recovered_by_command=last,
+        calm_commits=calm,
+        close_seconds=close_seconds,
+        hidden_branches=hidden,
+    )
+
+
+async def _recover(stage: TortureEnvironment) -> tuple[int, int]:
+    """Run `syncpoint recover`. Return its exit code and the number of recovered transactions."""
+    code, output = await stage.command("recover", "--wait", str(RECOVERY_TIMEOUT), "--json")
+    report = json.loads(output)
+    return code, report["committed"] + report["rolled_back"]
+
+
+async def _restart_for_hidden_branches(stage: TortureEnvironment) -> int:
+    """Restart MariaDB if it has branches that no client can end, and return their number.
+
+    Nothing else justifies a restart, which would also release the locks of a leaked session.
+    """
+    if stage.mysql is None or stage.options.mysql != MARIADB:
+        return 0
+    if hidden := await stage.mysql.hidden_branches():
+        await asyncio.to_thread(stage.mysql.server.restart)
+    return hidden
+
+
+async def _wait_for_commits(stage: TortureEnvironment, tail: Tail, *, each: int) -> int:
+    """Wait for `each` more commits per process, with a timeout, and return the total number."""
+    before = tail.look().get("committed", 0)
+    deadline = time.monotonic() + CALM_TIMEOUT
+    while True:
+        done = tail.look().get("committed", 0) - before
+        if done >= each * len(stage.slots) or time.monotonic() > deadline:
+            return done
+        await asyncio.sleep(0.1)
+
+
+async def _end_clients(stage: TortureEnvironment) -> float:
+    """Stop half of the processes gracefully, and kill the others while they have prepared branches.
+
+    This guarantees work for `syncpoint recover`. Return the longest graceful shutdown in seconds.
+    """
+    half = random.Random(f"{stage.options.seed} end").sample(stage.slots, len(stage.slots) // 2)
+    started = time.monotonic()
+    await asyncio.gather(*(slot.end(signal.SIGTERM) for slot in half))
+    close_seconds = time.monotonic() - started
+    async with log_held(stage):
+        deadline = time.monotonic() + PREPARE_WAIT_TIMEOUT
+        while await _prepared(stage) < len(stage.slots) and time.monotonic() < deadline:
+            await asyncio.sleep(0.1)
+        await asyncio.gather(*(slot.end(signal.SIGKILL) for slot in stage.slots))
+    return close_seconds
+
+
+async def _prepared(stage: TortureEnvironment) -> int:
+    """Count the prepared branches, except the foreign ones."""
+    return sum([len(await item.prepared()) for item in stage.databases]) - len(stage.planted)
+
+
+async def _report_progress(
+    stage: TortureEnvironment, nemesis: Nemesis, tail: Tail, report_line: Reporter
+) -> None:
+    while True:
+        await asyncio.sleep(PROGRESS_SECONDS)
+        counts = await asyncio.to_thread(tail.look)
+        since = round(time.monotonic() - stage.epoch)
+        faults = nemesis.counts()
+        report_line(
+            f"{since // 60:02}:{since % 60:02}  {counts.get('invoked', 0)} operations: "
+            f"{_outcomes(counts)}; {faults.total()} faults of {len(faults)} kinds"
+        )
+
+
+def _outcomes(counts: dict[str, int]) -> str:
+    return ", ".join(
+        f"{counts[outcome]} {outcome}" for outcome in sorted(counts) if outcome != "invoked"
+    )
+
+
+class TortureReport(msgspec.Struct, frozen=True):
+    """The violations and the statistics of a run."""
+
+    violations: tuple[Violation, ...]
+    operations: int
+    outcomes: dict[str, int]
+    faults: dict[str, int]
+    recovered_by_sweeps: int
+    recovered_by_command: int
+    statuses: int
+    records: int
+    sent: int
+    longest_gap: float
+    close_seconds: float
+    hidden_branches: int
+    markers_at_end: int
+
+    @property
+    def seen(self) -> str:
+        """A short summary of the run."""
+        faults = ", ".join(f"{count} {kind}" for kind, count in sorted(self.faults.items()))
+        long = " (too long: I5 was not checked)" if self.longest_gap > MAX_SCAN_GAP_SECONDS else ""
+        mysql = (
+            f"\n{self.markers_at_end} rows of syncpoint_marker were left to purge at the end; "
+            f"{self.hidden_branches} branches were in doubt until a restart of the server"
+        )
+        return (
+            f"{self.operations} operations: {_outcomes(self.outcomes)}\n"
+            f"{sum(self.faults.values())} faults: {faults or 'none'}\n"
+            f"{self.recovered_by_sweeps} transactions recovered by sweeps, "
+            f"{self.recovered_by_command} by `syncpoint recover` at the end\n"
+            f"{self.records} decisions and {self.statuses} statuses seen; longest pause between "
+            f"two looks at the log {self.longest_gap:.1f} s{long}; the slowest client process "
+            f"took {self.close_seconds:.1f} s to end; {self.sent} records in a topic"
+        ) + (mysql if self.markers_at_end or self.hidden_branches else "")
+
+
+def check_run(directory: Path) -> TortureReport:
+    """Check the directory of a run, now or later."""
+    evidence = load(directory)
+    outcomes = count_outcomes(evidence)
+    return TortureReport(
+        violations=tuple(check(evidence)),
+        operations=sum(outcomes.values()),
+        outcomes=dict(outcomes),
+        faults=dict(Counter(fault.kind for fault in evidence.faults)),
+        recovered_by_sweeps=evidence.found.recovered_by_sweeps,
+        recovered_by_command=evidence.found.recovered_by_command,
+        statuses=sum(
+            isinstance(line, StatusLine) for history in evidence.histories for line in history.lines
+        ),
+        records=len(evidence.found.records),
+        sent=len(evidence.found.sent),
+        longest_gap=evidence.found.longest_gap,
+        close_seconds=evidence.found.close_seconds,
+        hidden_branches=evidence.found.hidden_branches,
+        markers_at_end=evidence.found.markers_at_end,
+    )
+
+
+def count_outcomes(evidence: Evidence) -> Counter[str]:
+    """Count the outcomes that callers saw. An operation without one counts as `cut off`."""
+    outcomes: Counter[str] = Counter()
+    for history in evidence.histories:
+        invoked = {line.op for line in history.lines if isinstance(line, Invoked)}
+        results = {line.op: line.outcome for line in history.lines if isinstance(line, OutcomeLine)}
+        outcomes.update(results.values())
+        outcomes["cut off"] += len(invoked - results.keys())
+    return outcomes

@@ -1,0 +1,103 @@
+"""The evidence of a saga torture run, and pure checks of it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from syncpoint.saga.core.model import JournalEntry, OwnerChanged, SagaFinished, SagaState
+from tests.faults.crash.saga_shop import ONCE, Effects
+
+
+class Kill(msgspec.Struct, frozen=True):
+    """A killed process: its slot, its member id, and the time of the kill."""
+
+    slot: int
+    member: str
+    at_ms: float
+
+
+class Order(msgspec.Struct, frozen=True):
+    """One saga at the end of a run.
+
+    `states` are the outcomes that its callers saw. `state` is the recorded one, or None if the saga
+    is unfinished or missing. `since_kill_ms` is the time from its last interruption to its end, or
+    None if it was never interrupted. `took_ms` is its total duration.
+    """
+
+    name: str
+    is_declined: bool
+    states: tuple[SagaState, ...]
+    state: SagaState | None
+    effects: Effects
+    since_kill_ms: float | None = None
+    took_ms: float = 0.0
+
+
+def check(orders: Iterable[Order]) -> list[str]:
+    """Return all violations."""
+    violations = []
+    for order in orders:
+        expected = SagaState.COMPENSATED if order.is_declined else SagaState.COMPLETED
+        if order.state is not expected:
+            violations.append(
+                f"{order.name} has not ended as {expected}: {order.state or 'it runs'}"
+            )
+        if not order.states:
+            violations.append(f"{order.name}: no caller was told of its end")
+        if set(order.states) - {order.state}:
+            reported = ", ".join(order.states)
+            violations.append(
+                f"{order.name}: callers were told {reported}, and {order.state} stands"
+            )
+        errors = order.effects.wrong(completed=not order.is_declined)
+        violations += [f"{order.name}: {error}" for error in errors]
+    return violations
+
+
+def doubled(orders: Iterable[Order]) -> int:
+    """Count the redundant executions of plain steps and compensations."""
+    return sum(
+        count - 1
+        for order in orders
+        for (_, step), count in order.effects.times.items()
+        if step not in ONCE
+    )
+
+
+def final_state(entries: Iterable[JournalEntry]) -> tuple[SagaState, int] | None:
+    """Return a journal's final state and the time at which it was written, if any."""
+    for entry in entries:
+        for event in entry.events:
+            if isinstance(event, SagaFinished):
+                return event.state, entry.clock_ms
+    return None
+
+
+def since_kill_ms(
+    slot: int, began_ms: int, entries: Sequence[JournalEntry], kills: Sequence[Kill]
+) -> float | None:
+    """Compute `Order.since_kill_ms` for a saga that was started from this slot.
+
+    The starting process counts as its owner until the journal names one.
+    """
+    end = final_state(entries)
+    if end is None:
+        return None
+    starter = next((k.member for k in kills if k.slot == slot and k.at_ms >= began_ms), "")
+    owners = [(starter, began_ms)]
+    owners += [
+        (event.member, entry.clock_ms)
+        for entry in entries
+        for event in entry.events
+        if isinstance(event, OwnerChanged)
+    ]
+    until = [began for _, began in owners[1:]] + [end[1]]
+    interrupted = [
+        kill.at_ms
+        for (member, began), ended in zip(owners, until, strict=True)
+        for kill in kills
+        if kill.member == member and began <= kill.at_ms <= ended
+    ]
+    return end[1] - max(interrupted) if interrupted else None

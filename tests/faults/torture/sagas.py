@@ -1,0 +1,241 @@
+"""Sagas under load while their processes are killed: `python -m tests.faults.torture.sagas`.
+
+    make torture-sagas SAGAS=10000 KILLS=200
+
+Several processes place orders on two PostgreSQL servers and a SQLite log. Each order is a saga of
+plain, barrier and transactional steps, and every third is declined and compensated. Processes are
+regularly killed with SIGKILL and replaced. The exit code is 1 unless every saga ends in the
+expected state, as reported to its callers, with the effects that `tests.faults.crash.saga_shop`
+checks.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+import msgspec
+
+from syncpoint.coordinator.cli.commands.saga_journals import open_journals
+from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.model import TransactionId, id_time_ms
+from syncpoint.saga.core.model import SagaState
+from tests.faults.crash.fork_server import ForkedProcess, ForkServer
+from tests.faults.crash.harness import CrashHarness, two_servers
+from tests.faults.crash.process import Plan
+from tests.faults.crash.saga_shop import EFFECTS, Effects, Shop, is_declined, read_effects
+from tests.faults.torture.saga_evidence import (
+    Kill,
+    Order,
+    check,
+    doubled,
+    final_state,
+    since_kill_ms,
+)
+from tests.faults.torture.takeover import percentile
+from tests.support.servers.postgres import query
+
+PAGE = 500
+TARGET_SECONDS = 3.0
+
+
+class Load(msgspec.Struct, frozen=True):
+    """The size of the workload and the number of kills."""
+
+    sagas: int
+    kills: int
+    processes: int = 4
+    at_once: int = 8
+    """Concurrent orders per process."""
+    seed: int = 1
+
+
+class WorkerPool:
+    """The worker processes and the outcomes that they reported."""
+
+    def __init__(self, harness: CrashHarness, log: str, load: Load) -> None:
+        self.reported: dict[str, list[SagaState]] = {}
+        self.kills: list[Kill] = []
+        self._harness = harness
+        self._log = log
+        self._load = load
+        self._random = random.Random(load.seed)
+        self._at_work: dict[int, ForkedProcess] = {}
+        self._killed: list[ForkedProcess] = []
+        self._progress = asyncio.Condition()
+        self._idle = 0
+
+    async def run(self) -> None:
+        """Run until every order has an outcome and all kills have happened."""
+        async with asyncio.TaskGroup() as group:
+            for slot in range(self._load.processes):
+                group.create_task(self._run_slot(slot))
+            group.create_task(self._kill_now_and_then())
+
+    @property
+    def _all_are_idle(self) -> bool:
+        return self._idle == self._load.processes
+
+    async def _run_slot(self, slot: int) -> None:
+        """Keep a slot's process running, until one has no orders left."""
+        share = range(slot, self._load.sagas, self._load.processes)
+        orders = [f"order-{slot}-{number}" for number in share]
+        while True:
+            process = await self._harness.nursery.start(
+                Plan(
+                    role="orders",
+                    log=self._log,
+                    many=tuple(name for name in orders if name not in self.reported),
+                    occurrence=self._load.at_once,
+                    **self._harness.direct,
+                )
+            )
+            if await self._read_output(slot, process):
+                break
+        async with self._progress:
+            self._idle += 1
+            self._progress.notify_all()
+            await self._progress.wait_for(lambda: self._all_are_idle)
+        process.go_on()
+        code = await process.ended()  # it may have been killed when it was just idle
+        assert code == 0 or process in self._killed, self._harness.nursery.errors()
+
+    async def _read_output(self, slot: int, process: ForkedProcess) -> bool:
+        """Read a process's output. Return True if it became idle, and False if it was killed."""
+        while (line := await process.line()) is not None:
+            tag, *rest = line.split()
+            async with self._progress:
+                if tag == "told":
+                    self.reported.setdefault(rest[0], []).append(SagaState(rest[1]))
+                elif tag == "open":
+                    self._at_work[slot] = process
+                self._progress.notify_all()
+            await asyncio.sleep(0)  # let waiters react to this line before the next one
+            if tag == "idle":
+                self._at_work.pop(slot, None)
+                return True
+        await process.ended()
+        assert process in self._killed, self._harness.nursery.errors()
+        return False
+
+    async def _kill_now_and_then(self) -> None:
+        for number in range(1, self._load.kills + 1):
+            due = number * self._load.sagas // (self._load.kills + 1)
+            async with self._progress:
+                await self._progress.wait_for(lambda due=due: len(self.reported) >= due)
+                await self._progress.wait_for(lambda: self._at_work or self._all_are_idle)
+                if not self._at_work:
+                    return
+                slot = self._random.choice(sorted(self._at_work))
+                process = self._at_work.pop(slot)
+                self._killed.append(process)
+                process.signal(signal.SIGKILL)
+                self.kills.append(Kill(slot, process.tagged_lines("open")[0], time.time() * 1000))
+
+
+async def run(harness: CrashHarness, load: Load) -> tuple[list[Order], list[Kill]]:
+    """Run the workload, and return the final orders and the kills."""
+    log = f"sqlite:///{harness.folder}/sagas-{load.seed}.db"
+    for url in harness.direct.values():
+        query(url, "DROP TABLE IF EXISTS effect")
+        query(url, EFFECTS)
+    shop = Shop(log, **harness.direct)
+    async with shop.coordinator:
+        await shop.accounts.barriers.create()
+    workers = WorkerPool(harness, log, load)
+    await workers.run()
+    return await _orders(harness, shop.coordinator, workers), workers.kills
+
+
+async def _orders(
+    harness: CrashHarness, coordinator: Coordinator, workers: WorkerPool
+) -> list[Order]:
+    effects = read_effects(harness.direct)
+    orders = []
+    async with open_journals(coordinator) as sagas:
+        after = None
+        while True:
+            page = await sagas.journal.sagas(after, PAGE, unended_only=False)
+            for run in page.runs:
+                name = run.start.saga
+                entries = await sagas.entries(run)
+                end, slot = final_state(entries), int(name.split("-")[1])
+                began_ms = id_time_ms(TransactionId(run.start.run))
+                orders.append(
+                    Order(
+                        name,
+                        is_declined(name),
+                        tuple(workers.reported.pop(name, ())),
+                        end[0] if end else None,
+                        effects.pop(name, Effects.none()),
+                        since_kill_ms(slot, began_ms, entries, workers.kills),
+                        end[1] - began_ms if end else 0.0,
+                    )
+                )
+            after = page.after
+            if after is None:
+                break
+    lost = [
+        Order(name, is_declined(name), tuple(workers.reported.get(name, ())), None, Effects.none())
+        for name in workers.reported.keys() | effects.keys()
+    ]
+    return orders + lost
+
+
+def summary(orders: Sequence[Order], kills: Sequence[Kill], seconds: float) -> str:
+    """Return a readable summary of the run."""
+    compensated = sum(order.state is SagaState.COMPENSATED for order in orders)
+    interrupted = sorted(o.since_kill_ms / 1000 for o in orders if o.since_kill_ms is not None)
+    others = [order.took_ms / 1000 for order in orders if order.since_kill_ms is None]
+    twice = doubled(orders)
+    lines = [
+        f"{len(orders):,} sagas in {seconds:.0f} s, {len(orders) / seconds:.0f} a second; "
+        f"{compensated:,} went back",
+        f"{len(kills)} kills interrupted {len(interrupted):,} sagas",
+    ]
+    if interrupted:
+        p50, p99 = percentile(interrupted, 50), percentile(interrupted, 99)
+        a_thousand = 1000 * twice / len(interrupted)
+        lines += [
+            f"from the kill to their end: p50 {p50:.2f} s, p99 {p99:.2f} s (wanted "
+            f"{TARGET_SECONDS:g}), longest {interrupted[-1]:.2f} s",
+            f"the others took p50 {percentile(others, 50):.2f} s, p99 "
+            f"{percentile(others, 99):.2f} s in all",
+            f"plain effects that happened once more: {twice}, {a_thousand:.0f} for 1,000 "
+            "interrupted sagas; all others exactly once",
+        ]
+    return "\n".join(lines)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.faults.torture.sagas")
+    parser.add_argument("--sagas", type=int, default=10_000)
+    parser.add_argument("--kills", type=int, default=200)
+    parser.add_argument("--processes", type=int, default=4)
+    parser.add_argument("--at-once", type=int, default=8, help="of each process")
+    parser.add_argument("--seed", type=int, default=1)
+    load = Load(**vars(parser.parse_args()))
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="syncpoint-")))
+        servers = stack.enter_context(two_servers())
+        harness = CrashHarness(servers, stack.enter_context(ForkServer(directory)), directory)
+        started = time.monotonic()
+        orders, kills = asyncio.run(run(harness, load))
+        violations = check(orders)
+        if len(orders) != load.sagas:
+            violations.append(f"{len(orders)} sagas are there of {load.sagas}")
+        print(summary(orders, kills, time.monotonic() - started))
+        print("\n".join(violations[:50]) or "Nothing was wrong.")
+        return int(bool(violations))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,19 @@
+"""A short run of the failover torture on real servers."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+
+from tests.faults.torture.failover.model import Kind
+from tests.faults.torture.failover.run import Options, run
+
+
+@pytest.mark.long
+def test_failover_torture_finds_no_violation(tmp_path):
+    faults = ("kill-commit", "promote-cut-off")
+    result = run(Options(setup="participant", seed=1, seconds=0, faults=faults), tmp_path, print)
+    assert result.violations == {}, f"logs and evidence are in {tmp_path}"
+    assert result.faults.keys() == set(faults)
+    assert all(result.responses[kind, "committed"] for kind in get_args(Kind))

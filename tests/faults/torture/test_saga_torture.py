@@ -1,0 +1,89 @@
+"""The saga torture's checker accepts correct evidence and detects every planted violation."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from syncpoint.coordinator.model import MemberId
+from syncpoint.saga.core.model import (
+    JournalEntry,
+    JournalEvent,
+    OwnerChanged,
+    SagaFinished,
+    SagaState,
+    WriterToken,
+)
+from tests.faults.crash.saga_shop import COMPENSATED, COMPLETED, Effects
+from tests.faults.torture.saga_evidence import Kill, Order, check, doubled, since_kill_ms
+
+TRANSACTIONAL = {"invoice", "credit", "pay"}
+
+
+def order(*, is_declined: bool = False) -> Order:
+    """Return a correct order."""
+    steps = COMPENSATED if is_declined else COMPLETED
+    databases = {
+        step: ("accounts", "ledger") if step in TRANSACTIONAL else ("ledger",) for step in steps
+    }
+    effects = Effects(
+        Counter((database, step) for step in steps for database in databases[step]),
+        {step: {f"key of {step}"} for step in steps},
+    )
+    state = SagaState.COMPENSATED if is_declined else SagaState.COMPLETED
+    return Order("order-0-1", is_declined, (state,), state, effects)
+
+
+def effects(change: Callable[[Effects], object]) -> Callable[[Order], Order]:
+    def damage(whole: Order) -> Order:
+        change(whole.effects)
+        return whole
+
+    return damage
+
+
+DAMAGE: dict[str, Callable[[Order], Order]] = {
+    "it runs still": lambda o: replace(o, state=None),
+    "it has ended in another way": lambda o: replace(o, state=SagaState.FAILED_TO_COMPENSATE),
+    "nobody was told": lambda o: replace(o, states=()),
+    "somebody was told something else": lambda o: replace(o, states=(*o.states, SagaState.RUNNING)),
+    "a plain step is missing": effects(lambda e: e.times.pop(("ledger", "reserve"))),
+    "a plain step had two keys": effects(lambda e: e.keys["reserve"].add("another")),
+    "a barrier step happened twice": effects(lambda e: e.times.update([("ledger", "pack")])),
+    "a transaction happened twice": effects(lambda e: e.times.update([("ledger", "invoice")])),
+    "half a transaction is there": effects(lambda e: e.times.pop(("accounts", "invoice"))),
+    "a step ran that was not to": effects(lambda e: e.times.update([("ledger", "bribe")])),
+}
+
+
+@pytest.mark.parametrize("is_declined", [False, True])
+def test_saga_checker_accepts_correct_order(is_declined: bool) -> None:
+    whole = order(is_declined=is_declined)
+    assert check([whole]) == []
+    whole.effects.times["ledger", "reserve"] += 2
+    assert check([whole]) == [], "a plain step may happen more than once"
+    assert doubled([whole]) == 2
+
+
+@pytest.mark.parametrize("is_declined", [False, True])
+@pytest.mark.parametrize("name", DAMAGE)
+def test_saga_checker_detects_damage(name: str, is_declined: bool) -> None:
+    assert check([DAMAGE[name](order(is_declined=is_declined))])
+
+
+def journal(*events: tuple[int, JournalEvent]) -> list[JournalEntry]:
+    return [JournalEntry(WriterToken("a" * 16), clock_ms, (event,)) for clock_ms, event in events]
+
+
+def test_since_kill_ms_measures_last_interruption() -> None:
+    first, second = OwnerChanged(MemberId("first")), OwnerChanged(MemberId("second"))
+    whole = journal((11, first), (50, second), (90, SagaFinished(SagaState.COMPLETED)))
+    kills = [Kill(0, "first", 30), Kill(1, "another", 40), Kill(0, "third", 60)]
+    assert since_kill_ms(0, 10, whole, kills) == 60
+    assert since_kill_ms(0, 10, whole, [*kills, Kill(1, "second", 70)]) == 20
+    assert since_kill_ms(0, 10, whole, [Kill(0, "first", 95)]) is None, "it had ended by then"
+    assert since_kill_ms(0, 10, whole[:2], kills) is None, "it has not ended"
+    assert since_kill_ms(0, 10, whole[1:], kills[:1]) == 60, "killed before it was the owner"

@@ -1,0 +1,106 @@
+"""A short torture of real processes and servers, with every kind of fault.
+
+The seed determines the faults, but not what the clients are doing when they occur. A failed run
+keeps its directory, and prints how to check it and how to run it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from syncpoint.coordinator.embedded.mysql_binaries import FLAVORS, MARIADB
+from tests.faults.torture import cluster_faults
+from tests.faults.torture.faults import MYSQL_FAULTS
+from tests.faults.torture.model import Options
+from tests.faults.torture.nemesis import applicable_faults
+from tests.faults.torture.run import TortureReport, check_run, torture
+
+OPTIONS = Options(
+    seed=5, seconds=8.0, clients=9, clients_each=3, interval=(0.3, 0.6), longest=1.2, accounts=60
+)
+
+# This seed picks each of the four faults once; a broker kill takes as long as all the others.
+WITH_A_TOPIC = msgspec.structs.replace(
+    OPTIONS, seed=20, seconds=4.0, clients=6, interval=(0.8, 1.2), kafka=True
+)
+REPLICATED = msgspec.structs.replace(OPTIONS, seconds=12.0, clients=6, longest=3.0, store="etcd")
+
+
+def run_torture(
+    options: Options, kinds: Sequence[str], *, violated: str = ""
+) -> tuple[Path, TortureReport, str]:
+    """Run the torture with these faults. Return its directory, its report and a failure message.
+
+    The checker must find no violation, or one of the invariant `violated`.
+    """
+    directory = Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
+    output: list[str] = []
+    asyncio.run(torture(options, directory, output.append, kinds=kinds))
+    report = check_run(directory)
+    summary = "\n".join((*output, report.seen, *map(str, report.violations)))
+    message = f"{summary}\ncheck it again: python -m tests.faults.torture check {directory}"
+    names = {violation.name for violation in report.violations}
+    assert violated in names if violated else not names, message
+    assert report.faults.keys() == set(kinds), message
+    return directory, report, message
+
+
+def test_torture_finds_no_violation() -> None:
+    directory, report, message = run_torture(OPTIONS, applicable_faults(OPTIONS))
+    # The run must not be vacuous.
+    assert report.outcomes["committed"] >= 30, message
+    assert report.outcomes["aborted"] >= 10, message
+    assert report.outcomes["repeat"] >= 1, message
+    assert report.outcomes["cut off"] + report.outcomes.get("unknown", 0) >= 3, message
+    assert report.recovered_by_sweeps + report.recovered_by_command >= 3, message
+    assert report.recovered_by_command >= 1, message
+    assert report.statuses >= 10, message
+    assert report.records >= 30, message
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+def test_torture_with_kafka_finds_no_violation() -> None:
+    kinds = ("kill broker", "kill client", "pause client", "kill server")
+    directory, report, message = run_torture(WITH_A_TOPIC, kinds)
+    assert report.sent >= 10, message
+    assert report.outcomes["committed"] >= 10, message
+    assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+def test_torture_with_replicated_log_finds_no_violation() -> None:
+    kinds = (*cluster_faults.KINDS, "kill client", "kill server")
+    directory, report, message = run_torture(REPLICATED, kinds)
+    assert report.outcomes["committed"] >= 10, message
+    assert report.recovered_by_sweeps >= 1, message
+    assert report.records >= 10, message
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("flavor", FLAVORS)
+def test_torture_with_mysql_finds_no_violation(flavor: str) -> None:
+    options = msgspec.structs.replace(OPTIONS, seconds=15.0, interval=(0.6, 1.2), mysql=flavor)
+    directory, report, message = run_torture(options, applicable_faults(options))
+    assert report.outcomes["committed"] >= 10, message
+    assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
+    assert report.markers_at_end >= 1, message
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+def test_torture_finds_planted_bug_in_mysql_adapter() -> None:
+    options = msgspec.structs.replace(
+        OPTIONS, seconds=15.0, interval=(0.6, 1.2), mysql=MARIADB, planted_bug=True
+    )
+    directory, _, _ = run_torture(options, MYSQL_FAULTS, violated="I1")
+    shutil.rmtree(directory)

@@ -1,0 +1,81 @@
+"""The shipped `docker/compose.yaml` starts, and its coordinators recover a killed service."""
+
+from __future__ import annotations
+
+import json
+import ssl
+import subprocess
+import time
+import urllib.request
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.integration.docker.partial_transfer import (
+    balances,
+    create_accounts,
+    leave_partial_transfer,
+    prepared,
+    write_config,
+)
+
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(900)]
+
+FILE = Path(__file__).parents[3] / "docker" / "compose.yaml"
+URLS = {
+    "accounts": "postgresql://app:app@127.0.0.1:54321/accounts",
+    "ledger": "postgresql://app:app@127.0.0.1:54322/ledger",
+}
+LOG = "etcd://127.0.0.1:23791,127.0.0.1:23792,127.0.0.1:23793/shop"
+PORTS = (7971, 7972, 7973)
+TIMEOUT = 60.0
+
+
+def compose(*arguments: str) -> None:
+    result = subprocess.run(
+        ["docker", "compose", "--file", str(FILE), *arguments],
+        capture_output=True, text=True, check=False,
+    )  # fmt: skip
+    assert result.returncode == 0, result.stderr[-2000:]
+
+
+@pytest.fixture(scope="module")
+def running() -> Iterator[None]:
+    """Start the stack, reusing running containers, and remove it with its volumes afterwards."""
+    compose("up", "--detach", "--wait")
+    yield
+    compose("down", "--volumes")
+
+
+def wait_until(condition: Callable[[], object], what: str) -> None:
+    deadline = time.monotonic() + TIMEOUT
+    while not condition():
+        assert time.monotonic() < deadline, f"{what}: not within {TIMEOUT:g} s"
+        time.sleep(0.1)
+
+
+def is_ready(port: int) -> bool:
+    """Query a coordinator's readiness over TLS, accepting its self-signed certificate."""
+    context = ssl._create_unverified_context()
+    try:
+        with urllib.request.urlopen(
+            f"https://127.0.0.1:{port}/readyz", context=context
+        ) as response:
+            return bool(json.load(response)["ready"])
+    except OSError:
+        return False
+
+
+@pytest.mark.usefixtures("running")
+def test_compose_coordinators_recover_killed_service(tmp_path: Path) -> None:
+    for port in PORTS:
+        wait_until(lambda port=port: is_ready(port), f"the coordinator at port {port} is ready")
+    create_accounts(URLS)
+    config = write_config(tmp_path / "syncpoint.toml", LOG, "shop", URLS)
+    leave_partial_transfer(config, 30)
+    wait_until(lambda: balances(URLS) == [70, 130], "the second half")
+    compose("kill", "coordinator-1", "coordinator-2", "etcd-1")
+    leave_partial_transfer(config, 30)
+    wait_until(lambda: balances(URLS) == [40, 160], "the second half, by the last coordinator")
+    assert prepared(URLS) == []

@@ -1,0 +1,118 @@
+"""Run the documentation's snippets and the examples on real servers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import secrets
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+from syncpoint.coordinator.log import open_log
+from syncpoint.coordinator.log.base import DecisionRecord
+from syncpoint.coordinator.model import Verdict
+from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.support.servers.clusters import STORES, shared_log
+from tests.support.servers.postgres import gids, query
+
+ROOT = Path(__file__).parents[3]
+SNIPPET = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+@pytest.fixture
+def environment(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> dict[str, str]:
+    """Two empty databases, by the names under which services of the documentation expect them."""
+    name = f"example{secrets.token_hex(6)}"
+    first, second = (server.start().create_database(name) for server in postgres_servers)
+    return {"ACCOUNTS_URL": first, "LEDGER_URL": second}
+
+
+TABLES = """
+CREATE TABLE account (id text PRIMARY KEY, balance int);
+INSERT INTO account VALUES ('alice', 100);
+CREATE TABLE entry (account text, amount int);
+"""
+
+
+@pytest.mark.parametrize("store", ["a file", *STORES])
+def test_readme_example_runs_on_every_log(
+    store: str,
+    request: pytest.FixtureRequest,
+    environment: dict[str, str],
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    file = "sqlite:///syncpoint.db"
+    log = file if store == "a file" else shared_log(store, request)
+    text = next(
+        text for _, text in SNIPPET.findall((ROOT / "README.md").read_text()) if file in text
+    )
+    accounts, ledger = environment.values()
+    for named, real in (
+        (file, log),
+        ("postgresql://app@db1/accounts", accounts),
+        ("postgresql://app@db2/ledger", ledger),
+    ):
+        assert text.count(named) == 1
+        text = text.replace(named, real)
+    for url in environment.values():
+        query(url, TABLES)
+    exec(compile(text, "README.md", "exec"), {"__name__": "readme"})
+    assert query(accounts, "SELECT balance FROM account") == [(70,)]
+    assert query(ledger, "SELECT account, amount FROM entry") == [("bob", 30)]
+    assert asyncio.run(decisions_in(log)) == [Verdict.COMMIT]
+
+
+async def decisions_in(url: str) -> list[Verdict]:
+    log, _ = open_log(url)
+    await log.open()
+    try:
+        page = await log.scan(None, 10, unfinished_only=False)
+        return [item.decision.verdict for item in page.records if isinstance(item, DecisionRecord)]
+    finally:
+        await log.close()
+
+
+def run_pytest(where: Path, environment: Mapping[str, str], *arguments: str) -> str:
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments],
+        cwd=where,
+        env={**os.environ, **environment, "PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+        timeout=100,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_testing_example_passes(tmp_path: Path, environment: dict[str, str]) -> None:
+    shutil.copytree(ROOT / "examples" / "testing", tmp_path, dirs_exist_ok=True)
+    output = run_pytest(tmp_path, environment)
+    passed = re.search(r"(\d+) passed", output)
+    assert passed, output
+    defined = sum(path.read_text().count("def test_") for path in tmp_path.glob("test_*.py"))
+    assert int(passed[1]) >= defined > 10
+    assert [gids(url) for url in environment.values()] == [[], []]
+
+
+def test_locks_example_loses_sale_only_without_fencing() -> None:
+    output = subprocess.run(
+        [sys.executable, ROOT / "examples/locks.py"], capture_output=True, text=True, check=True
+    ).stdout
+    assert "Without the token 9 are left" in output
+    assert "With the token 8 are left" in output
+
+
+def test_example_tests_pass(environment: dict[str, str]) -> None:
+    output = run_pytest(ROOT, environment, "examples/test_transfer.py")
+    assert re.search(r"\b[1-9]\d* passed", output), output
+    assert [gids(url) for url in environment.values()] == [[], []]

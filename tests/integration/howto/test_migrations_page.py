@@ -1,0 +1,134 @@
+"""The commands and snippets of the migrations guide, with real psql, Alembic and Django."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.howto.page import blocks, guide, snippets
+from tests.support.coordinator.restricted_role import RestrictedDatabase, list_tables, psql_path
+from tests.support.servers.postgres import query
+
+TEXT = guide("migrations")
+TABLES = {
+    "syncpoint.log",
+    *(f"public.syncpoint_{name}" for name in ("fence", "barrier", "lra", "outbox")),
+}
+
+SHOP = """
+import os
+from syncpoint import Coordinator
+coordinator = Coordinator.from_config("syncpoint.toml")
+if "DJANGO_SETTINGS_MODULE" not in os.environ:
+    import sqlalchemy as sa
+    engine = sa.create_engine(os.environ["ADMIN_URL"].replace("postgresql", "postgresql+psycopg"))
+    metadata = sa.MetaData()
+    sa.Table("orders", metadata, sa.Column("id", sa.Integer, primary_key=True))
+"""
+
+ALEMBIC = """
+from alembic.config import main
+for command in ("upgrade head", "revision --autogenerate --rev-id second", "upgrade head", "check"):
+    main(command.split())
+"""
+
+DJANGO_SETTINGS = """
+import os
+from psycopg.conninfo import conninfo_to_dict
+url = conninfo_to_dict(os.environ["ADMIN_URL"])
+INSTALLED_APPS = ["orders"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": url.pop("dbname")}}
+DATABASES["default"].update({key.upper(): value for key, value in url.items()})
+"""
+
+DJANGO_TEST = """
+from django.db import connection
+from django.test import TransactionTestCase
+class Tables(TransactionTestCase):
+    def test_tables_exist(self):
+        assert connection.settings_dict["NAME"].startswith("test_")
+        connection.cursor().execute("SELECT FROM syncpoint_fence, syncpoint.log")
+"""
+
+DJANGO = """
+import django
+from django.core.management import call_command
+from django.db import connection
+django.setup()
+call_command("migrate")
+connection.cursor().execute("INSERT INTO syncpoint_fence VALUES ('kept', 1)")
+for command in (
+    "makemigrations --check", "flush --no-input", "inspectdb", "migrate orders zero", "migrate",
+    "test orders --no-input",
+):
+    call_command(*command.split())
+"""
+
+
+@pytest.fixture
+def project(postgres_server, tmp_path) -> RestrictedDatabase:
+    database = RestrictedDatabase(postgres_server, tmp_path)
+    write_files(tmp_path, {"shop.py": SHOP, **dict(snippets(substitute_role(TEXT, database)))})
+    return database
+
+
+def substitute_role(text, project):
+    return text.replace('"app"', f'"{project.role}"').replace("role app", f"role {project.role}")
+
+
+def write_files(directory, files):
+    for name, text in files.items():
+        (directory / name).parent.mkdir(parents=True, exist_ok=True)
+        (directory / name).write_text(text)
+
+
+def run(project, *command, **variables):
+    path = os.pathsep.join([str(Path(sys.executable).parent), str(psql_path().parent), os.defpath])
+    result = subprocess.run(
+        command,
+        cwd=project.config.parent,
+        env={**os.environ, "ADMIN_URL": project.admin_url, "PATH": path, **variables},
+        capture_output=True,
+        text=True,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout + result.stderr
+
+
+def test_role_commands_create_tables_and_can_be_repeated(project):
+    (commands,) = blocks(substitute_role(TEXT, project), "sh")
+    output = run(project, "sh", "-ec", commands)
+    assert "Found the tables" in output and "Created" not in output
+    assert list_tables(project.admin_url) == TABLES
+    query(project.url, "SELECT FROM " + ", ".join(TABLES))
+
+
+def test_alembic_creates_tables_and_never_drops_them(project, tmp_path):
+    import alembic
+
+    template = Path(alembic.__file__).parent / "templates/generic/script.py.mako"
+    files = {
+        "alembic.ini": "[alembic]\nscript_location = migrations\n",
+        "migrations/script.py.mako": template.read_text(),
+    }
+    write_files(tmp_path, files)
+    query(project.admin_url, "CREATE TABLE legacy_report (); CREATE TABLE obsolete ()")
+    assert "No new upgrade operations" in run(project, sys.executable, "-c", ALEMBIC)
+    own = {"public.orders", "public.legacy_report", "public.alembic_version"}
+    assert list_tables(project.admin_url) == TABLES | own
+    query(project.url, "SELECT FROM " + ", ".join(TABLES))
+
+
+def test_django_commands_create_tables_and_keep_their_rows(project, tmp_path):
+    files = {"settings.py": DJANGO_SETTINGS, "orders/tests.py": DJANGO_TEST}
+    packages = ("orders/__init__.py", "orders/models.py", "orders/migrations/__init__.py")
+    write_files(tmp_path, files | dict.fromkeys(packages, ""))
+    output = run(project, sys.executable, "-c", DJANGO, DJANGO_SETTINGS_MODULE="settings")
+    for expected in ("No changes detected", "class SyncpointFence", "Ran 1 test"):
+        assert expected in output
+    assert list_tables(project.admin_url) == TABLES | {"public.django_migrations"}
+    assert query(project.url, "SELECT name FROM syncpoint_fence") == [("kept",)]

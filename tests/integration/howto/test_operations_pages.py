@@ -1,0 +1,53 @@
+"""The commands in the operations pages are valid, and their metrics snippet works."""
+
+from __future__ import annotations
+
+import re
+import shlex
+
+import prometheus_client
+import pytest
+import typer
+
+from syncpoint.coordinator.cli import app
+from tests.integration.howto.page import BLOCK, DOCS, blocks
+from tests.support.coordinator.recording_shop import RecordingShop
+
+PAGES = ("dashboard", "deployment", "monitoring", "security", "stuck-sagas", "troubleshooting")
+
+
+def read_page(name):
+    return (DOCS / "operations" / f"{name}.md").read_text("utf-8")
+
+
+def parse_command(line):
+    """Parse a command's arguments without running it."""
+    command, arguments = typer.main.get_command(app), shlex.split(line, comments=True)[1:]
+    while hasattr(command, "commands"):
+        command = command.commands[arguments.pop(0)]
+    command.make_context("syncpoint", arguments)
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_documented_commands_are_accepted(name):
+    page = read_page(name)
+    lines = re.findall(r"`(syncpoint [^`]+)`", BLOCK.sub("", page))
+    lines += re.findall(r"^syncpoint [^>\n]+", "".join(blocks(page, "sh")), re.MULTILINE)
+    assert lines
+    for line in lines:
+        parse_command(line)
+
+
+@pytest.mark.parametrize("line", ["syncpoint sagas retry ID", "syncpoint list --stuck"])
+def test_command_check_rejects_missing_and_unknown_options(line):
+    with pytest.raises(typer.TyperException):
+        parse_command(line)
+
+
+async def test_metrics_snippet_exports_transactions(monkeypatch):
+    registry, shop = prometheus_client.CollectorRegistry(), RecordingShop()
+    monkeypatch.setattr(prometheus_client, "REGISTRY", registry)
+    exec(blocks(read_page("monitoring"), "python")[0], {"coordinator": shop.coordinator})
+    async with shop.coordinator:
+        await shop.sell()
+    assert registry.get_sample_value("syncpoint_transactions_total", {"outcome": "committed"}) == 1

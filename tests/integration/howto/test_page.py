@@ -1,0 +1,31 @@
+"""The framework guides match the examples and the commands that the tests run."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.integration.howto import page
+from tests.integration.howto.serving import ACCOUNTS, COMMANDS, EXAMPLES, LEDGER
+
+FRAMEWORKS = ("fastapi", "django", "flask", "celery")
+CONFIGURATION = "gunicorn.conf.py"  # run by test_flask
+
+
+@pytest.mark.parametrize("name", FRAMEWORKS)
+def test_framework_snippets_match_examples(name: str) -> None:
+    page.assert_excerpts(page.guide(name), EXAMPLES, ignore=CONFIGURATION)
+
+
+def test_framework_commands_and_tables_match_tests() -> None:
+    text = "".join(map(page.guide, FRAMEWORKS))
+    assert sorted("".join(page.blocks(text, "")).splitlines()) == sorted(COMMANDS.values())
+    [tables] = page.blocks(text, "sql")
+    for line in tables.splitlines():
+        assert line in ACCOUNTS + LEDGER
+
+
+@pytest.mark.parametrize(
+    ("name", "directory"), [("testing", "testing"), ("writing-a-participant", "spool")]
+)
+def test_guide_snippets_match_example_directory(name: str, directory: str) -> None:
+    page.assert_excerpts(page.guide(name), EXAMPLES / directory)

@@ -1,0 +1,48 @@
+"""Check the README's saga example, and the links of the pages that the site does not include.
+
+`tests/integration/howto/test_examples.py` runs the transaction example on every kind of log.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.howto.page import blocks
+
+ROOT = Path(__file__).parents[3]
+PAGES = (
+    "README.md",
+    "CHANGELOG.md",
+    "SECURITY.md",
+    "docker/README.md",
+    "examples/orders_service/README.md",
+)
+
+
+def test_readme_saga_prints_documented_output(tmp_path: Path) -> None:
+    readme = (ROOT / "README.md").read_text()
+    _, saga = blocks(readme, "python")
+    (tmp_path / "order.py").write_text(saga)
+    result = subprocess.run(
+        [sys.executable, "order.py"], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, result.stderr
+    assert [result.stdout] == blocks(readme, "text")
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_links_lead_to_existing_files_and_headings(name: str) -> None:
+    page = ROOT / name
+    links = re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text())
+    assert links
+    for path, anchor in links:
+        target = page.parent / path if path else page
+        assert target.exists(), path
+        if anchor:
+            headings = re.findall(r"^#+ (.*)$", target.read_text().lower(), re.MULTILINE)
+            assert anchor in [re.sub(r"[^\w -]", "", text).replace(" ", "-") for text in headings]

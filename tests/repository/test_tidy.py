@@ -1,0 +1,224 @@
+"""Repository conventions for which ruff has no rule. `CONTRIBUTING.md` lists them."""
+
+from __future__ import annotations
+
+import ast
+import gc
+import re
+import tomllib
+from collections.abc import Iterator
+from functools import cache
+from graphlib import TopologicalSorter
+from importlib.util import resolve_name
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+PACKAGES = ("syncpoint", "coordinator", "participants", "saga")
+SOURCE_DIRECTORIES = (*PACKAGES, "benchmarks", "docgen", "tests", "examples")
+
+MAX_FILE_LINES = 600
+MAX_FUNCTION_LINES = 70
+
+LONGER_FILES = {
+    "saga/core/protocol.py": "the transition table and its rules must be read together",
+}
+"""Files that may exceed the limit, with the reason. An unnecessary entry fails the test."""
+
+
+@cache
+def python_files(*folders: str) -> tuple[Path, ...]:
+    paths = (path for directory in folders for path in sorted((ROOT / directory).rglob("*.py")))
+    return tuple(path for path in paths if "__pycache__" not in path.parts)
+
+
+@cache
+def markdown_files() -> tuple[Path, ...]:
+    inside = (ROOT / folder for folder in ("docs", "docker", "examples"))
+    return (*sorted(ROOT.glob("*.md")), *(p for f in inside for p in sorted(f.rglob("*.md"))))
+
+
+@cache
+def read_text(path: Path) -> str:
+    return path.read_text("utf-8")
+
+
+@cache
+def parse_file(path: Path) -> ast.Module:
+    # Python 3.11's parser is not reentrant, and collecting a failed task of an earlier test parses
+    # source code to format its traceback.
+    gc.disable()
+    try:
+        return ast.parse(read_text(path))
+    finally:
+        gc.freeze()  # the trees have no cycles, and traversing them takes longer than parsing
+        gc.enable()
+
+
+def walk_statements(parent: ast.AST) -> Iterator[ast.AST]:
+    """Like `ast.walk` without the parent, but faster, because it skips expressions."""
+    for field in ("body", "orelse", "handlers", "finalbody", "cases"):
+        for child in getattr(parent, field, ()):
+            yield child
+            yield from walk_statements(child)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def release_syntax_trees() -> Iterator[None]:
+    """Clear the cached syntax trees, which would dominate the memory of the test process."""
+    yield
+    parse_file.cache_clear()
+
+
+def relative_path(path: Path) -> str:
+    return str(path.relative_to(ROOT))
+
+
+def module_name(path: Path) -> str:
+    """Return the import name of a file."""
+    parts = path.relative_to(ROOT).with_suffix("").parts
+    parts = parts if parts[0] in ("syncpoint", "tests", "examples") else ("syncpoint", *parts)
+    return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
+
+
+def count_lines(node: ast.AST, last_line: int, first_line: int = 1) -> int:
+    """Count the lines of `node` without its docstrings, which a size limit must not discourage."""
+    docstring_lines = sum(
+        child.end_lineno - child.lineno + 1
+        for child in walk_statements(node)
+        if isinstance(child, ast.Expr)
+        and isinstance(child.value, ast.Constant)
+        and isinstance(child.value.value, str)
+    )
+    return last_line - first_line + 1 - docstring_lines
+
+
+def test_file_lists_are_not_empty() -> None:
+    assert len(python_files(*SOURCE_DIRECTORIES)) > 20
+    assert markdown_files()
+
+
+def test_file_length_is_limited() -> None:
+    long = {
+        relative_path(path)
+        for path in python_files(*SOURCE_DIRECTORIES)
+        if count_lines(parse_file(path), len(read_text(path).splitlines())) > MAX_FILE_LINES
+    }
+    assert long - LONGER_FILES.keys() == set(), "split these files by responsibility"
+    assert LONGER_FILES.keys() - long == set(), "remove these entries from LONGER_FILES"
+
+
+def test_function_length_is_limited() -> None:
+    long = [
+        f"{relative_path(path)}:{node.lineno} {node.name}"
+        for path in python_files(*SOURCE_DIRECTORIES)
+        for node in walk_statements(parse_file(path))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        and count_lines(node, node.end_lineno, node.lineno) > MAX_FUNCTION_LINES
+    ]
+    assert not long
+
+
+def test_markdown_has_no_unfinished_markers() -> None:
+    marker = re.compile("TODO|FIXME|XXX")
+    assert not [relative_path(path) for path in markdown_files() if marker.search(read_text(path))]
+
+
+def test_files_have_no_hidden_characters() -> None:
+    # Ruff's rules for these cover neither Markdown nor all control characters.
+    hidden = re.compile("[\x00-\x08\x0b-\x1f\x7f\u200b\u202a-\u202e\u2066-\u2069\ufeff\t]")
+    wrong = [
+        relative_path(path)
+        for path in (*python_files(*SOURCE_DIRECTORIES), *markdown_files())
+        if hidden.search(read_text(path))
+        or (read_text(path) and not read_text(path).endswith("\n"))
+    ]
+    assert not wrong
+
+
+@pytest.mark.parametrize("folder", ["coordinator", "participants", "saga"])
+def test_imports_within_a_folder_are_relative(folder: str) -> None:
+    # In a checkout, `python -m coordinator` runs this file outside the `syncpoint` package.
+    paths = set(python_files(folder)) - {ROOT / "coordinator/__main__.py"}
+    absolute = [
+        f"{relative_path(path)}:{node.lineno}"
+        for path in sorted(paths)
+        for node in walk_statements(parse_file(path))
+        if isinstance(node, ast.ImportFrom)
+        and node.level == 0
+        and node.module.split(".")[:2] == ["syncpoint", folder]
+    ]
+    assert not absolute
+
+
+def test_legacy_import_names_are_unused() -> None:
+    # Applications may have their own packages with these names.
+    legacy = re.compile(r"^\s*(from|import) (coordinator|participants|saga)\b", re.MULTILINE)
+    paths = (path for path in python_files(*SOURCE_DIRECTORIES) if "released" not in path.parts)
+    assert not [relative_path(path) for path in paths if legacy.search(read_text(path))]
+
+
+def test_modules_have_no_import_cycles() -> None:
+    """Imports inside functions and under `TYPE_CHECKING` count too."""
+    paths = {module_name(path): path for path in python_files(*PACKAGES)}
+    graph = {
+        module: {
+            f"{source}.{name}" if f"{source}.{name}" in paths else source
+            for source, name in _from_imports(path)
+        }
+        for module, path in paths.items()
+    }
+    assert "syncpoint.coordinator.model" in graph["syncpoint.coordinator.protocol"]
+    TopologicalSorter(graph).prepare()
+
+
+def test_markdown_has_a_title() -> None:
+    untitled = [
+        relative_path(path)
+        for path in markdown_files()
+        if not re.match(r"(---\n(.+\n)+---\n\n)?(<[^>]*>\s*)*# \S", read_text(path))
+    ]
+    assert not untitled
+
+
+def _from_imports(path: Path) -> Iterator[tuple[str, str]]:
+    """Yield the absolute module and the name for each `from module import name` in a file."""
+    package = module_name(path.with_name("__init__.py"))
+    for node in walk_statements(parse_file(path)):
+        if isinstance(node, ast.ImportFrom):
+            module = resolve_name("." * node.level + (node.module or ""), package)
+            yield from ((module, alias.name) for alias in node.names)
+
+
+def _imported_by(path: Path) -> Iterator[str]:
+    """Yield every module that a file imports or names in a string."""
+    for module, name in _from_imports(path):
+        yield from (module, f"{module}.{name}")
+    for node in ast.walk(parse_file(path)):
+        match node:
+            case ast.Import(names=names):
+                yield from (alias.name for alias in names)
+            case ast.Constant(value=str(text)) if re.fullmatch(r"[a-z_]+(\.[a-z_]+)+(:\w+)?", text):
+                yield text.partition(":")[0]
+
+
+def _entry_points() -> set[str]:
+    project = tomllib.loads(read_text(ROOT / "pyproject.toml"))["project"]
+    targets = set(project.get("scripts", {}).values())
+    for group in project.get("entry-points", {}).values():
+        targets |= set(group.values())
+    return {target.partition(":")[0] for target in targets}
+
+
+def test_no_module_is_an_orphan() -> None:
+    orphans = {
+        module_name(path)
+        for path in python_files(*PACKAGES)
+        if path.name not in ("__init__.py", "__main__.py")
+        if "_legacy" not in path.parts  # Only users' programs import the aliases.
+    } - _entry_points()
+    for path in python_files(*SOURCE_DIRECTORIES):
+        if any(name.rpartition(".")[2] in read_text(path) for name in orphans):
+            orphans -= set(_imported_by(path)) - {module_name(path)}
+    assert not orphans, "delete these modules: nothing imports them"
