@@ -1,0 +1,133 @@
+"""Find test code that depends on the machine's speed, or that duplicates shared support code.
+
+    python -m tests.repository.conventions tests/integration/kafka
+
+Code on the virtual clock is exempt from the timing rules: a function decorated with `@virtual`, or
+a module that sets `pytestmark = virtual_clock`. Elsewhere a statement is exempt if a comment
+`# timing: <reason>` on it, or on the line above, explains why a slow machine cannot fail it.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.support.tools import ROOT
+
+MIN_TIMEOUT = 2
+MIN_HANG_SECONDS = 60
+"""A sleep of this length simulates a hang, and a bound of this length only detects one."""
+
+EXEMPT = {
+    "tests/released/0.": "recorded programs are never edited",
+    "tests/models/": "simulations have their own clocks",
+    "tests/support/waiting.py": "polls for all other tests",
+    "tests/stalls.py": "injects the stalls",
+}
+
+_REASON = re.compile(r"# timing: \S+ \S+")
+_ELAPSED = re.compile(r"\b(time\.time|monotonic|perf_counter)\(\)|\b(elapsed|took)\b")
+_WAIT_HELPER = re.compile(r"_?(wait_)?until|eventually")
+
+
+def check_tree(directory: Path) -> list[str]:
+    """Return the violations in a file or directory, each as `path:line: message`."""
+    paths = sorted(directory.rglob("*.py")) if directory.is_dir() else [directory]
+    names = {str(path.resolve().relative_to(ROOT)): path for path in paths}
+    return [
+        f"{name}:{line}: {message}"
+        for name, path in names.items()
+        for line, message in check_source(
+            path.read_text("utf-8"), timing=not name.startswith(tuple(EXEMPT))
+        )
+    ]
+
+
+def check_source(source: str, *, timing: bool = True) -> list[tuple[int, str]]:
+    """Return the line and message of each violation in a module."""
+    module = ast.parse(source)
+    found = list(_imported_test_modules(module))
+    if timing:
+        virtual = re.search(r"^pytestmark = .*\bvirtual_clock\b", source, re.MULTILINE)
+        lines = source.splitlines()
+        found += [
+            (node.lineno, f"define no `{node.name}`: use tests.support.waiting")
+            for node in module.body
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+            and _WAIT_HELPER.fullmatch(node.name)
+        ]
+        found += [
+            (node.lineno, message)
+            for node in (() if virtual else _real_time_nodes(module))
+            if (message := _timing_violation(node))
+            and not any(map(_REASON.search, lines[max(node.lineno - 2, 0) : node.end_lineno]))
+        ]
+    return sorted(found)
+
+
+def _imported_test_modules(module: ast.Module) -> Iterator[tuple[int, str]]:
+    for node in ast.walk(module):
+        if isinstance(node, ast.ImportFrom | ast.Import):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            names = (prefix + alias.name for alias in node.names)
+            if any(map(_is_in_test_module, names)):
+                yield node.lineno, "import no test module: move the shared code to a support module"
+
+
+def _is_in_test_module(name: str) -> bool:
+    """Return whether the first `test_` part of a dotted name is a file, not a function."""
+    package, _, rest = name.partition(".test_")
+    return bool(rest) and name.startswith("tests.") and (ROOT / package.replace(".", "/")).is_dir()
+
+
+def _real_time_nodes(parent: ast.AST) -> Iterator[ast.AST]:
+    for node in ast.iter_child_nodes(parent):
+        if "virtual" not in map(ast.unparse, getattr(node, "decorator_list", ())):
+            yield node
+            yield from _real_time_nodes(node)
+
+
+def _timing_violation(node: ast.AST) -> str | None:
+    match node:
+        case ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name)):
+            return _call_violation(name, node)
+        case ast.Assert(test=ast.Compare(left=left, ops=operators, comparators=others)):
+            operands = [left, *others]
+            for smaller, operator, bound in zip(operands, operators, others, strict=False):
+                if (
+                    isinstance(operator, ast.Lt | ast.LtE)
+                    and _ELAPSED.search(ast.unparse(smaller))
+                    and not _is_number(bound, MIN_HANG_SECONDS)
+                ):
+                    return "upper bound on elapsed time: assert an order or a count"
+    return None
+
+
+def _call_violation(name: str, call: ast.Call) -> str | None:
+    if name == "sleep" and call.args:
+        seconds = call.args[0]
+        if ast.unparse(seconds) != "0" and not _is_number(seconds, MIN_HANG_SECONDS):
+            return "fixed sleep: wait for a condition, or use the virtual clock"
+    timeouts = [each.value for each in call.keywords if each.arg == "timeout"]
+    timeouts += {"timeout": call.args[:1], "wait_for": call.args[1:2]}.get(name, [])
+    if any(_is_number(each, 1e-9) and not _is_number(each, MIN_TIMEOUT) for each in timeouts):
+        return f"timeout under {MIN_TIMEOUT} s: use the virtual clock, or expire it on a condition"
+    return None
+
+
+def _is_number(node: ast.expr, minimum: float) -> bool:
+    match node:
+        case ast.Constant(value=int(value) | float(value)):
+            return value >= minimum
+        case ast.Name(id="PATIENCE"):
+            return True
+    return False
+
+
+if __name__ == "__main__":
+    violations = [each for name in sys.argv[1:] or ["tests"] for each in check_tree(Path(name))]
+    print(*violations, f"{len(violations)} violations", sep="\n")
+    sys.exit(bool(violations))
