@@ -28,6 +28,7 @@ from tests.support.servers.postgres import (
 )
 from tests.support.servers.stock_postgres import stock_database, stock_server
 from tests.support.servers.zookeeper import zookeeper
+from tests.support.virtual_time import pytest_asyncio_loop_factories
 
 # The same examples in every run, however slow the machine is just then.
 settings.register_profile(
@@ -109,6 +110,7 @@ __all__ = [
     "paxos_servers",
     "postgres_server",
     "postgres_servers",
+    "pytest_asyncio_loop_factories",
     "records",
     "second_database",
     "second_mysql_database",

@@ -2,9 +2,10 @@
 
     python -m tests.repository.conventions tests/integration/kafka
 
-Code on the virtual clock is exempt from the timing rules: a function decorated with `@virtual`, or
-a module that sets `pytestmark = virtual_clock`. Elsewhere a statement is exempt if a comment
-`# timing: <reason>` on it, or on the line above, explains why a slow machine cannot fail it.
+Code on the virtual clock is exempt from the timing rules: a function decorated with `@virtual` or
+`@virtual_clock`, or a module that sets `pytestmark = virtual_clock`. Elsewhere a statement is
+exempt if a comment `# timing: <reason>` on it, or on the line above, explains why a slow machine
+cannot fail it.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ EXEMPT = {
     "tests/released/0.": "recorded programs are never edited",
     "tests/models/": "simulations have their own clocks",
     "tests/support/waiting.py": "polls for all other tests",
+    "tests/repository/typing/": "these programs are type-checked, and never run",
     "tests/stalls.py": "injects the stalls",
 }
 
@@ -61,11 +63,22 @@ def check_source(source: str, *, timing: bool = True) -> list[tuple[int, str]]:
         ]
         found += [
             (node.lineno, message)
-            for node in (() if virtual else _real_time_nodes(module))
-            if (message := _timing_violation(node))
-            and not any(map(_REASON.search, lines[max(node.lineno - 2, 0) : node.end_lineno]))
+            for node, statement in (() if virtual else _real_time_nodes(module))
+            if (message := _timing_violation(node)) and not _has_reason(lines, node, statement)
         ]
     return sorted(found)
+
+
+def _has_reason(lines: list[str], node: ast.AST, statement: ast.stmt) -> bool:
+    """Search the lines of a statement, without its block, and the comments directly above it."""
+    first = min(node.lineno, statement.lineno) - 1
+    while first and lines[first - 1].lstrip().startswith("#"):
+        first -= 1
+    block = getattr(statement, "body", None)
+    last = block[0].lineno - 1 if block else statement.end_lineno
+    while block and lines[last - 1].lstrip().startswith("#"):
+        last -= 1
+    return any(map(_REASON.search, lines[first : max(last, node.end_lineno)]))
 
 
 def _imported_test_modules(module: ast.Module) -> Iterator[tuple[int, str]]:
@@ -73,7 +86,8 @@ def _imported_test_modules(module: ast.Module) -> Iterator[tuple[int, str]]:
         if isinstance(node, ast.ImportFrom | ast.Import):
             prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
             names = (prefix + alias.name for alias in node.names)
-            if any(map(_is_in_test_module, names)):
+            relative = getattr(node, "level", 0) and (node.module or node.names[0].name)
+            if any(map(_is_in_test_module, names)) or ".test_" in f".{relative}":
                 yield node.lineno, "import no test module: move the shared code to a support module"
 
 
@@ -83,27 +97,41 @@ def _is_in_test_module(name: str) -> bool:
     return bool(rest) and name.startswith("tests.") and (ROOT / package.replace(".", "/")).is_dir()
 
 
-def _real_time_nodes(parent: ast.AST) -> Iterator[ast.AST]:
+def _real_time_nodes(
+    parent: ast.AST, enclosing: ast.stmt | None = None
+) -> Iterator[tuple[ast.AST, ast.stmt]]:
+    """Yield each node that is not on the virtual clock, and the statement that contains it."""
     for node in ast.iter_child_nodes(parent):
-        if "virtual" not in map(ast.unparse, getattr(node, "decorator_list", ())):
-            yield node
-            yield from _real_time_nodes(node)
+        decorators = map(ast.unparse, getattr(node, "decorator_list", ()))
+        if {"virtual", "virtual_clock"}.isdisjoint(decorators):
+            statement = node if isinstance(node, ast.stmt) else enclosing
+            yield node, statement
+            yield from _real_time_nodes(node, statement)
 
 
 def _timing_violation(node: ast.AST) -> str | None:
     match node:
         case ast.Call(func=ast.Attribute(attr=name) | ast.Name(id=name)):
             return _call_violation(name, node)
-        case ast.Assert(test=ast.Compare(left=left, ops=operators, comparators=others)):
-            operands = [left, *others]
-            for smaller, operator, bound in zip(operands, operators, others, strict=False):
-                if (
-                    isinstance(operator, ast.Lt | ast.LtE)
-                    and _ELAPSED.search(ast.unparse(smaller))
-                    and not _is_number(bound, MIN_HANG_SECONDS)
-                ):
-                    return "upper bound on elapsed time: assert an order or a count"
+        case ast.Assert(test=test) if _bounds_elapsed_time(test):
+            return "upper bound on elapsed time: assert an order or a count"
     return None
+
+
+def _bounds_elapsed_time(condition: ast.expr) -> bool:
+    match condition:
+        case ast.BoolOp(values=values):
+            return any(map(_bounds_elapsed_time, values))
+        case ast.Compare(left=left, ops=operators, comparators=others):
+            return any(
+                isinstance(operator, ast.Lt | ast.LtE)
+                and _ELAPSED.search(ast.unparse(smaller))
+                and not _is_number(bound, MIN_HANG_SECONDS)
+                for smaller, operator, bound in zip(
+                    [left, *others], operators, others, strict=False
+                )
+            )
+    return False
 
 
 def _call_violation(name: str, call: ast.Call) -> str | None:
@@ -122,8 +150,13 @@ def _is_number(node: ast.expr, minimum: float) -> bool:
     match node:
         case ast.Constant(value=int(value) | float(value)):
             return value >= minimum
-        case ast.Name(id="PATIENCE"):
+        case ast.Name(id="PATIENCE") | ast.Attribute(attr="PATIENCE" | "inf"):
             return True
+        case ast.BinOp(left=left, op=ast.Mult(), right=right):
+            return any(
+                _is_number(one, minimum) and _is_number(other, 1)
+                for one, other in ((left, right), (right, left))
+            )
     return False
 
 

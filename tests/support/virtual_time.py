@@ -1,12 +1,33 @@
-"""An event loop with a deterministic virtual clock."""
+"""Event loops with a deterministic virtual clock.
+
+`pytestmark = virtual_clock`, or `@virtual_clock` on one test, runs asynchronous tests and their
+fixtures on a `VirtualClockLoop`. Synchronous tests are not affected.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import functools
+import itertools
+import secrets
 import selectors
+import sys
+import threading
+import time
+import uuid
 from collections.abc import Callable, Coroutine
+from types import ModuleType
 from typing import Any
+
+import pytest
+from uuid_utils import uuid7
+
+virtual_clock = pytest.mark.virtual_clock
+
+_PASSIVE_THREADS = ("syncpoint watch", "asyncio_")
+"""The watchdog, and the threads of the default executor, whose jobs are counted instead."""
+
+_THREAD_POLL_SECONDS = 0.005
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
@@ -19,6 +40,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def time(self) -> float:
         return self.now
 
+    def has_outside_work(self) -> bool:
+        """Return whether something other than a timer may wake a task."""
+        return False
+
 
 class _TimeSkippingSelector(selectors.SelectSelector):
     def __init__(self, loop: VirtualLoop) -> None:
@@ -26,10 +51,103 @@ class _TimeSkippingSelector(selectors.SelectSelector):
         self._loop = loop
 
     def select(self, timeout: float | None = None) -> Any:
+        # Read first: a thread that has ended by now has already written to the wakeup socket.
+        must_wait = timeout != 0 and self._loop.has_outside_work()
+        if must_wait:
+            timeout = min(timeout or _THREAD_POLL_SECONDS, _THREAD_POLL_SECONDS)
+        if events := super().select(timeout if must_wait else 0):
+            return events
         if timeout is None:
             raise AssertionError("deadlock: every task is waiting and no timer is set")
-        self._loop.now += max(timeout, 0.0)
-        return super().select(0)
+        self._loop.now += timeout
+        return []
+
+
+class VirtualClockLoop(VirtualLoop):
+    """A virtual loop whose clock also drives `time.time`, `time.monotonic` and transaction ids.
+
+    These are replaced in the test's module and in the imported modules of Syncpoint.
+
+    While a socket is registered, an executor job runs, or a thread that the test started is alive
+    (a synchronous step, the SQLite writer), the clock advances no faster than real time. A short
+    timeout can still race with such work.
+    """
+
+    def __init__(self, test_module: ModuleType | None = None) -> None:
+        super().__init__()
+        self._earlier_threads = set(threading.enumerate())
+        self._jobs: set[asyncio.Future[Any]] = set()
+        self._patches = pytest.MonkeyPatch()
+        clock = _TimeModule(self)
+        replacements = [
+            ("time", time, clock),
+            ("monotonic", time.monotonic, clock.monotonic),
+            ("uuid7", uuid7, clock.uuid7),
+        ]
+        for module in filter(None, [test_module, *_product_modules(len(sys.modules))]):
+            for name, real, replacement in replacements:
+                if vars(module).get(name) is real:
+                    self._patches.setattr(module, name, replacement)
+
+    def has_outside_work(self) -> bool:
+        threads = set(threading.enumerate()) - self._earlier_threads
+        return (
+            bool(self._jobs)
+            or len(self._selector.get_map()) > 1  # the loop has a wakeup socket of its own
+            or any(not thread.name.startswith(_PASSIVE_THREADS) for thread in threads)
+        )
+
+    def run_in_executor(self, executor: Any, func: Any, *args: Any) -> asyncio.Future[Any]:
+        job = super().run_in_executor(executor, func, *args)
+        self._jobs.add(job)
+        job.add_done_callback(self._jobs.discard)
+        return job
+
+    def close(self) -> None:
+        self._patches.undo()
+        super().close()
+
+
+@functools.lru_cache(maxsize=1)
+def _product_modules(_module_count: int) -> list[ModuleType]:
+    """Return Syncpoint's imported modules. The argument invalidates the cache."""
+    return [module for name, module in sys.modules.copy().items() if name.startswith("syncpoint.")]
+
+
+class _TimeModule:
+    """The `time` module on a loop's clock. A reference that outlives the loop reads real time."""
+
+    def __init__(self, loop: VirtualLoop) -> None:
+        self._loop = loop
+        self._epoch = time.time() - loop.now
+        self._sequence = itertools.count()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(time, name)
+
+    def monotonic(self) -> float:
+        return time.monotonic() if self._loop.is_closed() else self._loop.now
+
+    def time(self) -> float:
+        return time.time() if self._loop.is_closed() else self._epoch + self._loop.now
+
+    def time_ns(self) -> int:
+        return int(self.time() * 1e9)
+
+    def uuid7(self, *args: Any, **options: Any) -> Any:
+        if args or options:
+            return uuid7(*args, **options)
+        prefix = int(self.time() * 1000) << 80 | 7 << 76 | 2 << 62
+        return uuid.UUID(int=prefix | next(self._sequence) << 32 | secrets.randbits(32))
+
+
+def pytest_asyncio_loop_factories(
+    item: pytest.Function,
+) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
+    """Choose the loop of an asynchronous test. A hook of pytest-asyncio."""
+    if item.get_closest_marker("virtual_clock"):
+        return {"virtual": functools.partial(VirtualClockLoop, item.module)}
+    return {"asyncio": asyncio.new_event_loop}
 
 
 def virtual(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
