@@ -23,7 +23,9 @@ FIRST = HERE / "0.1.0"
 """The recorded source, programs and data of release 0.1.0."""
 SECOND = HERE / "0.2.0"
 """The recorded source, programs and data of release 0.2.0."""
-COMMITS = {FIRST: "76ae34e", SECOND: "2b4df4d"}
+THIRD = HERE / "0.3.0"
+"""The recorded source, programs and data of release 0.3.0, which reports its version as 0.2.0."""
+COMMITS = {FIRST: "76ae34e", SECOND: "2b4df4d", THIRD: "f816617"}
 """The commit of each release, by the directory that records it."""
 DEPENDENCIES = ".dependencies"
 """The link from an installed release to its pinned dependencies."""
