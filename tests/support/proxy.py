@@ -7,17 +7,23 @@ A rule fires once, on the connection that sent the matching request. `LOSE_REQUE
 connection without forwarding the request. `LOSE_ANSWER` forwards it and closes the connection when
 the response (not just an HTTP/2 PING) arrives. `BLACK_HOLE` silently drops all further traffic in
 both directions.
+
+`hold` delays a request until the test sets `deliver`. As on a slow network, the request is then
+delivered even if the client has disconnected.
 """
 
 from __future__ import annotations
 
 import asyncio
 import socket
+from collections import deque
 from contextlib import suppress
 from enum import Enum
 from types import TracebackType
 from typing import Any
 from urllib.parse import urlsplit, urlunsplit
+
+MAX_RECORDED_REQUESTS = 10_000
 
 
 class Fault(Enum):
@@ -31,7 +37,14 @@ class Proxy:
 
     def __init__(self, server_port: int) -> None:
         self.fired: list[Fault] = []
+        self.requests: deque[bytes] = deque(maxlen=MAX_RECORDED_REQUESTS)
+        self.held = asyncio.Event()
+        self.deliver = asyncio.Event()
+        self.delivered = asyncio.Event()
+        self.black_hole_after_fault = False
+        """If true, all traffic is dropped once a rule has fired."""
         self.port = 0
+        self._hold: bytes | None = None
         self._server_port = server_port
         self._rules: list[tuple[bytes, Fault]] = []
         self._links: set[_Link] = set()
@@ -41,6 +54,14 @@ class Proxy:
     def on(self, request: bytes, fault: Fault) -> None:
         """Inject `fault` into the next request that contains these bytes."""
         self._rules.append((request, fault))
+
+    def hold(self, request: bytes) -> None:
+        """Delay the next request that contains these bytes, and later ones on its connection."""
+        self._hold = request
+
+    def count(self, part: bytes) -> int:
+        """Return the number of requests that contained `part`."""
+        return sum(part in request for request in self.requests)
 
     def black_hole(self) -> None:
         """Drop all traffic from now on, on existing and new connections."""
@@ -101,11 +122,20 @@ class Proxy:
         finally:
             self._links.discard(link)
 
+    async def _delay(self, data: bytes) -> None:
+        if self._hold is not None and self._hold in data:
+            self._hold = None
+            self.held.set()
+            await self.deliver.wait()
+            self.delivered.set()
+
     def _fault_of(self, data: bytes) -> Fault | None:
         for rule in self._rules:
             if rule[0] in data:
                 self._rules.remove(rule)
                 self.fired.append(rule[1])
+                if self.black_hole_after_fault:  # the request that fired the rule still passes
+                    asyncio.get_running_loop().call_soon(self.black_hole)
                 return rule[1]
         return None
 
@@ -161,6 +191,8 @@ class _Link:
         while data := await _read(self._client[0]):
             if data.startswith(b"PRI * HTTP/2.0"):
                 self._frames = _Frames()
+            self._proxy.requests.append(data)
+            await self._proxy._delay(data)
             fault = self._proxy._fault_of(data)
             if fault is Fault.LOSE_REQUEST:
                 return

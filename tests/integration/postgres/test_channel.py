@@ -22,10 +22,13 @@ from syncpoint.participants.postgres.connection.exchanges import ExchangeTimeout
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
-from tests.support.delaying_proxy import DelayingProxy
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
-from tests.support.participants.postgres.branches import UPDATE, open_branch, until, vote_after
+from tests.support.participants.postgres.branches import UPDATE
+from tests.support.participants.postgres.branches import open_branch
+from tests.support.waiting import until
+from tests.support.participants.postgres.branches import vote_after
 from tests.support.participants.postgres.fast_path import assert_participant_idle
+from tests.support.proxy import Proxy
 from tests.support.servers.postgres import query, sessions
 
 MEGABYTE = 1_000_000
@@ -328,7 +331,7 @@ async def test_cancelled_exchange_closes_connection(
 async def test_close_interrupts_unanswered_begin(
     database: str, postgres_server: EmbeddedServer
 ) -> None:
-    async with DelayingProxy(postgres_server.port) as proxy:
+    async with Proxy(postgres_server.port) as proxy:
         participant = PostgreSQL("accounts", proxy.url(database))
         await participant.open(binding())
         assert participant._manager is not None

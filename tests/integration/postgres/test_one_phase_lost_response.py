@@ -15,24 +15,16 @@ from syncpoint import Coordinator, OutcomeUnknown, Status
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.bank import TAKE
-from tests.support.participants.postgres.branches import BALANCE, until
+from tests.support.participants.postgres.branches import BALANCE
+from tests.support.waiting import until
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.postgres import query
 
 
-class BlackHoleAfterFault(Proxy):
-    """A proxy that drops all traffic after its first fault."""
-
-    def _fault_of(self, data: bytes) -> Fault | None:
-        fault = super()._fault_of(data)
-        if fault is not None:  # the data that triggered the fault still passes
-            asyncio.get_running_loop().call_soon(self.black_hole)
-        return fault
-
-
 @pytest.fixture
 async def proxy(postgres_server: EmbeddedServer) -> AsyncIterator[Proxy]:
-    async with BlackHoleAfterFault(postgres_server.port) as proxy:
+    async with Proxy(postgres_server.port) as proxy:
+        proxy.black_hole_after_fault = True
         yield proxy
 
 

@@ -18,15 +18,12 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.statements import PostgresServerInfo
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
-from tests.support.delaying_proxy import DelayingProxy
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank, is_statement_running
-from tests.support.participants.postgres.branches import (
-    BALANCE,
-    UPDATE,
-    retry_until_completed,
-    run_in_branch,
-    until,
-)
+from tests.support.participants.postgres.branches import BALANCE
+from tests.support.participants.postgres.branches import UPDATE
+from tests.support.participants.postgres.branches import retry_until_completed
+from tests.support.participants.postgres.branches import run_in_branch
+from tests.support.waiting import until
 from tests.support.participants.postgres.fast_path import (
     assert_participant_idle,
     other_role,
@@ -55,8 +52,8 @@ TWICE = "INSERT INTO entry (note) VALUES ('x'), ('x')"
 
 
 @pytest.fixture
-async def proxy(postgres_server: EmbeddedServer) -> AsyncIterator[DelayingProxy]:
-    async with DelayingProxy(postgres_server.port) as proxy:
+async def proxy(postgres_server: EmbeddedServer) -> AsyncIterator[Proxy]:
+    async with Proxy(postgres_server.port) as proxy:
         yield proxy
         proxy.deliver.set()
 
@@ -68,7 +65,7 @@ async def faults(postgres_server: EmbeddedServer) -> AsyncIterator[Proxy]:
 
 
 @pytest.fixture
-async def participant(proxy: DelayingProxy, database: str) -> AsyncIterator[PostgreSQL]:
+async def participant(proxy: Proxy, database: str) -> AsyncIterator[PostgreSQL]:
     """A participant that connects through the proxy that delays requests."""
     participant = PostgreSQL("accounts", proxy.url(database), pool_size=3)
     await participant.open(binding())
@@ -118,7 +115,7 @@ async def until_idle(bank: Bank) -> None:
 
 
 async def test_late_prepare_cannot_follow_rollback(
-    participant: PostgreSQL, proxy: DelayingProxy, database: str
+    participant: PostgreSQL, proxy: Proxy, database: str
 ) -> None:
     """The PREPARE is in transit during the rollback, which must terminate its session."""
     branch = await run_in_branch(participant, UPDATE)
@@ -146,7 +143,7 @@ async def test_late_prepare_cannot_follow_rollback(
     assert_participant_idle(participant)
 
 
-async def test_invisible_session_is_not_assumed_dead(proxy: DelayingProxy, database: str) -> None:
+async def test_invisible_session_is_not_assumed_dead(proxy: Proxy, database: str) -> None:
     """The role that sessions switch to may not see when their login role's sessions started."""
 
     async def configure(connection: AsyncConnection[Any]) -> None:
