@@ -3,7 +3,7 @@
     python -m tests.stalls tests/unit -x
 
 Every worker is stopped for up to half a second, about twice a second. The arguments, by default
-`tests/unit`, and the exit code are pytest's. Linux only.
+`tests/unit`, and the exit code are pytest's.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import sys
 import time
 from contextlib import suppress
 
-from tests.support.servers.signals import child_pids
+from tests.support.servers.signals import child_pids, suspend_process
 
 WORKERS = 2
 MAX_STALL_SECONDS = 0.5
@@ -36,7 +36,7 @@ def main(arguments: list[str]) -> int:
 
 
 def _stall(process: int, seconds: float) -> None:
-    os.kill(process, signal.SIGSTOP)
+    suspend_process(process)
     try:
         time.sleep(seconds)
     finally:

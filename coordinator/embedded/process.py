@@ -24,6 +24,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from ..errors import ConfigurationError, one_line
 from ..runtime.posix import require_posix
+from .suspend import resume_processes, suspend_tree
 
 MAX_START_SECONDS = 90.0
 MAX_STOP_SECONDS = 60.0
@@ -163,6 +164,7 @@ class ClusterNode(ServerProcess):
         # `all_of_them` is the cluster. `Broker` was released with this parameter name.
         self.number = number
         self._cluster = all_of_them
+        self._suspended: list[int] = []
 
     def start(self) -> Self:
         """Start the server unless it is running, and wait until it is ready.
@@ -187,11 +189,17 @@ class ClusterNode(ServerProcess):
         self._wait()
 
     def pause(self) -> None:
-        """Suspend the server with SIGSTOP. It keeps its connections but does not respond."""
-        self._signal(signal.SIGSTOP)
+        """Suspend the server with SIGSTOP, and wait until its threads and children have stopped.
+
+        It keeps its connections but does not respond.
+        """
+        if self._process is not None and self.is_running:
+            self._suspended = suspend_tree(self._process.pid)
 
     def resume(self) -> None:
         """Continue a paused server."""
+        descendants, self._suspended = self._suspended[1:], []
+        resume_processes(descendants)
         self._signal(signal.SIGCONT)
 
     def restart(self) -> None:
@@ -252,7 +260,7 @@ class ClusterNode(ServerProcess):
     def _terminate(self) -> None:
         """Send SIGTERM, and SIGCONT in case the server is paused."""
         self._signal(signal.SIGTERM)
-        self._signal(signal.SIGCONT)
+        self.resume()
 
     def _signal(self, number: signal.Signals) -> None:
         if self._process is not None:
@@ -262,6 +270,7 @@ class ClusterNode(ServerProcess):
         """Wait for the process to exit. On a timeout, kill it and return False."""
         if self._process is None:
             return True
+        self.resume()  # otherwise the children of a killed server would stay suspended
         in_time = True
         try:
             self._process.wait(MAX_STOP_SECONDS)
@@ -329,7 +338,7 @@ class EmbeddedCluster(Startable, Generic[_Node]):
             server._wait()
 
     def pause(self) -> None:
-        """Suspend all servers with SIGSTOP."""
+        """Suspend all servers, as `ClusterNode.pause` does."""
         for server in self.each:
             server.pause()
 

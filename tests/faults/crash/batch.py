@@ -30,7 +30,7 @@ from tests.faults.crash.matrix import NETWORK_FAULTS, PAUSES, SERVER_FAULTS, Cas
 from tests.faults.crash.process import Plan
 from tests.support.proxy import Fault as LinkFault
 from tests.support.proxy import Proxy
-from tests.support.servers.signals import is_process_stopped, stopped
+from tests.support.servers.signals import is_process_stopped, stopped, suspend_process
 
 MAX_PROCESSES = 40
 """Each process uses two of a server's three hundred connections."""
@@ -293,9 +293,7 @@ class Batch:
         lock = Path(f"{path}.lock") if path else None
         while True:
             for running in self.all:
-                running.alive.signal(signal.SIGSTOP)
-            while not all(is_process_stopped(running.alive.id) for running in self.all):
-                await asyncio.sleep(0.001)
+                suspend_process(running.alive.id)
             if lock is None or _is_unlocked(lock):
                 return
             for running in self.all:

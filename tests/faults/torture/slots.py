@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from tests.faults.torture.model import TOPIC, Exit, Plan
+from tests.support.servers.signals import suspend_process
 
 if TYPE_CHECKING:
     from tests.faults.torture.environment import TortureEnvironment
@@ -91,6 +92,8 @@ class Slot(ABC):
             os.kill(process.pid, number)
         except ProcessLookupError:
             return False
+        if number == signal.SIGSTOP:
+            suspend_process(process.pid)  # waits until the signal has taken effect
         return True
 
     async def end(self, how: signal.Signals, seconds: float = 30.0) -> None:

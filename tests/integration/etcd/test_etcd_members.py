@@ -29,6 +29,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.log import open_log
+from tests.support.servers.signals import suspend_process
 
 async def main():
     members = open_log(sys.argv[1])[1]
@@ -97,7 +98,7 @@ async def test_killed_member_is_detected_and_its_key_deleted(
 
 async def test_paused_member_rejoins(process: subprocess.Popen[str], watcher: Membership) -> None:
     await until_it_sees(watcher, {ONE, OTHER})
-    process.send_signal(signal.SIGSTOP)
+    suspend_process(process.pid)
     await until_it_sees(watcher, {ONE})
     process.send_signal(signal.SIGCONT)
     await until_it_sees(watcher, {ONE, OTHER})

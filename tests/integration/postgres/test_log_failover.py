@@ -18,36 +18,21 @@ from syncpoint.coordinator.model import ABORT, Decision, Verdict
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from tests.integration.conformance.log_suite import KEY, MEMBER, LogHarness
-from tests.integration.postgres.test_coordinator import Bank
-from tests.support.participants.postgres.branches import WAIT_TIMEOUT, missing_standby, until
+from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.waiting import PATIENCE
+from tests.support.participants.postgres.branches import missing_standby
+from tests.support.waiting import until
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import new_log, new_server, query
 from tests.support.servers.replicas import NO_FSYNC, STANDBY, BaseBackup, Standby
+from tests.support.servers.signals import suspend_process
+from tests.integration.postgres.logs import replace_server, cancel_replication_wait, open_log_with_harness, COMMIT
 
-COMMIT = Decision(Verdict.COMMIT)
 QUIET_SESSION = "options=-cclient_min_messages%3Derror%20-csynchronous_commit%3Doff"
 
 
-@asynccontextmanager
-async def open_log_with_harness(url):
-    harness = LogHarness(lambda: open_log(url)[0])
-    try:
-        yield await harness.open(), harness
-    finally:
-        await harness.close()
 
 
-async def cancel_replication_wait(url, application, task):
-    """Cancel the next wait of `application` for a standby. `task` must not finish first."""
-    waiters = (
-        "SELECT pid FROM pg_stat_activity "
-        f"WHERE wait_event = 'SyncRep' AND application_name = '{application}'"
-    )
-    await until(lambda: task.done() or query(url, waiters))
-    assert not task.done(), f"{application} returned without waiting for the standby"
-    for (pid,) in query(url, waiters):
-        query(url, f"SELECT pg_cancel_backend({pid})")
-        await until(lambda pid=pid: (pid,) not in query(url, waiters))
 
 
 async def find_by_read(log, transaction):
@@ -105,7 +90,7 @@ async def test_colocated_commit_is_not_obeyed_until_replicated(database, second_
     """Neither its own process nor another one's recovery commits the prepared branch."""
     log = f"{second_database}?schema=log_colocated&application_name="
     query(second_database, "DROP SCHEMA IF EXISTS log_colocated CASCADE")
-    owner, other = (Bank(log + name, database, second_database) for name in ("owner", "other"))
+    owner, other = (DurableBank(log + name, database, second_database) for name in ("owner", "other"))
 
     async def transfer(ready, proceed):
         async with owner.coordinator.transaction():
@@ -156,12 +141,6 @@ def primary(template_server):
     return template_server.start()
 
 
-def replace_server(server, replacement):
-    """Stop `server` and serve `replacement` at its address."""
-    server.stop("immediate")
-    replacement.stop()
-    replacement.port = server.port
-    replacement.start()
 
 
 def send_heartbeats(url, count):
@@ -202,7 +181,7 @@ async def test_pooler_does_not_hide_replaced_server(primary, replacement):
 async def test_older_copy_without_colocated_decision_is_rejected(database, second_database):
     """The schema is reverted inside a running server, so no session ends."""
     query(second_database, "DROP SCHEMA IF EXISTS log_reverted CASCADE")
-    bank = Bank(f"{second_database}?schema=log_reverted", database, second_database)
+    bank = DurableBank(f"{second_database}?schema=log_reverted", database, second_database)
     async with bank.coordinator as coordinator:
         async with coordinator.transaction() as transaction:
             await bank.take(30)
@@ -235,7 +214,7 @@ async def test_older_copy_stops_heartbeats_and_stays_rejected(primary):
 
 async def wait_for_rejection(client, request, reason):
     """Repeat a request, which must never succeed, until it fails for `reason`."""
-    async with asyncio.timeout(WAIT_TIMEOUT):
+    async with asyncio.timeout(PATIENCE):
         while True:
             with pytest.raises(LogUnavailable) as raised:
                 await client.perform_once(request)
@@ -289,7 +268,7 @@ async def test_crash_that_loses_unflushed_revisions_is_not_a_restore(primary):
         ((walwriter,),) = query(
             primary.url(), "SELECT pid FROM pg_stat_activity WHERE backend_type = 'walwriter'"
         )
-        os.kill(walwriter, signal.SIGSTOP)
+        suspend_process(walwriter)
         try:
             for _ in range(40):
                 last = await heartbeats.perform(KVTransaction(then=(Put(b"log/member/one", b""),)))

@@ -18,7 +18,7 @@ from tests.support.marks import long_except
 from tests.support.servers.etcd import new_prefix
 from tests.support.servers.paxos import new_log as new_paxos_log
 from tests.support.servers.postgres import new_log
-from tests.support.servers.signals import is_process_stopped
+from tests.support.servers.signals import suspend_process
 
 LOGS: dict[str, Callable[[pytest.FixtureRequest], str]] = {
     "sqlite": lambda request: f"sqlite:///{request.getfixturevalue('tmp_path')}/log.db",
@@ -50,9 +50,7 @@ class Holder:
         """Stop it outside a request to a SQLite log, where it would block the other process."""
         with self._sqlite_lock.open("a") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
-            self._process.send_signal(signal.SIGSTOP)
-            while not is_process_stopped(self._process.pid):
-                await asyncio.sleep(0.001)
+            suspend_process(self._process.pid)
 
     def wake(self) -> None:
         self._process.send_signal(signal.SIGCONT)

@@ -15,6 +15,7 @@ import msgspec
 
 from tests.faults.torture.failover.model import ClientPlan, Response
 from tests.released import versions
+from tests.support.servers.signals import suspend_process
 
 
 class Client:
@@ -71,6 +72,8 @@ class Client:
     def send_signal(self, number: signal.Signals) -> None:
         if self._process is not None:
             self._process.send_signal(number)
+            if number == signal.SIGSTOP and self._process.returncode is None:
+                suspend_process(self._process.pid)  # waits until the signal has taken effect
 
     def kill(self) -> None:
         if self._process is not None:
