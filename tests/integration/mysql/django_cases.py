@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from unittest.mock import patch
 
@@ -20,11 +21,15 @@ from django.db import DatabaseError, IntegrityError, connection, models, transac
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted
 from syncpoint.adapter import Vote, Xid
+from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import vote_no
+from tests.support.deadlines import expire
 from tests.support.participants.mysql.migration import BALANCE, DEPOSIT, MOVED, UNCHANGED
 from tests.support.servers.postgres import query
+from tests.support.waiting import until_blocking
 
 DRIVER, MYSQL_URL, CONNECT_ARGS, POSTGRES_URL = json.loads(sys.argv[1])
 if DRIVER == "pymysql":
@@ -147,8 +152,19 @@ def case_query_before_enlist_gets_the_fix() -> None:
 
 
 def case_deadline_interrupts_statement() -> None:
-    with pytest.raises(TransactionAborted, match="deadline"):
-        run(lambda: connection.cursor().execute("SELECT SLEEP(100)"), timeout=3)
+    statement = "SELECT SLEEP(100)"
+    running = "SELECT 1 FROM information_schema.processlist WHERE info = %s"
+
+    def expire_during_statement(current: GlobalTransaction) -> None:
+        until_blocking(lambda: observer.execute(running, [statement]))
+        expire(current)
+
+    def hang() -> None:
+        threads.submit(expire_during_statement, active_transaction())
+        connection.cursor().execute(statement)
+
+    with ThreadPoolExecutor(1) as threads, pytest.raises(TransactionAborted, match="deadline"):
+        run(hang, timeout=300)
     assert_aborted_and_reusable()
 
 

@@ -12,7 +12,7 @@ from syncpoint._bench.mysql.benchmark import measure_transfers
 from syncpoint._bench.mysql.cases import XAFloorBaseline
 from syncpoint._bench.workload import BenchDatabases
 from syncpoint.coordinator.errors import TransactionError
-from tests.integration.commands.test_bench import SECONDS, bench, databases, reuse_test_servers
+from tests.support.bench import SECONDS, bench, databases, reuse_test_servers
 from tests.support.frozen_heap import keep_heap_frozen
 from tests.support.servers.mysql import FLAVOR, MySQLDatabase
 from tests.support.servers.postgres import query

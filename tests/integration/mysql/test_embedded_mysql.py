@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pymysql
@@ -16,6 +15,7 @@ from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
 from syncpoint.coordinator.embedded.mysql_binaries import ENV_VARIABLES, MYSQL, find_server
 from syncpoint.coordinator.errors import ConfigurationError
 from tests.support.servers.mysql import FLAVOR, MySQLDatabase, new_server, reset_server
+from tests.support.waiting import until_blocking
 
 OWNER = """
 import sys
@@ -79,8 +79,7 @@ def test_server_dies_with_its_parent() -> None:
         port, directory = owner.stdout.readline().decode().strip().split(maxsplit=1)
         assert Path(directory).exists()
         owner.kill()
-    while Path(directory).exists():
-        time.sleep(0.05)
+    until_blocking(lambda: not Path(directory).exists())
     with pytest.raises(ConnectionRefusedError):
         socket.create_connection(("127.0.0.1", int(port)))
 

@@ -19,9 +19,9 @@ from tests.support.participants.mysql.clients import (
     balance,
     execute,
     open_client,
-    until,
 )
 from tests.support.proxy import Fault, Proxy
+from tests.support.waiting import until
 
 SESSION_ID = "SELECT connection_id()"
 
@@ -43,7 +43,8 @@ async def test_exhausted_pool_names_the_fix(mysql_database):
     ):
         await client.stock.connection()
         with pytest.raises(TransactionAborted, match="raise pool_size") as raised:
-            async with client.coordinator.transaction(timeout=1, propagation="requires_new"):
+            async with client.coordinator.transaction(propagation="requires_new") as inner:
+                inner.waits_end = inner.loop.time()
                 await client.stock.connection()
         assert raised.value.retryable
 
@@ -186,7 +187,7 @@ async def test_deadline_ends_a_statement_without_response(mysql_database, api):
         await client.run_all("SELECT 1")
         proxy.on(b"DO 4711", Fault.BLACK_HOLE)
         with pytest.raises(TransactionAborted, match="deadline"):
-            await client.run_all(DEBIT, "DO 4711", timeout=0.5)
+            await client.run_until_deadline(DEBIT, "DO 4711", expires_when=lambda: proxy.fired)
         proxy.heal()
     assert balance(mysql_database) == 100
 

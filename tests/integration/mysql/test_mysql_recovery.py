@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 
 import pytest
 
@@ -23,10 +23,10 @@ from tests.support.participants.mysql.clients import (
     count_markers,
     execute,
     open_client,
-    until,
 )
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.mysql import FLAVOR, new_database, new_server
+from tests.support.waiting import until
 
 INSERT = "INSERT INTO entry () VALUES ()"
 
@@ -51,12 +51,13 @@ async def prepare(stock, binding, statement=DEBIT) -> Branch:
 
 async def finish(end, branch):
     """Repeat a commit or rollback while the branch is in doubt, as the coordinator does."""
-    async with asyncio.timeout(60):
-        while True:
-            try:
-                return await end(branch)
-            except DatabaseUnavailable:
-                await asyncio.sleep(0.02)
+
+    async def attempt():
+        with suppress(DatabaseUnavailable):
+            return [await end(branch)]
+
+    (outcome,) = await until(attempt)
+    return outcome
 
 
 @pytest.mark.parametrize("api", POOLED)

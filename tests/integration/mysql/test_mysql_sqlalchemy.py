@@ -27,10 +27,12 @@ from sqlalchemy.orm import (
 )
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.mysql import MySQL
 from syncpoint.testing import vote_no
+from tests.support.deadlines import expire
 from tests.support.marks import long_except
-from tests.support.participants.mysql.clients import BLOCKING_DRIVERS
+from tests.support.participants.mysql.clients import BLOCKING_DRIVERS, is_running
 from tests.support.participants.mysql.migration import (
     BALANCE,
     DEPOSIT,
@@ -40,6 +42,7 @@ from tests.support.participants.mysql.migration import (
     Migration,
 )
 from tests.support.servers.mysql import FLAVOR, MySQLDatabase
+from tests.support.waiting import until
 
 DRIVERS = (*BLOCKING_DRIVERS, "aiomysql", "asyncmy")
 ENLISTED_SESSIONS = [f"session-{driver}" for driver in DRIVERS]
@@ -155,7 +158,13 @@ def withdraw(target: Any) -> None:
     target.execute(text(WITHDRAW))
 
 
-@pytest.mark.parametrize("app", SESSIONS + CONNECTIONS, indirect=True)
+@for_each(
+    SESSIONS + CONNECTIONS,
+    "session-pymysql",
+    "url-aiomysql",
+    "engine-asyncmy",
+    "connection-aiomysql",
+)
 async def test_exception_rolls_back_and_return_commits(app: App) -> None:
     def fail(target: Any) -> None:
         withdraw(target)
@@ -198,10 +207,19 @@ async def test_rollback_method_aborts_and_later_work_is_refused(app: App) -> Non
 
 @every_variant
 async def test_deadline_interrupts_lock_wait(app: App) -> None:
+    transactions = []
+
+    def wait_for_lock(target: Any) -> None:
+        transactions.append(active_transaction())
+        withdraw(target)
+
     with app.mysql.connect(autocommit=False) as holder:
         holder.cursor().execute(f"{BALANCE} FOR UPDATE")
+        running = asyncio.create_task(app.run(wait_for_lock))
+        await until(lambda: is_running(app.mysql, WITHDRAW))
+        expire(*transactions)
         with pytest.raises(TransactionAborted, match="deadline"):
-            await app.run(withdraw, timeout=2)
+            await running
     await app.assert_aborted_and_reusable()
 
 

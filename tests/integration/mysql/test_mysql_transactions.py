@@ -17,7 +17,9 @@ from syncpoint import (
     TransactionAborted,
     TransactionError,
 )
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.mysql import MySQL
+from tests.support.deadlines import expire
 from tests.support.participants.mysql.clients import (
     APIS,
     BLOCKING_DRIVERS,
@@ -30,10 +32,11 @@ from tests.support.participants.mysql.clients import (
     connect,
     count_markers,
     execute,
+    is_running,
     open_client,
-    until,
 )
 from tests.support.servers.mysql import FLAVOR
+from tests.support.waiting import until
 
 NON_TRANSACTIONAL = "CREATE TABLE audit (note int) ENGINE=MyISAM"
 LOCK_BOB = "SELECT 1 FROM account WHERE id = 'bob' FOR UPDATE"
@@ -209,8 +212,11 @@ async def test_deadline_interrupts_lock_wait_and_releases_locks(mysql_database, 
         cursor.execute(LOCK_BOB)
         async with open_client(api, mysql_database) as client:
             with pytest.raises(TransactionAborted, match="deadline") as raised:
-                await client.run_all(
-                    "SET innodb_lock_wait_timeout = 3600", DEBIT, LOCK_BOB, timeout=0.5
+                await client.run_until_deadline(
+                    "SET innodb_lock_wait_timeout = 3600",
+                    DEBIT,
+                    LOCK_BOB,
+                    expires_when=lambda: is_running(mysql_database, LOCK_BOB),
                 )
             assert raised.value.retryable
             await asyncio.to_thread(mysql_database.query, DEBIT)  # waits for the branch's lock
@@ -221,6 +227,7 @@ async def test_deadline_interrupts_lock_wait_and_releases_locks(mysql_database, 
 async def test_thread_that_outlives_deadline_cannot_autocommit(mysql_database, api):
     async def body(execute):
         await execute(DEBIT)
+        expire(active_transaction())
         mysql_database.query("SELECT 1 FROM account FOR UPDATE")  # returns after the rollback
         await execute(DEBIT)
 
@@ -228,15 +235,14 @@ async def test_thread_that_outlives_deadline_cannot_autocommit(mysql_database, a
         if client.connection is not None:
             client.connection.autocommit(True)
         with pytest.raises(TransactionAborted, match="deadline"):
-            await client.run(body, timeout=0.5)
+            await client.run(body)
     assert balance(mysql_database) == 100
 
 
 async def test_cancellation_stops_the_statement(mysql_database):
-    running = "SELECT 1 FROM information_schema.processlist WHERE info = 'DO SLEEP(3600)'"
     async with open_client("pooled", mysql_database, pool_size=1) as client:
         task = asyncio.create_task(client.run_all(DEBIT, "DO SLEEP(3600)"))
-        await until(lambda: mysql_database.query(running))
+        await until(lambda: is_running(mysql_database, "DO SLEEP(3600)"))
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

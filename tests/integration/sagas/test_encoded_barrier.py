@@ -11,6 +11,7 @@ from syncpoint import Coordinator, Sagas, StepFailed
 from syncpoint.postgres import PostgreSQL
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE
 
 
 async def test_barrier_result_is_encoded_and_read_back(database):
@@ -45,7 +46,7 @@ async def test_barrier_result_is_encoded_and_read_back(database):
             await closed()
         return await retried()
 
-    async with coordinator, asyncio.timeout(30):
+    async with coordinator, asyncio.timeout(PATIENCE):
         await accounts.barriers.create()
         assert await treat() == "private retried"
     assert effects == ["closed", "undo private closed", "retried"]

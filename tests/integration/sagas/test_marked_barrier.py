@@ -12,7 +12,7 @@ from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.admin.interventions import Intervention, apply_intervention
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import QUICK
-from tests.support.saga.ordering import until
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.mark.parametrize(("commits_first", "result"), [(True, "committed"), (False, "by hand")])
@@ -50,7 +50,7 @@ async def test_mark_is_ordered_with_barrier_commit(database, commits_first, resu
         await until(hangs.is_set)
         request = Intervention("succeed", "ada", "why", result="by hand")
         await apply_intervention(coordinator.engine().log, "o", request)
-        assert await asyncio.wait_for(handle.result(), 20) == result
+        assert await asyncio.wait_for(handle.result(), PATIENCE) == result
         proceed.set()
         await until(has_ended.is_set)
     assert len(commits) == commits_first

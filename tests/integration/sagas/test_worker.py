@@ -6,7 +6,6 @@ import json
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -17,11 +16,12 @@ import pytest
 from syncpoint._demo.kill import kill_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
+from tests.support.marks import long_except
 from tests.support.servers.etcd import new_prefix
+from tests.support.waiting import PATIENCE, until_blocking
 
 APP = "tests.support.saga.service:coordinator"
 ROOT = Path(__file__).parents[3]
-TIMEOUT_SECONDS = 60
 
 
 class Service:
@@ -56,11 +56,7 @@ class Service:
 
     def until(self, saga: str, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
         """Wait until the output of `show` satisfies the condition."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while not condition(view := self.show(saga)):
-            assert time.monotonic() < deadline, view
-            time.sleep(0.05)
-        return view
+        return until_blocking(lambda: condition(view := self.show(saga)) and view)
 
     @contextmanager
     def worker(self) -> Iterator[subprocess.Popen[str]]:
@@ -78,7 +74,7 @@ class Service:
             yield process
             if process.poll() is None:
                 process.send_signal(signal.SIGTERM)
-                _, errors = process.communicate(timeout=TIMEOUT_SECONDS)
+                _, errors = process.communicate(timeout=PATIENCE)
                 assert process.returncode == 0, errors
         finally:
             process.kill()
@@ -104,7 +100,7 @@ def has_ended(view: dict[str, Any]) -> bool:
     return view["ended_ms"] is not None
 
 
-@pytest.mark.parametrize("step", ["reserve", "charge", "ship"])
+@pytest.mark.parametrize("step", long_except(["reserve", "charge", "ship"], "charge"))
 def test_worker_resumes_saga_of_killed_process(service: Service, step: str) -> None:
     start_and_kill(service, "order-1", step)
     with service.worker():

@@ -15,8 +15,11 @@ import asyncmy.errors
 import pymysql
 
 from syncpoint import Coordinator
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.mysql import MySQL
+from tests.support.deadlines import expire
 from tests.support.servers.mysql import MySQLDatabase
+from tests.support.waiting import until
 
 POOLED = ("pooled", "pooled-blocking")
 BLOCKING_DRIVERS = ("pymysql", "mysqldb") if find_spec("MySQLdb") else ("pymysql",)
@@ -78,6 +81,21 @@ class Client:
 
         return await self.run(body, **options)
 
+    async def run_until_deadline(self, *statements: str, expires_when: Callable[[], Any]) -> None:
+        """Run the statements in a transaction whose deadline passes once the condition holds."""
+        transactions = []
+
+        async def body(execute: Execute) -> None:
+            transactions.append(active_transaction())
+            for statement in statements:
+                await execute(statement)
+
+        running = asyncio.create_task(self.run(body))
+        await until(lambda: running.done() or expires_when())
+        if not running.done():
+            expire(*transactions)
+        await running
+
 
 async def execute(connection: Any, statement: str, args: Any = None) -> list[Any]:
     """Run a statement on a connection of any driver. A synchronous one never suspends."""
@@ -134,7 +152,7 @@ def count_markers(database: MySQLDatabase) -> int:
     return database.query("SELECT count(*) FROM syncpoint_marker")[0][0]
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.02)
+def is_running(database: MySQLDatabase, statement: str) -> bool:
+    """Return whether a session is executing the statement, or waits for a lock in it."""
+    sessions = "SELECT 1 FROM information_schema.processlist WHERE info = %s"
+    return bool(database.query(sessions, [statement]))
