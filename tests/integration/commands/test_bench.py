@@ -11,7 +11,6 @@ import itertools
 import json
 import os
 import re
-import secrets
 import signal
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
@@ -32,39 +31,11 @@ from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, BenchDatabases,
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.support.bench import SECONDS, SEQUENTIAL, bench, databases, reuse_test_servers
 from tests.support.frozen_heap import keep_heap_frozen
 from tests.support.servers.maven import narayana_made
 
-__all__ = ["keep_heap_frozen", "narayana_made"]
-
-SECONDS = 0.05
-SEQUENTIAL = (
-    "floor",
-    "syncpoint-database-log",
-    "syncpoint-file-log",
-    "syncpoint-sqlalchemy-psycopg",
-    "syncpoint-sqlalchemy-asyncpg",
-)
-
-
-@pytest.fixture(scope="module")
-def databases(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> BenchDatabases:
-    servers = [server.start() for server in postgres_servers]
-    name = f"bench_{secrets.token_hex(4)}"
-    return BenchDatabases(
-        tuple(server.create_database(name) for server in servers),
-        tuple(server.process_id or 0 for server in servers),
-    )
-
-
-def bench(*arguments: str) -> int:
-    return main(["bench", "--rounds", "1", "--seconds", str(SECONDS), *arguments])
-
-
-@pytest.fixture
-def reuse_test_servers(databases: BenchDatabases, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Use servers that are already running, to save startup time."""
-    monkeypatch.setattr(runner, "_start_databases", lambda stack, clients: databases)
+__all__ = ["databases", "keep_heap_frozen", "narayana_made", "reuse_test_servers"]
 
 
 @pytest.mark.long

@@ -20,24 +20,13 @@ from syncpoint._bench.kafka.benchmark import KafkaBenchmark
 from syncpoint._bench.kafka.cases import KAFKA_CASES, BenchTopic, DualWriteBaseline
 from syncpoint._bench.kafka.verification import check_records
 from syncpoint._bench.workload import BenchDatabases
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.support.bench import SECONDS, bench, databases
 from tests.support.frozen_heap import keep_heap_frozen
 
-__all__ = ["keep_heap_frozen"]
-
-SECONDS = 0.05
-
-
-@pytest.fixture(scope="module")
-def databases(postgres_servers: tuple[EmbeddedServer, EmbeddedServer]) -> BenchDatabases:
-    servers = [server.start() for server in postgres_servers]
-    return BenchDatabases(
-        tuple(server.create_database("bench_kafka") for server in servers),
-        tuple(server.process_id or 0 for server in servers),
-    )
+__all__ = ["databases", "keep_heap_frozen"]
 
 
 @pytest.fixture
@@ -47,10 +36,6 @@ def reuse_test_servers(
     """Use servers that are already running, to save startup time."""
     monkeypatch.setattr(run, "_start_databases", lambda stack, clients: databases)
     monkeypatch.setattr(run, "_prepare_brokers", lambda stack, is_only_part: broker)
-
-
-def bench(*arguments: str) -> int:
-    return main(["bench", "--rounds", "1", "--seconds", str(SECONDS), *arguments])
 
 
 @pytest.mark.long
@@ -166,7 +151,7 @@ async def _leave_open(topic: BenchTopic) -> Any:
 def test_kafka_bench_detects_open_transaction(
     broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(verification, "READ_TIMEOUT", 1.5)
+    monkeypatch.setattr(verification, "READ_TIMEOUT", 1.5)  # the read never completes
     bench_topic = BenchTopic(broker.bootstrap_servers, topic)
     with asyncio.Runner() as runner:
         producer = runner.run(_leave_open(bench_topic))

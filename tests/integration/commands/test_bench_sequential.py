@@ -12,7 +12,7 @@ from syncpoint._bench.delay_proxy import run_delay_proxy
 from syncpoint._bench.transfers import benchmark
 from syncpoint._bench.transfers.sequential import FloorBaseline
 from syncpoint._bench.workload import BALANCE, HOT_ACCOUNT, BenchDatabases, reset_databases
-from tests.integration.commands.test_bench import SEQUENTIAL, bench, databases, reuse_test_servers
+from tests.support.bench import SEQUENTIAL, bench, databases, reuse_test_servers
 from tests.support.frozen_heap import keep_heap_frozen
 from tests.support.round_trips import RoundTripCounter
 from tests.support.servers.maven import narayana_made
@@ -48,10 +48,15 @@ def test_bench_compares_sequential_cases_with_floor(capsys: pytest.CaptureFixtur
 @pytest.mark.parametrize(
     "case", ["syncpoint-database-log", pytest.param("narayana", marks=pytest.mark.long)]
 )
-@pytest.mark.usefixtures("narayana_made", "reuse_test_servers")
+@pytest.mark.usefixtures("reuse_test_servers")
 def test_bench_hot_row_over_simulated_network(
-    case: str, databases: BenchDatabases, capsys: pytest.CaptureFixture[str]
+    case: str,
+    databases: BenchDatabases,
+    capsys: pytest.CaptureFixture[str],
+    request: pytest.FixtureRequest,
 ) -> None:
+    if case == "narayana":
+        request.getfixturevalue("narayana_made")
     assert bench("--json", "--hot-row", "--rtt", "5", "--clients", "3", "--only", case) == 0
     (row,) = map(json.loads, capsys.readouterr().out.splitlines())
     assert (row["case"], row["hot_row"], row["rtt_ms"]) == (case, True, 5)

@@ -13,10 +13,11 @@ import psycopg
 import pytest
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
-from syncpoint._demo.kill import kill_at, stopped_at
+from syncpoint._demo.kill import stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.postgres import PostgreSQL
+from tests.integration.commands.running import crash, stopped
 from tests.support.coordinator.demo_databases import DatabaseEnvironment, service
 from tests.support.servers.postgres import query
 
@@ -56,13 +57,10 @@ def test_check_passes_on_correctly_configured_servers(
 def test_check_continues_past_unreachable_server(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    stage.ledger.server.stop()
-    try:
+    with stopped(stage.ledger):
         assert main(["check", "--config", str(config)]) == 2
         output = capsys.readouterr().out
         assert main(["check", "--config", str(config), "--json"]) == 2
-    finally:
-        stage.ledger.server.start()
     assert "✗   connection" in output and "Fix: start the server" in output
     assert "1 must change, " in output
     report, findings = read_report(capsys)
@@ -104,7 +102,7 @@ def test_check_changes_nothing_while_service_runs(
 def test_check_reports_unfinished_decision(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
+    crash(config, BETWEEN_COMMITS)
     assert main(["check", "--config", str(config), "--json"]) == 0
     _, findings = read_report(capsys)
     unfinished = findings["decision log"]["unfinished"]["message"]
@@ -197,7 +195,7 @@ def test_proposed_role_can_only_commit_and_recover(
         _, findings = read_report(capsys)
         assert findings["accounts"]["role"]["level"] == findings["ledger"]["role"]["level"] == "ok"
         before = stage.total()
-        kill_at(*service(config, BETWEEN_COMMITS))
+        crash(config, BETWEEN_COMMITS)
         owners = query(stage.ledger.url, "SELECT DISTINCT owner FROM pg_prepared_xacts")
         assert owners == [("shop_service",)]
         assert main(["recover", "--config", str(config)]) == 0

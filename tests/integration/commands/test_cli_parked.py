@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -16,16 +15,10 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.model import ABORT, TransactionId
+from tests.integration.commands.running import run_json
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
 from tests.support.coordinator.orphans import leave_prepared
-
-
-def run_json(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
-    """Run a command with --json and return its output, adding the exit code if it is missing."""
-    capsys.readouterr()
-    code = main([*arguments, "--config", str(config), "--json"])
-    output: dict[str, Any] = json.loads(capsys.readouterr().out)
-    return {"exit_code": code} | output
+from tests.support.waiting import until
 
 
 def results(recovered: dict[str, Any]) -> dict[str, str]:
@@ -145,6 +138,4 @@ async def check_service_keeps_sweeping(config: Path, stage: DatabaseEnvironment)
         (xid,) = await asyncio.to_thread(
             lambda: leave_prepared(config, stage.ledger, account=ACCOUNT + 1, commit=True)
         )
-        async with asyncio.timeout(20):
-            while str(xid) in stage.ledger.prepared():
-                await asyncio.sleep(0.05)
+        await until(lambda: str(xid) not in stage.ledger.prepared())

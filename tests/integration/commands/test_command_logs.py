@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
-from syncpoint._demo.kill import kill_at
 from syncpoint.coordinator.cli import main
-from tests.support.coordinator.demo_databases import DatabaseEnvironment, service
+from tests.integration.commands.running import crash, stopped
+from tests.support.coordinator.demo_databases import DatabaseEnvironment
 from tests.support.marks import long
 
 
@@ -22,15 +22,12 @@ def test_stderr_is_json_without_repeated_warnings(
     command: tuple[str, str], config: Path, stage: DatabaseEnvironment
 ) -> None:
     """The coordinator is reopened every second, which must not repeat the warnings."""
-    kill_at(*service(config, BETWEEN_COMMITS))
-    stage.ledger.server.stop()
-    try:
+    crash(config, BETWEEN_COMMITS)
+    with stopped(stage.ledger):
         arguments = (*command, "3", "--config", str(config), "--log-format", "json")
         process = subprocess.run(
             [sys.executable, "-m", "syncpoint", *arguments], capture_output=True, text=True
         )
-    finally:
-        stage.ledger.server.start()
     assert process.returncode == 3, process.stderr
     events = Counter(json.loads(line)["what"] for line in process.stderr.splitlines())
     assert events["complaint"] == 1 and events["told"] >= 1

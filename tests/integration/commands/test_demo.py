@@ -2,46 +2,28 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
 import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.integration.commands.running import ENVIRONMENT, run_python
 from tests.support.marks import long
-
-REPOSITORY = Path(__file__).parents[3]
-ENVIRONMENT = {
-    **os.environ,
-    "PYTHONPATH": str(REPOSITORY),
-    "PYTHONUNBUFFERED": "1",
-    "COLUMNS": "100",
-    "NO_COLOR": "1",
-}
-
-
-def run(
-    *arguments: str, cwd: Path = REPOSITORY, **environment: str
-) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, *arguments],
-        capture_output=True, text=True, check=False, env={**ENVIRONMENT, **environment}, cwd=cwd,
-        timeout=200,
-    )  # fmt: skip
+from tests.support.tools import ROOT
+from tests.support.waiting import PATIENCE, until_blocking
 
 
 @pytest.fixture(scope="module")
 def demo_output() -> str:
     """Run the demo and return its output."""
-    result = run("-m", "syncpoint", "demo", "--transfers", "40")
+    result = run_python("-m", "syncpoint", "demo", "--transfers", "40")
     assert result.returncode == 0, result.stdout + result.stderr
     # Kafka is downloaded and prepared on first use, unless another test has done that.
     assert all(line.endswith(", once") for line in result.stderr.splitlines()), result.stderr
@@ -113,7 +95,9 @@ class TestDemo:
 
 @pytest.mark.long
 def test_demo_continues_without_kafka(tmp_path: Path) -> None:
-    result = run("-m", "syncpoint", "demo", "--transfers", "5", SYNCPOINT_KAFKA_JARS=str(tmp_path))
+    result = run_python(
+        "-m", "syncpoint", "demo", "--transfers", "5", SYNCPOINT_KAFKA_JARS=str(tmp_path)
+    )
     assert (result.returncode, result.stderr) == (0, "")
     text = " ".join(result.stdout.split())
     assert "The demo continues without a topic: SYNCPOINT_KAFKA_JARS is" in text
@@ -130,11 +114,12 @@ def temp_root() -> Iterator[Path]:
 
 
 @pytest.fixture
-def running_demo(temp_root: Path) -> Iterator[subprocess.Popen[str]]:
+def running_demo(temp_root: Path, has_kafka: bool) -> Iterator[subprocess.Popen[str]]:
+    no_kafka = {} if has_kafka else {"SYNCPOINT_KAFKA_JARS": str(temp_root)}
     process = subprocess.Popen(
         [sys.executable, "-m", "syncpoint", "demo", "--transfers", "100000"],
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=REPOSITORY,
-        env=ENVIRONMENT | {"TMPDIR": str(temp_root)},
+        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, cwd=ROOT,
+        env=ENVIRONMENT | no_kafka | {"TMPDIR": str(temp_root)},
     )  # fmt: skip
     try:
         yield process
@@ -144,12 +129,17 @@ def running_demo(temp_root: Path) -> Iterator[subprocess.Popen[str]]:
 
 
 @pytest.mark.parametrize(
-    ("number", "code", "said"),
-    [(signal.SIGINT, 130, "syncpoint: interrupted"), long(signal.SIGTERM, 143, "")],
+    ("has_kafka", "number", "code", "said"),
+    [
+        (False, signal.SIGINT, 130, "syncpoint: interrupted"),
+        long(True, signal.SIGINT, 130, "syncpoint: interrupted"),
+        long(True, signal.SIGTERM, 143, ""),
+    ],
 )
 def test_interrupted_demo_stops_its_servers(
     running_demo: subprocess.Popen[str],
     temp_root: Path,
+    has_kafka: bool,
     number: signal.Signals,
     code: int,
     said: str,
@@ -160,12 +150,11 @@ def test_interrupted_demo_stops_its_servers(
         ports += [int(port) for port in re.findall(r"127\.0\.0\.1:(\d+)", line)]
         if "transfers with Syncpoint" in line:
             break
-    assert len(ports) == 3
+    assert len(ports) == 2 + has_kafka
     # Python prints a warning if an event loop is interrupted while it is being created.
-    while not list(temp_root.glob("syncpoint-demo-*/syncpoint.db")):
-        time.sleep(0.01)
+    until_blocking(lambda: list(temp_root.glob("syncpoint-demo-*/syncpoint.db")))
     running_demo.send_signal(number)
-    _, errors = running_demo.communicate(timeout=30)
+    _, errors = running_demo.communicate(timeout=PATIENCE)
     assert (running_demo.returncode, errors.count("\n")) == (code, 1 if said else 0), errors
     assert errors.startswith(said)
     for port in ports:
@@ -177,6 +166,6 @@ def test_readme_example_runs(
     tmp_path: Path, postgres_servers: tuple[EmbeddedServer, EmbeddedServer]
 ) -> None:
     urls = [server.start().create_database("example") for server in postgres_servers]
-    result = run(str(REPOSITORY / "examples" / "transfer.py"), *urls, cwd=tmp_path)
+    result = run_python(str(ROOT / "examples" / "transfer.py"), *urls, cwd=tmp_path)
     assert result.returncode == 0, result.stderr
     assert result.stdout.splitlines() == ["account: [('alice', 70)]", "entry: [('bob', 30)]"]

@@ -10,15 +10,15 @@ import sys
 
 import pytest
 
-from tests.integration.commands.test_demo import ENVIRONMENT, REPOSITORY, run
+from tests.integration.commands.running import ENVIRONMENT, run_python
+from tests.support.tools import ROOT
 
 # The first run on a machine builds etcd.
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 
-@pytest.mark.long
 def test_cluster_demo_survives_every_kill() -> None:
-    result = run("-m", "syncpoint", "demo", "--cluster")
+    result = run_python("-m", "syncpoint", "demo", "--cluster")
     assert result.returncode == 0, result.stdout + result.stderr
     text = " ".join(result.stdout.split())
     for victim in ("coordinator 1", "etcd number [123]", "the service"):
@@ -32,7 +32,7 @@ def test_cluster_demo_survives_every_kill() -> None:
 def test_interrupted_cluster_demo_stops_its_processes() -> None:
     process = subprocess.Popen(
         [sys.executable, "-m", "syncpoint", "demo", "--cluster"],
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT, cwd=REPOSITORY,
+        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, env=ENVIRONMENT, cwd=ROOT,
     )  # fmt: skip
     try:
         assert process.stdout is not None

@@ -12,9 +12,10 @@ import pytest
 from psycopg import sql
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
-from syncpoint._demo.kill import kill_at, stopped_at
+from syncpoint._demo.kill import stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Xid
+from tests.integration.commands.running import crash, stopped
 from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT, DatabaseEnvironment, service
 
 
@@ -41,7 +42,7 @@ def test_drain_recovers_crashed_transaction(
 ) -> None:
     before = stage.ledger.balance(ACCOUNT)
     total = stage.total()
-    kill_at(*service(config, point))
+    crash(config, point)
     assert len(stage.prepared()) >= 1
     assert drain(config, "--json") == 0
     output, errors = capsys.readouterr()
@@ -78,12 +79,9 @@ def test_drain_waits_for_transaction_of_live_service(
 def test_drain_reports_unreachable_server(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BEFORE_DECISION))
-    stage.ledger.server.stop()
-    try:
+    crash(config, BEFORE_DECISION)
+    with stopped(stage.ledger):
         assert drain(config, "--timeout", "0") == 3
-    finally:
-        stage.ledger.server.start()
     errors = capsys.readouterr().err
     assert errors.startswith("syncpoint: participant ledger cannot be reached: ")
     assert stage.accounts.prepared() == [] and len(stage.ledger.prepared()) == 1
@@ -92,7 +90,7 @@ def test_drain_reports_unreachable_server(
 
 
 def test_drain_waits_until_server_is_back(config: Path, stage: DatabaseEnvironment) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
+    crash(config, BETWEEN_COMMITS)
     stage.ledger.server.stop()
     waiting = subprocess.Popen(
         [sys.executable, "-m", "syncpoint", "-v", "drain", "--config", str(config)],
@@ -112,7 +110,7 @@ def test_drain_waits_until_server_is_back(config: Path, stage: DatabaseEnvironme
 def test_drain_reports_transaction_needing_attention(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
+    crash(config, BETWEEN_COMMITS)
     (gid,) = stage.ledger.prepared()
     with psycopg.connect(stage.ledger.url, autocommit=True) as connection:
         connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))

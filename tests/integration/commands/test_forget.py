@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from syncpoint.coordinator.cli import main
+from tests.integration.commands.running import run_json, stopped
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
 from tests.support.coordinator.orphans import leave_prepared, resolve_manually
 
@@ -17,13 +16,6 @@ REASON = ("--reason", "ticket 17: mended by hand")
 
 def forget(config: Path, transaction: str, *options: str) -> int:
     return main(["forget", transaction, *REASON, "--config", str(config), *options])
-
-
-def run_json(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
-    capsys.readouterr()
-    main([*arguments, "--config", str(config), "--json"])
-    output: dict[str, Any] = json.loads(capsys.readouterr().out)
-    return output
 
 
 def test_forget_acknowledges_heuristic_outcome(
@@ -86,11 +78,8 @@ def test_forget_rejects_prepared_branch_and_suggests_resolve(
     output, errors = capsys.readouterr()
     assert output == "" and errors.count("\n") == 1
     assert f"syncpoint resolve {xid.transaction} --branch {xid.branch} rollback" in errors
-    stage.ledger.server.stop()
-    try:
+    with stopped(stage.ledger):
         assert forget(config, xid.transaction) == 4
-    finally:
-        stage.ledger.server.start()
     assert "may still be prepared" in capsys.readouterr().err
     assert run_json(config, capsys, "show", xid.transaction)["words"] == []
     resolve_manually(stage.ledger.url, "ROLLBACK", xid)

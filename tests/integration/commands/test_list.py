@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -13,14 +11,16 @@ import pytest
 from psycopg import sql
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
-from syncpoint._demo.kill import kill_at, stopped_at
+from syncpoint._demo.kill import stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import BranchId, Xid, id_floor
 from syncpoint.postgres import PostgreSQL
+from tests.integration.commands.running import crash, run_in_thread, stopped
 from tests.support.coordinator.demo_databases import DatabaseEnvironment, service
 from tests.support.coordinator.orphans import leave_prepared, resolve_manually
+from tests.support.waiting import until
 
 
 def list_transactions(
@@ -81,7 +81,7 @@ def test_list_truncates_no_column(
 def test_list_after_crash_between_commits(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
+    crash(config, BETWEEN_COMMITS)
     (gid,) = stage.ledger.prepared()
     (view,) = list_transactions(config, capsys)
     assert view["transaction"] == parse_xid(gid).transaction
@@ -109,7 +109,7 @@ def test_list_after_crash_between_commits(
 def test_list_shows_undecided_transaction_of_dead_owner(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BEFORE_DECISION))
+    crash(config, BEFORE_DECISION)
     (view,) = list_transactions(config, capsys, "--state", "in-doubt")
     assert (view["state"], view["phase"], view["ended"]) == ("in-doubt", "prepared", 0)
     assert branch_states(view) == {"accounts": "prepared", "ledger": "prepared"}
@@ -129,41 +129,35 @@ def test_list_shows_transaction_of_live_service_in_flight(
     assert run_recover(config, capsys)
 
 
-async def list_in_subprocess(config: Path, *options: str) -> list[dict[str, Any]]:
-    """Run `list --json` in another process while this one acts as a service."""
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "syncpoint", "list", "--config", str(config), "--json"),
-        *options,
-        stdout=asyncio.subprocess.PIPE,
-    )
-    output, _ = await process.communicate()
-    assert process.returncode == 0
-    views: list[dict[str, Any]] = json.loads(output)["transactions"]
+async def list_in_thread(
+    config: Path, capsys: pytest.CaptureFixture[str], *options: str
+) -> list[dict[str, Any]]:
+    """Run `list --json` while this thread acts as a service."""
+    assert await run_in_thread("list", "--config", str(config), "--json", *options) == 0
+    views: list[dict[str, Any]] = json.loads(capsys.readouterr().out)["transactions"]
     return views
 
 
 async def test_list_shows_long_running_transaction_before_prepare(
-    config: Path, stage: DatabaseEnvironment
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     coordinator = Coordinator.from_config(config)
     accounts = coordinator.participants[0]
     assert isinstance(accounts, PostgreSQL)
-    async with coordinator, coordinator.transaction(timeout=30) as transaction:
+    async with coordinator, coordinator.transaction(timeout=120) as transaction:
         await accounts.connection()
-        async with asyncio.timeout(20):
-            while not (views := await list_in_subprocess(config)):
-                pass
-        (view,) = views
+        await until(lambda: coordinator.engine()._build_heartbeat().in_flight)
+        (view,) = await until(lambda: list_in_thread(config, capsys))
         assert view["transaction"] == transaction.id
         assert (view["state"], view["phase"]) == ("in-flight", "active")
         assert branch_states(view) == {"accounts": "working"} and view["age_seconds"] >= 1
         assert view["owner"] == coordinator.engine().member and view["owner_alive"]
-        assert 0 < view["seconds_left"] < 30
+        assert 0 < view["seconds_left"] < 120
         assert stage.prepared() == []
 
 
 async def test_list_shows_just_prepared_transaction_only_with_all(
-    config: Path, stage: DatabaseEnvironment
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     coordinator = Coordinator.from_config(config)
     await coordinator.open(sweep=False)
@@ -175,8 +169,8 @@ async def test_list_shows_just_prepared_transaction_only_with_all(
         connection.execute("SELECT pg_current_xact_id()")
         connection.execute(sql.SQL("PREPARE TRANSACTION {}").format(str(xid)))
         try:
-            assert await list_in_subprocess(config) == []
-            (view,) = await list_in_subprocess(config, "--all")
+            assert await list_in_thread(config, capsys) == []
+            (view,) = await list_in_thread(config, capsys, "--all")
         finally:
             connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(str(xid)))
             await coordinator.close()
@@ -186,12 +180,9 @@ async def test_list_shows_just_prepared_transaction_only_with_all(
 def test_list_continues_past_unreachable_participant(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
-    stage.ledger.server.stop()
-    try:
+    crash(config, BETWEEN_COMMITS)
+    with stopped(stage.ledger):
         assert main(["list", "--config", str(config), "--json"]) == 0
-    finally:
-        stage.ledger.server.start()
     output, errors = capsys.readouterr()
     report = json.loads(output)
     assert list(report["unreachable"]) == ["ledger"]
@@ -205,7 +196,7 @@ def test_list_continues_past_unreachable_participant(
 def test_list_shows_heuristic_rollback_as_needing_attention(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
+    crash(config, BETWEEN_COMMITS)
     (gid,) = stage.ledger.prepared()
     with psycopg.connect(stage.ledger.url, autocommit=True) as connection:
         connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))

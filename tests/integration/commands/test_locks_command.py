@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from syncpoint import Coordinator, LockLost, TransactionAborted
-from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.server.api.locks import free_lock, list_locks, show_lock
 from syncpoint.coordinator.server.api.transactions import ActionRequest
 from syncpoint.coordinator.server.errors import HTTPProblem
+from tests.integration.commands.running import run_in_thread
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture
@@ -23,14 +24,13 @@ def config(tmp_path: Path) -> Path:
 
 
 async def run_command(capsys: pytest.CaptureFixture[str], code: int, *arguments: str) -> str:
-    assert await asyncio.to_thread(main, list(arguments)) == code
+    assert await run_in_thread(*arguments) == code
     return capsys.readouterr().out
 
 
 async def test_locks_command_lists_holder_and_frees_lock(
     config: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("syncpoint.coordinator.cli.signal.signal", lambda *_: None)
     monkeypatch.setattr("syncpoint.coordinator.engine.engine.PUBLISH_AFTER_SECONDS", 0.0)
     config_option = ("--config", str(config))
     async with Coordinator.from_config(config) as coordinator:
@@ -38,8 +38,7 @@ async def test_locks_command_lists_holder_and_frees_lock(
         with pytest.raises(LockLost):
             async with coordinator.lock("stock/17") as lock:
                 waiting = asyncio.create_task(_hold(coordinator))
-                while "stock/17" not in coordinator.engine()._build_heartbeat().awaits:
-                    await asyncio.sleep(0.001)
+                await until(lambda: "stock/17" in coordinator.engine()._build_heartbeat().awaits)
                 await coordinator.engine().members.send_heartbeat(
                     coordinator.engine()._build_heartbeat()
                 )
@@ -69,7 +68,7 @@ async def test_locks_command_lists_holder_and_frees_lock(
 
 
 async def _hold(coordinator: Coordinator) -> None:
-    async with coordinator.lock("stock/17", wait=10):
+    async with coordinator.lock("stock/17", wait=PATIENCE):
         pass
 
 

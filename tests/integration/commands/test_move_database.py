@@ -15,6 +15,7 @@ from syncpoint.participants.postgres.binaries import find_binaries
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.paxos import new_log as new_paxos_log
 from tests.support.servers.postgres import new_database, query
+from tests.support.waiting import PATIENCE, until
 
 
 class Rental:
@@ -40,15 +41,18 @@ class Rental:
         self.book, self.rent = book, rent
 
     async def leave_work(self):
-        async with self.coordinator, asyncio.timeout(30):
+        async with self.coordinator, asyncio.timeout(PATIENCE):
             await self.book("deposit")
             await self.rent.with_id("ended")(False)
             waiting = await self.rent.with_id("waiting").start(True)
-            while "event returned" not in str(await waiting.doing()):
-                await asyncio.sleep(0.02)
+
+            async def is_waiting():
+                return "event returned" in str(await waiting.doing())
+
+            await until(is_waiting)
 
     async def finish_work(self):
-        async with self.coordinator, asyncio.timeout(30):
+        async with self.coordinator, asyncio.timeout(PATIENCE):
             await self.book("deposit")
             await self.sagas.send("waiting", "returned")
             return await self.sagas.handle("waiting").result()

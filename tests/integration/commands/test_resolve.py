@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import getpass
-import json
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -17,24 +15,16 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Word
 from syncpoint.postgres import PostgreSQL
+from tests.integration.commands.running import run_json, stopped
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
 from tests.support.coordinator.orphans import leave_prepared, resolve_manually
+from tests.support.waiting import until
 
 REASON = ("--reason", "the other side says so")
 
 
 def resolve(config: Path, *arguments: str) -> int:
     return main(["resolve", *arguments, "--config", str(config)])
-
-
-def run_json(config: Path, capsys: pytest.CaptureFixture[str], *arguments: str) -> dict[str, Any]:
-    """Run a command with --json and return its output, asserting that it is exactly one line."""
-    capsys.readouterr()
-    main([*arguments, "--config", str(config), "--json"])
-    output, _ = capsys.readouterr()
-    assert output.count("\n") == 1
-    report: dict[str, Any] = json.loads(output)
-    return report
 
 
 def operator_decisions(config: Path) -> list[Word]:
@@ -97,11 +87,8 @@ def test_resolve_abort_leaves_unreachable_branch_to_sweep(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
     transaction = leave_prepared(config, *stage.databases, account=ACCOUNT)[0].transaction
-    stage.ledger.server.stop()
-    try:
+    with stopped(stage.ledger):
         assert resolve(config, transaction, "abort", *REASON) == 3
-    finally:
-        stage.ledger.server.start()
     output, errors = capsys.readouterr()
     assert "abort is recorded; to be rolled back in accounts" in output
     assert errors.startswith("syncpoint: participant ledger cannot be reached: ")
@@ -179,11 +166,8 @@ def test_resolve_rejects_branch_on_unreachable_server(
     (xid,) = leave_prepared(config, stage.ledger, account=ACCOUNT, forgotten=True)
     assert main(["recover", "--config", str(config)]) == 4
     capsys.readouterr()
-    stage.ledger.server.stop()
-    try:
+    with stopped(stage.ledger):
         assert resolve(config, xid.transaction, "--branch", xid.branch, "commit", *REASON) == 1
-    finally:
-        stage.ledger.server.start()
     errors = capsys.readouterr().err
     assert errors.startswith("syncpoint: participant ledger cannot be reached: ")
     assert errors.count("\n") == 1 and "nothing was recorded" in errors
@@ -213,15 +197,13 @@ async def test_resolve_works_while_service_runs(config: Path, stage: DatabaseEnv
     accounts = coordinator.participants[0]
     assert isinstance(accounts, PostgreSQL)
     async with coordinator:
-        async with asyncio.timeout(20):
-            while not await coordinator.engine().log.incidents():
-                await asyncio.sleep(0.05)
+        await until(coordinator.engine().log.incidents)
         arguments = (xid.transaction, "--branch", xid.branch, "commit", *REASON)
         code, text = await run_in_subprocess(config, "resolve", *arguments)
         assert code == 0 and "resolved by commit" in text, text
         assert stage.ledger.balance(ACCOUNT) == balance + 3
         with pytest.raises(TransactionAborted, match="abort"):
-            async with coordinator.transaction(timeout=30) as transaction:
+            async with coordinator.transaction(timeout=120) as transaction:
                 connection = await accounts.connection()
                 await connection.execute(MOVE, (1, ACCOUNT))
                 code, text = await run_in_subprocess(

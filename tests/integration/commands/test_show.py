@@ -14,11 +14,12 @@ import pytest
 from psycopg import sql
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS, MOVE
-from syncpoint._demo.kill import kill_at, stopped_at
+from syncpoint._demo.kill import stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.model import Xid
 from syncpoint.postgres import PostgreSQL
+from tests.integration.commands.running import crash, stopped
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service
 
 YOUNGEST = "ffffffff-ffff-7fff-bfff-ffffffffffff"
@@ -52,7 +53,7 @@ def branches(detail: dict[str, Any]) -> dict[str, tuple[str, str]]:
 def test_show_half_committed_transaction(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
+    crash(config, BETWEEN_COMMITS)
     (gid,) = stage.ledger.prepared()
     transaction = parse_xid(gid).transaction
     detail = show_json(config, transaction, capsys)
@@ -116,13 +117,10 @@ def test_show_undecided_transaction(
 def test_show_transaction_waiting_for_unreachable_server(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
+    crash(config, BETWEEN_COMMITS)
     (gid,) = stage.ledger.prepared()
-    stage.ledger.server.stop()
-    try:
+    with stopped(stage.ledger):
         detail = show_json(config, parse_xid(gid).transaction, capsys)
-    finally:
-        stage.ledger.server.start()
     assert branches(detail)["ledger"] == ("to be ended", "unknown: unreachable")
     assert detail["next"].endswith(", once ledger can be reached")
     assert detail["commands"] == ["syncpoint recover --wait 60"]
@@ -133,7 +131,7 @@ def test_show_transaction_waiting_for_unreachable_server(
 def test_show_heuristic_rollback(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
+    crash(config, BETWEEN_COMMITS)
     (gid,) = stage.ledger.prepared()
     with psycopg.connect(stage.ledger.url, autocommit=True) as connection:
         connection.execute(sql.SQL("ROLLBACK PREPARED {}").format(gid))
@@ -149,7 +147,7 @@ def test_show_heuristic_rollback(
 def test_show_unreadable_record(
     config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    kill_at(*service(config, BETWEEN_COMMITS))
+    crash(config, BETWEEN_COMMITS)
     (gid,) = stage.ledger.prepared()
     transaction = parse_xid(gid).transaction
     (log,) = config.parent.glob("*.db")

@@ -6,7 +6,7 @@ Work committed alone persists whatever the caller decides, so the caller must be
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -30,17 +30,10 @@ from tests.support.participants.http.services import (
     SETTINGS,
     Payments,
     Shop,
-    open_shop,
     serving,
 )
 
 Transfer = Callable[..., Awaitable[None]]
-
-
-@pytest.fixture
-async def shop(tmp_path: Path, database: str, second_database: str) -> AsyncIterator[Shop]:
-    async with open_shop(tmp_path, (database, second_database)) as shop:
-        yield shop
 
 
 def route_through(shop: Shop, url: str) -> None:

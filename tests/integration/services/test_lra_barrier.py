@@ -1,9 +1,9 @@
-"""The LRA barrier in PostgreSQL: repeated work, callbacks without work, and rows of 0.2.0."""
+"""The LRA barrier in PostgreSQL: repeats, callbacks without work, drivers, and rows of 0.2.0."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import flask
 import psycopg
@@ -11,7 +11,9 @@ import pytest
 from fastapi import Request
 
 from syncpoint import lra
+from syncpoint.coordinator.errors import ConfigurationError
 from tests.support.coordinator.lra.service import running_service
+from tests.support.participants.postgres.clients import KINDS, open_client
 from tests.support.servers.postgres import query
 
 TAKE = "UPDATE stock SET count = count - 1"
@@ -251,3 +253,69 @@ async def test_barrier_does_not_repeat_work_after_a_retried_outer_transaction(se
     action = await service.begin()
     statuses = [(await service.post("/outer", action)).status_code for _ in range(2)]
     assert (statuses, service.count()) == ([200, 409], 9)
+
+
+async def assert_work_and_compensation_commit_once(service, client, is_nested):
+    def outer():
+        return client.transaction() if is_nested else nullcontext()
+
+    async def take(key, statement=TAKE):
+        async with outer(), client.enter(lra.barrier(client.target, key=key)) as is_first:
+            await client.execute(statement)
+        return is_first
+
+    @service.stock.compensate
+    async def put_back(action):
+        for _ in range(2):
+            async with client.enter(lra.barrier(client.target)):
+                await client.execute(PUT_BACK)
+
+    action = await service.stock.begin()
+    async with service.stock.within(action):
+        with pytest.raises(Exception, match="violates check"):
+            await take("chair", "UPDATE stock SET count = -1")
+        assert [await take("chair"), await take("chair")] == [True, False]
+        assert not await take("chair", "UPDATE stock SET count = -1")
+        assert service.count() == 9
+        assert await service.stock.cancel(action.id) == "Cancelled"
+        with pytest.raises(lra.ActionRefused):
+            await take("table")
+    assert service.count() == 10
+
+
+async def test_barrier_commits_once_on_every_driver(service, database):
+    for kind in KINDS:
+        async with open_client(kind, database) as client:
+            for is_nested in (False, True):
+                await assert_work_and_compensation_commit_once(service, client, is_nested)
+
+
+async def test_barrier_commits_nothing_of_a_block_that_commits_itself(service, database):
+    async def take_and_commit(client):
+        async with client.enter(lra.barrier(client.target, key="chair")):
+            await client.execute(TAKE)
+            await client.commit()
+
+    for kind in KINDS:
+        async with service.stock.within(await service.stock.begin()):
+            async with open_client(kind, database) as client:
+                with pytest.raises(Exception, match="COMMIT inside a barrier"):
+                    await take_and_commit(client)
+            async with open_client(kind, database) as client:
+                async with client.enter(lra.barrier(client.target, key="chair")) as is_first:
+                    assert is_first
+                with suppress(Exception):  # a repeat's exceptions need not be raised
+                    await take_and_commit(client)
+        assert service.count() == 10, kind
+
+
+async def test_barrier_rejects_wrong_syntax_and_other_objects(service, database):
+    async with service.stock.within(await service.stock.begin()):
+        with pytest.raises(ConfigurationError, match="psycopg, asyncpg or psycopg2"):
+            lra.barrier(database)
+        async with open_client("asyncpg", database) as client:
+            with pytest.raises(ConfigurationError, match="`with` needs a synchronous"):
+                lra.barrier(client.target).__enter__()
+        async with open_client("psycopg2 Session", database) as client:
+            with pytest.raises(ConfigurationError, match="`async with` needs"):
+                await lra.barrier(client.target).__aenter__()

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack, contextmanager
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -14,25 +13,13 @@ import psycopg
 import pytest
 from fastapi import FastAPI, HTTPException
 from flask import Flask, request
-from werkzeug.serving import make_server
 
 from syncpoint import ConfigurationError, Coordinator, SagaCompensated, Sagas, Unknown, lra
 from syncpoint.lra import Action, LRAMiddleware, Participant, WSGILRAMiddleware
 from tests.support.coordinator.lra.harness import LRATestClient, lra_coordinator
-from tests.support.participants.http.services import serving, until
+from tests.support.participants.http.services import serving, serving_wsgi
 from tests.support.servers.postgres import query
-
-
-@contextmanager
-def threaded(app: Any) -> Iterator[str]:
-    server = make_server("127.0.0.1", 0, app, threaded=True)
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    try:
-        yield f"http://127.0.0.1:{server.port}"
-    finally:
-        server.shutdown()
-        thread.join()
+from tests.support.waiting import until
 
 
 class DeferredApp:
@@ -125,7 +112,7 @@ async def shop(coordinator: LRATestClient, database: str) -> AsyncIterator[Shop]
     async with AsyncExitStack() as stack:
         url = await stack.enter_async_context(serving(coordinator.app))
         orders = await stack.enter_async_context(serving(fast))
-        stock = stack.enter_context(threaded(lambda *arguments: flask(*arguments)))
+        stock = stack.enter_context(serving_wsgi(lambda *arguments: flask(*arguments)))
         shop = Shop(f"{url}/lra-coordinator", orders, stock, database)
         fast.app, flask = shop.fast, shop.flask
         async with shop.http:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import httpx
@@ -15,22 +14,16 @@ from syncpoint.coordinator.locks import acquire
 from syncpoint.http import Services
 from syncpoint.participants.http import participant
 from syncpoint.participants.http.messages import SECOND_PHASE_PATH
+from tests.support.held_clock import clock_held
 from tests.support.participants.http.services import (
     SECRET,
     SETTINGS,
     Payments,
     Shop,
-    open_shop,
     serving,
-    until,
 )
 from tests.support.proxy import Proxy
-
-
-@pytest.fixture
-async def shop(tmp_path: Path, database: str, second_database: str) -> AsyncIterator[Shop]:
-    async with open_shop(tmp_path, (database, second_database)) as shop:
-        yield shop
+from tests.support.waiting import until
 
 
 async def test_both_services_commit_together(shop: Shop) -> None:
@@ -64,7 +57,7 @@ async def test_commit_takes_one_extra_request(shop: Shop) -> None:
 async def test_timeout_names_unresponsive_service(shop: Shop) -> None:
     proceed = asyncio.Event()
     shop.payments.before = proceed.wait
-    with pytest.raises(TransactionAborted) as raised:
+    with clock_held(until=lambda: shop.payments.asked), pytest.raises(TransactionAborted) as raised:
         async with shop.coordinator.transaction(timeout=2):
             await shop.take()
             await shop.call()

@@ -23,20 +23,14 @@ from syncpoint.participants.http.messages import (
     MessageSigner,
     VotesMessage,
 )
+from tests.support.held_clock import clock_held
 from tests.support.participants.http.services import (
     SECRET,
     SETTINGS,
     Payments,
     Shop,
-    open_shop,
     serving,
 )
-
-
-@pytest.fixture
-async def shop(tmp_path: Path, database: str, second_database: str) -> AsyncIterator[Shop]:
-    async with open_shop(tmp_path, (database, second_database)) as shop:
-        yield shop
 
 
 def call(shop: Shop, **changed: object) -> CallMessage:
@@ -188,8 +182,12 @@ async def test_streamed_response_is_size_limited(shop: Shop) -> None:
 
 async def test_self_deadlock_across_calls_is_explained(shop: Shop) -> None:
     """The second call needs the row that the first one has prepared."""
-    with pytest.raises(
-        TransactionAborted, match="transaction itself may hold that lock, in another call"
+    # Only the server's lock timeout expires, which is a fraction of the transaction's timeout.
+    with (
+        clock_held(),
+        pytest.raises(
+            TransactionAborted, match="transaction itself may hold that lock, in another call"
+        ),
     ):
         async with shop.coordinator.transaction(timeout=2):
             await shop.call(10)

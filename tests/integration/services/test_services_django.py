@@ -16,10 +16,12 @@ import pytest
 from syncpoint import Coordinator
 from syncpoint.coordinator.embedded.process import free_ports
 from syncpoint.http import Services
-from tests.support.participants.http.services import SECRET, SETTINGS, until
+from tests.support.participants.http.services import SECRET, SETTINGS
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until
 
 ROOT = Path(__file__).parents[3]
+BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 
 
 @asynccontextmanager
@@ -44,20 +46,20 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-@pytest.mark.parametrize(
-    ("kind", "view"), [("asgi", "give"), ("asgi", "give_async"), ("wsgi", "give")]
-)
+@pytest.mark.parametrize(("kind", "views"), [("asgi", ["give", "give_async"]), ("wsgi", ["give"])])
 async def test_django_view_joins_transaction(
-    kind: str, view: str, tmp_path: Path, database: str
+    kind: str, views: list[str], tmp_path: Path, database: str
 ) -> None:
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
     async with django(kind, log, database) as url:
         services = Services("services", url, secret=SECRET)
         coordinator = Coordinator(log, cluster="shop", participants=[services], settings=SETTINGS)
         client = httpx.AsyncClient(transport=services.transport(), timeout=60)
-        async with coordinator, client, coordinator.transaction():
-            response = await client.get(f"{url}/{view}", params={"amount": 30})
-            assert response.text == "given 30"
-            assert len(gids(database)) == 1
-        await until(lambda: gids(database) == [])
-    assert query(database, "SELECT balance FROM account WHERE id = 'alice'") == [(130,)]
+        async with coordinator, client:
+            for number, view in enumerate(views, 1):
+                async with coordinator.transaction():
+                    response = await client.get(f"{url}/{view}", params={"amount": 30})
+                    assert response.text == "given 30"
+                    assert len(gids(database)) == 1
+                await until(lambda: gids(database) == [])
+                assert query(database, BALANCE) == [(100 + 30 * number,)]

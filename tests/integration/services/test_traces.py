@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 
 import pytest
 from opentelemetry.sdk.trace import TracerProvider
@@ -12,7 +11,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator import tracing
-from tests.support.participants.http.services import Shop, open_shop, until
+from tests.support.participants.http.services import Shop
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -23,12 +23,6 @@ def spans() -> Iterator[InMemorySpanExporter]:
     tracing.install(provider)
     yield exporter
     tracing.uninstall()
-
-
-@pytest.fixture
-async def shop(tmp_path: Path, database: str, second_database: str) -> AsyncIterator[Shop]:
-    async with open_shop(tmp_path, (database, second_database)) as shop:
-        yield shop
 
 
 async def test_both_services_are_in_one_trace(shop: Shop, spans: InMemorySpanExporter) -> None:

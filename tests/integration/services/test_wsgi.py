@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import httpx
 import pytest
 from flask import Flask, request
-from werkzeug.serving import make_server
 
 from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.http import Services, WSGITransactionMiddleware
 from syncpoint.postgres import PostgreSQL
-from tests.integration.howto.serving import wait_until
-from tests.support.participants.http.services import SECRET, SETTINGS
+from tests.support.participants.http.services import SECRET, SETTINGS, serving_wsgi
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until_blocking
 
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 
@@ -59,19 +55,6 @@ class Payments:
         return int(balance)
 
 
-@contextmanager
-def serving(app: Any) -> Iterator[str]:
-    server = make_server("127.0.0.1", 0, app, threaded=True)
-    thread = threading.Thread(target=server.serve_forever)
-    thread.start()
-    try:
-        yield f"http://127.0.0.1:{server.port}"
-    finally:
-        server.shutdown()
-        thread.join()
-        server.server_close()
-
-
 class Shop:
     """The synchronous calling service."""
 
@@ -91,7 +74,7 @@ class Shop:
         conn.execute("UPDATE account SET balance = balance - %s WHERE id = 'alice'", (amount,))
 
     def settled(self) -> list[int]:
-        wait_until(lambda: not any(map(gids, self.databases)), "something stays prepared")
+        until_blocking(lambda: not any(map(gids, self.databases)))
         return [int(str(query(url, BALANCE)[0][0])) for url in self.databases]
 
 
@@ -105,7 +88,7 @@ def payments(tmp_path: Path, second_database: str) -> Iterator[Payments]:
 @pytest.fixture
 def shop(payments: Payments, tmp_path: Path, database: str, second_database: str) -> Iterator[Shop]:
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
-    with serving(payments.app) as url:
+    with serving_wsgi(payments.app) as url:
         shop = Shop(log, (database, second_database), url)
         yield shop
         shop.client.close()

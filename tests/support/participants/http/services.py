@@ -5,47 +5,56 @@ The shop debits alice in its database and calls `payments`, which credits her in
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any
 
 import httpx
 import uvicorn
 from fastapi import FastAPI, Response
+from werkzeug.serving import make_server
 
 from syncpoint import Coordinator, Settings
 from syncpoint.http import Services, TransactionMiddleware
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import PATIENCE, until
 
 SECRET = "a secret that only these services know"
 SETTINGS = Settings(timeout=20, timeout_max=30, retention=90, sweep_interval=0.1)
-WAIT_TIMEOUT = 60.0
+WAIT_TIMEOUT = PATIENCE
 
 
 @asynccontextmanager
 async def serving(app: Any) -> AsyncIterator[str]:
-    """Serve an application from now until the end of the block; yields its URL."""
-    config = uvicorn.Config(app, port=0, log_level="warning", lifespan="off", interface="asgi3")
+    """Serve an ASGI application during the block, and yield its URL."""
+    config = uvicorn.Config(
+        app, port=0, log_level="warning", lifespan="off", interface="asgi3", ws="none"
+    )
+    config.load()
     server = uvicorn.Server(config)
-    server.install_signal_handlers = lambda: None  # type: ignore[attr-defined]
-    task = asyncio.create_task(server.serve())
-    await until(lambda: server.started or task.done())
-    port = server.servers[0].sockets[0].getsockname()[1]
+    server.lifespan = config.lifespan_class(config)
+    await server.startup()  # `serve` would take over the signals, and poll for the request to stop
     try:
-        yield f"http://127.0.0.1:{port}"
+        yield f"http://127.0.0.1:{server.servers[0].sockets[0].getsockname()[1]}"
     finally:
-        server.should_exit = server.force_exit = True
-        await task
+        server.force_exit = True
+        await server.shutdown()
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Poll until `condition` holds."""
-    async with asyncio.timeout(WAIT_TIMEOUT):
-        while not condition():
-            await asyncio.sleep(0.02)
+@contextmanager
+def serving_wsgi(app: Any) -> Iterator[str]:
+    """Serve a WSGI application in threads during the block, and yield its URL."""
+    server = make_server("127.0.0.1", 0, app, threaded=True)
+    thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
+    thread.start()
+    try:
+        yield f"http://127.0.0.1:{server.port}"
+    finally:
+        server.shutdown()
+        thread.join()
 
 
 class LossyTransport(httpx.AsyncHTTPTransport):
