@@ -16,6 +16,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+from tests.repository.sources import parse_file, read_text
 from tests.support.tools import ROOT
 
 MIN_TIMEOUT = 2
@@ -42,17 +43,14 @@ def check_tree(directory: Path) -> list[str]:
     return [
         f"{name}:{line}: {message}"
         for name, path in names.items()
-        for line, message in check_source(
-            path.read_text("utf-8"), timing=not name.startswith(tuple(EXEMPT))
-        )
+        for line, message in check_source(read_text(path), name, parse_file(path))
     ]
 
 
-def check_source(source: str, *, timing: bool = True) -> list[tuple[int, str]]:
-    """Return the line and message of each violation in a module."""
-    module = ast.parse(source)
+def check_source(source: str, name: str, module: ast.Module) -> list[tuple[int, str]]:
+    """Return the line and message of each violation in the module with the relative path `name`."""
     found = list(_imported_test_modules(module))
-    if timing:
+    if not name.startswith(tuple(EXEMPT)):
         virtual = re.search(r"^pytestmark = .*\bvirtual_clock\b", source, re.MULTILINE)
         lines = source.splitlines()
         found += [

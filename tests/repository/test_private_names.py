@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repository.test_tidy import PACKAGES, parse_file, python_files, relative_path
+from tests.repository.sources import PACKAGES, parse_file, python_files, relative_path
 
 LIBRARIES = {
     "asyncio": "coordinator/runtime/asyncio_compat.py",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import gc
 import re
 import tomllib
 from collections.abc import Iterator
@@ -14,8 +13,9 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[2]
-PACKAGES = ("syncpoint", "coordinator", "participants", "saga")
+from tests.repository.sources import PACKAGES, parse_file, python_files, read_text, relative_path
+from tests.support.tools import ROOT
+
 SOURCE_DIRECTORIES = (*PACKAGES, "benchmarks", "docgen", "tests", "examples")
 
 MAX_FILE_LINES = 600
@@ -28,32 +28,9 @@ LONGER_FILES = {
 
 
 @cache
-def python_files(*folders: str) -> tuple[Path, ...]:
-    paths = (path for directory in folders for path in sorted((ROOT / directory).rglob("*.py")))
-    return tuple(path for path in paths if "__pycache__" not in path.parts)
-
-
-@cache
 def markdown_files() -> tuple[Path, ...]:
     inside = (ROOT / folder for folder in ("docs", "docker", "examples"))
     return (*sorted(ROOT.glob("*.md")), *(p for f in inside for p in sorted(f.rglob("*.md"))))
-
-
-@cache
-def read_text(path: Path) -> str:
-    return path.read_text("utf-8")
-
-
-@cache
-def parse_file(path: Path) -> ast.Module:
-    # Python 3.11's parser is not reentrant, and collecting a failed task of an earlier test parses
-    # source code to format its traceback.
-    gc.disable()
-    try:
-        return ast.parse(read_text(path))
-    finally:
-        gc.freeze()  # the trees have no cycles, and traversing them takes longer than parsing
-        gc.enable()
 
 
 def walk_statements(parent: ast.AST) -> Iterator[ast.AST]:
@@ -62,17 +39,6 @@ def walk_statements(parent: ast.AST) -> Iterator[ast.AST]:
         for child in getattr(parent, field, ()):
             yield child
             yield from walk_statements(child)
-
-
-@pytest.fixture(scope="module", autouse=True)
-def release_syntax_trees() -> Iterator[None]:
-    """Clear the cached syntax trees, which would dominate the memory of the test process."""
-    yield
-    parse_file.cache_clear()
-
-
-def relative_path(path: Path) -> str:
-    return str(path.relative_to(ROOT))
 
 
 def module_name(path: Path) -> str:

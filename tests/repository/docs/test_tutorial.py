@@ -11,7 +11,6 @@ import re
 import signal
 import sys
 import sysconfig
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -20,6 +19,7 @@ import httpx
 import pytest
 
 from tests.repository.docs.terminal import TIMEOUT_SECONDS, TerminalCommand, output_matches
+from tests.support.waiting import until_blocking
 
 ROOT = Path(__file__).parents[3]
 PAGES = ROOT / "docs" / "getting-started"
@@ -77,22 +77,25 @@ class Reader:
             command.read_until(expected)
             assert output_matches(expected, command.output), f"$ {line}\n{command.output}"
         else:
-            patience = TIMEOUT_SECONDS if comment == "after a few seconds" else 0
-            self._run(text, expected, time.monotonic() + patience)
+            self._run(text, expected, repeat=comment == "after a few seconds")
 
-    def _run(self, text: str, expected: str, repeat_until: float) -> None:
+    def _run(self, text: str, expected: str, *, repeat: bool) -> None:
         # A busy machine causes warnings, so only a fatal traceback on stderr is compared.
         errors = self._directory / "stderr.txt"
         redirection = f" 2>{errors.name}"
-        while True:
+
+        def has_expected_output() -> bool:
             command = self._start(text.replace("/path/to/syncpoint", str(ROOT)) + redirection)
             code = command.wait()
             stderr = errors.read_text()
+            print(f"$ {text}\n{command.output}{stderr}")  # pytest shows it if the test fails
             traceback = "".join(stderr.partition("Traceback")[1:]) if code == 1 else ""
-            if output_matches(expected, command.output + traceback):
-                break
-            assert time.monotonic() < repeat_until, f"$ {text}\n{command.output}{stderr}"
-        assert (code != 0) == ("Traceback" in expected or "Killed" in expected), text + stderr
+            if not output_matches(expected, command.output + traceback):
+                return False
+            assert (code != 0) == ("Traceback" in expected or "Killed" in expected), text
+            return True
+
+        assert until_blocking(has_expected_output) if repeat else has_expected_output(), text
 
     def _start(self, text: str) -> TerminalCommand:
         script = f"{self._activation}\nexec env {text}"
@@ -136,13 +139,11 @@ def browse_dashboard(daemon_output: str) -> None:
     ) as browser:
 
         def wait_for(path: str, *texts: str) -> None:
-            deadline = time.monotonic() + TIMEOUT_SECONDS
-            while True:
+            def has_texts() -> bool:
                 page = browser.get(path).raise_for_status().text
-                if all(text in page for text in texts):
-                    return
-                assert time.monotonic() < deadline, page
-                time.sleep(0.2)
+                return all(text in page for text in texts)
+
+            until_blocking(has_texts)
 
         browser.get(link).raise_for_status()
         wait_for("/", "Healthy")

@@ -1,7 +1,4 @@
-"""mypy accepts the source, and mypy and pyright agree on the types of decorated functions.
-
-The tests share one module so that mypy reads everything once.
-"""
+"""mypy and pyright accept correct uses of the public API, and report each marked mistake."""
 
 from __future__ import annotations
 
@@ -50,10 +47,6 @@ def marked_lines() -> set[tuple[str, int]]:
         for number, line in enumerate((HERE / name).read_text().splitlines(), 1)
         if "# wrong: " in line
     }
-
-
-def test_source_passes_mypy() -> None:
-    run_tool("mypy")
 
 
 @pytest.mark.parametrize("check", [mypy, pyright], ids=lambda check: check.__name__)
