@@ -88,7 +88,7 @@ def _wait_for_items(
     def read():
         items = running.get(f"/api/v1{path}", running.reader).json().get(field, [])
         items = [item for item in items if text in str(item)]
-        time.sleep(0 if len(items) >= count else 0.2)  # stay below the rate limit
+        time.sleep(0 if len(items) >= count else 0.2)  # timing: stays below the rate limit
         return items if len(items) >= count else None
 
     return running.wait_for(read)
@@ -108,7 +108,7 @@ def run_showcase(
         stack.callback(running.stop)
         for name in ("orders", "payments"):
             stack.enter_context(_service(config, name))
-        time.sleep(seconds)
+        time.sleep(seconds)  # timing: the length of the workload
         stack.enter_context(_service(config, "reports"))
         with ThreadPoolExecutor(1) as thread:  # a browser's event loop may run in this thread
             options = {"account": shop.ORPHAN_ACCOUNT, "forgotten": True}

@@ -18,6 +18,7 @@ import httpx
 
 from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.access.state_dir import StateDirectory
+from tests.support.waiting import until_blocking
 
 DAEMON_TIMEOUT = 100.0
 
@@ -73,12 +74,18 @@ class Daemon:
 
     def wait_for(self, condition: Callable[[], Any]) -> Any:
         """Return the first truthy result of `condition`. On timeout, fail with the daemon's log."""
-        deadline = time.monotonic() + DAEMON_TIMEOUT
-        while not (result := condition()):
-            if time.monotonic() > deadline or self.process.poll() is not None:
-                raise AssertionError(f"{self.process.returncode}: {self._output.read_text()}")
-            time.sleep(0.02)
-        return result
+
+        def check() -> Any:
+            has_exited = self.process.poll() is not None
+            result = condition()
+            assert result or not has_exited, f"the daemon exited with {self.process.returncode}"
+            return result
+
+        try:
+            return until_blocking(check, timeout=DAEMON_TIMEOUT)
+        except AssertionError as error:
+            error.add_note(self._output.read_text())
+            raise
 
     def wait_until_ready(self) -> dict[str, Any]:
         """Wait until the daemon is ready, and return its readiness report."""

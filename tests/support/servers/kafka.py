@@ -6,7 +6,6 @@ separate topic, so transactions that earlier tests left open do not affect it.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager
@@ -15,6 +14,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
 
 from syncpoint.participants.kafka.embedded import Brokers
+from tests.support.waiting import until
 
 # By default, the broker checks for timed-out transactions only every 10 s.
 QUICK = {"transaction.abort.timed.out.transaction.cleanup.interval.ms": "500"}
@@ -61,9 +61,11 @@ async def read_committed(servers: str, topic: str) -> list[ConsumerRecord]:
     The EndTxn response arrives before the markers are written, so this waits for them. It times out
     if a transaction stays open.
     """
-    async with asyncio.timeout(SETTLE_TIMEOUT):
-        while await stable_offset_lag(servers, topic):
-            await asyncio.sleep(0.01)
+
+    async def is_settled() -> bool:
+        return not await stable_offset_lag(servers, topic)
+
+    await until(is_settled, timeout=SETTLE_TIMEOUT)
     return await read_visible(servers, topic)
 
 

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import Any
 
 from syncpoint.coordinator.embedded.process import MAX_START_SECONDS
+from tests.support.waiting import until_blocking
 
 
 def wait_for_leader(servers: Sequence[Any]) -> Any:
     """Wait until exactly one server reports that it is the leader, and return it."""
-    deadline = time.monotonic() + MAX_START_SECONDS
-    while time.monotonic() < deadline:
+
+    def find_leader() -> Any:
         leaders = [server for server in servers if server.is_running and server.is_leader]
-        if len(leaders) == 1:
-            return leaders[0]
-        time.sleep(0.02)
-    raise AssertionError(f"none of {servers} leads")
+        return len(leaders) == 1 and leaders[0]
+
+    return until_blocking(find_leader, timeout=MAX_START_SECONDS)

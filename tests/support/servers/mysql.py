@@ -20,6 +20,7 @@ import pytest
 from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
 from syncpoint.coordinator.embedded.mysql_binaries import MARIADB
 from syncpoint.participants.mysql.recovery import DETACH_SECONDS
+from tests.support.waiting import until_blocking
 
 FLAVOR = os.environ.get("SYNCPOINT_TEST_MYSQL") or MARIADB
 SCHEMA = (
@@ -27,7 +28,6 @@ SCHEMA = (
     "INSERT INTO account VALUES ('alice', 100), ('bob', 100)",
     "CREATE TABLE entry (id int AUTO_INCREMENT PRIMARY KEY, note varchar(255) UNIQUE)",
 )
-_MAX_RESET_SECONDS = 60.0
 _CLIENT_SESSIONS = """
 SELECT id FROM information_schema.processlist
 WHERE id <> connection_id() AND user NOT IN ('system user', 'event_scheduler')
@@ -112,8 +112,9 @@ def new_database(server: EmbeddedMySQL) -> MySQLDatabase:
     """Create a database with the tables of `SCHEMA`."""
     database = MySQLDatabase(server, f"t{secrets.token_hex(6)}")
     server.create_database(database.name)
-    for statement in SCHEMA:
-        database.query(statement)
+    with server.connect(database.name) as connection, connection.cursor() as cursor:
+        for statement in SCHEMA:
+            cursor.execute(statement)
     return database
 
 
@@ -128,21 +129,21 @@ def reset_server(server: EmbeddedMySQL) -> None:
     """Make the server run, and end the sessions and branches that an earlier test left."""
     server.resume()
     server.start()
-    deadline = time.monotonic() + _MAX_RESET_SECONDS
     with server.connect() as connection, connection.cursor() as cursor:
-        while True:
-            cursor.execute(_CLIENT_SESSIONS)
-            kills = [f"KILL {session}" for (session,) in cursor]
-            statements = kills or [
-                f"XA ROLLBACK X'{gtrid.hex()}', X'{bqual.hex()}', {format_id}"
-                for format_id, gtrid, bqual in prepared_branches(server)
-            ]
-            if not statements:
-                return
-            assert time.monotonic() < deadline, f"these have no effect: {statements}"
-            if not kills:  # MariaDB loses a branch whose session is unlisted but still closing
-                time.sleep(DETACH_SECONDS)
-            for statement in statements:
-                with suppress(pymysql.Error):  # it has ended meanwhile, or is still ending
-                    cursor.execute(statement)
-            time.sleep(0.005)
+        until_blocking(lambda: not _end_leftovers(server, cursor))
+
+
+def _end_leftovers(server: EmbeddedMySQL, cursor: pymysql.cursors.Cursor) -> list[str]:
+    """Kill all sessions, or else roll back all branches. Return the statements that this took."""
+    cursor.execute(_CLIENT_SESSIONS)
+    kills = [f"KILL {session}" for (session,) in cursor]
+    statements = kills or [
+        f"XA ROLLBACK X'{gtrid.hex()}', X'{bqual.hex()}', {format_id}"
+        for format_id, gtrid, bqual in prepared_branches(server)
+    ]
+    if statements and not kills:  # MariaDB loses a branch whose unlisted session is still closing
+        time.sleep(DETACH_SECONDS)  # timing: the participant's own delay, as no query shows this
+    for statement in statements:
+        with suppress(pymysql.Error):  # it has ended meanwhile, or is still ending
+            cursor.execute(statement)
+    return statements

@@ -7,24 +7,21 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import tempfile
-import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from psycopg.conninfo import conninfo_to_dict
 
 from syncpoint.coordinator.embedded import debian
 from syncpoint.coordinator.embedded.process import (
-    MAX_START_SECONDS,
     ClusterNode,
     EmbeddedCluster,
     free_ports,
 )
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
+from tests.support.servers.ports import is_listening
 
 VARIABLE = "SYNCPOINT_PGBOUNCER"
 
@@ -109,11 +106,4 @@ class Pgbouncer(EmbeddedCluster[ClusterNode]):
 
     def _wait_until_ready(self, servers: Sequence[ClusterNode], deadline: float) -> None:
         (server,) = servers
-        while True:
-            with suppress(OSError), socket.create_connection(("127.0.0.1", server.port), 1.0):
-                return
-            if not server.is_running or time.monotonic() > deadline:
-                raise ConfigurationError(
-                    f"pgbouncer does not serve within {MAX_START_SECONDS:g} s: {server.complaint()}"
-                )
-            time.sleep(0.01)
+        server.wait_until(lambda: is_listening(server.port), deadline, "pgbouncer")

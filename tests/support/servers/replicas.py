@@ -7,8 +7,8 @@ from contextlib import contextmanager
 
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.participants.postgres.branches import until
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 STANDBY = "standby"
 NO_FSYNC = {"fsync": "off"}  # tests crash processes, and not the machine

@@ -5,22 +5,18 @@ from __future__ import annotations
 import grp
 import os
 import pwd
-import socket
-import time
 from abc import abstractmethod
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from syncpoint.coordinator.embedded import conda
 from syncpoint.coordinator.embedded.process import (
-    MAX_START_SECONDS,
     ClusterNode,
     EmbeddedCluster,
     free_ports,
 )
-from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.files import cache_directory
+from tests.support.servers.ports import is_listening
 
 
 class ReverseProxy(EmbeddedCluster[ClusterNode]):
@@ -53,16 +49,8 @@ class ReverseProxy(EmbeddedCluster[ClusterNode]):
         (server._directory / "configuration").write_text(config)
 
     def _wait_until_ready(self, servers: Sequence[ClusterNode], deadline: float) -> None:
-        for server in servers:
-            while True:
-                with suppress(OSError), socket.create_connection(("127.0.0.1", server.port)):
-                    break
-                if not server.is_running or time.monotonic() > deadline:
-                    raise ConfigurationError(
-                        f"{self.program} does not serve after {MAX_START_SECONDS:g} s: "
-                        f"{server.log_tail()}"
-                    )
-                time.sleep(0.01)
+        (server,) = servers
+        server.wait_until(lambda: is_listening(server.port), deadline, self.program)
 
 
 class Nginx(ReverseProxy):
