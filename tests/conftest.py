@@ -12,6 +12,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from syncpoint.coordinator import log
+from syncpoint.coordinator.embedded.etcd_binary import PREFER_DEBIAN
+from syncpoint.coordinator.embedded.process import ProcessGroup
 from tests.support.coordinator.demo_databases import config, made_log, stage
 from tests.support.coordinator.log_records import records
 from tests.support.servers.consul import consul
@@ -27,8 +29,19 @@ from tests.support.servers.postgres import (
     second_database,
 )
 from tests.support.servers.stock_postgres import stock_database, stock_server
+from tests.support.servers.storage import find_memory_directory
 from tests.support.servers.zookeeper import zookeeper
 from tests.support.virtual_time import pytest_asyncio_loop_factories
+
+pytest_plugins = [
+    "tests.support.areas",
+    "tests.support.programs",
+    "tests.support.scheduling",
+    "tests.support.task_stacks",
+    "tests.support.uvloop_reruns",
+]
+
+ProcessGroup.parent = find_memory_directory()
 
 # The same examples in every run, however slow the machine is just then.
 settings.register_profile(
@@ -46,6 +59,12 @@ os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -p no:sc
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # The shell started the suite in the background, but subprocesses must still receive Ctrl-C.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Leave the current etcd, which takes minutes to build, to runs that include long tests."""
+    if "not long" in config.option.markexpr:
+        os.environ.setdefault("SYNCPOINT_ETCD", PREFER_DEBIAN)
 
 
 @pytest.fixture(autouse=True, scope="module")
@@ -85,7 +104,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture(autouse=True, scope="module")
 def reset_memory_logs() -> Iterator[None]:
-    """Clear the named in-memory logs, so that a module's second run, on uvloop, starts empty."""
+    """Clear the named in-memory logs, so that each module starts with empty ones."""
     log._named_memory_logs.clear()
     yield
     _collect_and_freeze()  # report a module's leaks in that module, not in a later one

@@ -2,7 +2,8 @@
 
 Only demos and tests need it. The current version is built from source with Go, because no Python
 package index has it. Without Go, and for the older version that the tests use, Debian's package is
-downloaded and unpacked, which needs no root.
+downloaded and unpacked, which needs no root. `SYNCPOINT_ETCD=debian` prefers that package, and so
+avoids the build.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from .downloads import retry_download
 
 CURRENT, OLD = "3.7", "3.4"
 ENV_VARIABLES = {CURRENT: "SYNCPOINT_ETCD", OLD: "SYNCPOINT_ETCD_3_4"}
+PREFER_DEBIAN = "debian"
 _MODULE = "go.etcd.io/etcd/server/v3"
 _RELEASE = "3.7.3"
 
@@ -30,7 +32,8 @@ def find_etcd(version: str = CURRENT) -> Path:
     Raises `ConfigurationError` with the failed attempts and the possible fixes.
     """
     variable = ENV_VARIABLES[version]
-    if configured := os.environ.get(variable):
+    configured = os.environ.get(variable)
+    if configured and configured != PREFER_DEBIAN:
         if not os.access(configured, os.X_OK) or not Path(configured).is_file():
             raise ConfigurationError(
                 f"{variable} is {configured!r}, which is not an executable: set it to the "
@@ -38,10 +41,11 @@ def find_etcd(version: str = CURRENT) -> Path:
             )
         return Path(configured)
     cache = cache_directory()
-    sources = [(f"etcd-{_RELEASE}", _build), ("etcd-debian", _unpack)]
+    built, packaged = (f"etcd-{_RELEASE}", _build), ("etcd-debian", _unpack)
+    sources = [packaged, built] if configured else [built, packaged]
     failures = []
     with exclusive_file_lock(cache / "etcd.lock"):
-        for name, make in sources if version == CURRENT else sources[1:]:
+        for name, make in sources if version == CURRENT else [packaged]:
             target = cache / name
             try:
                 if not target.exists():

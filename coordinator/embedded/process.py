@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, ClassVar, Generic, Self, TypeVar
 
 from ..errors import ConfigurationError, one_line
 from ..runtime.posix import require_posix
@@ -62,6 +62,9 @@ class ProcessGroup:
     servers with `stop_signal`.
     """
 
+    parent: ClassVar[Path | None] = None
+    """The location of new temporary directories. Default: the system's."""
+
     def __init__(
         self,
         name: str,
@@ -70,7 +73,9 @@ class ProcessGroup:
         stop_signal: str = "KILL",
         user: int | None = None,
     ) -> None:
-        self.directory = directory or Path(tempfile.mkdtemp(prefix=f"syncpoint-{name}-"))
+        self.directory = directory or Path(
+            tempfile.mkdtemp(prefix=f"syncpoint-{name}-", dir=self.parent)
+        )
         self._alive: set[int] = set()
         self._watchdog = subprocess.Popen(
             ["/bin/sh", "-c", _WATCHDOG, "sh", str(self.directory), stop_signal],

@@ -294,8 +294,8 @@ def chown_to_server_user(*paths: Path) -> None:
 
 def _create_server_directory() -> Path:
     """Create a private temporary directory under a parent that the server's user can access."""
-    candidates = [Path(tempfile.gettempdir()), Path("/tmp"), Path("/var/tmp")]
-    for parent in candidates:
+    candidates = [ProcessGroup.parent, Path(tempfile.gettempdir()), Path("/tmp"), Path("/var/tmp")]
+    for parent in filter(None, candidates):
         if parent.is_dir() and server_can_access(parent):
             return Path(tempfile.mkdtemp(prefix="syncpoint-postgresql-", dir=parent))
     raise ConfigurationError(

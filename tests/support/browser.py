@@ -6,23 +6,15 @@ violations of the Content-Security-Policy.
 
 from __future__ import annotations
 
-import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-VARIABLE = "SYNCPOINT_CHROMIUM"
-PROGRAMS = (
-    "chromium-headless-shell",  # opens a page with a third of the full browser's CPU time
-    "chromium",
-    "chromium-browser",
-    "google-chrome",
-    "google-chrome-stable",
-    "chrome",
-)
+from syncpoint.coordinator.errors import ConfigurationError
+from tests.support.chromium import find_chromium
+
 PAGE_TIMEOUT_MS = 60_000
 """The timeout of every wait on a page."""
 
@@ -31,14 +23,10 @@ expect.set_options(timeout=PAGE_TIMEOUT_MS)
 
 def chromium() -> str:
     """Return the path of Chromium, or fail the test with installation instructions."""
-    named = os.environ.get(VARIABLE)
-    for program in (named,) if named else PROGRAMS:
-        if path := shutil.which(program):
-            return path
-    pytest.fail(
-        f"Chromium was not found: run `apt-get install chromium`, or set {VARIABLE}",
-        pytrace=False,
-    )
+    try:
+        return find_chromium()
+    except ConfigurationError as error:
+        raise pytest.fail.Exception(str(error), pytrace=False) from None
 
 
 @pytest.fixture(scope="module")

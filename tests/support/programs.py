@@ -1,62 +1,150 @@
-"""Install the server programs that tests need: `python -m tests.support.programs`.
+"""A pytest plugin that installs the programs that the selected tests need, before the first test.
 
-Some are downloaded or built, once per machine, which may take minutes. A failure is reported here,
-and again by each test that needs the program.
+A download therefore counts against no timeout. A test needs a program if the program's pattern
+matches its id, its fixtures, or the source of its module and of the test code that this imports.
+A program that no pattern predicts is installed on first use. A failure is reported here, and again
+by each test that needs the program.
+
+`python -m tests.support.programs` installs all of them, for example before going offline.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import os
+import re
+import sys
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
+from functools import cache, partial
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.embedded.etcd_binary import OLD
 from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
-from syncpoint.coordinator.embedded.mysql_binaries import MARIADB, MYSQL
+from syncpoint.coordinator.embedded.mysql_binaries import MYSQL
 from syncpoint.coordinator.errors import one_line
 from syncpoint.participants.kafka.embedded import Brokers
+from syncpoint.participants.kafka.embedded.java import find_java
 from syncpoint.participants.postgres.binaries import find_binaries
-from tests.released.dependencies import install_dependencies
-from tests.released.versions import COMMITS
-from tests.support.servers import pgbouncer
+from tests.support import chromium
+from tests.support.servers import mysql, pgbouncer, postgres
 from tests.support.servers.consul import EmbeddedConsul
 from tests.support.servers.etcdctl import find_etcdctl
 from tests.support.servers.promtool import find_promtool
 from tests.support.servers.reverse_proxies import Caddy, Nginx
-from tests.support.servers.zookeeper import EmbeddedZooKeeper
+from tests.support.servers.zookeeper import find_jars
+from tests.support.tools import ROOT
 
-INSTALLERS: Mapping[str, Callable[[], object]] = {
-    "etcd": EmbeddedEtcd().prepare,
-    "the oldest etcd": EmbeddedEtcd(version=OLD).prepare,
-    "etcdctl": find_etcdctl,
-    "Consul": EmbeddedConsul().prepare,
-    "ZooKeeper": EmbeddedZooKeeper().prepare,
-    "Kafka": Brokers().prepare,
-    "MySQL": EmbeddedMySQL(MYSQL).prepare,
-    "MariaDB": EmbeddedMySQL(MARIADB).prepare,
-    "pgbouncer": pgbouncer.find_program,
-    "promtool": find_promtool,
-    "nginx": Nginx("").prepare,
-    "Caddy": Caddy("").prepare,
-    "PostgreSQL 13": partial(find_binaries, 13),
-    "PostgreSQL 15": partial(find_binaries, 15),
-    "PostgreSQL 18": partial(find_binaries, 18),
-    **{
-        f"the dependencies of release {release.name}": partial(install_dependencies, release)
-        for release in COMMITS
-    },
+_IMPORT = re.compile(r"^\s*from (tests[\w.]*) import (\([^)]*|.*)", re.MULTILINE)
+_WITHOUT_SERVERS = ("tests/unit/", "tests/models/")
+
+
+class Program(NamedTuple):
+    pattern: str
+    install: Callable[[], object]
+
+
+def _install_releases() -> None:
+    from tests.released.dependencies import install_dependencies
+    from tests.released.versions import COMMITS
+
+    for release in COMMITS:
+        install_dependencies(release)
+
+
+def _postgresql(major: int) -> Program:
+    pattern = rf"(server_for_version\(|major=){major}\b|^id .*\[.*\b{major}\b"
+    return Program(pattern, partial(find_binaries, major))
+
+
+PROGRAMS: Mapping[str, Program] = {
+    "PostgreSQL": Program(
+        r"^fixture (postgres|paxos|stock)_server|EmbeddedServer\(|_servers\(|^id .*(demo|bench)",
+        lambda: find_binaries(postgres.new_server().major),
+    ),
+    "PostgreSQL 13": _postgresql(13),
+    "PostgreSQL 15": _postgresql(15),
+    "MariaDB or MySQL": Program(
+        r"^fixture mysql_server|EmbeddedMySQL\(|^id .*(mysql|mariadb)", mysql.new_server().prepare
+    ),
+    "MySQL": Program(r"EmbeddedMySQL\(MYSQL", EmbeddedMySQL(MYSQL).prepare),
+    "Kafka": Program(r"^fixture \w+_brokers|Brokers\(|^id .*(kafka|demo)", Brokers().prepare),
+    "etcd": Program(r"^fixture etcd|EmbeddedEtcd\(|^id .*(etcd|cluster\b)", EmbeddedEtcd().prepare),
+    "etcd 3.4": Program(r"^id .*/etcd/", EmbeddedEtcd(version=OLD).prepare),
+    "etcdctl": Program(r"find_etcdctl\(", find_etcdctl),
+    "Consul": Program(r"^(fixture|id) .*consul|EmbeddedConsul\(", EmbeddedConsul().prepare),
+    "ZooKeeper": Program(
+        r"^(fixture|id) .*zookeeper|EmbeddedZooKeeper\(", lambda: (find_jars(), find_java())
+    ),
+    "pgbouncer": Program(r"Pgbouncer\(", pgbouncer.find_program),
+    "promtool": Program(r"servers\.promtool", find_promtool),
+    "nginx": Program(r"\bNginx\b", Nginx("").prepare),
+    "Caddy": Program(r"\bCaddy\b", Caddy("").prepare),
+    "Chromium": Program(r"^fixture browser|=chromium\(", chromium.find_chromium),
+    "the dependencies of earlier releases": Program(r"^id tests/released/", _install_releases),
 }
 
 
-def main() -> None:
-    """Install all programs concurrently."""
-    with ThreadPoolExecutor(len(INSTALLERS)) as threads:
-        futures = {name: threads.submit(install) for name, install in INSTALLERS.items()}
-    for name, future in futures.items():
-        if error := future.exception():
-            print(f"{name} is not available: {one_line(error)}")
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--install-chromium",
+        action="store_true",
+        help="as root, install Debian's Chromium if the selected tests need it and there is none",
+    )
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    if session.config.option.collectonly:
+        return
+    names = needed_programs(session.items)
+    installers = {name: PROGRAMS[name].install for name in names}
+    if "Chromium" in names and session.config.getoption("install_chromium"):
+        installers["Chromium"] = chromium.install_chromium
+    failures = install(installers)
+    if os.environ.get("PYTEST_XDIST_WORKER", "gw0") == "gw0":
+        sys.stderr.writelines(failures)
+
+
+def needed_programs(items: Iterable[pytest.Item]) -> list[str]:
+    """Return the names of the programs that the tests are expected to run."""
+    lines: set[str] = set()
+    modules: set[Path] = set()
+    for item in items:
+        if not item.nodeid.startswith(_WITHOUT_SERVERS):
+            lines.add(f"id {item.nodeid}")
+            lines.update(f"fixture {name}" for name in getattr(item, "fixturenames", ()))
+            modules.add(item.path)
+    text = "\n".join([*lines, *map(_read, _with_imports(modules))])
+    return [name for name, each in PROGRAMS.items() if re.search(each.pattern, text, re.MULTILINE)]
+
+
+def _with_imports(modules: Collection[Path]) -> list[Path]:
+    """Add the test code that the modules import, except for the definitions of the servers."""
+    found = list(modules)
+    for module in found:  # the list grows during the loop
+        for parent, names in _IMPORT.findall(_read(module)):
+            for name in (parent, *(f"{parent}.{each}" for each in re.findall(r"\w+", names))):
+                path = ROOT / f"{name.replace('.', '/')}.py"
+                if ".servers" not in name and path.is_file() and path not in found:
+                    found.append(path)
+    return found
+
+
+@cache
+def _read(module: Path) -> str:
+    return module.read_text("utf-8")
+
+
+def install(installers: Mapping[str, Callable[[], object]]) -> list[str]:
+    """Run the installers concurrently, and return a line for each failure."""
+    with ThreadPoolExecutor(len(PROGRAMS)) as threads:
+        futures = {name: threads.submit(installer) for name, installer in installers.items()}
+    errors = {name: future.exception() for name, future in futures.items()}
+    return [f"{name} is not available: {one_line(e)}\n" for name, e in errors.items() if e]
 
 
 if __name__ == "__main__":
-    main()
+    sys.stderr.writelines(install({name: each.install for name, each in PROGRAMS.items()}))

@@ -25,7 +25,9 @@ from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.testing import QUICK as QUICKLY
 from syncpoint.testing import Memory
+from tests.support.marks import long
 from tests.support.servers.etcd import administer, connected, get_open_error
+from tests.support.waiting import PATIENCE
 
 
 class Files(NamedTuple):
@@ -52,7 +54,7 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> Files:
     return files
 
 
-@pytest.fixture(scope="module", params=[CURRENT, OLD])
+@pytest.fixture(scope="module", params=[long(CURRENT), OLD])
 def secured(files: Files, request: pytest.FixtureRequest) -> Iterator[EmbeddedEtcd]:
     """Run a server that requires TLS and client certificates."""
     settings = {
@@ -96,10 +98,11 @@ def test_tls_with_plaintext_server_fails(etcd: EmbeddedEtcd) -> None:
     assert "TLS" in error
 
 
-@pytest.fixture(scope="module", params=[CURRENT, OLD])
+@pytest.fixture(scope="module", params=[long(CURRENT), OLD])
 def guarded(request: pytest.FixtureRequest) -> Iterator[EmbeddedEtcd]:
     """A server where `app` may write below shop/, `reader` read there; tokens live for a second."""
-    with EmbeddedEtcd(1, {**QUICK, "auth-token-ttl": "1"}, version=request.param) as etcd:
+    settings = {**QUICK, "auth-token-ttl": "1", "bcrypt-cost": "4"}
+    with EmbeddedEtcd(1, settings, version=request.param) as etcd:
         node = etcd[0]
         below = {"key": _encoded("shop/"), "range_end": _encoded("shop0")}
         for user, permission in (("root", None), ("app", "READWRITE"), ("reader", "READ")):
@@ -127,15 +130,16 @@ class TestUsers:
         async with connected(as_user(guarded, "app:p%40ss%2Fword")) as client:
             (member,) = client._members
             first = member._token
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(PATIENCE):
                 while member._token == first:
-                    await asyncio.sleep(2.1)  # each use extends the token's TTL
+                    # timing: the server's TTL must pass, and each use of the token extends it
+                    await asyncio.sleep(2.1)
                     done = await client.perform(KVTransaction(then=(Put(b"shop/a", b"1"),)))
                     assert done.succeeded
                     await client.get(Get(b"shop/a"))
             await asyncio.to_thread(guarded.kill)
             await asyncio.to_thread(guarded.start)  # which knows none of the tokens
-            assert (await client.get(Get(b"shop/a"), seconds=10)).count == 1
+            assert (await client.get(Get(b"shop/a"), seconds=PATIENCE)).count == 1
 
     async def test_slow_login_is_not_restarted(
         self, guarded: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch

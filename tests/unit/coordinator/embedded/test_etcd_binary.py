@@ -53,6 +53,19 @@ def test_binary_is_built_once(programs: Path, capsys: pytest.CaptureFixture[str]
     assert sorted(path.name for path in built.parent.iterdir()) == ["etcd-3.7.3", "etcd.lock"]
 
 
+def test_debian_package_is_preferred_on_request(
+    programs: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(programs / "go", GO)
+    monkeypatch.setenv("SYNCPOINT_ETCD", "debian")
+    built = find_etcd()  # this machine cannot unpack the package
+    assert built.name == "etcd-3.7.3"
+    packaged = write(built.with_name("etcd-debian"), "#!/bin/sh")
+    assert find_etcd() == packaged
+    monkeypatch.delenv("SYNCPOINT_ETCD")
+    assert find_etcd() == built
+
+
 def test_transient_module_download_failure_is_retried(programs: Path) -> None:
     fails_once = '  get) [ -e "$0.failed" ] || { touch "$0.failed"; exit 1; }; '
     write(programs / "go", GO.replace("  get) ", fails_once))

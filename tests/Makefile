@@ -1,0 +1,86 @@
+# The specialized targets. The top-level Makefile includes this file, so run them from there.
+
+.PHONY: help-all servers chromium constraints test-latest test-oldest stalls pythons demo-cluster \
+	demo-services log-speed log-scale exhaustive simulate ballots crash torture partitions \
+	torture-sagas torture-lras tck powercuts leaks docs-serve
+
+help-all:
+	@$(LIST_TARGETS) $(MAKEFILE_LIST)
+
+servers: setup  ## download or build all test servers now; otherwise a test run fetches those it needs
+	@$(BIN)/python -m tests.support.programs
+
+chromium: setup  ## check that the dashboard's tests find Chromium; as root, install it
+	@$(BIN)/python -c 'from tests.support.chromium import install_chromium; install_chromium()'
+
+# Does not depend on setup, which fails while a pin conflicts with pyproject.toml.
+constraints:  ## pin the newest allowed dependency versions in constraints.txt
+	@test -x $(BIN)/python || $(MAKE) --no-print-directory setup
+	@$(BIN)/python -m tests.dependencies refresh
+
+test-latest: setup  ## run the driver-facing tests, or TESTS, on the newest allowed dependencies
+	@$(BIN)/python -m tests.dependencies latest $(TESTS)
+
+test-oldest: setup  ## run the driver-facing tests, or TESTS, on the lowest allowed dependencies
+	@$(BIN)/python -m tests.dependencies oldest $(TESTS)
+
+stalls: setup  ## TESTS=tests/unit: run tests under simulated machine stalls
+	@$(BIN)/python -m tests.stalls $(TESTS)
+
+pythons: setup  ## PYTHONS=3.11,3.15 TESTS=tests/unit: run tests on all or the given Python versions
+	@$(BIN)/python -m tests.pythons $(or $(PYTHONS),all) $(TESTS)
+
+demo-cluster: setup  ## watch coordinators, etcd's leader and a service being killed under load
+	@$(BIN)/syncpoint demo --cluster
+
+demo-services: setup  ## KILLS=12 KAFKA=1 ETCD=1: run a shop of three services under random kills
+	@$(BIN)/python -m tests.faults.shop --kills $(or $(KILLS),12) $(if $(SEED),--seed $(SEED)) \
+	    $(if $(KAFKA),--kafka) $(if $(ETCD),--etcd)
+
+log-speed: setup  ## LOGS=postgresql,etcd: benchmark all or the given decision logs
+	@$(BIN)/python -m benchmarks.log_speed $(if $(LOGS),--logs $(LOGS))
+
+log-scale: setup  ## LOGS=consul,etcd: measure the periodic jobs at 10,000 and 100,000 sagas and keys
+	@$(BIN)/python -m benchmarks.log_scale $(if $(LOGS),--logs $(LOGS))
+
+exhaustive: setup  ## model-check the protocol core with larger bounds
+	@$(BIN)/python -m tests.models.exhaustive
+
+simulate: setup  ## SEED=7 replays one simulated history, SEEDS=1000 runs that many; SAGAS=1 simulates sagas
+	@$(BIN)/python -m tests.models.$(if $(SAGAS),saga_)simulation $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000))
+
+ballots: setup  ## HISTORIES=100000: simulate the Paxos log under faults; SUITES=1 adds real databases
+	@$(BIN)/python -m tests.models.ballots --histories $(or $(HISTORIES),100000) $(if $(SUITES),--suites) \
+	    $(if $(RULES),--rules)
+
+crash: setup  ## KAFKA=1 MYSQL=mariadb STORE=paxos DRIVER=asyncpg: inject every fault at every effect boundary on real servers
+	@$(BIN)/python -m tests.faults.crash --all $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) \
+	    $(if $(DRIVER),--driver $(DRIVER)) $(if $(MYSQL),--mysql $(MYSQL))
+
+torture: setup  ## MINUTES=3 SEED=7 KAFKA=1 STORE=etcd MYSQL=mariadb: kills, pauses, cuts; SETUP=separate|participant|paxos: failovers
+	@$(BIN)/python -m tests.faults.torture$(if $(SETUP),.failover --setup $(SETUP)) \
+	    --minutes $(or $(MINUTES),3) $(if $(SEED),--seed $(SEED)) \
+	    $(if $(KAFKA),--kafka) $(if $(STORE),--store $(STORE)) $(if $(MYSQL),--mysql $(MYSQL))
+
+partitions: setup  ## LOG=paxos MINUTES=2 PLANTED=1: drop packets between network namespaces (root only)
+	@$(BIN)/python -m tests.faults.partitions --minutes $(or $(MINUTES),2) $(if $(LOG),--log $(LOG)) \
+	    $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
+
+torture-sagas: setup  ## SAGAS=10000 KILLS=200: check that sagas finish under random kills, and count their effects
+	@$(BIN)/python -m tests.faults.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200)
+
+torture-lras: setup  ## ACTIONS=1000 KILLS=30: check that LRAs close or cancel consistently under random kills
+	@$(BIN)/python -m tests.faults.torture.lras --actions $(or $(ACTIONS),1000) --kills $(or $(KILLS),30)
+
+tck: setup  ## TESTS=TckTests KILL_EVERY=4: the test suite of MicroProfile LRA; needs Java 17 and Maven
+	@$(BIN)/python -m tests.faults.tck $(if $(TESTS),--tests $(TESTS)) \
+	    $(if $(KILL_EVERY),--kill-every $(KILL_EVERY))
+
+powercuts: setup  ## CUTS=30: simulate power loss on the log's disk; needs root and loop devices
+	@$(BIN)/python -m tests.faults.torture.power --cuts $(or $(CUTS),30)
+
+leaks: setup  ## TRANSACTIONS=20000: check for resource leaks in transactions with Kafka
+	@$(BIN)/python -m tests.faults.torture.leaks --transactions $(or $(TRANSACTIONS),20000)
+
+docs-serve: docs  ## preview the manual at http://127.0.0.1:8000
+	@$(BIN)/zensical serve
