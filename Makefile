@@ -3,11 +3,12 @@
 PYTHON ?= python3
 BIN := .venv/bin
 INSTALLED := .venv/.installed
+COLLECTED := .venv/.collected
 
 # The number of workers. tests/support/scheduling.py chooses it, and distributes the tests.
 PARALLEL ?= auto
 PYTEST = $(BIN)/python -m pytest -q -n $(PARALLEL) --dist loadgroup --no-loadscope-reorder \
-	--install-chromium
+	--install-programs
 
 ON_15 = $(foreach each,postgres_votes postgres_preflight postgres_faults barrier* session_failures \
 	coordinator limiter_on_servers,$(wildcard tests/integration/postgres/test_$(each).py))
@@ -51,8 +52,15 @@ quick: PARALLEL = logical
 quick: setup  ## run the unit tests, which need no server
 	@$(PYTEST) tests/unit
 
-test: setup $(if $(AREA),,check)  ## run `make check` and the tests; AREA=postgres runs only one area's tests
+test: setup  ## run `make check` and the tests; AREA=postgres runs only one area's tests
+	$(if $(AREA),,@$(MAKE) --no-print-directory -j 2 check $(COLLECTED))
 	@$(PYTEST) $(if $(AREA),--area=$(AREA))
+
+# The first run downloads the servers and compiles the test modules beside mypy, which uses one core.
+# Otherwise every worker would compile them. The test run reports collection errors.
+$(COLLECTED): $(INSTALLED)
+	@$(BIN)/python -m pytest --collect-only --install-programs >/dev/null || true
+	@touch $@
 
 test-long: setup  ## run the tests marked `long`, and others on more server versions
 	@echo "Version-sensitive tests on PostgreSQL 15"

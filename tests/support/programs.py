@@ -90,18 +90,19 @@ PROGRAMS: Mapping[str, Program] = {
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
-        "--install-chromium",
+        "--install-programs",
         action="store_true",
-        help="as root, install Debian's Chromium if the selected tests need it and there is none",
+        help="install the tests' programs even with --collect-only, and as root Chromium too",
     )
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    if session.config.option.collectonly:
+    is_requested = session.config.getoption("install_programs")
+    if session.config.option.collectonly and not is_requested:
         return
     names = needed_programs(session.items)
     installers = {name: PROGRAMS[name].install for name in names}
-    if "Chromium" in names and session.config.getoption("install_chromium"):
+    if "Chromium" in names and is_requested:
         installers["Chromium"] = chromium.install_chromium
     failures = install(installers)
     if os.environ.get("PYTEST_XDIST_WORKER", "gw0") == "gw0":
