@@ -133,7 +133,8 @@ class BlockingCoordinator:
     def close(self) -> None:
         """Wait for transactions in phase two, then release all resources. Idempotent.
 
-        Does not close a coordinator that was opened on the application's own event loop.
+        The time limits of `Coordinator.close` apply. Does not close a coordinator that was opened
+        on the application's own event loop.
         """
         ensure_no_running_loop("coordinator.blocking.close()")
         with self._lock:

@@ -7,6 +7,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
@@ -21,7 +22,7 @@ from .engine.stats import CoordinatorStats
 from .errors import ConfigurationError, TransactionError
 from .locks.lock import AsyncLock, check_seconds
 from .log import open_log
-from .log.base import Log, LogIdentity
+from .log.base import CLOSE_SECONDS, Log, LogIdentity
 from .log.url import normalize_log_url
 from .members.base import Membership
 from .model import Status, parse_transaction_id
@@ -30,6 +31,7 @@ from .passwords import redacted_repr
 from .runtime import asyncio_compat, fork, greenlets, process_hooks
 from .runtime.log_setup import log_event
 from .runtime.payloads import PayloadCodec, Payloads, import_codec
+from .runtime.tasks import stop_tasks
 from .runtime.watchdog import LoopWatchdog
 from .transaction.context import (
     active_transaction,
@@ -278,7 +280,13 @@ class Coordinator:
     async def _run_recovery(self) -> None:
         engine, registry, recovery = self._engine, self._registry, self._recovery
         assert engine is not None and registry is not None and recovery is not None
-        await asyncio.gather(recovery.run(), registry.retry_unreachable(engine.add_participant))
+        loops = recovery.run(), registry.retry_unreachable(engine.add_participant)
+        tasks = [asyncio.create_task(coroutine) for coroutine in loops]
+        try:
+            await asyncio.gather(*tasks)
+        except asyncio.CancelledError:
+            await stop_tasks(tasks)  # `gather` returns as soon as the first has ended
+            raise
 
     def _member_count(self) -> int:
         return 1 if self._engine is None else self._engine.member_count
@@ -341,14 +349,17 @@ class Coordinator:
         log_event(logger, logging.INFO, "opened", message, *fields.values(), **fields)
 
     async def close(self) -> None:
-        """Wait for transactions in phase two, then release all resources. Idempotent."""
+        """Wait for transactions in phase two, then release all resources. Idempotent.
+
+        Running saga steps, and then transactions, each have `Settings.drain_timeout` to finish. A
+        log that does not respond adds about 15 seconds at most. Recovery completes the rest.
+        """
         self._reset_after_fork()
         for companion in self.companions if self._engine is not None else ():
             await companion.closing()
         engine, self._engine = self._engine, None
         if self._recovery_task is not None:
-            self._recovery_task.cancel()
-            await asyncio.gather(self._recovery_task, return_exceptions=True)
+            await stop_tasks([self._recovery_task])
             self._recovery_task = None
         try:
             if engine is not None:
@@ -370,7 +381,9 @@ class Coordinator:
             await registry.close()
         log, self._log = self._log, None
         if log is not None:
-            await log.close()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_SECONDS):
+                    await log.close()
 
     @property
     def is_drained(self) -> bool:

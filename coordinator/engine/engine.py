@@ -36,7 +36,7 @@ from ..errors import (
     TransactionError,
 )
 from ..events import AbortRequested, Published
-from ..log.base import ColocatedLog, CompletionMark, Log, LogIdentity, Recorded
+from ..log.base import CLOSE_SECONDS, ColocatedLog, CompletionMark, Log, LogIdentity, Recorded
 from ..log.lowered_horizon import tag_id
 from ..members.base import DrainOrder, Heartbeat, InFlightTransaction, Membership
 from ..model import Claim, MemberId, Outcome, Phase, TransactionId, id_floor, id_time_ms
@@ -46,6 +46,7 @@ from ..runtime import failpoint
 from ..runtime.log_setup import log_event, log_transaction, retry_level
 from ..runtime.payloads import Payloads
 from ..runtime.retry import RetryMode
+from ..runtime.tasks import stop_tasks
 from . import transaction_logging
 from .branch_sessions import BranchSessionLister
 from .checked_clock import CheckedClock
@@ -268,14 +269,14 @@ class TransactionEngine:
                 driver.note_abort(AbortCause.CLOSING, reason)
                 driver.post(AbortRequested(reason, retryable=True))
         await self._drain()
-        tasks = [*self._background, *self._retries]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop_tasks([*self._background, *self._retries])
         try:
             try:
-                await self.flush_completions()
-                await self.aborts.close()
+                async with asyncio.timeout(CLOSE_SECONDS):
+                    await self.flush_completions()
+                    await self.aborts.close()
+            except TimeoutError:
+                raise LogUnavailable(f"the log gave no answer within {CLOSE_SECONDS:g} s") from None
             finally:
                 await self.members.leave()  # also closes the connection of the heartbeats
         except LOG_ACCESS_ERRORS as error:

@@ -48,6 +48,8 @@ from ..model import (
 )
 from .timing import LatencyObserver
 
+CLOSE_SECONDS = 5.0
+"""How long a closing coordinator waits for its last writes, and then for the log to close."""
 PAGE_SIZE = 1_000
 """Number of records that are read or purged in one request."""
 
@@ -287,7 +289,10 @@ class DecisionLog(Protocol):
         """Open or create the log. Raises `ConfigurationError` with the cause and the fix."""
 
     async def close(self) -> None:
-        """Complete accepted requests, then release all resources. Idempotent."""
+        """Complete accepted requests, then release all resources. Idempotent.
+
+        If it is cancelled, it releases them promptly. Pending writes may or may not be applied.
+        """
 
     def propose(self, proposal: Proposal) -> Awaitable[ProposalResult]:
         """Record a decision unless the transaction has one. The result is durable.

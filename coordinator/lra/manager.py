@@ -34,6 +34,7 @@ from ..runtime.log_setup import (
     log_event,
     retry_level,
 )
+from ..runtime.tasks import stop_tasks
 from . import rules
 from .callbacks import CallbackClient
 from .driver import LRADriver, logger
@@ -110,9 +111,7 @@ class LRAManager:
     async def stop(self) -> None:
         """Stop all drivers. Other daemons take over and query the participants' status."""
         stopping = [driver.stop() for driver in list(self.drivers.values())]
-        for task in self._background:
-            task.cancel()
-        await asyncio.gather(*self._background, *stopping, return_exceptions=True)
+        await stop_tasks([*self._background, *stopping])
         await self.caller.close()
 
     # Client requests. They raise `LRARequestError` and `LogUnavailable`.

@@ -22,6 +22,7 @@ import msgspec
 
 from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError, TransactionError
 from ..model import MemberId
+from ..runtime.tasks import stop_tasks
 from ..stores.base import KeyValueStore
 from ..stores.operations import (
     Compare,
@@ -302,10 +303,9 @@ class KVMembership:
         if self._loop is None or self._loop.is_closed():
             # the connections ended with the loop, and the other members will time this one out
             return
-        if self._keepalive_task is not None:
-            self._keepalive_task.cancel()
-            await asyncio.gather(self._keepalive_task, return_exceptions=True)
         try:
+            if self._keepalive_task is not None:
+                await stop_tasks([self._keepalive_task])
             deletes = [Delete(self._key(member))]
             if self._registration_due is not None:
                 self._registration_due = None

@@ -37,6 +37,7 @@ from syncpoint.coordinator.runtime.log_setup import (
     log_event,
     retry_level,
 )
+from syncpoint.coordinator.runtime.tasks import stop_tasks
 from syncpoint.coordinator.runtime.timers import wait_with_timeout
 
 from ..core.model import JournalEntry, SagaFinished
@@ -164,9 +165,7 @@ class SagaEngine:
 
     async def stop(self) -> None:
         """Let running steps end within the drain timeout, then release all sagas."""
-        for task in self._background:
-            task.cancel()
-        await asyncio.gather(*self._background, return_exceptions=True)
+        await stop_tasks(self._background)
         drivers = list(self.drivers.values())
         if drivers:
             draining = [asyncio.create_task(driver.drain()) for driver in drivers]

@@ -58,6 +58,7 @@ class MarkerWriter:
         if self._post is not None:
             self._post(MarkerNeeded())
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._settled.wait(), self._timeout)
+            async with asyncio.timeout(self._timeout):
+                await self._settled.wait()
         if not self._core.journal_state.is_marker_written:
             raise LogUnavailable("the step was rolled back: the journal could not be written")

@@ -14,13 +14,14 @@ import asyncio
 import os
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any, TypeVar
 
 from ...config import Settings
 from ...errors import ConfigurationError, LogFull, LogUnavailable
 from ...model import Claim, RunId, SagaStart, TransactionId, Verdict, id_floor, id_time_ms
 from ...participant import LogCheck
+from ...runtime.tasks import stop_tasks
 from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack
 from ...stores.operations import Compare, CompareOperator, CompareTarget, Get, KVTransaction, Put
 from ..base import (
@@ -274,11 +275,16 @@ class KeyValueLog(ABC):
         self._client = self._store = self._proposals = None
         if client is None or store is None or proposals is None or self._pid != os.getpid():
             return
-        await proposals.drain()
-        if self._write_tasks:
-            await asyncio.wait(self._write_tasks)
-        await self._guard.stop()
-        await client.close()
+        async with AsyncExitStack() as cleanup:
+            cleanup.push_async_callback(client.close)
+            cleanup.push_async_callback(self._guard.stop)
+            try:
+                await proposals.drain()
+                if self._write_tasks:
+                    await asyncio.wait(self._write_tasks)
+            except asyncio.CancelledError:
+                await stop_tasks([*proposals.abandon(), *self._write_tasks])
+                raise
 
     @timed("decide")
     async def propose(self, proposal: Proposal) -> ProposalResult:
@@ -475,7 +481,13 @@ class KeyValueLog(ABC):
         task = asyncio.get_running_loop().create_task(operation)
         self._write_tasks.add(task)
         task.add_done_callback(self._on_write_done)
-        return await asyncio.shield(task)
+        try:
+            return await asyncio.shield(task)
+        except asyncio.CancelledError:
+            caller = asyncio.current_task()
+            if self._store is not None or caller is None or caller.cancelling():
+                raise
+            raise LogUnavailable(f"the decision log {self.location} was closed") from None
 
     def _on_write_done(self, task: asyncio.Task[Any]) -> None:
         self._write_tasks.discard(task)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Coroutine, Sequence
+from itertools import chain
 
 from ...errors import LogFull, LogUnavailable, ProtocolError
 from ...runtime.backoff import Backoff
@@ -170,7 +171,8 @@ class ProposalQueue:
         self._queue: deque[PendingProposal] = deque()
         self._batches_in_flight = 0
         self._delay = CommitDelay()
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], list[PendingProposal]] = {}
+        """The running tasks, and the jobs that each has taken from the queue."""
         self._horizon = b""
         """A lower bound of the log's horizon."""
 
@@ -180,7 +182,7 @@ class ProposalQueue:
             proposal, self._store, asyncio.get_running_loop().time() + REQUEST_SECONDS
         )
         if job.id < self._horizon:
-            self._start(self._resolve_rejection(job))
+            self._start(self._resolve_rejection(job), [job])
         else:
             self._queue.append(job)
             self._start_batch()
@@ -191,10 +193,19 @@ class ProposalQueue:
         while self._tasks:
             await asyncio.wait(self._tasks)
 
+    def abandon(self) -> list[asyncio.Task[None]]:
+        """Fail every proposal that has no result, and return the tasks for the caller to stop."""
+        for job in chain(self._queue, *self._tasks.values()):
+            for waiter in (job, *job.duplicates):
+                _set_exception(waiter, LogUnavailable("the decision log was closed"))
+        self._queue.clear()
+        return list(self._tasks)
+
     def _start_batch(self) -> None:
         if self._can_send(in_flight=self._batches_in_flight):
             self._batches_in_flight += 1
-            self._start(self._send_batches())
+            jobs: list[PendingProposal] = []
+            self._start(self._send_batches(jobs), jobs)
 
     def _can_send(self, *, in_flight: int) -> bool:
         if in_flight:
@@ -204,12 +215,13 @@ class ProposalQueue:
             )
         return bool(self._queue)
 
-    def _start(self, work: Coroutine[None, None, None]) -> None:
+    def _start(self, work: Coroutine[None, None, None], jobs: list[PendingProposal]) -> None:
         task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks[task] = jobs
+        task.add_done_callback(self._tasks.pop)
 
-    async def _send_batches(self) -> None:
+    async def _send_batches(self, jobs: list[PendingProposal]) -> None:
+        """Send batches while proposals are queued, and keep the current one in `jobs`."""
         backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         try:
             while self._can_send(in_flight=self._batches_in_flight - 1):
@@ -218,7 +230,7 @@ class ProposalQueue:
                 await ready.wait()
                 if not self._queue:
                     return  # a concurrent batch took them all
-                jobs = self._take_batch()
+                jobs[:] = self._take_batch()
                 oldest = min(job.id for job in jobs)
                 try:
                     outcomes = await self._store.write_once(
@@ -226,11 +238,11 @@ class ProposalQueue:
                     )
                 except HorizonPassed:
                     for job in jobs:
-                        self._start(self._resolve_rejection(job))
+                        self._start(self._resolve_rejection(job), [job])
                     continue
                 except KeysLocked:
                     for job in jobs:
-                        self._start(self._propose_separately(job))
+                        self._start(self._propose_separately(job), [job])
                     continue
                 except Exception as error:
                     self._retry_or_fail(jobs, error)
@@ -243,7 +255,7 @@ class ProposalQueue:
                             job, Recorded(record_from_proposal(job.proposal), created=True)
                         )
                     else:
-                        self._start(self._resolve_rejection(job))
+                        self._start(self._resolve_rejection(job), [job])
         finally:
             self._batches_in_flight -= 1
 

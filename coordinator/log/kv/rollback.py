@@ -14,6 +14,7 @@ from typing import TypeVar
 
 from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...runtime.log_setup import log_event
+from ...runtime.tasks import stop_tasks
 from ...stores.base import KeyValueStore, StoreRolledBack
 from ...stores.operations import Get, GetResult, KVTransaction, KVTransactionResult
 
@@ -52,9 +53,7 @@ class RollbackGuard:
         self._is_active = False
         recording, self._recording = self._recording, None
         if recording is not None and not recording.done():
-            await asyncio.wait({recording}, timeout=WAIT_SECONDS)
-            recording.cancel()
-            await asyncio.gather(recording, return_exceptions=True)
+            await stop_tasks([recording], grace=WAIT_SECONDS)
 
     def notice(self, finding: StoreRolledBack) -> None:
         """Reject requests from now on, and record the finding in the background."""
@@ -77,7 +76,8 @@ class RollbackGuard:
 
     async def _reject_request(self) -> None:
         try:
-            await asyncio.wait_for(self._attempted.wait(), WAIT_SECONDS)
+            async with asyncio.timeout(WAIT_SECONDS):
+                await self._attempted.wait()
         except TimeoutError:
             self._attempted.set()  # later requests fail without waiting
         if self._finding is None:

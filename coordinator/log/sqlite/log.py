@@ -184,8 +184,10 @@ class SQLiteLog:
         try:
             if batcher.loop is asyncio.get_running_loop() and not batcher.writer.forked:
                 await batcher.wait_idle()
-        finally:
-            await batcher.writer.release()
+        except BaseException:
+            await batcher.writer.release(wait=False)
+            raise
+        await batcher.writer.release()
 
     @timed("decide")
     def propose(self, proposal: Proposal) -> asyncio.Future[ProposalResult]:

@@ -110,8 +110,8 @@ class SQLiteWriter:
             writer.users += 1
             return writer
 
-    async def release(self) -> None:
-        """Release one use. The last one waits until the queue is empty and the file is closed."""
+    async def release(self, *, wait: bool = True) -> None:
+        """Release one use. After the last, the thread empties the queue and closes the file."""
         if self.forked:
             return
         with _registry_lock:
@@ -125,8 +125,9 @@ class SQLiteWriter:
                 asyncio.get_running_loop().call_soon_threadsafe, ended.set
             )
             self._queue.put(None)
-            await ended.wait()
-            self._thread.join()
+            if wait:
+                await ended.wait()
+                self._thread.join()
 
     def unavailable_error(self) -> Exception | None:
         """Return the error for new requests after a fork or a shutdown, else None."""

@@ -22,6 +22,7 @@ class TransactionBatcher:
     ) -> None:
         self._perform = perform
         self._waiting: deque[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]] = deque()
+        self._batch: list[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]] = []
         self._task: asyncio.Task[None] | None = None
 
     async def submit(self, txn: KVTransaction) -> KVTransactionResult:
@@ -35,19 +36,19 @@ class TransactionBatcher:
             self._task = loop.create_task(self._run())
         return await future
 
-    async def close(self) -> None:
-        """Fail the queued transactions, and wait for the batch in progress."""
-        for _, future in self._waiting:
+    def close(self) -> list[asyncio.Task[None]]:
+        """Fail all transactions, and return the task of the batch in progress, if there is one."""
+        for _, future in (*self._batch, *self._waiting):
             if not future.done():
                 future.set_exception(LogUnavailable("the log was closed"))
         self._waiting.clear()
-        if self._task is not None:
-            await asyncio.wait({self._task})
+        task, self._task = self._task, None
+        return [] if task is None else [task]
 
     async def _run(self) -> None:
         try:
             while self._waiting:
-                batch = self._next_batch()
+                self._batch = batch = self._next_batch()
                 if not batch:
                     continue
                 try:
@@ -70,7 +71,7 @@ class TransactionBatcher:
                     if not future.done():
                         future.set_result(result)
         finally:
-            self._task = None
+            self._task, self._batch = None, []
 
     def _next_batch(self) -> list[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]]:
         """Remove the next batch from the queue.

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...runtime.log_setup import log_event
+from ...runtime.tasks import stop_tasks
 from ..base import StoreLimits, is_transient
 from ..operations import KVTransaction, KVTransactionResult
 from ..postgresql.client import check_log_table, query_server_state, run_create_script, table_exists
@@ -114,15 +115,12 @@ class PaxosStore(RetryingStore):
         databases, self.databases = self.databases, []
         if not databases or self._process != os.getpid():
             return
-        await self._writes.close()
-        await self._reads.close()
-        if self._tasks:  # requests to the slowest database may still be in progress
-            await asyncio.wait(self._tasks, timeout=STRAGGLER_SECONDS)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        for database in databases:
-            database.close()
+        tasks = [*self._writes.close(), *self._reads.close(), *self._tasks]
+        try:  # requests to the slowest database may still be in progress
+            await stop_tasks(tasks, grace=STRAGGLER_SECONDS)
+        finally:
+            for database in databases:
+                database.close()
 
     async def _find_or_create_log(self, seconds: float) -> None:
         """Find the existing log. If no database has one, create it in all of them."""

@@ -68,6 +68,7 @@ class ZooKeeperStore(ChunkedStore):
         connection, self._connection = self._connection, None
         if connection is not None and self._process == os.getpid():
             connection.close()
+            await asyncio.sleep(0)  # the transport releases its socket in the next iteration
 
     async def _create_tables(self, seconds: float) -> None:
         root = self._paths.root
@@ -309,6 +310,9 @@ class ZooKeeperStore(ChunkedStore):
                 except SessionRefused:
                     await self._check_not_restored(server, connect_seconds)
                     raise
+                if not self._is_open:
+                    self._connection.close()
+                    raise LogUnavailable("ZooKeeper's client was closed while it connected")
             return self._connection
 
     async def _check_not_restored(self, server: str, seconds: float) -> None:

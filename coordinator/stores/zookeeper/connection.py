@@ -70,7 +70,7 @@ class ZooKeeperConnection:
                                 f"ZooKeeper at {endpoint} refused the user and password of its URL"
                             )
                 except BaseException:
-                    writer.close()
+                    writer.transport.abort()
                     raise
         except asyncio.IncompleteReadError as error:
             raise SessionRefused(
@@ -114,7 +114,7 @@ class ZooKeeperConnection:
         self.failure = self.failure or f"the connection to ZooKeeper at {self.endpoint} {reason}"
         for task in self._tasks:
             task.cancel()
-        self._writer.close()
+        self._writer.transport.abort()  # `close` would wait for a server that does not read
         pending, self._pending = self._pending, {}
         for response in pending.values():
             if not response.done():

@@ -11,30 +11,24 @@ import pytest
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import BelowHorizon, Proposal, Recorded
-from syncpoint.coordinator.log.incidents import is_restore
+from syncpoint.coordinator.log.base import BelowHorizon, Proposal
+from syncpoint.coordinator.log.kv.rollback import RollbackGuard
 from syncpoint.coordinator.log.sqlite.restore import restore
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.model import ABORT, Decision, Verdict
+from syncpoint.coordinator.model import ABORT
+from syncpoint.coordinator.stores.base import StoreRolledBack
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
+from tests.support.coordinator.rollbacks import COMMIT, assert_fenced, decide
 from tests.support.servers.etcd import new_prefix
 from tests.support.servers.zookeeper import EmbeddedZooKeeper
-
-COMMIT = Decision(Verdict.COMMIT)
-
-
-async def decide(harness, log):
-    transaction = harness.draw()
-    assert isinstance(await log.propose(Proposal(transaction, COMMIT)), Recorded)
-    return transaction
+from tests.support.waiting import PATIENCE, until
 
 
-async def assert_fenced(harness, lost):
-    restarted = await harness.open()
-    assert isinstance(await restarted.propose(Proposal(lost, ABORT)), BelowHorizon)
-    (incident,) = await restarted.incidents()
-    assert is_restore(incident) and "Decisions made between" in incident.evidence
+@pytest.fixture(autouse=True)
+def wait_for_recording(monkeypatch):
+    """Let a rejected request wait for the first attempt to record, however slow the server is."""
+    monkeypatch.setattr("syncpoint.coordinator.log.kv.rollback.WAIT_SECONDS", PATIENCE)
 
 
 def consul_snapshot(consul, body=None):
@@ -82,9 +76,25 @@ async def test_rollback_is_recorded_once_the_store_answers_again(monkeypatch, ca
 
 
 async def until_logged(caplog):
-    async with asyncio.timeout(30):
-        while all(getattr(record, "what", "") != "log-restored" for record in caplog.records):
-            await asyncio.sleep(0.02)
+    await until(lambda: "log-restored" in (getattr(each, "what", "") for each in caplog.records))
+
+
+@pytest.mark.parametrize("iterations", range(4))
+async def test_request_keeps_cancellation_that_coincides_with_recording(iterations):
+    """The heartbeat task makes such requests, and `close` waits for it to end."""
+    may_record = asyncio.Event()
+    guard = RollbackGuard(lambda _: may_record.wait())
+    await guard.start()
+    guard.notice(StoreRolledBack("restored"))
+    request = asyncio.create_task(guard.run(pytest.fail))
+    await until(lambda: guard._attempted._waiters)
+    may_record.set()
+    for _ in range(iterations):
+        await asyncio.sleep(0)
+    is_cancelled = request.cancel()
+    await asyncio.gather(request, return_exceptions=True)
+    assert request.cancelled() == is_cancelled
+    await guard.stop()
 
 
 async def test_rollback_is_not_mistaken_for_an_expired_decision():
@@ -108,6 +118,21 @@ async def test_consul_snapshot_is_recorded_though_the_horizon_never_rose(consul)
     with pytest.raises(LogUnavailable, match="is recorded in the log"):
         await log.incidents()
     await assert_fenced(harness, lost)
+    await harness.close()
+
+
+async def test_consul_snapshot_restore_is_detected(consul):
+    """The snapshot is restored into the running server, which gives no other sign of it."""
+    url = consul.url(new_prefix())
+    harness = LogHarness(lambda: open_log(url)[0])
+    log = await harness.open()
+    snapshot = await asyncio.to_thread(consul_snapshot, consul)
+    await log.raise_horizon(harness.draw())
+    await asyncio.to_thread(consul_snapshot, consul, snapshot)
+    with pytest.raises(LogUnavailable, match="restored from a backup"):
+        await log.read(harness.draw())
+    with pytest.raises(LogUnavailable):
+        await log.propose(Proposal(harness.draw(), ABORT))
     await harness.close()
 
 

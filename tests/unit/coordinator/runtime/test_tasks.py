@@ -1,0 +1,31 @@
+"""Stopping background tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from syncpoint.coordinator.runtime.tasks import RECANCEL_SECONDS, stop_tasks
+from tests.support.virtual_time import virtual
+
+
+@virtual
+async def test_stop_tasks_repeats_a_lost_cancellation():
+    async def ignore_twice():
+        for _ in range(2):
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+        await asyncio.Event().wait()
+
+    clock, task = asyncio.get_running_loop().time, asyncio.create_task(ignore_twice())
+    await asyncio.sleep(0)
+    started = clock()
+    await stop_tasks([task])
+    assert task.cancelled() and clock() - started == 2 * RECANCEL_SECONDS
+
+
+@virtual
+async def test_stop_tasks_cancels_only_after_the_grace_period():
+    quick, slow = (asyncio.create_task(asyncio.sleep(seconds)) for seconds in (1, 3))
+    await stop_tasks([quick, slow], grace=2)
+    assert not quick.cancelled() and slow.cancelled()
