@@ -23,10 +23,14 @@ from syncpoint.coordinator.stores.operations import (
     Put,
     PutResult,
 )
+from tests.support.marks import long
 from tests.support.servers.etcd import connected, ensure_running, new_prefix
+from tests.support.uvloop_reruns import long_on_uvloop, on_uvloop
+
+pytestmark = long_on_uvloop
 
 
-@pytest.fixture(params=["one", "old"])
+@pytest.fixture(params=["one", long("old")])
 async def client(
     request: pytest.FixtureRequest, etcd_servers: dict[str, EmbeddedEtcd]
 ) -> AsyncIterator[EtcdStore]:
@@ -48,6 +52,7 @@ def create(at: bytes, value: bytes) -> KVTransaction:
     return KVTransaction((absent,), then=(Put(at, value),), otherwise=(Get(at),))
 
 
+@on_uvloop
 async def test_etcd_transaction_creates_key_once(client: EtcdStore) -> None:
     at = key(client, "decision")
     first = await client.perform(create(at, b"commit"))
@@ -133,6 +138,7 @@ async def test_etcd_compare_targets(client: EtcdStore) -> None:
     )
 
 
+@on_uvloop
 async def test_etcd_large_response_is_read_completely(client: EtcdStore) -> None:
     for number in range(6):
         await client.perform(create(key(client, f"{number}"), bytes([number]) * 1_400_000))
@@ -140,6 +146,7 @@ async def test_etcd_large_response_is_read_completely(client: EtcdStore) -> None
     assert [pair.value for pair in result.pairs] == [bytes([n]) * 1_400_000 for n in range(6)]
 
 
+@on_uvloop
 async def test_etcd_oversized_request_is_reported(client: EtcdStore) -> None:
     for size in (1_600_000, 3_000_000):
         with pytest.raises(ConfigurationError, match="--max-request-bytes"):

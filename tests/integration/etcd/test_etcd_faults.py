@@ -19,6 +19,7 @@ from syncpoint.coordinator.stores.etcd.http import read_alarm
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from tests.support.proxy import Fault, Proxy, has_keepalive
 from tests.support.servers.etcd import administer, connected, get_open_error, new_prefix
+from tests.support.waiting import PATIENCE, until
 
 WRITERS = 16
 
@@ -30,7 +31,7 @@ def write(client: EtcdStore, name: str, value: bytes = b"") -> KVTransaction:
 async def versions(client: EtcdStore) -> dict[str, int]:
     """Return how often each key was written."""
     prefix = client.url.prefix
-    result = await client.get(Get(f"{prefix}/".encode(), f"{prefix}0".encode()), seconds=20)
+    result = await client.get(Get(f"{prefix}/".encode(), f"{prefix}0".encode()), seconds=PATIENCE)
     return {pair.key.decode().removeprefix(f"{prefix}/"): pair.version for pair in result.pairs}
 
 
@@ -69,11 +70,10 @@ async def under_load(client: EtcdStore, disturb: Callable[[], Awaitable[object]]
             wrote = await tracker.write(f"{number}-{count}")
             count, after = count + 1, after + (wrote and before)
 
-    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(2 * PATIENCE), asyncio.TaskGroup() as group:
         for number in range(WRITERS):
             group.create_task(writer(number))
-        while len(tracker.done) < WRITERS:
-            await asyncio.sleep(0.001)
+        await until(lambda: len(tracker.done) >= WRITERS)
         await disturb()
         is_disturbed = True
     return tracker
@@ -95,36 +95,44 @@ async def test_graceful_member_restart_fails_no_write(
         follower.stop()
         follower.start()
 
-    async with connected(f"etcd://{follower.address}/{new_prefix()}") as client:
+    url = f"etcd://{follower.address}/{new_prefix()}"
+    async with connected(url, request_seconds=PATIENCE) as client:
         tracker = await under_load(client, lambda: asyncio.to_thread(restart))
         await tracker.check()
         assert not tracker.unknown
 
 
 async def test_client_recovers_after_cluster_restart(etcd_three: EmbeddedEtcd) -> None:
-    async with connected(etcd_three.url(new_prefix()), request_seconds=0.5) as client:
+    async with connected(etcd_three.url(new_prefix()), request_seconds=PATIENCE) as client:
         await client.perform(write(client, "before"))
         await asyncio.to_thread(etcd_three.kill)
-        with pytest.raises(LogUnavailable) as caught:
-            await client.perform(write(client, "meanwhile"))
+        for _ in etcd_three.each:  # each attempt goes to the next member
+            with pytest.raises(LogUnavailable) as caught:
+                await client.perform_once(write(client, "meanwhile"))
         assert all(node.address in str(caught.value) for node in etcd_three.each)
         with pytest.raises(LogUnavailable, match="no member of etcd"):
-            await client.get(Get(b"any"))
+            await client.get(Get(b"any"), seconds=0.1)  # timing: no member runs
         assert all(status.failure for status in await client.status())
         await asyncio.to_thread(etcd_three.start)
-        await client.perform(write(client, "after"), seconds=20)
+        await client.perform(write(client, "after"))
         assert {"before": 1, "after": 1}.items() <= (await versions(client)).items()
 
 
 async def test_nothing_is_written_without_majority(etcd_three: EmbeddedEtcd) -> None:
-    async with connected(etcd_three.url(new_prefix()), request_seconds=0.5) as client:
+    async with connected(etcd_three.url(new_prefix()), request_seconds=PATIENCE) as client:
+
+        async def has_no_leader() -> bool:
+            return "etcdserver: no leader" in (await client.status())[2].errors
+
+        async def is_refused() -> bool:
+            with pytest.raises(LogUnavailable) as caught:
+                await client.perform_once(write(client, "alone"))
+            return "no leader" in str(caught.value)
+
         for node in etcd_three.each[:2]:
             node.kill()
-        async with asyncio.timeout(30):
-            while "etcdserver: no leader" not in (await client.status())[2].errors:
-                await asyncio.sleep(0.01)
-        with pytest.raises(LogUnavailable, match="no leader"):
-            await client.perform(write(client, "alone"))
+        await until(has_no_leader)
+        await until(is_refused)  # each attempt goes to the next member
         await asyncio.to_thread(etcd_three.start)
         assert await versions(client) == {}
 
@@ -151,7 +159,7 @@ async def test_black_holed_endpoint_is_avoided(etcd: EmbeddedEtcd) -> None:
     """The member is listed twice, once behind a proxy that drops all traffic."""
     async with Proxy(etcd[0].port) as proxy:
         url = proxied_url(proxy).replace("etcd://", f"etcd://{etcd[0].address},")
-        async with connected(url, request_seconds=1.0) as client:
+        async with connected(url) as client:
             proxy.black_hole()
             tracker = WriteTracker(client)
             await tracker.write("first")  # perhaps sent into it
@@ -176,7 +184,7 @@ async def test_paused_member_is_skipped(etcd_three: EmbeddedEtcd) -> None:
     leader = etcd_three.leader()
     paused = next(node for node in etcd_three.each if node is not leader)
     paused.pause()
-    async with connected(etcd_three.url(new_prefix()), request_seconds=1.0) as client:
+    async with connected(etcd_three.url(new_prefix()), request_seconds=PATIENCE) as client:
         assert await WriteTracker(client).write("without it")
 
 
@@ -185,7 +193,7 @@ async def test_full_etcd_raises_log_full_and_still_reads() -> None:
     with EmbeddedEtcd(1, settings) as etcd:
         async with connected(etcd.url("any")) as client:
             tracker = WriteTracker(client)
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(PATIENCE):
                 while not tracker.unknown:
                     await tracker.write(f"{len(tracker.done)}", bytes(100_000))
             # The write that reached the quota was applied, although etcd returned an error.
@@ -203,7 +211,7 @@ async def test_full_etcd_raises_log_full_and_still_reads() -> None:
             done = await client.perform(KVTransaction(then=(Delete(b"any/", b"any0"),)))
             await client.compact(done.revision)
             tracker = WriteTracker(client)
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(PATIENCE):
                 while not await tracker.write(f"again-{len(tracker.unknown)}"):
                     administer(etcd[0], "maintenance/defragment")
                     administer(etcd[0], "maintenance/alarm", action="DEACTIVATE", **alarm)

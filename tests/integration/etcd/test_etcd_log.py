@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from base64 import b64encode
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
 from random import Random
 from typing import Any
 
@@ -37,6 +38,7 @@ from syncpoint.coordinator.model import (
     id_floor,
     id_time_ms,
 )
+from syncpoint.coordinator.stores.etcd import client as etcd_client
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import (
     Compare,
@@ -47,12 +49,13 @@ from syncpoint.coordinator.stores.operations import (
     KVTransaction,
     Put,
 )
-from tests.integration.conformance import test_journal_agreement as journals
-from tests.integration.conformance import test_log_agreement as decisions
+from tests.integration.conformance import journal_calls as journals
+from tests.integration.conformance import log_calls as decisions
 from tests.integration.conformance.log_suite import KEY, LogHarness, assert_recorded, finish_all
 from tests.support.marks import long
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.etcd import administer, connected, new_prefix
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture
@@ -81,10 +84,12 @@ async def put(url: str, key: bytes, value: bytes) -> None:
         await client.perform(KVTransaction(then=(Put(key, value),)))
 
 
-@pytest.fixture
-def short_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+@contextmanager
+def without_retries() -> Iterator[None]:
     """Make proposals fail after the first attempt that gets no response."""
-    monkeypatch.setattr(proposals, "REQUEST_SECONDS", 0.1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(proposals, "REQUEST_SECONDS", 0)
+        yield
 
 
 # Lost responses.
@@ -153,14 +158,13 @@ async def test_batch_overflow_skips_commit_delay(
     assert siblings[:3] == [0, 0, 0] and siblings[3] > 10
 
 
-@pytest.mark.usefixtures("short_timeout")
 async def test_silent_etcd_times_out_proposals(etcd: EmbeddedEtcd) -> None:
     async with Proxy(etcd[0].port) as proxy:
         harness = harness_for(f"etcd://127.0.0.1:{proxy.port}/{new_prefix()}")
         log = await harness.open()
         ids = [harness.draw() for _ in range(300)]
         proxy.black_hole()
-        async with asyncio.timeout(20):
+        with without_retries():
             outcomes = await asyncio.gather(
                 *(log.propose(Proposal(transaction, ABORT)) for transaction in ids),
                 return_exceptions=True,
@@ -175,7 +179,11 @@ async def test_silent_etcd_times_out_proposals(etcd: EmbeddedEtcd) -> None:
         await harness.close()
 
 
-async def test_leader_failover_changes_no_decision(etcd_three: EmbeddedEtcd) -> None:
+async def test_leader_failover_changes_no_decision(
+    etcd_three: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (proposals, etcd_client):  # no request may give up during the election
+        monkeypatch.setattr(module, "REQUEST_SECONDS", PATIENCE)
     harness = harness_for(etcd_three.url(new_prefix()))
     logs = [await harness.open() for _ in range(3)]
     outcomes: dict[str, list[Recorded]] = {}
@@ -192,17 +200,15 @@ async def test_leader_failover_changes_no_decision(etcd_three: EmbeddedEtcd) -> 
             )
             outcomes[transaction] = [assert_recorded(outcome) for outcome in responses]
 
-    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(2 * PATIENCE), asyncio.TaskGroup() as group:
         for number in range(8):
             group.create_task(propose(number))
-        while len(outcomes) < 50:
-            await asyncio.sleep(0.001)
+        await until(lambda: len(outcomes) >= 50)
         await asyncio.to_thread(etcd_three.leader().kill)
     for transaction, results in outcomes.items():
         stored = (await logs[0].read(results[0].record.transaction)).record
         assert all(outcome.record == stored for outcome in results), transaction
     await harness.close()
-    await asyncio.to_thread(etcd_three.start)
 
 
 # Concurrent purges.
@@ -366,7 +372,6 @@ async def copy(source: str, target: str) -> None:
             await other.perform(KVTransaction(then=(Put(pair.key, pair.value),)))
 
 
-@pytest.mark.usefixtures("short_timeout")
 async def test_restore_raises_horizon_before_any_decision(
     etcd: EmbeddedEtcd, etcd_three: EmbeddedEtcd
 ) -> None:

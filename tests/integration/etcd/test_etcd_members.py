@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -19,6 +20,8 @@ from syncpoint.coordinator.members.kv import MIN_FAILURE_TIMEOUT
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.stores.operations import Get
 from tests.support.servers.etcd import connected, new_prefix
+from tests.support.servers.signals import suspend_process
+from tests.support.waiting import until
 
 ONE, OTHER = MemberId("00000000000000a1"), MemberId("00000000000000a2")
 FIRST = Heartbeat(clock_ms=1_000, count=1)
@@ -26,10 +29,8 @@ FIRST = Heartbeat(clock_ms=1_000, count=1)
 JOIN = """
 import asyncio, os, sys
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.log import open_log
-from tests.support.servers.signals import suspend_process
 
 async def main():
     members = open_log(sys.argv[1])[1]
@@ -77,9 +78,12 @@ def process(url: str, watcher: Membership) -> Iterator[subprocess.Popen[str]]:
 
 
 async def until_it_sees(members: Membership, expected: set[MemberId]) -> None:
-    async with asyncio.timeout(20):
-        while set(await members.alive()) != expected:
-            await asyncio.sleep(0.01)
+    async def sees() -> bool:
+        with suppress(LogUnavailable):
+            return set(await members.alive()) == expected
+        return False
+
+    await until(sees)
 
 
 async def test_killed_member_is_detected_and_its_key_deleted(
@@ -90,10 +94,13 @@ async def test_killed_member_is_detected_and_its_key_deleted(
     newcomer = open_log(url)[1]
     assert OTHER not in await newcomer.alive(), "a new observer waits for a heartbeat"
     await until_it_sees(watcher, {ONE})
-    async with connected(url) as client, asyncio.timeout(20):
+    async with connected(url) as client:
         start = f"{client.url.prefix}/member/".encode()
-        while (await client.get(Get(start, start[:-1] + b"0"))).count > 1:
-            await asyncio.sleep(0.01)
+
+        async def is_deleted() -> bool:
+            return (await client.get(Get(start, start[:-1] + b"0"))).count <= 1
+
+        await until(is_deleted)
 
 
 async def test_paused_member_rejoins(process: subprocess.Popen[str], watcher: Membership) -> None:
@@ -116,16 +123,15 @@ async def test_etcd_outage_declares_no_member_dead(
     with pytest.raises(LogUnavailable):
         while True:
             await watcher.send_heartbeat(FIRST)
-    while clock() < started + 2 * MIN_FAILURE_TIMEOUT:  # longer than any member may be silent
-        await asyncio.sleep(0.1)
+    await until(lambda: clock() > started + 2 * MIN_FAILURE_TIMEOUT)  # beyond any member's timeout
     etcd[0].resume()
     await asyncio.to_thread(etcd.start)
     views = []
-    async with asyncio.timeout(20):
-        while len(views) < 50:
-            try:
-                views.append(set(await watcher.alive()))
-            except LogUnavailable:
-                continue
-            await asyncio.sleep(0.02)
+
+    async def observe() -> bool:
+        with suppress(LogUnavailable):
+            views.append(set(await watcher.alive()))
+        return len(views) == 50
+
+    await until(observe)
     assert views == [{ONE, OTHER}] * 50

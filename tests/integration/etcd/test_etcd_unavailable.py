@@ -3,25 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
 from syncpoint import Coordinator
+from syncpoint.coordinator.embedded.etcd import QUICK as QUICK_ELECTION
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.testing import QUICK, Memory
 from tests.support.servers.etcd import administer, new_prefix
+from tests.support.waiting import until
 
 
-async def wait_for_begin_error(coordinator: Coordinator) -> str:
-    """Wait until transactions cannot begin, and return the error message."""
-    async with asyncio.timeout(30):
-        while True:
-            try:
-                coordinator.engine().generate_id()
-            except LogUnavailable as error:
-                return str(error)
-            await asyncio.sleep(0.01)
+def begin_error(coordinator: Coordinator) -> str:
+    """Return why no transaction can begin, or an empty string."""
+    try:
+        coordinator.engine().generate_id()
+    except LogUnavailable as error:
+        return str(error)
+    return ""
 
 
 async def test_no_transaction_begins_without_majority(etcd_three: EmbeddedEtcd) -> None:
@@ -30,25 +31,26 @@ async def test_no_transaction_begins_without_majority(etcd_three: EmbeddedEtcd) 
     async with Coordinator(url, cluster="shop", participants=[a, b], settings=QUICK) as coordinator:
         for node in etcd_three.each[:2]:
             await asyncio.to_thread(node.kill)
-        assert "no transaction can begin" in await wait_for_begin_error(coordinator)
+        assert "no transaction can begin" in await until(lambda: begin_error(coordinator))
         with pytest.raises(LogUnavailable):
             async with coordinator.transaction():
                 pytest.fail("it has begun")
         await asyncio.to_thread(etcd_three.start)
-        async with asyncio.timeout(30):
-            while True:
-                try:
-                    async with coordinator.transaction():
-                        await a.put("x", 1)
-                        await b.put("x", 1)
-                    break
-                except LogUnavailable:
-                    await asyncio.sleep(0.01)
+
+        async def commit() -> bool:
+            with suppress(LogUnavailable):
+                async with coordinator.transaction(timeout=QUICK.max_timeout):
+                    await a.put("x", 1)
+                    await b.put("x", 1)
+                return True
+            return False
+
+        await until(commit)
     assert a.committed == b.committed == {"x": 1}
 
 
 async def test_coordinator_closes_after_password_change() -> None:
-    with EmbeddedEtcd(1) as etcd:
+    with EmbeddedEtcd(1, {**QUICK_ELECTION, "bcrypt-cost": "4"}) as etcd:
         for user in ("root", "app"):
             administer(etcd[0], "auth/user/add", name=user, password="first")
             administer(etcd[0], "auth/role/add", name=user)
@@ -59,5 +61,5 @@ async def test_coordinator_closes_after_password_change() -> None:
         async with coordinator:
             token = administer(etcd[0], "auth/authenticate", name="root", password="first")["token"]
             administer(etcd[0], "auth/user/changepw", token=token, name="app", password="second")
-            assert "user:password@" in await wait_for_begin_error(coordinator)
+            await until(lambda: "user:password@" in begin_error(coordinator))
         assert coordinator._log is None, "nothing is left open"

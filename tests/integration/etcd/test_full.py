@@ -24,6 +24,7 @@ from tests.integration.conformance.journal_suite import create_finished_saga, op
 from tests.integration.conformance.journal_suite_commits import make_tombstone
 from tests.integration.conformance.log_suite import LogHarness, assert_recorded, finish_all
 from tests.support.servers.etcd import administer, connected, new_prefix
+from tests.support.waiting import until
 from tests.unit.scripted import FAST_SETTINGS
 
 QUOTA = 2 << 20
@@ -144,7 +145,7 @@ async def test_full_log_delays_running_transactions_and_rejects_new_ones(
         may_commit = asyncio.Event()
 
         async def transfer() -> None:
-            async with coordinator.transaction(timeout=20):
+            async with coordinator.transaction(timeout=FAST_SETTINGS.max_timeout):
                 await a.put("alice", 1)
                 await b.put("bob", 1)
                 await may_commit.wait()
@@ -153,18 +154,11 @@ async def test_full_log_delays_running_transactions_and_rejects_new_ones(
         with pytest.raises(LogUnavailable):
             for number in range(2_000):  # it notices late that it is full
                 await client.perform(KVTransaction(then=(Put(b"others/%d" % number, LARGE),)))
-        async with asyncio.timeout(10):
-            while not transferring.done():  # until a heartbeat is rejected
-                try:
-                    coordinator.engine().generate_id()
-                except LogFull:
-                    break
-                await asyncio.sleep(0)
+        await until(lambda: isinstance(coordinator.engine()._heartbeat_error, LogFull))
         with pytest.raises(LogFull, match="no transaction can begin"):
             await transfer()
         may_commit.set()
-        while not (a.store.prepared and b.store.prepared):
-            await asyncio.sleep(0)
+        await until(lambda: a.store.prepared and b.store.prepared)
         assert not transferring.done()
         await client.perform(KVTransaction(then=(Delete(b"others/", b"others0"),)))
         await free_space(small_etcd, client)

@@ -16,6 +16,7 @@ from h2.settings import SettingCodes
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.stores.etcd.errors import EtcdError, EtcdErrorKind
 from syncpoint.coordinator.stores.etcd.grpc import GrpcConnection
+from tests.support.waiting import PATIENCE
 
 METHOD = b"/etcdserverpb.KV/Txn"
 
@@ -81,7 +82,7 @@ async def connected(**settings: int) -> AsyncIterator[tuple[GrpcConnection, Fake
             server.transport.close()
 
 
-def deadline_in(seconds: float = 30.0) -> float:
+def deadline_in(seconds: float = PATIENCE) -> float:
     return asyncio.get_running_loop().time() + seconds
 
 
@@ -134,11 +135,15 @@ async def test_grpc_stream_limit_is_reported() -> None:
 
 async def test_grpc_timeout_closes_only_silent_connection() -> None:
     async with connected() as (connection, server):
-        server.handler = lambda stream: server.h2.ping(b"any data")
-        with pytest.raises(LogUnavailable, match="in time"):
-            await connection.call(METHOD, b"slow", deadline_in(0.1))
-        assert connection.is_open
+        await connection.call(METHOD, b"after this nothing is in transit", deadline_in())
         server.handler = server.keep_silent
+        slow = asyncio.create_task(connection.call(METHOD, b"slow", deadline_in(0.1)))
+        await asyncio.sleep(0)
+        server.h2.ping(b"any data")
+        connection.data_received(server.h2.data_to_send())  # directly, to precede the deadline
+        with pytest.raises(LogUnavailable, match="in time"):
+            await slow
+        assert connection.is_open
         with pytest.raises(LogUnavailable, match="in time"):
             await connection.call(METHOD, b"silent", deadline_in(0.1))
         assert not connection.is_open

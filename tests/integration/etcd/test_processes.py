@@ -17,6 +17,7 @@ from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.support.servers.etcd import connected, new_prefix
+from tests.support.waiting import PATIENCE
 
 STEP = KVTransaction(then=(Put(b"processes", b"value"), Get(b"processes")))
 
@@ -86,7 +87,7 @@ async def test_client_survives_cancelled_request(etcd: EmbeddedEtcd) -> None:
         with pytest.raises(asyncio.CancelledError):
             await waiting
         etcd[0].resume()
-        assert (await client.perform(STEP, seconds=10)).succeeded
+        assert (await client.perform(STEP, seconds=PATIENCE)).succeeded
 
 
 async def test_missing_package_names_install_command(

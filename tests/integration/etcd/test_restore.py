@@ -15,7 +15,7 @@ from syncpoint.coordinator.embedded.etcd_binary import OLD
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
-from syncpoint.coordinator.log.kv import proposals
+from syncpoint.coordinator.log.kv import proposals, rollback
 from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.stores.etcd import status
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
@@ -23,6 +23,7 @@ from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from tests.integration.conformance.log_suite import LogHarness, assert_recorded
 from tests.support.servers.etcd import connected
 from tests.support.servers.etcdctl import find_etcdctl
+from tests.support.waiting import PATIENCE
 
 
 @pytest.fixture
@@ -73,7 +74,8 @@ async def test_decision_lost_in_restore_is_not_made_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """With `careless` only the cluster id is compared, and the test must detect that."""
-    monkeypatch.setattr(proposals, "REQUEST_SECONDS", 0.1)
+    monkeypatch.setattr(proposals, "REQUEST_SECONDS", PATIENCE)
+    monkeypatch.setattr(rollback, "WAIT_SECONDS", PATIENCE)
     if careless:
         monkeypatch.setattr(status, "SURPLUS_SLACK", 1 << 60)
     log = await harness.open()
@@ -81,7 +83,7 @@ async def test_decision_lost_in_restore_is_not_made_again(
         # Each write adds a revision; detection needs more than SURPLUS_SLACK of them.
         writes = 1 if careless else status.SURPLUS_SLACK + 100
         step = KVTransaction(then=(Put(b"others/any", b""),))
-        await asyncio.gather(*(client.perform(step, seconds=20) for _ in range(writes)))
+        await asyncio.gather(*(client.perform(step, seconds=PATIENCE) for _ in range(writes)))
         (before,) = await client.status()
     snapshot = data.with_name("snapshot")
     await asyncio.to_thread(

@@ -18,8 +18,7 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.sqlite import backup, file_copy, schema
 from syncpoint.coordinator.log.sqlite.backup import back_up
-from tests.faults.crash.sqlite_process import transaction_id
-from tests.faults.crash.test_sqlite_crash import Process
+from tests.faults.crash.sqlite_process import Process, transaction_id
 from tests.integration.sqlite.log_files import (
     create_log,
     edit,

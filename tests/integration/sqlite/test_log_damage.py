@@ -47,6 +47,7 @@ from tests.integration.conformance.log_suite import (
 )
 from tests.integration.sqlite.log_files import create_log, edit, id_above_all, query_file, with_log
 from tests.integration.sqlite.planted_damage_bugs import BUGS, Bug
+from tests.support.waiting import PATIENCE
 
 COMMITS, ABORTS = 3, 3
 
@@ -226,6 +227,7 @@ class Leftovers:
             f"sqlite:///{self.path}",
             cluster="shop",
             participants=[Memory("orders", self.store)],
+            # timing: these shorten the retention, and no transaction has to finish
             settings=Settings(timeout=0.01, timeout_max=0.01, retention=0.05),
         )
 
@@ -272,7 +274,8 @@ async def test_recovery_and_list_continue_past_unreadable_records(leftovers: Lef
             for call in (coordinator.status(transaction), coordinator.abort(transaction)):
                 with pytest.raises(LogUnavailable, match=transaction):
                     await call
-        with suppress(TransactionAborted):  # only starting it matters, and it may time out
+        with suppress(TransactionAborted):
+            # timing: only starting it matters, and it may time out
             async with coordinator.transaction(timeout=0.01):
                 pass
     finally:
@@ -348,7 +351,7 @@ async def test_horizon_advances_past_unreadable_record(
     try:
         log = coordinator.engine().log
         remaining = set(leftovers.ids)
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(PATIENCE):
             while remaining != bad:
                 coordinator.engine().generate_id()
                 await coordinator.recover()

@@ -23,7 +23,7 @@ from syncpoint.coordinator.log.sqlite.backup import back_up
 from syncpoint.coordinator.log.sqlite.restore import RestoreResult
 from syncpoint.coordinator.model import ABORT, Status, TransactionId, id_floor, id_time_ms
 from syncpoint.participants.memory import Memory
-from tests.faults.crash.test_sqlite_crash import Process
+from tests.faults.crash.sqlite_process import Process
 from tests.integration.conformance.log_suite import LogHarness, assert_recorded
 from tests.integration.sqlite.log_files import (
     create_log,
@@ -34,6 +34,7 @@ from tests.integration.sqlite.log_files import (
     read_records,
     with_log,
 )
+from tests.support.waiting import until
 
 
 def no_progress(done: int, total: int) -> None:
@@ -59,7 +60,8 @@ class RestoreScenario:
             ids = [id_floor(now_ms + number) for number in range(2)]
             for transaction in ids:
                 await log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
-            await asyncio.sleep(0.005)  # ids of the future would be refused, rightly
+            # A restore refuses ids of the future.
+            await until(lambda: time.time_ns() // 1_000_000 > now_ms + len(ids))
             return ids
 
         return with_log(self.path, record)

@@ -18,7 +18,7 @@ from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import TransactionId, id_floor
-from tests.integration.postgres.test_log_size import use
+from tests.integration.conformance.log_workload import use
 
 ROWS = 10 * PAGE_SIZE
 

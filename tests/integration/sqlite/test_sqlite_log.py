@@ -10,7 +10,6 @@ import tempfile
 import threading
 from pathlib import Path
 
-import apsw
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, ProtocolError
@@ -24,21 +23,14 @@ from syncpoint.coordinator.log.base import (
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import ABORT, Claim, Decision, TransactionId, Verdict
 from tests.integration.conformance.log_suite import KEY, MEMBER, LogHarness, assert_recorded
-
-ROOT = Path(__file__).parents[3]
+from tests.integration.sqlite.log_files import create_log, edit
+from tests.support.tools import ROOT
+from tests.support.waiting import PATIENCE
 
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
     return tmp_path / "log.db"
-
-
-def edit(path: Path, *statements: str) -> None:
-    """Run SQL directly on a log file that is not open."""
-    connection = apsw.Connection(str(path))
-    for statement in statements:
-        connection.execute(statement)
-    connection.close()
 
 
 def assert_open_fails(path: Path, match: str) -> None:
@@ -48,19 +40,6 @@ def assert_open_fails(path: Path, match: str) -> None:
         asyncio.run(SQLiteLog(path).open())
     assert str(path) in str(caught.value)
     assert (path.read_bytes() if path.is_file() else None) == before
-
-
-def create_log(path: Path) -> None:
-    """Create a log with one record, and close it."""
-
-    async def make() -> None:
-        harness = LogHarness(lambda: SQLiteLog(path))
-        log = await harness.open()
-        transaction = harness.draw()
-        await log.propose(Proposal(transaction, harness.commit(transaction, "orders")))
-        await harness.close()
-
-    asyncio.run(make())
 
 
 async def test_log_files_are_private(path: Path) -> None:
@@ -306,7 +285,10 @@ from syncpoint.coordinator.log.sqlite import SQLiteLog
 asyncio.run(SQLiteLog(sys.argv[1]).open())
 """
     subprocess.run(
-        [sys.executable, "-W", "error", "-c", script, str(path)], check=True, timeout=20, cwd=ROOT
+        [sys.executable, "-W", "error", "-c", script, str(path)],
+        check=True,
+        timeout=PATIENCE,
+        cwd=ROOT,
     )
     assert not Path(f"{path}-wal").exists(), "it was closed in order"
 

@@ -18,7 +18,8 @@ from syncpoint.coordinator.log.base import BelowHorizon, KeyAttempt, Proposal, R
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor, id_time_ms
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.retention import purge_sagas
-from tests.integration.stores.test_locks_on_logs import LOGS
+from tests.integration.stores.logs import LOGS, new_log_url
+from tests.support.waiting import PATIENCE
 
 DAY_MS = 86_400_000
 
@@ -49,16 +50,16 @@ async def sweep_with_clock_ahead(url, participants, monkeypatch):
 
 @pytest.mark.parametrize("kind", ["postgresql", "paxos", "etcd"])
 async def test_log_created_with_clock_ahead_is_usable(kind, request, monkeypatch):
-    url = LOGS[kind](request)
+    url = new_log_url(kind, request)
     timer_ms = await sweep_with_clock_ahead(url, [], monkeypatch)
     assert timer_ms < now_ms() + 60_000
     async with Coordinator(url, cluster="shop") as coordinator, coordinator.lock("x"):
         assert id_time_ms(coordinator.engine().horizon) <= now_ms()
 
 
-@pytest.mark.parametrize("kind", list(LOGS))
+@pytest.mark.parametrize("kind", LOGS)
 async def test_clock_ahead_deletes_nothing_early(kind, request, monkeypatch, postgres_server):
-    url = LOGS[kind](request)
+    url = new_log_url(kind, request)
     log, _ = open_log(url)
     await log.open()
     try:
@@ -71,9 +72,9 @@ async def test_clock_ahead_deletes_nothing_early(kind, request, monkeypatch, pos
         await log.close()
 
 
-@pytest.mark.parametrize("kind", list(LOGS))
+@pytest.mark.parametrize("kind", LOGS)
 async def test_repair_lowers_horizon_and_reopens_no_deleted_decision(kind, request, tmp_path):
-    url = LOGS[kind](request)
+    url = new_log_url(kind, request)
     log, _ = open_log(url)
     await log.open()
     horizon_ms = now_ms() + DAY_MS
@@ -103,12 +104,12 @@ async def test_repair_lowers_horizon_and_reopens_no_deleted_decision(kind, reque
 
 
 async def test_sagas_are_kept_and_can_sleep_with_clock_ahead(request, monkeypatch):
-    coordinator = Coordinator(LOGS["postgresql"](request), cluster="shop")
+    coordinator = Coordinator(new_log_url("postgresql", request), cluster="shop")
     sagas = Sagas(coordinator)
 
     @sagas.saga(name="nap")
     async def nap() -> None:
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)  # timing: the durable timer under test
 
     async with coordinator:
         await nap.with_id("before")()
@@ -118,7 +119,7 @@ async def test_sagas_are_kept_and_can_sleep_with_clock_ahead(request, monkeypatc
         await purge_sagas(coordinator, journal)
         assert len((await journal.sagas(None, 10, unended_only=False)).runs) == 1
         assert sagas.engine().clock.now_ms() < now_ms() - DAY_MS
-        await asyncio.wait_for(nap.with_id("after")(), 30)
+        await asyncio.wait_for(nap.with_id("after")(), PATIENCE)
 
 
 def test_renewal_of_lock_with_future_ticket_is_visible_to_waiters():

@@ -22,13 +22,14 @@ from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, 
 from tests.support.proxy import Proxy
 from tests.support.servers.consul import EmbeddedConsul
 from tests.support.servers.etcd import new_prefix
+from tests.support.waiting import PATIENCE
 
 ROOT_TOKEN = str(uuid.uuid4())
 
 
 @asynccontextmanager
 async def connect(url, kind=ConsulStore):
-    client = kind(ConsulURL.parse(url), request_seconds=30)
+    client = kind(ConsulURL.parse(url), request_seconds=PATIENCE)
     await client.open()
     try:
         yield client

@@ -6,28 +6,17 @@ import asyncio
 import fcntl
 import signal
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from syncpoint import Coordinator, LockTimeout
 from syncpoint.coordinator.admin.locks import list_held_locks
+from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.coordinator.lock_holder import NAME, FencedCounter
 from tests.support.marks import long_except
-from tests.support.servers.etcd import new_prefix
-from tests.support.servers.paxos import new_log as new_paxos_log
-from tests.support.servers.postgres import new_log
 from tests.support.servers.signals import suspend_process
-
-LOGS: dict[str, Callable[[pytest.FixtureRequest], str]] = {
-    "sqlite": lambda request: f"sqlite:///{request.getfixturevalue('tmp_path')}/log.db",
-    "postgresql": lambda request: new_log(request.getfixturevalue("postgres_server")),
-    "paxos": lambda request: new_paxos_log(request.getfixturevalue("paxos")),
-    "etcd": lambda request: request.getfixturevalue("etcd").url(new_prefix()),
-    "zookeeper": lambda request: request.getfixturevalue("zookeeper").url(new_prefix()),
-    "consul": lambda request: request.getfixturevalue("consul").url(new_prefix()),
-}
+from tests.support.waiting import PATIENCE, until
 
 
 class Holder:
@@ -64,7 +53,7 @@ class Holder:
 async def test_fencing_token_prevents_lost_update(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
-    url, number = LOGS[kind](request), tmp_path / "number"
+    url, number = new_log_url(kind, request), tmp_path / "number"
     number.write_text("[0, 0]")
     resource = FencedCounter(number)
     async with Coordinator(url, cluster="trial") as coordinator:
@@ -73,7 +62,7 @@ async def test_fencing_token_prevents_lost_update(
         holder = Holder(await asyncio.create_subprocess_exec(*program, **pipes), tmp_path)
         assert await holder.read_line() == "read"
         await holder.stop()
-        async with coordinator.lock(NAME, wait=30) as lock:
+        async with coordinator.lock(NAME, wait=PATIENCE) as lock:
             token, value = lock.token, resource.arrive(lock.token)
             assert value == 0
             assert resource.add_one(lock, value)
@@ -83,7 +72,7 @@ async def test_fencing_token_prevents_lost_update(
         assert resource.arrive(token) == 1
         holder.proceed()
         assert await holder.read_line() == "aborted", "the decision compares it too"
-        async with coordinator.lock(NAME, wait=30) as lock:
+        async with coordinator.lock(NAME, wait=PATIENCE) as lock:
             latest = lock.token
             resource.add_one(lock, 1)
         holder.proceed()
@@ -93,12 +82,16 @@ async def test_fencing_token_prevents_lost_update(
         assert await holder.read_line() == "held"
         await holder.stop()
         engine = coordinator.engine()
-        while kind != "sqlite" and len(await engine.read_members()) > 1:
-            await asyncio.sleep(0.05)
+
+        async def is_alone() -> bool:
+            return len(await engine.read_members()) <= 1
+
+        if kind != "sqlite":
+            await until(is_alone)
         with pytest.raises(LockTimeout, match=f"process {holder.pid} "):
             async with coordinator.lock(NAME):
                 pytest.fail("silence has ended a lock before its ttl")
         assert [view.name for view in await list_held_locks(engine.log, engine.members)] == [NAME]
         await holder.kill()
-        async with coordinator.lock(NAME, wait=30) as lock:
+        async with coordinator.lock(NAME, wait=PATIENCE) as lock:
             assert lock.token > token

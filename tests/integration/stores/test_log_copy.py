@@ -17,7 +17,7 @@ from syncpoint.coordinator.log.base import Incident, Word
 from syncpoint.coordinator.log.journal import SagaUndecided
 from syncpoint.coordinator.model import BranchOutcomeKind, Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.integration.conformance import test_journal_agreement, test_log_agreement
+from tests.integration.conformance import journal_calls, log_calls
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.servers.paxos import Servers
 from tests.support.servers.paxos import new_log as new_paxos_log
@@ -64,7 +64,7 @@ async def open_and_read(url: str, generator: object, agreement: object) -> list[
         await log.close()
 
 
-@pytest.mark.parametrize("agreement", [test_log_agreement, test_journal_agreement])
+@pytest.mark.parametrize("agreement", [log_calls, journal_calls], ids=["decisions", "journals"])
 def test_log_copy_round_trip_through_postgresql_and_paxos(
     agreement: object, tmp_path: Path, postgres_server: EmbeddedServer, paxos: Servers
 ) -> None:
@@ -82,8 +82,8 @@ def test_failed_log_copy_leaves_source_unchanged(
     tmp_path: Path, postgres_server: EmbeddedServer
 ) -> None:
     file, taken = f"sqlite:///{tmp_path}/log.db", new_log(postgres_server)
-    generator, before = asyncio.run(populate(file, test_log_agreement))
-    asyncio.run(populate(taken, test_log_agreement))
+    generator, before = asyncio.run(populate(file, log_calls))
+    asyncio.run(populate(taken, log_calls))
     assert cli.main(["log", "copy", file, taken]) == 2
     assert cli.main(["log", "copy", file, file]) == 2
-    assert asyncio.run(open_and_read(file, generator, test_log_agreement)) == before
+    assert asyncio.run(open_and_read(file, generator, log_calls)) == before
