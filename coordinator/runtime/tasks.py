@@ -21,6 +21,7 @@ async def stop_tasks(tasks: Iterable[asyncio.Future[Any]], *, grace: float = 0.0
     """
     loop = asyncio.get_running_loop()
     own = [task for task in tasks if task.get_loop() is loop]
+    timer: asyncio.TimerHandle
 
     def cancel() -> None:
         nonlocal timer

@@ -297,9 +297,7 @@ class ZooKeeperStore(ChunkedStore):
     async def _ensure_connected(self, seconds: float) -> ZooKeeperConnection:
         check_not_forked(self._process, "ZooKeeper's client")
         async with self._connecting:
-            if not self._is_open:
-                raise LogUnavailable("ZooKeeper's client is not open")
-            if self._connection is None or self._connection.failure:
+            if self._is_open and (self._connection is None or self._connection.failure):
                 server = self._servers[0]
                 self._servers.append(self._servers.pop(0))  # the next one, if this one fails
                 connect_seconds = seconds / len(self._servers)
@@ -310,9 +308,9 @@ class ZooKeeperStore(ChunkedStore):
                 except SessionRefused:
                     await self._check_not_restored(server, connect_seconds)
                     raise
-                if not self._is_open:
-                    self._connection.close()
-                    raise LogUnavailable("ZooKeeper's client was closed while it connected")
+            if not self._is_open or self._connection is None:
+                await self.close()  # the client may have been closed while it connected
+                raise LogUnavailable("ZooKeeper's client is not open")
             return self._connection
 
     async def _check_not_restored(self, server: str, seconds: float) -> None:
