@@ -117,6 +117,7 @@ class RoundTripCounter:
                     depth = self._depth + 1
                     if self._delay:
                         self._recorded.append((depth, port, data))
+                        # timing: the injected latency; load only adds attempts
                         await asyncio.sleep(self._delay)
                     to_server.write(data)
             to_server.close()

@@ -25,13 +25,13 @@ from tests.support.participants.postgres.branches import (
     missing_standby,
     retry_until_completed,
     sessions_waiting_for_standby,
-    until,
     vote_after,
 )
 from tests.support.participants.postgres.branches import run_in_branch as begun
 from tests.support.participants.postgres.confirmations import confirming
 from tests.support.participants.postgres.reply_harness import ReplyHarness, ReplyTable
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 FINISH = ReplyTable()
 

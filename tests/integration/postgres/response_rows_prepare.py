@@ -29,13 +29,13 @@ from tests.support.participants.postgres.branches import (
     open_branch,
     retry_until_completed,
     sessions_waiting_for_standby,
-    until,
     vote_after,
 )
 from tests.support.participants.postgres.branches import run_in_branch as begun
 from tests.support.participants.postgres.confirmations import confirming
 from tests.support.participants.postgres.reply_harness import SLOTS, ReplyHarness, ReplyTable
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 PREPARE = ReplyTable()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
@@ -15,13 +14,9 @@ from syncpoint.participants.postgres.connection.server_connection import ServerC
 from syncpoint.participants.postgres.twophase.completion import BranchCompleter
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable
-from tests.support.participants.postgres.branches import (
-    UPDATE,
-    WAIT_TIMEOUT,
-    retry_until_completed,
-    vote_after,
-)
+from tests.support.participants.postgres.branches import UPDATE, retry_until_completed, vote_after
 from tests.support.participants.postgres.reply_harness import ReplyHarness, ReplyTable
+from tests.support.waiting import until
 
 RECOVER = ReplyTable()
 
@@ -56,14 +51,14 @@ async def turned_into_a_standby(harness: ReplyHarness) -> AsyncIterator[None]:
 
 async def get_standby_error(recover: Callable[[], Awaitable[object]]) -> str:
     """Return the standby error, retrying until all connections from before the restart are gone."""
-    async with asyncio.timeout(WAIT_TIMEOUT):
-        while True:
-            try:
-                return f"it is listed: {await recover()}"
-            except DatabaseUnavailable as error:
-                if "is currently a standby" in str(error):
-                    return str(error)
-            await asyncio.sleep(0.02)
+
+    async def attempt() -> str:
+        try:
+            return f"it is listed: {await recover()}"
+        except DatabaseUnavailable as error:
+            return str(error) if "is currently a standby" in str(error) else ""
+
+    return str(await until(attempt))
 
 
 @asynccontextmanager

@@ -21,17 +21,17 @@ from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres import resource_manager
 from syncpoint.participants.postgres.connection import backend_limit
-from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable
 from syncpoint.postgres import PostgreSQL as PostgreSQLParticipant
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.participants.postgres.branches import (
     missing_standby,
     sessions_waiting_for_standby,
-    until,
 )
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import new_log, query
+from tests.support.waiting import until
 
 COMMIT = Decision(Verdict.COMMIT)
 ATTEMPTS = 6
@@ -43,7 +43,7 @@ ACTIVE = (
 
 @pytest.fixture(scope="module")
 def server():
-    with EmbeddedServer({"wal_level": "replica", "max_wal_senders": "4"}) as server:
+    with PrivateServer({"wal_level": "replica", "max_wal_senders": "4"}) as server:
         yield server
 
 
@@ -114,9 +114,7 @@ async def test_log_sessions_are_refused_while_abandoned_commits_wait_for_a_stand
         assert "synchronous standby" in rejection
         assert query(url, "SELECT * FROM rows") == [], "an unreplicated commit became visible"
         (await StoreSession.open(store_url, 5.0, "heartbeats")).close()
-    async with asyncio.timeout(20):
-        while not await can_open(store_url):
-            await asyncio.sleep(0.05)
+    await until(lambda: can_open(store_url))
 
 
 async def test_log_sessions_terminate_overdue_reads_of_a_process_that_has_exited(server):
@@ -125,10 +123,12 @@ async def test_log_sessions_terminate_overdue_reads_of_a_process_that_has_exited
         with closing(psycopg.connect(url, autocommit=True)) as abandoned:
             abandoned.pgconn.send_query(f"{backends.request_tag('former', 0, 0)}{CONFIRM}".encode())
             await until(lambda: sessions_waiting_for_standby(url))
-        async with asyncio.timeout(20):
-            while sessions_waiting_for_standby(url):
-                assert await can_open(PostgresURL.parse(url))
-                await asyncio.sleep(0.1)
+
+        async def new_session_has_terminated_it():
+            assert await can_open(PostgresURL.parse(url))
+            return not sessions_waiting_for_standby(url)
+
+        await until(new_session_has_terminated_it)
 
 
 async def test_log_client_reports_a_locked_table_and_keeps_its_session(server):

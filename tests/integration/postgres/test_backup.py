@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
@@ -12,13 +11,15 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import TransactionId, id_floor
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.postgres import DATABASE, clean_database, gids, query
-from tests.support.servers.replicas import NO_FSYNC, BaseBackup, once_at_failpoint
+from tests.support.servers.replicas import BaseBackup, once_at_failpoint
+from tests.support.waiting import until
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[EmbeddedServer]:
-    with EmbeddedServer(NO_FSYNC) as server:
+    with PrivateServer() as server:
         yield server
 
 
@@ -55,10 +56,12 @@ async def restored(
 async def test_restored_branch_is_committed_while_record_exists(restored: Restored) -> None:
     bank = restored.after
     async with bank.coordinator as coordinator:
-        async with asyncio.timeout(20):  # the background sweep may be handling it
-            while not (report := await coordinator.recover()).clean:
-                await asyncio.sleep(0.05)
-        assert report.quarantined == 0
+
+        async def clean_report() -> object:  # the background sweep may be handling the branch
+            report = await coordinator.recover()
+            return report if report.clean else None
+
+        assert (await until(clean_report)).quarantined == 0
         assert await bank.incidents() == []
     assert bank.balances() == (70, 130) and bank.in_doubt() == []
 

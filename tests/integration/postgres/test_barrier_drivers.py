@@ -15,32 +15,31 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from syncpoint.coordinator.barrier import BarrierRow, OperationAlreadyFinished
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.participants.postgres.barrier_table import TABLE
-from tests.integration.postgres.test_barriers import (
-    ROW,
-    SECONDS,
-    UNDO,
-    accounts,  # noqa: F401 (a fixture)
-    balance,
-    until_lock_wait,
-)
+from tests.support.marks import long_except
+from tests.support.participants.postgres.bank import TAKE
+from tests.support.participants.postgres.barriers import ROW, SECONDS, UNDO, accounts, balance
 from tests.support.participants.postgres.clients import KINDS, RAW_KINDS, Client, open_client
+from tests.support.participants.postgres.lock_waits import until_lock_wait
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
 
-TAKE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
+__all__ = ["accounts"]
+
 OVERDRAW = "UPDATE account SET balance = -1"
 TERMINATE = "SELECT pg_terminate_backend(pg_backend_pid())"
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(
+    params=long_except(KINDS, "asyncpg", "psycopg2", "asyncpg AsyncSession", "psycopg2 Session")
+)
 async def client(request, database):
     async with open_client(request.param, database) as client:
         yield client
 
 
 @pytest.fixture
-def barriers(accounts):  # noqa: F811
+def barriers(accounts):
     return accounts.barriers
 
 

@@ -24,7 +24,7 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.barrier_table import TABLE
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_barriers import (
+from tests.support.participants.postgres.barriers import (
     ORM_TAKE,
     ROW,
     SECONDS,
@@ -32,9 +32,9 @@ from tests.integration.postgres.test_barriers import (
     BarrierBlock,
     balance,
     connected,
-    engine_url,
     take,
 )
+from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.postgres import new_database, query
 
 
@@ -122,8 +122,8 @@ async def test_barrier_rejects_wrong_connection_type(barrier: BarrierBlock, data
 
 
 async def test_barrier_rejects_unusable_sessions(barrier: BarrierBlock, database: str) -> None:
-    engine = create_async_engine(engine_url(database))
-    automatic = create_async_engine(engine_url(database), isolation_level="AUTOCOMMIT")
+    engine = create_async_engine(sqlalchemy_url(database))
+    automatic = create_async_engine(sqlalchemy_url(database), isolation_level="AUTOCOMMIT")
     async with AsyncSession(engine) as session, AsyncSession(automatic) as other:
         await session.execute(ORM_TAKE)
         await assert_rejected(barrier, session, "has an open transaction")
@@ -134,7 +134,7 @@ async def test_barrier_rejects_unusable_sessions(barrier: BarrierBlock, database
     async with engine.connect() as connection:
         options = await connection.execution_options(isolation_level="AUTOCOMMIT")
         await assert_rejected(barrier, options, "AUTOCOMMIT")
-    synchronous = create_engine(engine_url(database))
+    synchronous = create_engine(sqlalchemy_url(database))
     with Session(synchronous) as session:
         await assert_rejected(barrier, session, "needs an AsyncSession")
     synchronous.dispose()
@@ -165,7 +165,7 @@ async def test_barrier_detects_commit_inside_block(
 async def test_barrier_detects_sqlalchemy_commit_inside_block(
     barrier: BarrierBlock, database: str
 ) -> None:
-    engine = create_async_engine(engine_url(database))
+    engine = create_async_engine(sqlalchemy_url(database))
     async with AsyncSession(engine) as session:
         with pytest.raises(TransactionError, match="ended inside its block"):
             async with barrier(session):
@@ -199,7 +199,7 @@ async def test_barrier_recovers_after_server_outage(
 ) -> None:
     """The errors that a step raises during the outage are classified as outages."""
     is_outage = accounts.barriers.is_outage
-    engine = create_async_engine(engine_url(database))
+    engine = create_async_engine(sqlalchemy_url(database))
     async with connected(database) as connection:
         with pytest.raises(psycopg.Error) as lost:
             async with barrier(connection):

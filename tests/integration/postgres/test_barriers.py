@@ -5,73 +5,38 @@ from __future__ import annotations
 import asyncio
 import inspect
 import threading
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import create_engine, text
+from sqlalchemy import create_engine
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint.coordinator.barrier import BarrierProvider, BarrierRow, OperationAlreadyFinished
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.coordinator.model import RunId
-from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.barrier_table import TABLE, BarrierTable
 from syncpoint.postgres import PostgreSQL
+from tests.support.participants.postgres.barriers import (
+    EARLIER,
+    LATER,
+    ORM_TAKE,
+    ROW,
+    SECONDS,
+    TAKE,
+    UNDO,
+    BarrierBlock,
+    accounts,
+    balance,
+    connected,
+    take,
+)
+from tests.support.participants.postgres.lock_waits import until_lock_wait
+from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.postgres import query
 
-SECONDS = 30.0
-EARLIER, LATER, LATEST = (RunId(f"0199f3c2-7a1{n}-7cc2-98a4-6c1c2f5d8a11") for n in range(3))
-ROW = BarrierRow(EARLIER, "book 'now' (é) 1", "step")
-UNDO = BarrierRow(EARLIER, ROW.step, "compensation")
-
-
-@pytest.fixture
-async def accounts(database: str) -> AsyncIterator[PostgreSQL]:
-    query(database, f"DROP TABLE IF EXISTS {TABLE}")
-    participant = PostgreSQL("accounts", database, pool_size=3)
-    await participant.open(binding())
-    assert await participant.barriers.create()
-    yield participant
-    await participant.close()
-
-
-BarrierBlock = Callable[[Any], Any]
-
-
-@asynccontextmanager
-async def connected(url: str, **options: Any) -> AsyncIterator[psycopg.AsyncConnection[Any]]:
-    async with await psycopg.AsyncConnection.connect(url, **options) as connection:
-        yield connection
-
-
-async def take(accounts: PostgreSQL, url: str, row: BarrierRow = ROW, amount: int = 1) -> bytes:
-    """Run a step that withdraws from alice once, and return its stored result."""
-    barrier = await accounts.barriers.barrier(row, timeout=SECONDS)
-    async with connected(url) as connection:
-        try:
-            async with barrier(connection) as effect:
-                await connection.execute(TAKE, (amount,))
-                effect.result(b"took %d" % amount)
-        except OperationAlreadyFinished as finished:
-            return finished.result or b"closed"
-    return b"took %d" % amount
-
-
-TAKE = "UPDATE account SET balance = balance - %s WHERE id = 'alice'"
-
-
-def balance(url: str) -> object:
-    return query(url, "SELECT balance FROM account WHERE id = 'alice'")[0][0]
-
-
-async def until_lock_wait(url: str) -> None:
-    waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-    while query(url, waits) == [(0,)]:
-        await asyncio.sleep(0.01)
+__all__ = ["accounts"]
 
 
 async def test_step_runs_once_and_repeats_get_its_result(
@@ -315,15 +280,8 @@ def on_psycopg(url: str, barrier: BarrierBlock) -> None:
         effect.result(b"once")
 
 
-def engine_url(url: str) -> str:
-    return url.replace("postgresql://", "postgresql+psycopg://")
-
-
-ORM_TAKE = text("UPDATE account SET balance = balance - 1 WHERE id = 'alice'")
-
-
 async def on_async_session(url: str, barrier: BarrierBlock) -> None:
-    engine = create_async_engine(engine_url(url), isolation_level="REPEATABLE READ")
+    engine = create_async_engine(sqlalchemy_url(url), isolation_level="REPEATABLE READ")
     try:
         async with AsyncSession(engine) as session, barrier(session) as effect:
             await session.execute(ORM_TAKE)
@@ -333,7 +291,7 @@ async def on_async_session(url: str, barrier: BarrierBlock) -> None:
 
 
 async def on_async_connection(url: str, barrier: BarrierBlock) -> None:
-    engine = create_async_engine(engine_url(url))
+    engine = create_async_engine(sqlalchemy_url(url))
     try:
         async with engine.connect() as connection, barrier(connection) as effect:
             await connection.execute(ORM_TAKE)
@@ -343,7 +301,7 @@ async def on_async_connection(url: str, barrier: BarrierBlock) -> None:
 
 
 def on_session(url: str, barrier: BarrierBlock) -> None:
-    engine = create_engine(engine_url(url))
+    engine = create_engine(sqlalchemy_url(url))
     try:
         with Session(engine) as session, barrier(session) as effect:
             session.execute(ORM_TAKE)
@@ -353,7 +311,7 @@ def on_session(url: str, barrier: BarrierBlock) -> None:
 
 
 def on_connection(url: str, barrier: BarrierBlock) -> None:
-    engine = create_engine(engine_url(url))
+    engine = create_engine(sqlalchemy_url(url))
     try:
         with engine.connect() as connection, barrier(connection) as effect:
             connection.execute(ORM_TAKE)

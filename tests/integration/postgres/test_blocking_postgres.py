@@ -19,8 +19,10 @@ from psycopg.rows import dict_row
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.participants.postgres.blocking import BlockingPostgreSQL
 from syncpoint.postgres import PostgreSQL
+from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank, blocking_bank
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE
 
 COUNT = "SELECT count(*) FROM account"
 
@@ -195,14 +197,17 @@ def test_pool_timeout_names_holders(database: str, second_database: str) -> None
             with bank.coordinator.blocking.transaction() as transaction:
                 bank.accounts.blocking.connection().execute("SELECT 1")
                 held.set()
-                assert release.wait(10)
+                assert release.wait(PATIENCE)
                 return transaction.id
 
         held = threading.Event()
         with ThreadPoolExecutor(1) as threads:
             holder = threads.submit(hold)
-            assert held.wait(10)
+            assert held.wait(PATIENCE)
+            limiter, pool = bank.coordinator._engine.limiter, bank.accounts._manager.pool
+            # timing: the clock is held until the transaction waits
             with (
+                clock_held(until=lambda: limiter.waiting or pool._slot_queue.waiters),
                 pytest.raises(TransactionAborted) as caught,
                 bank.coordinator.blocking.transaction(timeout=0.5),
             ):

@@ -22,14 +22,14 @@ from syncpoint.participants.postgres.connection.exchanges import ExchangeTimeout
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
+from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
-from tests.support.participants.postgres.branches import UPDATE
-from tests.support.participants.postgres.branches import open_branch
-from tests.support.waiting import until
-from tests.support.participants.postgres.branches import vote_after
+from tests.support.participants.postgres.branches import UPDATE, open_branch, vote_after
 from tests.support.participants.postgres.fast_path import assert_participant_idle
+from tests.support.participants.postgres.lock_waits import blocked_statement
 from tests.support.proxy import Proxy
 from tests.support.servers.postgres import query, sessions
+from tests.support.waiting import PATIENCE, until
 
 MEGABYTE = 1_000_000
 
@@ -127,13 +127,14 @@ async def test_notifies_respects_timeout(accounts: PostgreSQL, seconds: float) -
     assert await accounts.rollback(transaction.branch) == FINISHED
 
 
-@pytest.mark.parametrize("statement", ["SELECT pg_sleep(60)", "SELECT repeat('x', 200000000)"])
+@pytest.mark.parametrize("statement", ["SELECT pg_sleep(600)", "SELECT repeat('x', 200000000)"])
 async def test_connection_is_usable_after_cancelled_statement(
     accounts: PostgreSQL, statement: str
 ) -> None:
     async with open_branch(accounts) as (transaction, connection):
         for _ in range(2):
             with pytest.raises(TimeoutError):
+                # timing: either statement needs many more turns of the loop
                 async with connection.transaction(), asyncio.timeout(0.02):
                     await connection.execute(statement.encode())
         cursor = await connection.execute("SELECT 1")
@@ -157,46 +158,50 @@ async def test_use_from_another_loop_is_rejected(accounts: PostgreSQL) -> None:
 
 
 async def test_exchanges_have_own_timeouts_and_share_timer(database: str) -> None:
-    times = [0.5, 0.1, 0.4, 0.2, 30.0, 0.3]
+    times = [0.25, 0.05, 0.2, 0.1, PATIENCE, 0.15]
     connections = [await ServerConnection.open(database) for _ in times]
-    before, started = timers(), time.monotonic()
     ended: list[float] = []
 
     async def run_query(session: ServerConnection, seconds: float) -> None:
-        sleeps = 0.7 if seconds > 1 else 5.0
-        reply = await session.execute(f"SELECT pg_sleep({sleeps})".encode(), seconds)
+        reply = await session.execute(statement.encode(), seconds)
         assert reply.connected == (seconds > 1) and session.is_connected == (seconds > 1)
-        assert time.monotonic() - started >= min(seconds, 0.7) - 0.01
+        assert time.monotonic() - started >= min(seconds, 0.25) - 0.01
         ended.append(seconds)
 
-    pending = [
-        asyncio.create_task(run_query(connection, seconds))
-        for connection, seconds in zip(connections, times, strict=True)
-    ]
-    await asyncio.sleep(0)
-    assert timers() <= before + 3  # some were earlier than the one that was set
+    with blocked_statement(database) as statement, clock_held() as release:
+        before, started = timers(), time.monotonic()
+        pending = [
+            asyncio.create_task(run_query(connection, seconds))
+            for connection, seconds in zip(connections, times, strict=True)
+        ]
+        await asyncio.sleep(0)
+        release()
+        assert timers() <= before + 3  # some were earlier than the one that was set
+        await until(lambda: sum(task.done() for task in pending) == len(times) - 1)
     await asyncio.gather(*pending)
     assert ended == sorted(times)
     for connection in connections:
         connection.close()
 
 
-async def test_exchange_can_resume_after_timeout(session: ServerConnection) -> None:
-    session.pgconn.send_query(b"SELECT 7, pg_sleep(0.3)")
-    exchange = generators.execute(session.pgconn)
-    with pytest.raises(ExchangeTimeout):
-        await session.channel.run(exchange, 0.05)
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.05):
-            await session.channel.run(exchange)
-    (result,) = await session.channel.run(exchange, 10.0)
+async def test_exchange_can_resume_after_timeout(session: ServerConnection, database: str) -> None:
+    with blocked_statement(database) as statement:
+        session.pgconn.send_query(statement.encode())
+        exchange = generators.execute(session.pgconn)
+        with pytest.raises(ExchangeTimeout):
+            await session.channel.run(exchange, 0.05)
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(0.05):  # timing: the statement is blocked
+                await session.channel.run(exchange)
+    (result,) = await session.channel.run(exchange, PATIENCE)
     assert result.get_value(0, 0) == b"7"
 
 
 async def test_timeout_does_not_affect_next_exchange(session: ServerConnection) -> None:
-    assert (await session.execute(b"SELECT 1", 0.2)).succeeded
+    with clock_held():
+        assert (await session.execute(b"SELECT 1", 0.2)).succeeded
     session.pgconn.send_query(b"SELECT pg_sleep(0.4)")
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(PATIENCE):
         (result,) = await session.channel.run(generators.execute(session.pgconn))
     assert result.status == psycopg.pq.ExecStatus.TUPLES_OK
 
@@ -206,7 +211,7 @@ async def test_exchange_times_out_after_deadline_of_earlier_one(
 ) -> None:
     """The timer of a completed exchange fires first, and must be set again for the current one."""
     loop = asyncio.get_running_loop()
-    session.pgconn.send_query(b"SELECT pg_sleep(60)")
+    session.pgconn.send_query(b"SELECT pg_sleep(600)")
     exchange = generators.execute(session.pgconn)
     earlier = asyncio.create_task(session.channel.run(exchange, 0.05))
     await asyncio.sleep(0)
@@ -309,7 +314,7 @@ async def test_unsolicited_messages_are_read_by_next_exchange(database: str) -> 
 
 
 async def test_close_wakes_waiter(session: ServerConnection) -> None:
-    pending = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
+    pending = asyncio.create_task(session.execute(b"SELECT pg_sleep(600)"))
     await asyncio.sleep(0)
     session.close()
     async with asyncio.timeout(5):
@@ -320,7 +325,7 @@ async def test_close_wakes_waiter(session: ServerConnection) -> None:
 async def test_cancelled_exchange_closes_connection(
     session: ServerConnection,
 ) -> None:
-    pending = asyncio.create_task(session.execute(b"SELECT pg_sleep(60)"))
+    pending = asyncio.create_task(session.execute(b"SELECT pg_sleep(600)"))
     await asyncio.sleep(0)
     pending.cancel()
     with pytest.raises(asyncio.CancelledError):

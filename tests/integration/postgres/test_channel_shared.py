@@ -15,20 +15,21 @@ import pytest
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.runtime.timers import get_deadline_timer
+from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import (
     GIVE,
     SLOW,
     TAKE,
     Bank,
     blocking_bank,
+    is_sleeping,
     is_statement_running,
-    wait_until,
 )
-from tests.support.participants.postgres.branches import until
 from tests.support.participants.postgres.fast_path import (
     assert_participant_idle,
     record_fast_path_use,
 )
+from tests.support.waiting import until, until_blocking
 
 
 async def _transfer(bank: Bank) -> None:
@@ -66,7 +67,11 @@ async def test_thread_timeout_leaves_pool_usable(database: str, second_database:
     bank = Bank((database, second_database), pool_size=1)
 
     def late() -> None:
-        with bank.coordinator.blocking.transaction(timeout=1):
+        # timing: the clock is held until the statement runs
+        with (
+            clock_held(until=lambda: is_sleeping(database)),
+            bank.coordinator.blocking.transaction(timeout=0.2),
+        ):
             bank.ledger.blocking.connection().execute(GIVE)
             bank.accounts.blocking.connection().execute(SLOW)
 
@@ -88,6 +93,7 @@ async def test_random_cancellation_leaks_nothing(database: str, second_database:
     async with bank.coordinator:
         for _ in range(16):  # alice can pay for all of them, however many are cancelled too late
             callers = [asyncio.create_task(_transfer(bank)) for _ in range(6)]
+            # timing: chooses the moment to cancel, and any moment is valid
             await asyncio.sleep(rng.uniform(0, 0.03))
             for caller in rng.sample(callers, 4):
                 caller.cancel()
@@ -109,7 +115,7 @@ def test_many_threads_leak_nothing(database: str, second_database: str) -> None:
         with ThreadPoolExecutor(4) as threads:
             list(threads.map(lambda _: _transfer_blocking(bank), range(20)))
         engine = bank.coordinator.engine()
-        wait_until(lambda: not engine.drivers)
+        until_blocking(lambda: not engine.drivers)
         for participant in (bank.accounts, bank.ledger):
             assert_participant_idle(participant)
         assert bank.balances() == (80, 120) and bank.nothing_is_prepared()

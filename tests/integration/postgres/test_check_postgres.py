@@ -30,9 +30,9 @@ from syncpoint.participants.postgres.twophase import statements
 from syncpoint.participants.postgres.twophase.slots import RESERVE_FRACTION
 from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.proxy import Proxy
 from tests.support.servers.postgres import new_database, query
-from tests.support.servers.postgres_versions import server_for_version
 
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
@@ -190,7 +190,7 @@ async def test_synchronous_standbys(misconfigured_server: EmbeddedServer) -> Non
 
 
 async def test_check_reports_standby_and_disabled_slots() -> None:
-    with EmbeddedServer({"hot_standby": "on"}, max_prepared_transactions=0) as server:
+    with PrivateServer({"hot_standby": "on", "fsync": "on"}, max_prepared_transactions=0) as server:
         findings = await run_check(server.url())
         assert not must_change_subjects(findings)
         assert "SET max_prepared_transactions = 100; then restart" in findings["slots"].fix
@@ -415,7 +415,7 @@ async def test_check_reports_denied_query(private_database: str) -> None:
 
 
 async def test_check_notes_oldest_supported_version() -> None:
-    with server_for_version(13) as server:
+    with PrivateServer(major=13) as server:
         findings = await run_check(as_role(server.url(), "plain"), pool_size=3)
         assert must_change_subjects(findings) == {"fsync"}, (
             "off to save time, and a server of tests need not keep"

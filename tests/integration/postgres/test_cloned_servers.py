@@ -14,12 +14,13 @@ from syncpoint.coordinator.admin.check import run_checks
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_barriers import ROW
-from tests.support.participants.postgres.branches import until
+from tests.support.participants.postgres.barriers import ROW
 from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.proxy import Proxy
 from tests.support.servers.postgres import DATABASE, clean_database, query
-from tests.support.servers.replicas import NO_FSYNC, BaseBackup, once_at_failpoint
+from tests.support.servers.replicas import BaseBackup, once_at_failpoint
+from tests.support.waiting import until
 
 
 class Shards:
@@ -43,7 +44,7 @@ def shards(
     postgres_servers: tuple[EmbeddedServer, EmbeddedServer],
 ) -> Iterator[Shards]:
     directory = tmp_path_factory.mktemp("shards")
-    with EmbeddedServer(NO_FSYNC) as first:
+    with PrivateServer() as first:
         second = BaseBackup(first)
         bank = DurableBank(directory, clean_database(first), clean_database(postgres_servers[1]))
 

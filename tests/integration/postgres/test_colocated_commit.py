@@ -16,10 +16,10 @@ from syncpoint.coordinator.log.base import DecisionRecord, Proposal
 from syncpoint.coordinator.model import ABORT, TransactionId
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_coordinator import QUICK, Bank
+from tests.support.participants.postgres.durable_bank import QUICK, DurableBank
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.postgres import gids, query
-from tests.unit.scripted import wait_until
+from tests.support.waiting import until
 
 COMMIT = b"SET LOCAL client_min_messages = notice; SELECT log_"
 
@@ -30,9 +30,9 @@ def schema() -> str:
 
 
 @pytest.fixture
-def bank(schema: str, database: str, second_database: str) -> Bank:
+def bank(schema: str, database: str, second_database: str) -> DurableBank:
     """A bank whose decision log is in the ledger's database."""
-    return Bank(f"{second_database}?schema={schema}", database, second_database)
+    return DurableBank(f"{second_database}?schema={schema}", database, second_database)
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def watched(points: list[str]) -> object:
     failpoint.install(None)
 
 
-async def read_record(bank: Bank, schema: str, name: str) -> DecisionRecord | None:
+async def read_record(bank: DurableBank, schema: str, name: str) -> DecisionRecord | None:
     log, _ = open_log(f"{bank.urls[1]}?schema={schema}")
     await log.open()
     try:
@@ -57,7 +57,7 @@ async def read_record(bank: Bank, schema: str, name: str) -> DecisionRecord | No
         await log.close()
 
 
-async def transfer(bank: Bank) -> str:
+async def transfer(bank: DurableBank) -> str:
     """Run a transfer to completion and return its transaction id."""
     async with bank.coordinator.transaction() as transaction:
         await bank.take(30)
@@ -67,7 +67,7 @@ async def transfer(bank: Bank) -> str:
 
 @pytest.mark.parametrize("times", [1, 2], ids=["regular path", "fast path"])
 async def test_only_the_other_database_prepares(
-    bank: Bank, schema: str, points: list[str], times: int
+    bank: DurableBank, schema: str, points: list[str], times: int
 ) -> None:
     async with bank.coordinator:
         for _ in range(times):
@@ -87,7 +87,7 @@ async def test_only_the_other_database_prepares(
     ids=["it was done", "it was not done"],
 )
 async def test_log_resolves_lost_colocated_commit(
-    bank: Bank, fault: Fault, balances: tuple[int, int]
+    bank: DurableBank, fault: Fault, balances: tuple[int, int]
 ) -> None:
     port = int(bank.urls[1].rpartition(":")[2].partition("/")[0])
     async with Proxy(port) as proxy:
@@ -109,7 +109,7 @@ async def test_log_resolves_lost_colocated_commit(
     assert bank.in_doubt() == []
 
 
-async def test_deferred_constraint_aborts_both(bank: Bank) -> None:
+async def test_deferred_constraint_aborts_both(bank: DurableBank) -> None:
     async with bank.coordinator as coordinator:
         with pytest.raises(TransactionAborted, match="entry_note_key") as raised:
             async with coordinator.transaction():
@@ -120,7 +120,7 @@ async def test_deferred_constraint_aborts_both(bank: Bank) -> None:
     assert bank.balances() == (100, 100) and bank.in_doubt() == []
 
 
-async def test_recorded_abort_wins(bank: Bank, points: list[str]) -> None:
+async def test_recorded_abort_wins(bank: DurableBank, points: list[str]) -> None:
     async with bank.coordinator as coordinator:
         log = coordinator.engine().log
         with pytest.raises(TransactionAborted, match="an abort was recorded first") as raised:
@@ -133,7 +133,9 @@ async def test_recorded_abort_wins(bank: Bank, points: list[str]) -> None:
     assert bank.balances() == (100, 100) and bank.in_doubt() == []
 
 
-async def test_idempotency_key_and_result_are_recorded(bank: Bank, points: list[str]) -> None:
+async def test_idempotency_key_and_result_are_recorded(
+    bank: DurableBank, points: list[str]
+) -> None:
     @bank.coordinator.transactional(idempotency_key=lambda order: order, record_result=True)
     async def book(order: str) -> int:
         await bank.give(30)
@@ -147,7 +149,7 @@ async def test_idempotency_key_and_result_are_recorded(bank: Bank, points: list[
 
 @pytest.mark.parametrize("mode", ["REPEATABLE READ", "SERIALIZABLE"])
 async def test_snapshot_isolation_disables_colocated_commit(
-    bank: Bank, points: list[str], mode: str
+    bank: DurableBank, points: list[str], mode: str
 ) -> None:
     async with bank.coordinator as coordinator:
         await transfer(bank)
@@ -161,7 +163,9 @@ async def test_snapshot_isolation_disables_colocated_commit(
     assert bank.balances() == (40, 160)
 
 
-async def test_foreign_tables_must_be_prepared(bank: Bank, schema: str, points: list[str]) -> None:
+async def test_foreign_tables_must_be_prepared(
+    bank: DurableBank, schema: str, points: list[str]
+) -> None:
     """Writes through foreign tables commit in other databases."""
     url = bank.urls[1]
     bank.ledger = PostgreSQL("ledger", url, pool_size=1)  # so that its session is known already
@@ -189,7 +193,7 @@ async def test_foreign_tables_must_be_prepared(bank: Bank, schema: str, points: 
 
 
 async def test_role_without_log_privileges_prepares(
-    bank: Bank, schema: str, points: list[str]
+    bank: DurableBank, schema: str, points: list[str]
 ) -> None:
     with psycopg.connect(bank.urls[1], autocommit=True) as connection:
         connection.execute(f"CREATE ROLE {schema} LOGIN PASSWORD 'secret'".encode())
@@ -206,7 +210,7 @@ async def test_role_without_log_privileges_prepares(
     assert gids(bank.urls[1]) == []
 
 
-async def test_check_names_colocated_participant(bank: Bank) -> None:
+async def test_check_names_colocated_participant(bank: DurableBank) -> None:
     async with bank.coordinator:
         pass
     by_participant = {
@@ -219,7 +223,7 @@ async def test_check_names_colocated_participant(bank: Bank) -> None:
     assert "record the decisions" in by_participant["ledger"][-1].message
 
 
-async def test_replaced_log_rejects_decision(bank: Bank, schema: str) -> None:
+async def test_replaced_log_rejects_decision(bank: DurableBank, schema: str) -> None:
     async with bank.coordinator:
         await transfer(bank)
         await transfer(bank)
@@ -237,21 +241,23 @@ async def test_close_ends_log_sessions_if_completions_fail(
 
     log = f"{second_database}?schema={schema}&application_name={schema}"
     sessions = f"SELECT pid FROM pg_stat_activity WHERE application_name = '{schema}'"
-    async with Bank(log, database, second_database).coordinator as coordinator:
+    async with DurableBank(log, database, second_database).coordinator as coordinator:
         engine = coordinator.engine()  # held, so that garbage collection closes nothing
         monkeypatch.setattr(engine, "flush_completions", fail)
         assert query(second_database, sessions)
-    await wait_until(lambda: not query(second_database, sessions), 30)
+    await until(lambda: not query(second_database, sessions))
 
 
-async def test_colocated_commit_needs_no_task(bank: Bank, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_colocated_commit_needs_no_task(
+    bank: DurableBank, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.delattr(PostgreSQL, "commit_carrying")
     async with bank.coordinator:
         await transfer(bank)
     assert bank.balances() == (70, 130) and bank.in_doubt() == []
 
 
-async def test_unanswered_colocated_commit_is_rolled_back_after_abort(bank: Bank) -> None:
+async def test_unanswered_colocated_commit_is_rolled_back_after_abort(bank: DurableBank) -> None:
     port = int(bank.urls[1].rpartition(":")[2].partition("/")[0])
     async with Proxy(port) as proxy:
         bank.ledger = PostgreSQL("ledger", proxy.url(bank.urls[1]))
@@ -262,10 +268,10 @@ async def test_unanswered_colocated_commit_is_rolled_back_after_abort(bank: Bank
         async with bank.coordinator as coordinator:
             proxy.on(COMMIT, Fault.BLACK_HOLE)
             caller = asyncio.create_task(transfer(bank))
-            await wait_until(lambda: proxy.fired, 30)
+            await until(lambda: proxy.fired)
             caller.cancel()
             await asyncio.wait({caller})
-            await wait_until(lambda: not coordinator.engine().drivers, 30)
+            await until(lambda: not coordinator.engine().drivers)
             assert bank.balances() == (100, 100) and bank.in_doubt() == []
             # Its backend has not noticed the lost connection, but must not keep the row locked.
             query(bank.urls[1], "SELECT FROM account FOR UPDATE NOWAIT")

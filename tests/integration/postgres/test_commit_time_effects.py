@@ -15,6 +15,7 @@ import pytest
 from syncpoint import Coordinator, HeuristicOutcome, OutcomeUnknown, Status, TransactionAborted
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
+from tests.support.marks import long_except
 from tests.support.participants.postgres.bank import GIVE, TAKE
 from tests.support.participants.postgres.faulty_transfer import (
     ABORTED,
@@ -153,7 +154,7 @@ def test_failed_hidden_foreign_write_is_heuristic_outcome(disturbed: FaultyBank)
     assert "23505" in str(disturbed.error) and "accounts" in str(disturbed.error)
 
 
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection", "blocking session"))
 def test_foreign_write_with_second_branch_is_rejected_with_hint(
     disturbed: FaultyBank, databases: Databases, face: str
 ) -> None:
@@ -165,7 +166,7 @@ def test_foreign_write_with_second_branch_is_rejected_with_hint(
         assert (disturbed.bank.balances(), databases.notes()) == ((100, 100), [])
 
 
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "session", "blocking enlisted"))
 def test_foreign_read_commits(disturbed: FaultyBank, databases: Databases, face: str) -> None:
     query(databases.far, "INSERT INTO entry (note) VALUES ('read')")
     read = Step("execute", 0, "SELECT 1 / count(*) FROM far_entry")

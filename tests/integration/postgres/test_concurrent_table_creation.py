@@ -12,8 +12,8 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.kafka import outbox_table
 from syncpoint.participants.postgres import barrier_table, fence_table
 from tests.support.participants.kafka.outbox import Shop
-from tests.support.participants.postgres.branches import until
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 TABLES = {"fences": fence_table, "barriers": barrier_table, "outbox": outbox_table}
 BLOCKED = (

@@ -7,11 +7,11 @@ from contextlib import nullcontext, suppress
 import pytest
 
 from syncpoint import TransactionAborted
-from tests.integration.postgres.test_check_pooler import pooled
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
-from tests.support.participants.postgres.branches import until
 from tests.support.participants.postgres.fast_path import other_role
+from tests.support.participants.postgres.pooler import pooled
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until
 
 
 async def become_tenant(connection):

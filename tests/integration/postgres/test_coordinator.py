@@ -22,42 +22,9 @@ from syncpoint import (
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import id_floor
 from syncpoint.postgres import PostgreSQL
-from tests.support.servers.postgres import gids, query
-
-QUICK = Settings(
-    timeout=10, max_timeout=20, retention=60, sweep_interval=0.05, heartbeat_interval=0.05
-)
-
-
-class Bank:
-    """Two databases, a log file, and the coordinator of a service."""
-
-    def __init__(self, log: str, accounts: str, ledger: str) -> None:
-        self.urls = accounts, ledger
-        self.accounts = PostgreSQL("accounts", accounts, pool_size=4)
-        self.ledger = PostgreSQL("ledger", ledger, pool_size=4)
-        self.coordinator = Coordinator(
-            log, cluster="bank", participants=[self.accounts, self.ledger], settings=QUICK
-        )
-
-    async def take(self, amount: int, who: str = "alice") -> None:
-        connection = await self.accounts.connection()
-        await connection.execute(
-            "UPDATE account SET balance = balance - %s WHERE id = %s", (amount, who)
-        )
-
-    async def give(self, amount: int, who: str = "alice") -> None:
-        async with self.ledger.connection() as connection:
-            await connection.execute(
-                "UPDATE account SET balance = balance + %s WHERE id = %s", (amount, who)
-            )
-
-    def balances(self, who: str = "alice") -> tuple[object, object]:
-        statement = f"SELECT balance FROM account WHERE id = '{who}'"
-        return tuple(query(url, statement)[0][0] for url in self.urls)  # type: ignore[return-value]
-
-    def in_doubt(self) -> list[str]:
-        return [gid for url in self.urls for gid in gids(url)]
+from tests.support.participants.postgres.durable_bank import QUICK, DurableBank
+from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -66,11 +33,11 @@ def log_url(tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def bank(log_url: str, database: str, second_database: str) -> Bank:
-    return Bank(log_url, database, second_database)
+def bank(log_url: str, database: str, second_database: str) -> DurableBank:
+    return DurableBank(log_url, database, second_database)
 
 
-async def test_commit_applies_to_both_databases_and_is_logged(bank: Bank) -> None:
+async def test_commit_applies_to_both_databases_and_is_logged(bank: DurableBank) -> None:
     async with bank.coordinator as coordinator, coordinator.transaction() as transaction:
         await bank.take(30)
         await bank.give(30)
@@ -82,7 +49,7 @@ async def test_commit_applies_to_both_databases_and_is_logged(bank: Bank) -> Non
     assert bank.in_doubt() == []
 
 
-async def test_exception_rolls_back_both_databases(bank: Bank) -> None:
+async def test_exception_rolls_back_both_databases(bank: DurableBank) -> None:
     @bank.coordinator.transactional(timeout=5)
     async def transfer(amount: int) -> None:
         await bank.take(amount)
@@ -95,7 +62,7 @@ async def test_exception_rolls_back_both_databases(bank: Bank) -> None:
     assert bank.balances() == (100, 100)
 
 
-async def test_constraint_violation_aborts_both_databases(bank: Bank) -> None:
+async def test_constraint_violation_aborts_both_databases(bank: DurableBank) -> None:
     @bank.coordinator.transactional
     async def transfer() -> None:
         await bank.give(30)
@@ -109,7 +76,7 @@ async def test_constraint_violation_aborts_both_databases(bank: Bank) -> None:
     assert bank.in_doubt() == []
 
 
-async def test_transactional_returns_result_and_nested_calls_join(bank: Bank) -> None:
+async def test_transactional_returns_result_and_nested_calls_join(bank: DurableBank) -> None:
     @bank.coordinator.transactional
     async def take(amount: int) -> int:
         await bank.take(amount)
@@ -126,7 +93,7 @@ async def test_transactional_returns_result_and_nested_calls_join(bank: Bank) ->
     assert bank.balances() == (90, 110)
 
 
-async def test_concurrent_tasks_share_the_branch_and_transactions_do_not(bank: Bank) -> None:
+async def test_concurrent_tasks_share_the_branch_and_transactions_do_not(bank: DurableBank) -> None:
     @bank.coordinator.transactional
     async def transfer(who: str) -> None:
         await asyncio.gather(bank.take(1, who), bank.give(1, who), bank.take(1, who))
@@ -137,7 +104,7 @@ async def test_concurrent_tasks_share_the_branch_and_transactions_do_not(bank: B
     assert bank.balances("bob") == (98, 101)
 
 
-async def test_abort_by_id_ends_undecided_transaction(bank: Bank) -> None:
+async def test_abort_by_id_ends_undecided_transaction(bank: DurableBank) -> None:
     async with bank.coordinator as coordinator:
         with pytest.raises(TransactionAborted, match="an abort was recorded first"):
             async with coordinator.transaction() as transaction:
@@ -147,7 +114,7 @@ async def test_abort_by_id_ends_undecided_transaction(bank: Bank) -> None:
     assert bank.balances() == (100, 100)
 
 
-async def test_status_of_id_older_than_log_is_forgotten(bank: Bank) -> None:
+async def test_status_of_id_older_than_log_is_forgotten(bank: DurableBank) -> None:
     async with bank.coordinator as coordinator:
         ancient = id_floor(now_ms() - 86_400_000)
         assert await coordinator.status(ancient) is Status.FORGOTTEN
@@ -156,21 +123,19 @@ async def test_status_of_id_older_than_log_is_forgotten(bank: Bank) -> None:
             await coordinator.status("order-42")
 
 
-async def test_background_sweep_rolls_back_orphan(bank: Bank) -> None:
+async def test_background_sweep_rolls_back_orphan(bank: DurableBank) -> None:
     async with bank.coordinator as coordinator:
         engine = coordinator.engine()
         orphan = f"sp:{engine.identity.id}:{'d' * 16}:{id_floor(now_ms())}:{'0' * 16}"
         foreign = orphan.replace(engine.identity.id, "f" * 16)
         for gid in (orphan, foreign):
             query(bank.urls[0], f"BEGIN; SELECT pg_current_xact_id(); PREPARE TRANSACTION '{gid}'")
-        async with asyncio.timeout(10):
-            while orphan in bank.in_doubt():
-                await asyncio.sleep(0.01)
+        await until(lambda: orphan not in bank.in_doubt())
         assert bank.in_doubt() == [foreign]
     query(bank.urls[0], f"ROLLBACK PREPARED '{foreign}'")
 
 
-async def test_coordinator_reopens_on_another_loop_but_is_not_shared(bank: Bank) -> None:
+async def test_coordinator_reopens_on_another_loop_but_is_not_shared(bank: DurableBank) -> None:
     def open_elsewhere() -> None:
         async def use() -> None:
             with pytest.raises(TransactionError, match="another event loop"):
@@ -195,7 +160,7 @@ async def test_coordinator_reopens_on_another_loop_but_is_not_shared(bank: Bank)
     assert bank.balances() == (90, 110)
 
 
-def test_coordinator_reopens_after_loop_ended_without_close(bank: Bank) -> None:
+def test_coordinator_reopens_after_loop_ended_without_close(bank: DurableBank) -> None:
     """As in test suites with a loop for each test, whose fixtures forget to close."""
 
     async def open_only() -> None:
@@ -217,7 +182,7 @@ def test_coordinator_reopens_after_loop_ended_without_close(bank: Bank) -> None:
     assert bank.balances()[0] == 1
 
 
-async def test_closed_coordinator_error_explains_usage(bank: Bank) -> None:
+async def test_closed_coordinator_error_explains_usage(bank: DurableBank) -> None:
     with pytest.raises(TransactionError, match="async with coordinator"):
         async with bank.coordinator.transaction():
             pass
@@ -281,7 +246,9 @@ def test_timeout_above_maximum_is_rejected() -> None:
         coordinator.transaction(timeout=1000)
 
 
-async def test_unreadable_record_affects_only_its_transaction(bank: Bank, tmp_path: Path) -> None:
+async def test_unreadable_record_affects_only_its_transaction(
+    bank: DurableBank, tmp_path: Path
+) -> None:
     async with bank.coordinator as coordinator, coordinator.transaction() as transaction:
         await bank.take(1)
         await bank.give(1)
@@ -303,9 +270,9 @@ async def test_unreadable_record_affects_only_its_transaction(bank: Bank, tmp_pa
 async def test_several_coordinators_share_one_log_file(
     log_url: str, database: str, second_database: str
 ) -> None:
-    banks = [Bank(log_url, database, second_database) for _ in range(3)]
+    banks = [DurableBank(log_url, database, second_database) for _ in range(3)]
 
-    async def transfer(bank: Bank) -> None:
+    async def transfer(bank: DurableBank) -> None:
         async with bank.coordinator.transaction():
             await bank.take(1)
             await bank.give(1)

@@ -27,11 +27,13 @@ from syncpoint.participants.postgres.connection.first_exchange import UserStatem
 from syncpoint.participants.postgres.managed import base
 from syncpoint.participants.postgres.twophase import opening
 from syncpoint.postgres import PostgreSQL
-from tests.support.participants.postgres.bank import SLOW, TAKE, is_statement_running, wait_until
-from tests.support.participants.postgres.branches import BALANCE, until
+from tests.support.held_clock import clock_held
+from tests.support.participants.postgres.bank import SLOW, TAKE, is_sleeping, is_statement_running
+from tests.support.participants.postgres.branches import BALANCE
 from tests.support.proxy import Fault, Proxy
 from tests.support.round_trips import RoundTripCounter
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE, until, until_blocking
 
 TAKE_AMOUNT = "UPDATE account SET balance = balance - %s WHERE id = 'alice'"
 MARKER = "SELECT current_setting('syncpoint.branch', true) <> ''"
@@ -215,13 +217,14 @@ async def test_first_statement_through_libpq_is_in_branch(database, is_blocking)
 
 async def test_libpq_is_not_available_without_begin_after_deadline(database):
     async def body(connection):
-        wait_until(lambda: connection.terms.seconds_left < 0)  # blocks the deadline's timer
+        release()
+        until_blocking(lambda: connection.terms.seconds_left < 0)  # blocks the deadline's timer
         connection.pgconn.exec_(TAKE.encode())
 
     client = Client(database, is_blocking=False)
     async with client.coordinator:
-        with pytest.raises(TransactionError):
-            await client.run(body, timeout=0.2)
+        with clock_held() as release, pytest.raises(TransactionError):
+            await client.run(body, timeout=0.2)  # timing: the body releases the clock
     assert query(database, BALANCE) == [(100,)]
 
 
@@ -229,7 +232,7 @@ async def test_libpq_of_dead_session_aborts_retryably(database, is_blocking):
     async def body(connection):
         process = connection.info.backend_pid
         query(database, f"SELECT pg_terminate_backend({process})")
-        wait_until(lambda: not query(database, f"SELECT FROM pg_stat_get_activity({process})"))
+        until_blocking(lambda: not query(database, f"SELECT FROM pg_stat_get_activity({process})"))
         with pytest.raises(psycopg.OperationalError, match="did not confirm BEGIN"):
             connection.pgconn.exec_(TAKE.encode())
 
@@ -247,7 +250,7 @@ def test_exchange_waits_for_begin_that_another_thread_is_sending(database, monke
     def send_slowly(exchange, *arguments):
         next(exchange)
         is_sending.set()
-        wait_until(lambda: connection._waiting == 2)
+        until_blocking(lambda: connection._waiting == 2)
         return run_blocking(exchange, *arguments)
 
     def read_status():
@@ -422,7 +425,9 @@ async def test_replaced_session_keeps_cursor_settings_and_handlers(client, datab
     await client.run(body)
 
 
-async def test_silent_session_is_replaced_but_slow_statement_is_not(client, proxy, monkeypatch):
+async def test_silent_session_is_replaced_but_slow_statement_is_not(
+    client, proxy, database, monkeypatch
+):
     async def sleep(connection):
         process = connection.info.backend_pid
         return process, (await fetch(connection, "SELECT pg_backend_pid(), pg_sleep(0.6)"))[0]
@@ -432,10 +437,8 @@ async def test_silent_session_is_replaced_but_slow_statement_is_not(client, prox
         opening.BranchOpener, "_send_begin", lambda self, session, _: send_begin(self, session, 30)
     )
     monkeypatch.setattr(opening.BranchOpener, "begin_timeout", 0.5)
-    for _ in range(5):  # a busy machine may exceed the limit
+    with clock_held(until=lambda: is_sleeping(database)):
         before, after = await client.run(sleep)
-        if before == after:
-            break
     assert before == after
     proxy.forget_links()
     assert await client.run(lambda connection: fetch(connection, "SELECT 1")) == (1,)
@@ -443,7 +446,7 @@ async def test_silent_session_is_replaced_but_slow_statement_is_not(client, prox
 
 async def test_session_lost_after_begin_is_not_replaced(client, database):
     def terminate():
-        wait_until(lambda: is_statement_running(database, "pg_sleep"))
+        until_blocking(lambda: is_statement_running(database, "pg_sleep"))
         query(
             database,
             f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query = '{SLOW}'",
@@ -471,7 +474,11 @@ async def test_unreachable_server_fails_first_statement_retryably(client, proxy)
 async def test_deadline_ends_first_exchange(client, proxy, database, is_silent):
     if is_silent:
         proxy.forget_links()
-    with pytest.raises(TransactionError):
+    with (
+        clock_held(until=lambda: is_silent or is_sleeping(database)),
+        pytest.raises(TransactionError),
+    ):
+        # timing: the statement never ends
         await client.run(lambda connection: fetch(connection, SLOW), timeout=0.2)
     await until(lambda: not is_statement_running(database, "pg_sleep"))
     assert await client.run(lambda connection: fetch(connection, "SELECT 1")) == (1,)
@@ -485,8 +492,9 @@ async def test_deadline_ends_later_statement_on_silent_session(client, proxy):
         proxy.on(b"SELECT 2", Fault.BLACK_HOLE)
         await fetch(connection, "SELECT 2")
 
-    with pytest.raises(TransactionError):
-        await asyncio.wait_for(client.run(body, timeout=0.5), 30)
+    with clock_held(until=lambda: proxy.fired), pytest.raises(TransactionError):
+        # timing: the clock is held until the session is silent
+        await asyncio.wait_for(client.run(body, timeout=0.2), PATIENCE)
 
 
 @pytest.mark.parametrize("is_blocking", [False])
@@ -504,7 +512,7 @@ async def test_cancelled_first_statement_stops_and_aborts(client, database):
 
 def test_signal_in_first_statement_stops_it(database):
     def interrupt():
-        wait_until(lambda: is_statement_running(database, "pg_sleep"))
+        until_blocking(lambda: is_statement_running(database, "pg_sleep"))
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     client, thread = Client(database, is_blocking=True), threading.Thread(target=interrupt)
@@ -513,7 +521,7 @@ def test_signal_in_first_statement_stops_it(database):
         with pytest.raises(KeyboardInterrupt):
             client.run_blocking(lambda connection: fetch(connection, SLOW))
         thread.join()
-        wait_until(lambda: not is_statement_running(database, "pg_sleep"))
+        until_blocking(lambda: not is_statement_running(database, "pg_sleep"))
         assert client.run_blocking(lambda connection: fetch(connection, MARKER)) == (True,)
 
 

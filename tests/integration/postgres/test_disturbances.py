@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.participants.postgres.bank import wait_until
+from tests.support.marks import long_except
 from tests.support.participants.postgres.faulty_transfer import (
     ABORTED,
     API_VARIANTS,
@@ -21,6 +21,7 @@ from tests.support.participants.postgres.faulty_transfer import (
 )
 from tests.support.proxy import Fault
 from tests.support.servers.postgres import query
+from tests.support.waiting import until_blocking
 
 BOTH, NEITHER = (99, 101), (100, 100)
 PSYCOPG_APIS = [face for face in API_VARIANTS if "session" not in face]
@@ -54,7 +55,7 @@ def test_undisturbed_transfer_commits(disturbed: FaultyBank, face: str) -> None:
 
 @pytest.mark.parametrize("fault", [Fault.LOSE_REQUEST, Fault.LOSE_ANSWER], ids=lambda f: f.name)
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection", "blocking enlisted"))
 def test_cut_at_prepare(disturbed: FaultyBank, face: str, where: int, fault: Fault) -> None:
     disturbed.on(where, b"PREPARE TRANSACTION", fault)
     disturbed.run(face, transfer())
@@ -64,16 +65,16 @@ def test_cut_at_prepare(disturbed: FaultyBank, face: str, where: int, fault: Fau
 
 @pytest.mark.parametrize("fault", [Fault.LOSE_REQUEST, Fault.LOSE_ANSWER], ids=lambda f: f.name)
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "enlisted", "blocking"))
 def test_cut_at_commit_prepared(disturbed: FaultyBank, face: str, where: int, fault: Fault) -> None:
     disturbed.on(where, b"COMMIT PREPARED", fault)
     disturbed.run(face, transfer())
-    wait_until(lambda: disturbed.proxies[where].fired == [fault])
+    until_blocking(lambda: disturbed.proxies[where].fired == [fault])
     check(disturbed, COMMITTED)
 
 
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "session", "blocking"))
 def test_cut_between_begin_and_the_first_write(
     disturbed: FaultyBank, face: str, where: int
 ) -> None:
@@ -83,20 +84,20 @@ def test_cut_between_begin_and_the_first_write(
 
 
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "enlisted", "blocking session"))
 def test_cut_after_the_last_statement(disturbed: FaultyBank, face: str, where: int) -> None:
     disturbed.run(face, [*transfer(), Step("cut", where)])
     check(disturbed, ABORTED, "lost")
 
 
 @pytest.mark.parametrize("where", [0, 1])
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "session", "blocking enlisted"))
 def test_swallowed_error_aborts(disturbed: FaultyBank, face: str, where: int) -> None:
     disturbed.run(face, [*transfer(), Step("fail", where, "SELECT 1 / 0")])
     check(disturbed, ABORTED, "division by zero")
 
 
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection", "blocking session"))
 @pytest.mark.parametrize("verb", ["commit", "rollback"])
 def test_user_commit_or_rollback_has_no_effect(disturbed: FaultyBank, face: str, verb: str) -> None:
     first, second = transfer()
@@ -106,7 +107,7 @@ def test_user_commit_or_rollback_has_no_effect(disturbed: FaultyBank, face: str,
 
 @pytest.mark.parametrize("where", [0, 1])
 @pytest.mark.parametrize("statement", ["COMMIT", "ROLLBACK", "COMMIT AND CHAIN", "COMMIT; BEGIN"])
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "enlisted"))
 def test_raw_transaction_end_aborts(
     disturbed: FaultyBank, face: str, statement: str, where: int
 ) -> None:
@@ -114,7 +115,7 @@ def test_raw_transaction_end_aborts(
     check(disturbed, ABORTED, "sent as text")
 
 
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "session", "blocking"))
 def test_work_before_raw_commit_stays_committed(disturbed: FaultyBank, face: str) -> None:
     """It cannot be undone: the error says so, and the rest is rolled back."""
     first, second = transfer()
@@ -123,7 +124,7 @@ def test_work_before_raw_commit_stays_committed(disturbed: FaultyBank, face: str
     assert "part of the work may no longer be in the transaction" in str(disturbed.error)
 
 
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection", "blocking enlisted"))
 def test_deferred_constraint_aborts(disturbed: FaultyBank, face: str) -> None:
     twice = [Step("execute", 1, "INSERT INTO entry (note) VALUES ('same')")] * 2
     disturbed.run(face, [*transfer(), *twice])
@@ -139,7 +140,7 @@ def test_deferred_constraint_aborts(disturbed: FaultyBank, face: str) -> None:
         ("DECLARE held CURSOR WITH HOLD FOR SELECT 1", "WITH HOLD"),
     ],
 )
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "blocking session"))
 def test_unpreparable_statement_aborts(
     disturbed: FaultyBank, face: str, statement: str, reason: str
 ) -> None:
@@ -148,20 +149,20 @@ def test_unpreparable_statement_aborts(
 
 
 @pytest.mark.parametrize("what", ["copy", "pipeline", "stream"])
-@pytest.mark.parametrize("face", PSYCOPG_APIS)
+@pytest.mark.parametrize("face", long_except(PSYCOPG_APIS, "connection", "blocking enlisted"))
 def test_open_result_set_aborts(disturbed: FaultyBank, face: str, what: str) -> None:
     disturbed.run(face, [*transfer(), Step("leave open", 0, what)])
     check(disturbed, ABORTED, "still running")
 
 
-@pytest.mark.parametrize("face", PSYCOPG_APIS)
+@pytest.mark.parametrize("face", long_except(PSYCOPG_APIS, "enlisted", "blocking"))
 def test_open_server_cursor_commits(disturbed: FaultyBank, face: str) -> None:
     disturbed.run(face, [*transfer(), Step("leave open", 0, "cursor")])
     check(disturbed, COMMITTED)
 
 
 @pytest.mark.parametrize("statement", ["SET ROLE tenant", "SET LOCAL ROLE tenant"])
-@pytest.mark.parametrize("face", API_VARIANTS)
+@pytest.mark.parametrize("face", long_except(API_VARIANTS, "session"))
 def test_set_role_commits_and_is_reset(disturbed: FaultyBank, face: str, statement: str) -> None:
     """Only the owner of a branch may end it, and PREPARE makes the current role its owner."""
     url = disturbed.bank.direct[0]

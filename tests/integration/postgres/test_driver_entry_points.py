@@ -8,8 +8,8 @@ import pytest
 
 from syncpoint import Coordinator, Sagas, Settings
 from syncpoint.testing import rolled_back, rolled_back_blocking
-from tests.integration.postgres.test_barrier_drivers import TAKE
-from tests.integration.postgres.test_barriers import balance
+from tests.support.participants.postgres.bank import TAKE
+from tests.support.participants.postgres.barriers import balance
 from tests.support.participants.postgres.clients import open_client
 from tests.support.participants.postgres.engines import OTHER_DRIVERS, DriverApplication
 from tests.support.servers.postgres import gids

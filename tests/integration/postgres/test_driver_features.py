@@ -14,26 +14,22 @@ from syncpoint import Coordinator, LockLost, Sagas, TransactionAborted, Transact
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_drivers import (  # noqa: F401 - fixtures
+from tests.support.participants.http.services import open_shop
+from tests.support.participants.kafka.outbox import create_outbox_table
+from tests.support.participants.postgres.bank import TAKE, Bank
+from tests.support.participants.postgres.branches import interrupt_standby_wait, missing_standby
+from tests.support.participants.postgres.driver_fixtures import (
     assert_aborted_cleanly,
     bank,
     client,
+    with_coordinator,
 )
-from tests.support.participants.http.services import open_shop
-from tests.support.participants.kafka.outbox import UNREACHABLE_BROKER, create_outbox_table
-from tests.support.participants.postgres.bank import TAKE, Bank, wait_until
-from tests.support.participants.postgres.branches import interrupt_standby_wait, missing_standby
 from tests.support.participants.postgres.drivers import Client, Ignored
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until_blocking
 
-# ruff: noqa: F811 - the imported fixtures are parameters
-
-
-def with_coordinator(bank, log, *others):
-    participants = [bank.accounts, bank.ledger, *others]
-    bank.coordinator = Coordinator(log, cluster="bank", participants=participants)
-    return bank.coordinator
+__all__ = ["bank", "client"]
 
 
 async def test_driver_branch_checks_the_fencing_token(bank, client):
@@ -50,9 +46,11 @@ async def test_driver_branch_checks_the_fencing_token(bank, client):
     await assert_aborted_cleanly(bank, client)
 
 
-async def test_driver_branch_holds_the_rows_of_the_outbox(client, database, second_database):
+async def test_driver_branch_holds_the_rows_of_the_outbox(
+    client, database, second_database, refusing_port
+):
     bank = Bank((create_outbox_table(database), second_database), (client.target, second_database))
-    events = Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox=bank.accounts)
+    events = Kafka("events", f"127.0.0.1:{refusing_port}", mode="outbox", outbox=bank.accounts)
     value, headers = b"%s '\\\x00\xff", [("it's \\ %s \u00e9", b'"{,}\\'), ("empty", None)]
 
     def send(_):
@@ -68,10 +66,10 @@ async def test_driver_branch_holds_the_rows_of_the_outbox(client, database, seco
     assert bank.balances() == (99, 101)
 
 
-async def test_outbox_opens_the_branch_on_the_engine_for_a_later_session(database):
+async def test_outbox_opens_the_branch_on_the_engine_for_a_later_session(database, refusing_port):
     client = Client("asyncpg-engine", create_outbox_table(database))
     accounts = PostgreSQL("accounts", client.engine)
-    events = Kafka("events", UNREACHABLE_BROKER, mode="outbox", outbox=accounts)
+    events = Kafka("events", f"127.0.0.1:{refusing_port}", mode="outbox", outbox=accounts)
     coordinator = Coordinator("memory:", cluster="bank", participants=[accounts, events])
     async with coordinator, coordinator.transaction():
         await asyncio.gather(events.send("orders", b"1"), events.send("orders", b"2"))
@@ -152,7 +150,7 @@ async def test_driver_branch_votes_no_without_a_synchronous_standby(bank, client
     async with missing_standby(bank.direct[0]):
         transfer = asyncio.create_task(client.transfer(bank, TAKE))
         await interrupt_standby_wait(bank.direct[0])
-        await asyncio.to_thread(wait_until, lambda: not gids(bank.direct[1]))
+        await asyncio.to_thread(until_blocking, lambda: not gids(bank.direct[1]))
     with pytest.raises(TransactionAborted, match="no synchronous standby"):
         await transfer
     await assert_aborted_cleanly(bank, client)
@@ -177,7 +175,7 @@ async def test_asyncpg_write_after_the_vote_fails(database, second_database):
     async with bank.coordinator:
         transfer = asyncio.create_task(client.transfer(bank, take))
         await asyncio.to_thread(
-            wait_until, lambda: gids(database) and not enlisted[0].is_in_transaction()
+            until_blocking, lambda: gids(database) and not enlisted[0].is_in_transaction()
         )
         with pytest.raises(asyncpg.ReadOnlySQLTransactionError):
             await enlisted[0].execute("INSERT INTO entry (note) VALUES ('late')")

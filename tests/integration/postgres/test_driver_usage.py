@@ -11,14 +11,16 @@ import pytest
 from sqlalchemy import text
 
 from syncpoint import TransactionAborted
-from tests.integration.postgres.test_drivers import bank, client  # noqa: F401 - fixtures
-from tests.support.participants.postgres.bank import TAKE, Bank, is_statement_running, wait_until
+from tests.support.participants.postgres.bank import TAKE, Bank, is_statement_running
+from tests.support.participants.postgres.driver_fixtures import bank, client
 from tests.support.participants.postgres.drivers import Client, Ignored
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
+from tests.support.waiting import until_blocking
 
-# ruff: noqa: F811 - the imported fixtures are parameters
+__all__ = ["bank", "client"]
+
 
 FORK = """
 import os, sys
@@ -107,7 +109,8 @@ async def test_session_takes_its_snapshot_after_lock_table(bank, client):
         writer.execute(TAKE)
         task = asyncio.create_task(client.transfer(bank, *steps))
         await asyncio.to_thread(
-            wait_until, lambda: task.done() or is_statement_running(bank.direct[0], "LOCK TABLE")
+            until_blocking,
+            lambda: task.done() or is_statement_running(bank.direct[0], "LOCK TABLE"),
         )
     await task
 

@@ -8,16 +8,17 @@ import pytest
 
 from syncpoint import TransactionAborted
 from syncpoint.participants.postgres.drivers.session import DriverSession
-from tests.integration.postgres.test_driver_features import with_coordinator
-from tests.integration.postgres.test_drivers import (  # noqa: F401 - fixtures
+from tests.support.participants.postgres.bank import TAKE, Bank
+from tests.support.participants.postgres.driver_fixtures import (
     assert_aborted_cleanly,
     bank,
+    with_coordinator,
 )
-from tests.support.participants.postgres.bank import TAKE, Bank
 from tests.support.participants.postgres.drivers import Client, Ignored
 from tests.support.servers.postgres import query
 
-# ruff: noqa: F811 - the imported fixtures are parameters
+__all__ = ["bank"]
+
 
 FULL_CHECK = "pg_cursor()"
 

@@ -8,58 +8,35 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
+from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import (
     SLOW,
     TAKE,
     Bank,
+    is_sleeping,
     is_statement_running,
-    wait_until,
 )
-from tests.support.participants.postgres.drivers import KINDS, Client, Ignored
+from tests.support.participants.postgres.driver_fixtures import (
+    OPEN_TRANSACTIONS,
+    assert_aborted_cleanly,
+    bank,
+    client,
+)
+from tests.support.participants.postgres.drivers import Client, Ignored
 from tests.support.servers.postgres import query
+from tests.support.waiting import until_blocking
 
-QUICK_KINDS = ("asyncpg-engine", "psycopg2")
+__all__ = ["bank", "client"]
+
 LONG = pytest.mark.long
 SLOW_AT_COMMIT = """
 CREATE OR REPLACE FUNCTION nap() RETURNS trigger LANGUAGE plpgsql
-    AS 'BEGIN PERFORM pg_sleep(60); RETURN NULL; END';
+    AS 'BEGIN PERFORM pg_sleep(600); RETURN NULL; END';
 DROP TABLE IF EXISTS slow;
 CREATE TABLE slow (id int);
 CREATE CONSTRAINT TRIGGER nap AFTER INSERT ON slow INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION nap()
 """
-OPEN_TRANSACTIONS = (
-    "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() "
-    "AND backend_type = 'client backend' AND xact_start IS NOT NULL AND pid <> pg_backend_pid()"
-)
-
-
-@pytest.fixture(
-    params=[pytest.param(k, marks=() if k in QUICK_KINDS else pytest.mark.long) for k in KINDS]
-)
-async def client(request, database):
-    client = Client(request.param, database)
-    yield client
-    await client.close()
-
-
-@pytest.fixture
-async def bank(client, database, second_database):
-    bank = Bank((database, second_database), (client.target, second_database))
-    async with bank.coordinator:
-        yield bank
-
-
-async def assert_aborted_cleanly(bank, client):
-    """Nothing was committed or left open, and the pool's connection serves its next users."""
-    await asyncio.to_thread(
-        wait_until,
-        lambda: bank.nothing_is_prepared() and not query(bank.direct[0], OPEN_TRANSACTIONS),
-    )
-    assert bank.balances() == (100, 100)
-    await client.run_alone(TAKE)
-    await client.transfer(bank, TAKE)
-    assert bank.balances() == (98, 101)
 
 
 async def test_driver_branch_commits_in_two_phases_one_phase_and_read_only(bank, client):
@@ -136,8 +113,12 @@ async def test_driver_serialization_failure_is_retried(bank, client):
 
 
 async def test_driver_deadline_stops_a_running_statement(bank, client):
-    with pytest.raises(TransactionAborted, match="deadline"):
-        await client.transfer(bank, TAKE, SLOW, timeout=0.7)
+    with (
+        clock_held(until=lambda: is_sleeping(client.url)),
+        pytest.raises(TransactionAborted, match="deadline"),
+    ):
+        # timing: the clock is held until the statement runs
+        await client.transfer(bank, TAKE, SLOW, timeout=0.2)
     await assert_aborted_cleanly(bank, client)
 
 
@@ -145,8 +126,9 @@ async def test_driver_deadline_stops_a_running_statement(bank, client):
 @pytest.mark.parametrize("give", [True, False])
 async def test_driver_deadline_stops_a_slow_prepare_or_commit(bank, client, give):
     query(bank.direct[0], SLOW_AT_COMMIT)
-    with pytest.raises(TransactionError):
+    with clock_held(until=lambda: is_sleeping(client.url)), pytest.raises(TransactionError):
         steps = (TAKE, "INSERT INTO slow VALUES (1)")
+        # timing: the clock is held until the trigger runs
         await client.transfer(bank, *steps, give=give, timeout=1)
     await assert_aborted_cleanly(bank, client)
 
@@ -155,7 +137,9 @@ async def test_driver_deadline_stops_a_slow_prepare_or_commit(bank, client, give
 async def test_driver_cancellation_during_prepare_leaves_nothing(bank, client):
     query(bank.direct[0], SLOW_AT_COMMIT)
     task = asyncio.create_task(client.transfer(bank, TAKE, "INSERT INTO slow VALUES (1)"))
-    await asyncio.to_thread(wait_until, lambda: is_statement_running(bank.direct[0], "PREPARE T"))
+    await asyncio.to_thread(
+        until_blocking, lambda: is_statement_running(bank.direct[0], "PREPARE T")
+    )
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -165,11 +149,12 @@ async def test_driver_cancellation_during_prepare_leaves_nothing(bank, client):
 @pytest.mark.parametrize("client", ["psycopg2", "psycopg2-session"], indirect=True)
 async def test_driver_write_after_the_deadline_fails(bank, client):
     def outlast_deadline(_):
-        wait_until(lambda: not query(bank.direct[0], OPEN_TRANSACTIONS))
+        release()
+        until_blocking(lambda: not query(bank.direct[0], OPEN_TRANSACTIONS))
 
-    with pytest.raises(TransactionAborted, match="deadline"):
+    with clock_held() as release, pytest.raises(TransactionAborted, match="deadline"):
         steps = (TAKE, outlast_deadline, Ignored(TAKE), Ignored("COMMIT"))
-        await client.transfer(bank, *steps, timeout=0.5)
+        await client.transfer(bank, *steps, timeout=0.2)  # timing: a step releases the clock
     await assert_aborted_cleanly(bank, client)
 
 
@@ -211,7 +196,9 @@ async def test_driver_statement_that_outlives_the_function_aborts(bank, client):
 
     async def leave_running(connection):
         tasks.append(asyncio.create_task(connection.execute(SLOW)))
-        await asyncio.to_thread(wait_until, lambda: is_statement_running(bank.direct[0], "sleep"))
+        await asyncio.to_thread(
+            until_blocking, lambda: is_statement_running(bank.direct[0], "sleep")
+        )
 
     with pytest.raises(TransactionAborted):
         await client.transfer(bank, TAKE, leave_running)

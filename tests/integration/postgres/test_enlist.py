@@ -23,10 +23,11 @@ from tests.support.participants.postgres.bank import (
     Bank,
     blocking_bank,
     is_statement_running,
-    wait_until,
 )
+from tests.support.participants.postgres.lock_waits import blocked_statement
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.postgres import new_database, query
+from tests.support.waiting import until, until_blocking
 
 
 @pytest.fixture
@@ -177,9 +178,10 @@ async def test_unusable_connection_is_rejected_with_fix(
             external, TransactionError, "a session with an open transaction.*Commit it"
         )
         await external.rollback()
-        running_one = asyncio.create_task(external.execute("SELECT pg_sleep(0.5)"))
-        await asyncio.sleep(0)
-        await assert_rejected(external, TransactionError, "a statement is running on it")
+        with blocked_statement(bank.direct[0]) as statement:
+            running_one = asyncio.create_task(external.execute(statement.encode()))
+            await asyncio.sleep(0)
+            await assert_rejected(external, TransactionError, "a statement is running on it")
         await running_one
         await external.rollback()
         async with external.pipeline():
@@ -250,8 +252,7 @@ async def test_running_statement_at_commit_closes_connection(bank: Bank) -> None
                 await bank.accounts.enlist(external)
                 await give(bank)
                 stray = asyncio.create_task(external.execute(SLOW.encode()))
-                while not is_statement_running(bank.direct[0], "pg_sleep"):
-                    await asyncio.sleep(0.01)
+                await until(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
         with pytest.raises(TransactionError):
             await stray
         assert external.closed and bank.balances() == (100, 100)
@@ -290,8 +291,7 @@ async def test_lost_connection_aborts_and_stays_closed(
         assert proxy.fired == [Fault.LOSE_ANSWER]
         assert external.closed
         assert bank.balances() == (100, 100)
-        while not bank.nothing_is_prepared():
-            await asyncio.sleep(0.01)
+        await until(lambda: bank.nothing_is_prepared())
 
 
 def test_sync_connection_can_be_enlisted(database: str, second_database: str) -> None:
@@ -351,6 +351,6 @@ def test_sync_connection_is_revoked_from_busy_thread(database: str, second_datab
             bank.accounts.blocking.enlist(external)
             bank.ledger.blocking.connection().execute(GIVE.encode())
             stray = threads.submit(copy_context().run, external.execute, SLOW.encode())
-            wait_until(lambda: is_statement_running(database, "pg_sleep"))
+            until_blocking(lambda: is_statement_running(database, "pg_sleep"))
         assert isinstance(stray.exception(10), TransactionError)
         assert external.closed and bank.balances() == (100, 100)

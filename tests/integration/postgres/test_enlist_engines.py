@@ -13,8 +13,10 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import Session
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from tests.support.participants.postgres.bank import SLOW, is_statement_running, wait_until
+from tests.support.held_clock import clock_held
+from tests.support.participants.postgres.bank import SLOW, is_sleeping, is_statement_running
 from tests.support.participants.postgres.orm import Author, Shop, sqlalchemy_url
+from tests.support.waiting import until_blocking
 
 LEVEL = text("SELECT current_setting('transaction_isolation')")
 TENANT = text("SELECT current_setting('my.tenant', true)")
@@ -68,7 +70,7 @@ async def test_cancelled_statement_leaves_no_connection_open(
             await external.execute(text(SLOW))
 
     task = asyncio.create_task(request())
-    await asyncio.to_thread(wait_until, lambda: is_statement_running(shop.urls[0], "pg_sleep"))
+    await asyncio.to_thread(until_blocking, lambda: is_statement_running(shop.urls[0], "pg_sleep"))
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -83,7 +85,7 @@ async def test_swallowed_cancellation_votes_no(shop: Shop, engine: AsyncEngine) 
                 await shop.accounts.enlist(session)
                 statement = asyncio.create_task(session.execute(text(SLOW)))
                 await asyncio.to_thread(
-                    wait_until, lambda: is_statement_running(shop.urls[0], "pg_sleep")
+                    until_blocking, lambda: is_statement_running(shop.urls[0], "pg_sleep")
                 )
                 statement.cancel()
                 with pytest.raises(asyncio.CancelledError):
@@ -96,8 +98,12 @@ async def test_deadline_during_statement_logs_no_pool_error(
     shop: Shop, engine: AsyncEngine, make: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     async with make(engine) as external:
-        with pytest.raises(TransactionAborted, match="deadline"):
-            async with shop.coordinator.transaction(timeout=0.5):
+        with (
+            clock_held(until=lambda: is_sleeping(shop.urls[0])),
+            pytest.raises(TransactionAborted, match="deadline"),
+        ):
+            # timing: the clock is held until the statement runs
+            async with shop.coordinator.transaction(timeout=0.2):
                 await shop.accounts.enlist(external)
                 await external.execute(text(SLOW))
         assert await external.scalar(text("SELECT 1")) == 1
@@ -112,9 +118,11 @@ def test_deadline_during_sync_statement_logs_no_pool_error(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with make(blocking_engine) as external:
+        # timing: the clock is held until the statement runs
         with (
+            clock_held(until=lambda: is_sleeping(blocking_shop.urls[0])),
             pytest.raises(TransactionAborted, match="deadline"),
-            blocking_shop.coordinator.blocking.transaction(timeout=0.5),
+            blocking_shop.coordinator.blocking.transaction(timeout=0.2),
         ):
             blocking_shop.accounts.blocking.enlist(external)
             external.execute(text(SLOW))

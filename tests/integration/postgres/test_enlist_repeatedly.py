@@ -12,16 +12,13 @@ from sqlalchemy.exc import ProgrammingError
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted
-from tests.integration.postgres.test_drivers import (  # noqa: F401 - fixtures
-    assert_aborted_cleanly,
-    bank,
-    client,
-)
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
+from tests.support.participants.postgres.driver_fixtures import assert_aborted_cleanly, bank, client
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.postgres import query
 
-# ruff: noqa: F811 - the imported fixtures are parameters
+__all__ = ["bank", "client"]
+
 
 keeping_session_state = pytest.mark.parametrize(
     "client", ["asyncpg-engine", "psycopg2"], indirect=True

@@ -16,6 +16,7 @@ from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 TENANT = text("SELECT current_setting('app.tenant', true)")
 POLICY = """
@@ -43,8 +44,7 @@ async def test_slot_holder_that_waits_for_engine_pool_admits_holder_of_its_conne
     async with coordinator, AsyncSession(engine) as session:
         await session.execute(TENANT)
         waiting = asyncio.create_task(step())
-        while not coordinator._engine.limiter.in_use:
-            await asyncio.sleep(0.001)
+        await until(lambda: coordinator._engine.limiter.in_use)
         async with coordinator.transaction(timeout=30):
             await accounts.enlist(session)
         assert await waiting == 1

@@ -13,8 +13,10 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.postgres import PostgreSQL
+from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 INSERT = "INSERT INTO marks VALUES (1)"
 NO_CACHES = {"statement_cache_size": 0, "prepared_statement_cache_size": 0}
@@ -160,9 +162,11 @@ async def test_session_without_statement_is_ordinary_afterwards(application):
 @pytest.mark.long
 async def test_first_statement_after_deadline_commits_nothing(application):
     async with AsyncSession(application.engine) as session:
-        with pytest.raises((TransactionError, exc.SQLAlchemyError)):
-            async with application.coordinator.transaction(timeout=1.0):
+        with clock_held() as release, pytest.raises((TransactionError, exc.SQLAlchemyError)):
+            # timing: the body releases the clock
+            async with application.coordinator.transaction(timeout=0.2):
                 await application.database.enlist(session)
+                release()
                 with suppress(asyncio.CancelledError):
                     await asyncio.Event().wait()
                 await insert(session)
@@ -241,8 +245,7 @@ async def test_cancelled_first_statement_leaves_engine_usable(application):
         holder.execute("SELECT pg_advisory_xact_lock(43)")
         task = asyncio.create_task(application.run(wait_for_lock))
         waiting = "SELECT FROM pg_locks WHERE objid = 43 AND NOT granted"
-        while not holder.execute(waiting).rowcount and not task.done():
-            await asyncio.sleep(0.01)
+        await until(lambda: holder.execute(waiting).rowcount or task.done())
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task

@@ -9,8 +9,10 @@ import pytest
 
 from syncpoint import TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
-from tests.support.participants.postgres.bank import GIVE, TAKE, blocking_bank, wait_until
+from tests.support.held_clock import clock_held
+from tests.support.participants.postgres.bank import GIVE, TAKE, blocking_bank
 from tests.support.servers.postgres import query
+from tests.support.waiting import until_blocking
 
 
 def test_work_after_deadline_is_not_committed(database: str, second_database: str) -> None:
@@ -26,19 +28,23 @@ def test_work_after_deadline_is_not_committed(database: str, second_database: st
             statement = "INSERT INTO entry (note) VALUES ('tried')"
             bank.accounts.blocking.connection().execute(statement.encode())
 
-        @bank.coordinator.transactional(timeout=1)
+        @bank.coordinator.transactional(timeout=0.2)  # timing: the body releases the clock
         def transfer() -> None:
             transaction = current()
             assert transaction is not None
             bank.accounts.blocking.connection().execute(TAKE)
-            wait_until(lambda: transaction.has_ended)
+            release()
+            until_blocking(lambda: transaction.has_ended)
             for use in (credit, bank.accounts.blocking.connection, bank.ledger.blocking.session):
                 with pytest.raises(TransactionError) as raised:
                     use()
                 errors.append(raised.value)
             note()  # `requires_new` is independent of the expired transaction
 
-        with pytest.raises(TransactionAborted, match=r"deadline of 1 s"):
+        with (
+            clock_held() as release,
+            pytest.raises(TransactionAborted, match=r"deadline of 0\.2 s"),
+        ):
             transfer()
         assert len(errors) == 3 and bank.balances() == (100, 100)
         assert query(database, "SELECT note FROM entry") == [("tried",)]

@@ -20,17 +20,19 @@ from sqlalchemy.orm import Session
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.runtime import failpoint
+from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import (
     GIVE,
     SLOW,
     TAKE,
     Bank,
     blocking_bank,
+    is_sleeping,
     is_statement_running,
-    wait_until,
 )
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.postgres import query
+from tests.support.waiting import until, until_blocking
 
 Borrow = Callable[[], AbstractAsyncContextManager[Any]]
 BlockingBorrow = Callable[[], AbstractContextManager[Any]]
@@ -120,8 +122,7 @@ async def test_cancellation_during_commit_returns_connection(bank: Bank, borrow:
             await task
         assert reached == [point]
         await assert_pool_is_usable(borrow)
-    while not bank.nothing_is_prepared():
-        await asyncio.sleep(0.01)
+    await until(lambda: bank.nothing_is_prepared())
     alice, bob = bank.balances()
     assert alice + bob == 200 and alice < 100
 
@@ -137,13 +138,15 @@ async def test_blocked_commit_continues_after_cancellation(bank: Bank, borrow: B
     with psycopg.connect(bank.direct[0], autocommit=True) as holder:
         holder.execute(HELD)
         task = asyncio.create_task(request())
-        await asyncio.to_thread(wait_until, lambda: is_statement_running(bank.direct[0], "COMMIT"))
+        await asyncio.to_thread(
+            until_blocking, lambda: is_statement_running(bank.direct[0], "COMMIT")
+        )
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
         await assert_pool_is_usable(borrow)
         assert bank.balances()[0] == 100
-    await asyncio.to_thread(wait_until, lambda: bank.balances()[0] == 99)
+    await asyncio.to_thread(until_blocking, lambda: bank.balances()[0] == 99)
 
 
 async def test_second_cancellation_takes_effect_immediately(bank: Bank, borrow: Borrow) -> None:
@@ -157,12 +160,14 @@ async def test_second_cancellation_takes_effect_immediately(bank: Bank, borrow: 
     with psycopg.connect(bank.direct[0], autocommit=True) as holder:
         holder.execute(HELD)
         task = asyncio.create_task(request())
-        await asyncio.to_thread(wait_until, lambda: is_statement_running(bank.direct[0], "COMMIT"))
+        await asyncio.to_thread(
+            until_blocking, lambda: is_statement_running(bank.direct[0], "COMMIT")
+        )
         while not task.done():
             task.cancel()
             await asyncio.sleep(0)
         await assert_pool_is_usable(borrow)
-    await asyncio.to_thread(wait_until, lambda: bank.balances()[0] == 99)
+    await asyncio.to_thread(until_blocking, lambda: bank.balances()[0] == 99)
 
 
 async def test_pool_block_ending_inside_transaction_is_rejected(bank: Bank, database: str) -> None:
@@ -211,7 +216,10 @@ def test_sync_deadline_returns_connection(
 ) -> None:
     with blocking_bank((database, second_database)) as bank:
         for _ in range(2):
+            until_blocking(lambda: not is_sleeping(database))
+            # timing: the clock is held until the statement runs
             with (
+                clock_held(until=lambda: is_sleeping(database)),
                 pytest.raises(TransactionAborted, match="deadline"),
                 blocking_borrow() as external,
                 bank.coordinator.blocking.transaction(timeout=0.3),
@@ -227,15 +235,18 @@ def test_connection_rejects_writes_after_deadline(database: str, second_database
         blocking_bank((database, second_database)) as bank,
         psycopg.connect(database, autocommit=True) as external,
     ):
+        # timing: the body releases the clock
         with (
+            clock_held() as release,
             pytest.raises(TransactionAborted, match="deadline"),
             bank.coordinator.blocking.transaction(timeout=0.2),
         ):
             bank.accounts.blocking.enlist(external)
             external.execute("SELECT 1")
+            release()
             pid = external.info.backend_pid
             idle = f"SELECT 1 FROM pg_stat_activity WHERE pid = {pid} AND state = 'idle'"
-            wait_until(lambda: query(database, idle))  # it was rolled back
+            until_blocking(lambda: query(database, idle))  # it was rolled back
             with pytest.raises(TransactionError, match="cannot be used any more"):
                 external.execute(TAKE)
         assert bank.balances()[0] == 100

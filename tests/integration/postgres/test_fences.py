@@ -27,10 +27,11 @@ from syncpoint.coordinator.log.base import KeyState, scan_all_records
 from syncpoint.coordinator.model import Claim, HeldLock
 from syncpoint.participants.postgres import fence_table, fencing
 from syncpoint.postgres import PostgreSQL
+from tests.support.participants.postgres.branches import BALANCE
+from tests.support.participants.postgres.fences import SET, read
+from tests.support.participants.postgres.lock_waits import until_lock_wait
 from tests.support.servers.postgres import query
-
-BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
-SET = "UPDATE account SET balance = %s WHERE id = 'alice'"
+from tests.support.waiting import until
 
 
 class Shop:
@@ -73,22 +74,11 @@ async def open_shop(database: str) -> AsyncIterator[Callable[..., Any]]:
         yield open_one
 
 
-async def until_lock_wait(url: str) -> None:
-    waits = "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
-    while query(url, waits) == [(0,)]:
-        await asyncio.sleep(0.01)
-
-
 async def acquire_expired_lock(coordinator: Coordinator, name: str) -> Lock:
     """Acquire a lock that expires immediately, so that another holder can take it."""
     lock = coordinator.lock(name, ttl=0.001)
     await lock.__aenter__()
     return lock
-
-
-async def read(connection: Any) -> int:
-    row = await (await connection.execute(BALANCE)).fetchone()
-    return int(row[0])
 
 
 @pytest.mark.parametrize("level", IsolationLevel)
@@ -281,8 +271,7 @@ async def test_old_tokens_are_purged_while_lock_is_used(open_shop: Callable[...,
     query(shop.url, "INSERT INTO syncpoint_fence VALUES ('long ago', 1), ('alice', 2)")
     async with coordinator.lock("alice") as lock, accounts.fenced(lock):
         pass
-    while query(shop.url, "SELECT name FROM syncpoint_fence") != [("alice",)]:
-        await asyncio.sleep(0.01)
+    await until(lambda: query(shop.url, "SELECT name FROM syncpoint_fence") == [("alice",)])
 
 
 async def test_transactional_lock_checks_token_automatically(

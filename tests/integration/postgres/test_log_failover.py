@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 
 import pytest
 
@@ -14,25 +14,25 @@ from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.members.base import Heartbeat
-from syncpoint.coordinator.model import ABORT, Decision, Verdict
+from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
-from tests.integration.conformance.log_suite import KEY, MEMBER, LogHarness
-from tests.support.participants.postgres.durable_bank import DurableBank
-from tests.support.waiting import PATIENCE
+from tests.integration.conformance.log_suite import KEY, MEMBER
+from tests.integration.postgres.logs import (
+    COMMIT,
+    cancel_replication_wait,
+    open_log_with_harness,
+    replace_server,
+)
 from tests.support.participants.postgres.branches import missing_standby
-from tests.support.waiting import until
+from tests.support.participants.postgres.durable_bank import DurableBank
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import new_log, new_server, query
 from tests.support.servers.replicas import NO_FSYNC, STANDBY, BaseBackup, Standby
 from tests.support.servers.signals import suspend_process
-from tests.integration.postgres.logs import replace_server, cancel_replication_wait, open_log_with_harness, COMMIT
+from tests.support.waiting import until
 
 QUIET_SESSION = "options=-cclient_min_messages%3Derror%20-csynchronous_commit%3Doff"
-
-
-
-
 
 
 async def find_by_read(log, transaction):
@@ -90,7 +90,9 @@ async def test_colocated_commit_is_not_obeyed_until_replicated(database, second_
     """Neither its own process nor another one's recovery commits the prepared branch."""
     log = f"{second_database}?schema=log_colocated&application_name="
     query(second_database, "DROP SCHEMA IF EXISTS log_colocated CASCADE")
-    owner, other = (DurableBank(log + name, database, second_database) for name in ("owner", "other"))
+    owner, other = (
+        DurableBank(log + name, database, second_database) for name in ("owner", "other")
+    )
 
     async def transfer(ready, proceed):
         async with owner.coordinator.transaction():
@@ -139,8 +141,6 @@ def template_server():
 def primary(template_server):
     """A running server that the test may stop."""
     return template_server.start()
-
-
 
 
 def send_heartbeats(url, count):
@@ -214,13 +214,13 @@ async def test_older_copy_stops_heartbeats_and_stays_rejected(primary):
 
 async def wait_for_rejection(client, request, reason):
     """Repeat a request, which must never succeed, until it fails for `reason`."""
-    async with asyncio.timeout(PATIENCE):
-        while True:
-            with pytest.raises(LogUnavailable) as raised:
-                await client.perform_once(request)
-            if reason in str(raised.value):
-                return
-            await asyncio.sleep(0.01)
+
+    async def is_rejected():
+        with pytest.raises(LogUnavailable) as raised:
+            await client.perform_once(request)
+        return reason in str(raised.value)
+
+    await until(is_rejected)
 
 
 async def test_lossless_failover_ignores_lost_heartbeats(primary):

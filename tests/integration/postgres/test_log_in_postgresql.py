@@ -26,9 +26,12 @@ from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.durability import assert_acknowledged_decisions_survive
+from tests.support.held_clock import clock_held
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import new_log, query
 from tests.support.servers.replicas import BaseBackup, Standby
+from tests.support.waiting import PATIENCE, until
 
 COMMIT = Decision(Verdict.COMMIT)
 
@@ -50,7 +53,7 @@ async def opened(url: str) -> AsyncIterator[tuple[Log, LogHarness]]:
 @pytest.fixture
 def server() -> Iterator[EmbeddedServer]:
     """A server that the test may stop or kill."""
-    with EmbeddedServer({"wal_level": "replica", "max_wal_senders": "4"}) as server:
+    with PrivateServer({"wal_level": "replica", "max_wal_senders": "4"}) as server:
         yield server
 
 
@@ -80,15 +83,16 @@ async def test_conflicting_proposals_record_one_decision(url: str) -> None:
 async def test_request_to_unresponsive_server_times_out(server: EmbeddedServer) -> None:
     parsed = PostgresURL.parse(new_log(server))
     store = PostgresStore(parsed, request_seconds=0.5)
-    await store.open()
     step = KVTransaction(then=(Put(b"key", b"value"),))
-    await store.perform(step)
+    with clock_held():
+        await store.open()
+        await store.perform(step)
     assert server.process_id is not None
     with psycopg.connect(server.url()) as blocking:
         blocking.execute(f"LOCK TABLE {parsed.schema}.log")
         with pytest.raises(LogUnavailable, match="no answer within"):
             await store.perform(step)
-    assert (await store.get(Get(b"key"))).pairs[0].value == b"value"
+    assert (await store.get(Get(b"key"), seconds=PATIENCE)).pairs[0].value == b"value"
     await store.close()
 
 
@@ -108,7 +112,7 @@ async def test_session_closes_after_its_reader_finishes(server: EmbeddedServer) 
     """Freeing a libpq connection while it is being read crashes the process."""
     parsed = PostgresURL.parse(new_log(server))
     session = await StoreSession.open(parsed, 5.0)
-    reader = asyncio.create_task(session.query("SELECT pg_sleep(10)", 0.05))
+    reader = asyncio.create_task(session.query("SELECT pg_sleep(600)", 0.05))
     await asyncio.sleep(0)
     session.close()
     assert not session._raw.closed
@@ -161,9 +165,13 @@ async def test_request_that_queued_for_a_session_keeps_its_whole_timeout(url, mo
 
     monkeypatch.setattr(store, "_execute", record_timeout)
     monkeypatch.setattr(store, "_session_slots", asyncio.Semaphore(0))
-    asyncio.get_running_loop().call_later(0.4, store._session_slots.release)
     try:
-        await store.get(Get(b"key"), seconds=0.4)
+        request = asyncio.ensure_future(store.get(Get(b"key"), seconds=0.4))
+        await until(lambda: store._session_slots._waiters)
+        await asyncio.sleep(0.4)  # timing: the request's whole timeout must pass in the queue
+        with clock_held():
+            store._session_slots.release()
+            await request
     finally:
         await store.close()
     assert timeouts[0] > 0.2

@@ -13,25 +13,26 @@ from syncpoint.coordinator.log.incidents import pending_promotions
 from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.stores.postgresql.sql import create_tables_sql
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
-from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.integration.postgres.test_log_failover import (
+from tests.integration.postgres.logs import (
     COMMIT,
     cancel_replication_wait,
     open_log_with_harness,
     replace_server,
 )
-from tests.integration.stores.test_rollback import assert_fenced
-from tests.support.participants.postgres.branches import missing_standby, until
+from tests.support.coordinator.rollbacks import assert_fenced
+from tests.support.participants.postgres.branches import missing_standby
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import new_log, query
-from tests.support.servers.replicas import NO_FSYNC, BaseBackup, Standby
+from tests.support.servers.replicas import BaseBackup, Standby
+from tests.support.waiting import until
 
 RECOVERY_TARGET = "recovery_target = 'immediate'\nrecovery_target_action = promote"
 
 
 @pytest.fixture
 def server():
-    with EmbeddedServer(NO_FSYNC) as server:
+    with PrivateServer() as server:
         yield server
 
 

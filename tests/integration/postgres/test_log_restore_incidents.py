@@ -19,21 +19,21 @@ from syncpoint.coordinator.log.postgresql.timelines import find_recovery_target
 from syncpoint.coordinator.model import ABORT, Xid
 from syncpoint.coordinator.server.api.attention import list_attention_items
 from syncpoint.coordinator.server.monitor.poller import PollResult
-from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance.log_suite import LogHarness
-from tests.integration.stores.test_rollback import assert_fenced, decide
+from tests.support.coordinator.rollbacks import assert_fenced, decide
 from tests.support.marks import long
-from tests.support.participants.postgres.branches import until
 from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.postgres import DATABASE, clean_database, new_log, query
-from tests.support.servers.replicas import NO_FSYNC, BaseBackup, Standby
+from tests.support.servers.replicas import BaseBackup, Standby
+from tests.support.waiting import until
 
 LOSSLESS = "&failover=lossless"
 
 
 @pytest.fixture
 def server():
-    with EmbeddedServer(NO_FSYNC) as server:
+    with PrivateServer() as server:
         yield server
 
 

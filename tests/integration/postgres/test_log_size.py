@@ -2,56 +2,32 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
 import pytest
 
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.base import Proposal, Recorded
 from syncpoint.coordinator.log.kv.store import LogStore
-from syncpoint.coordinator.model import Claim, Decision, Verdict
 from syncpoint.coordinator.stores.operations import Get, GetResult
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance.journal_suite import create_finished_saga, open_with_journal
 from tests.integration.conformance.journal_suite_commits import make_tombstone
 from tests.integration.conformance.log_suite import LogHarness
+from tests.integration.conformance.log_workload import use
 from tests.support.servers import paxos as several
 from tests.support.servers import postgres as one
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 ROWS = 50_000
 OTHERS = f"SELECT ('other ' || each)::bytea, 1, 1, 'x'::bytea FROM generate_series(1, {ROWS}) each"
 
 
-async def use(url: str) -> None:
-    """Run concurrent proposals, with and without keys, and every operation on their records."""
-    harness = LogHarness(lambda: open_log(url)[0])
-    log = await harness.open()
-    ids = [harness.draw() for _ in range(100)]
-    commit = Decision(Verdict.COMMIT)
-    results = await asyncio.gather(*(log.propose(Proposal(item, commit)) for item in ids))
-    assert all(isinstance(item, Recorded) for item in results)
-    claim = Claim("key", "order 1")
-    await log.propose(Proposal(harness.draw(), commit, (claim,)))
-    await log.propose(Proposal(ids[0], commit))
-    await log.read(ids[0])
-    await log.read_key(claim)
-    await log.scan(None, 10)
-    await log.scan(ids[0], 10, unfinished_only=False)
-    await log.raise_horizon(harness.draw())
-    while await log.forget(100, claims_before_ms=0):
-        pass
-    await harness.close()
-
-
 async def rows_read(server: EmbeddedServer, schema: str, table: str) -> int:
     """Return the rows read by sequential scans, once the sessions have reported them."""
     others = f"SELECT count(*) FROM pg_stat_activity WHERE query LIKE '%{schema}%'"
-    async with asyncio.timeout(30):
-        while query(server.url(), f"{others} AND pid <> pg_backend_pid()") != [(0,)]:
-            await asyncio.sleep(0.01)
+    await until(lambda: query(server.url(), f"{others} AND pid <> pg_backend_pid()") == [(0,)])
     where = f"schemaname = '{schema}' AND relname = '{table}'"
     rows = query(server.url(), f"SELECT seq_tup_read FROM pg_stat_user_tables WHERE {where}")
     return int(str(rows[0][0]))

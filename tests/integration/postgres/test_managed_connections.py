@@ -25,22 +25,18 @@ from syncpoint.participants.postgres.managed.sync_connection import ManagedSyncC
 from syncpoint.participants.postgres.twophase.slots import PreparedSlots
 from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
+from tests.support.held_clock import clock_held
+from tests.support.participants.postgres.bank import is_sleeping
 from tests.support.servers.postgres import gids, query, sessions
+from tests.support.waiting import until
 
-SLOW = "SELECT pg_sleep(60)"
+SLOW = "SELECT pg_sleep(600)"
 BALANCES = "SELECT id, balance FROM account ORDER BY id"
 
 
 def get_binding(participant: PostgreSQL) -> ParticipantBinding:
     assert participant._manager is not None
     return participant._manager.binding
-
-
-async def until(condition: Any, seconds: float = 10.0) -> None:
-    """Poll a condition on the server's side, which no event announces."""
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0.01)
 
 
 def running(url: str, part: str) -> bool:
@@ -384,8 +380,9 @@ async def test_cancelled_statement_in_savepoint_keeps_transaction(
 ) -> None:
     async with trial(get_binding(accounts)) as transaction:
         connection = await accounts.connection()
-        with pytest.raises(TimeoutError):
+        with clock_held(until=lambda: is_sleeping(database)), pytest.raises(TimeoutError):
             async with connection.transaction():
+                # timing: the clock is held until the statement runs
                 await asyncio.wait_for(connection.execute(SLOW.encode()), 0.1)
         await connection.execute("UPDATE account SET balance = 9 WHERE id = 'bob'")
     vote = await accounts.prepare(transaction.branch.xid)
@@ -511,7 +508,8 @@ async def test_prepares_wait_for_a_slot_until_the_deadline(
     await accounts.rollback(first)
     assert (await waiting).kind is VoteKind.PREPARED
 
-    late = await worked(0.2, "alice")
+    with clock_held():
+        late = await worked(0.2, "alice")
     vote = await accounts.prepare(late.xid)
     assert vote.kind is VoteKind.ABORTED and vote.retryable
     assert "max_prepared_transactions" in vote.reason

@@ -12,16 +12,16 @@ from syncpoint import Status, TransactionAborted, TransactionError
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_barriers import LATER, ROW, UNDO, balance, take
+from tests.support.participants.postgres.barriers import LATER, ROW, UNDO, balance, take
 from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.postgres import new_database
-from tests.support.servers.postgres_versions import server_for_version
 from tests.support.servers.replicas import once_at_failpoint
 
 
 @pytest.fixture(scope="module", params=[13, 15])
 def server(request: pytest.FixtureRequest) -> Iterator[EmbeddedServer]:
-    with server_for_version(request.param) as server:
+    with PrivateServer(major=request.param) as server:
         yield server
 
 

@@ -14,11 +14,12 @@ import pytest
 from syncpoint import Coordinator, OutcomeUnknown, Status
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
+from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import TAKE
 from tests.support.participants.postgres.branches import BALANCE
-from tests.support.waiting import until
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -35,12 +36,16 @@ async def test_abort_reports_undecided_while_commit_is_in_flight(
     shop = Coordinator("memory:", cluster="shop", participants=[accounts])
     async with shop:
         proxy.on(b"COMMIT", Fault.LOSE_ANSWER)
-        with pytest.raises(OutcomeUnknown) as unknown:
-            async with shop.transaction(timeout=1.5):
+        with (
+            clock_held(until=lambda: query(database, BALANCE) == [(99,)]),
+            pytest.raises(OutcomeUnknown) as unknown,
+        ):
+            # timing: the clock is held until the server has committed
+            async with shop.transaction(timeout=0.5):
                 await (await accounts.connection()).execute(TAKE)
         error = unknown.value
         assert not error.recorded
-        assert str(error).startswith("accounts did not answer the commit within 1.5 s")
+        assert str(error).startswith("accounts did not answer the commit within 0.5 s")
         assert "look into that database" in str(error) and "status" not in str(error)
         assert query(database, BALANCE) == [(99,)]
         for _ in range(2):

@@ -15,14 +15,14 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Recorded
 from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.log.run_search import RunSearch
-from syncpoint.coordinator.model import Decision, SagaStart, TransactionId, Verdict
+from syncpoint.coordinator.model import SagaStart, TransactionId
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.coordinator.stores.paxos import sql
 from syncpoint.coordinator.stores.paxos.messages import Append
-from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from syncpoint.coordinator.stores.snapshot import collect_access_set
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance.log_suite import LogHarness
+from tests.integration.postgres.logs import COMMIT, get_schema, open_log_with_harness
 from tests.support.marks import long
 from tests.support.proxy import Proxy
 from tests.support.servers.paxos import Servers, build_paxos_url, new_log
@@ -30,8 +30,7 @@ from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
 from tests.support.servers.replicas import BaseBackup, Standby
 from tests.support.servers.signals import stopped
-
-COMMIT = Decision(Verdict.COMMIT)
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -39,23 +38,10 @@ def url(paxos: Servers) -> str:
     return new_log(paxos)
 
 
-def get_schema(url: str) -> str:
-    return PaxosURL.parse(url).schema
-
-
-@asynccontextmanager
-async def opened(url: str) -> AsyncIterator[tuple[Log, LogHarness]]:
-    log_harness = LogHarness(lambda: open_log(url)[0])
-    try:
-        yield await log_harness.open(), log_harness
-    finally:
-        await log_harness.close()
-
-
 @asynccontextmanager
 async def with_writers(url: str, count: int = 1) -> AsyncIterator[tuple[Writers, Log, LogHarness]]:
     """Start `count` writing processes and wait for their first decisions."""
-    async with opened(url) as (log, log_harness):
+    async with open_log_with_harness(url) as (log, log_harness):
         logs = [log, *[await log_harness.open() for _ in range(count - 1)]]
         async with Writers(log_harness, *logs) as writers:
             await writers.wait_for_decisions()
@@ -76,7 +62,7 @@ class Writers:
             try:
                 await log.propose(Proposal(transaction, COMMIT))
             except LogUnavailable:
-                await asyncio.sleep(0.01)
+                await asyncio.sleep(0.01)  # timing: paces the workload
                 continue
             self.acknowledged.append(transaction)
 
@@ -91,10 +77,8 @@ class Writers:
     async def wait_for_decisions(self, count: int = 50) -> None:
         """Wait until `count` more decisions are acknowledged."""
         target = len(self.acknowledged) + count
-        async with asyncio.timeout(60):
-            while len(self.acknowledged) < target:
-                await asyncio.sleep(0.01)
-                assert not any(task.done() for task in self._tasks)
+        await until(lambda: len(self.acknowledged) >= target or any(t.done() for t in self._tasks))
+        assert not any(task.done() for task in self._tasks)
 
     async def stop_and_verify(self, log: Log) -> None:
         """Stop writing and assert that every acknowledged decision is stored."""
@@ -118,12 +102,22 @@ async def until_all_vote(url: str, servers: Servers) -> None:
         f"SELECT ballot FROM {schema}.acceptor, {schema}.since_crash "
         "WHERE votes AND home = since_crash.tableoid"
     )
-    async with asyncio.timeout(60):
-        while True:
-            ballots = {str(query(server.url(), state)) for server in servers}
-            if len(ballots) == 1 and "[]" not in ballots:
-                return
-            await asyncio.sleep(0.1)
+
+    def all_vote() -> bool:
+        ballots = {str(query(server.url(), state)) for server in servers}
+        return len(ballots) == 1 and "[]" not in ballots
+
+    await until(all_vote)
+
+
+async def until_progress_is_noted(url: str, servers: Servers) -> None:
+    """Wait until every database has noted that its peers are past their present position."""
+    schema = get_schema(url)
+    position = f"SELECT ballot, last FROM {schema}.acceptor"
+    present = max(query(server.url(), position)[0] for server in servers)
+    noted = f"SELECT count(*) FROM {schema}.peer WHERE (ballot, last) > {present}"
+    peers = len(servers) - 1
+    await until(lambda: all(query(server.url(), noted)[0][0] >= peers for server in servers))
 
 
 async def test_killed_databases_cost_no_decision(paxos: Servers, url: str) -> None:
@@ -189,7 +183,7 @@ async def test_unresponsive_primary_is_replaced(paxos: Servers, url: str) -> Non
 
 async def test_saga_search_does_not_read_a_former_primary(paxos: Servers, url: str) -> None:
     """One process keeps its ballot while another replaces the primary and starts a saga."""
-    async with opened(url) as (log, log_harness):
+    async with open_log_with_harness(url) as (log, log_harness):
         other, victim = await log_harness.open(), find_primary(log, paxos)
         start = SagaStart("order-1", log_harness.draw(), "place", b"")
         with stopped(victim):
@@ -207,7 +201,7 @@ async def try_request(request: Awaitable[object]) -> list:
     try:
         return [await request]
     except LogUnavailable:
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)  # timing: paces the workload
         return []
 
 
@@ -284,7 +278,7 @@ async def test_restored_database_is_resynchronized(
     async with with_writers(url) as (writers, log, _):
         restore = await asyncio.to_thread(prepare, paxos[2], get_schema(url))
         await writers.wait_for_decisions(200)
-        await asyncio.sleep(2 * 0.5)  # the other members record its progress twice a second
+        await until_progress_is_noted(url, paxos)
         await writers.wait_for_decisions()
         await asyncio.to_thread(restore)
         await writers.wait_for_decisions()
@@ -314,7 +308,7 @@ async def test_member_is_replaced_under_load(
         assert isinstance(log, PaxosLog)
         await log.create()
         await writers.wait_for_decisions()
-        async with opened(new) as (other, _):
+        async with open_log_with_harness(new) as (other, _):
             await asyncio.to_thread(paxos[1].kill)
             result = await other.propose(Proposal(log_harness.draw(), COMMIT))
             assert isinstance(result, Recorded), "the new member counts"
@@ -327,7 +321,7 @@ async def test_two_restored_databases_need_operator(paxos: Servers, url: str) ->
     async with with_writers(url) as (writers, log, log_harness):
         undecided = log_harness.draw()
         restores = [await asyncio.to_thread(from_a_base_backup, server, "") for server in paxos[1:]]
-        await asyncio.sleep(2 * 0.5)
+        await until_progress_is_noted(url, paxos)
         await writers.wait_for_decisions(100)
         await writers.stop_and_verify(log)
     for restore in restores:
@@ -335,7 +329,7 @@ async def test_two_restored_databases_need_operator(paxos: Servers, url: str) ->
     with pytest.raises(ConfigurationError, match="syncpoint log restored"):
         await open_log(url)[0].open()
     await open_log(url)[0].mark_restored()  # type: ignore[attr-defined]
-    async with opened(url) as (log, _):
+    async with open_log_with_harness(url) as (log, _):
         assert isinstance(await log.propose(Proposal(undecided, COMMIT)), BelowHorizon)
 
 
@@ -344,7 +338,7 @@ async def test_old_versions_and_deletions_are_dropped(
 ) -> None:
     """A database that was down meanwhile receives a full copy."""
     monkeypatch.setattr(sql, "TOMBSTONE_RETENTION_SLOTS", 10)
-    async with opened(url) as (log, log_harness):
+    async with open_log_with_harness(url) as (log, log_harness):
         await asyncio.to_thread(paxos[2].kill)
         for _ in range(5):
             ids = [log_harness.draw() for _ in range(40)]
@@ -393,6 +387,6 @@ async def test_log_needs_only_table_privileges(paxos: Servers, url: str) -> None
     for server in paxos:
         with psycopg.connect(server.url(), autocommit=True) as connection:
             connection.execute(sql.create_tables_sql(schema, role).encode())
-    async with opened(restricted) as (log, log_harness):
+    async with open_log_with_harness(restricted) as (log, log_harness):
         assert isinstance(await log.propose(Proposal(log_harness.draw(), COMMIT)), Recorded)
         assert await log.forget(10, claims_before_ms=0) == 0

@@ -18,7 +18,7 @@ from syncpoint.coordinator.participant import Level
 from syncpoint.coordinator.stores.paxos.acceptor import Acceptor
 from syncpoint.coordinator.stores.paxos.messages import Append, ConfirmBallot, GetState, Promise
 from syncpoint.coordinator.stores.paxos.url import PaxosURL
-from tests.integration.postgres.test_paxos_log_in_postgresql import get_schema, opened
+from tests.integration.postgres.logs import get_schema, open_log_with_harness
 from tests.support.servers.paxos import new_log
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
@@ -48,7 +48,7 @@ class Cluster:
         return ordered[-1 if is_primary else 0]
 
     async def commit(self):
-        async with opened(self.url) as (log, harness):
+        async with open_log_with_harness(self.url) as (log, harness):
             transaction = harness.draw()
             await log.propose(Proposal(transaction, COMMIT))
         return transaction
@@ -108,13 +108,13 @@ async def test_older_copy_of_primary_changes_no_decision(cluster, take_copy):
     restore = await asyncio.to_thread(take_copy, cluster, cluster.member(is_primary=True))
     transaction = await cluster.commit()
     await asyncio.to_thread(restore)
-    async with opened(cluster.url) as (log, _):
+    async with open_log_with_harness(cluster.url) as (log, _):
         result = await log.propose(Proposal(transaction, ABORT))
     assert result.record.decision == COMMIT
 
 
 async def test_undetectable_copy_under_running_process_changes_no_decision(cluster, caplog):
-    async with opened(cluster.url) as (log, harness):
+    async with open_log_with_harness(cluster.url) as (log, harness):
         restore = undetectable_copy(cluster, cluster.member(is_primary=True))
         transaction = harness.draw()
         await log.propose(Proposal(transaction, COMMIT))
@@ -150,7 +150,7 @@ async def test_empty_member_is_reported_with_the_command_that_repairs_it(cluster
     await open_log(cluster.url)[0].create()
     (count,) = await cluster.check()
     assert count.level is Level.OK
-    async with opened(cluster.url) as (log, _):
+    async with open_log_with_harness(cluster.url) as (log, _):
         assert (await log.read(transaction)).record.decision == COMMIT
 
 
@@ -173,7 +173,7 @@ async def test_copy_behind_pooler_refuses_requests_of_open_session(cluster):
 
 
 async def test_restore_of_all_members_seen_by_one_process_is_remembered(cluster):
-    async with opened(cluster.url) as (log, harness):
+    async with open_log_with_harness(cluster.url) as (log, harness):
         restores = [undetectable_copy(cluster, server) for server in cluster.servers]
         transaction = harness.draw()
         await log.propose(Proposal(transaction, COMMIT))
@@ -185,7 +185,7 @@ async def test_restore_of_all_members_seen_by_one_process_is_remembered(cluster)
     with pytest.raises(ConfigurationError, match="syncpoint log restored"):
         await open_log(cluster.url)[0].open()
     await open_log(cluster.url)[0].mark_restored()
-    async with opened(cluster.url) as (log, _):
+    async with open_log_with_harness(cluster.url) as (log, _):
         assert isinstance(await log.propose(Proposal(transaction, ABORT)), BelowHorizon)
 
 
@@ -196,13 +196,13 @@ async def test_older_copy_of_follower_changes_no_decision_when_all_restart(clust
     await asyncio.to_thread(restore)
     for server in cluster.servers:
         await asyncio.to_thread(restart, server)
-    async with opened(cluster.url) as (log, _):
+    async with open_log_with_harness(cluster.url) as (log, _):
         result = await log.propose(Proposal(transaction, ABORT))
     assert result.record.decision == COMMIT
 
 
 async def test_rolling_restart_reports_no_older_copy(cluster, caplog):
-    async with opened(cluster.url) as (log, harness):
+    async with open_log_with_harness(cluster.url) as (log, harness):
         for server in cluster.servers:
             await asyncio.to_thread(restart, server)
             assert (await log.propose(Proposal(harness.draw(), COMMIT))).record.decision == COMMIT

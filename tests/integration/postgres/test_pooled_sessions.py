@@ -14,29 +14,17 @@ from psycopg.types.string import StrDumper
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from syncpoint import Coordinator
-from syncpoint.coordinator.errors import TransactionAborted
-from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import sqlalchemy_url
+from tests.support.participants.postgres.session_state import (
+    FUNCTIONS,
+    PROCESS,
+    STATE,
+    WRITE,
+    SingleSessionShop,
+)
 from tests.support.servers.postgres import query
 
 TENANT = "SELECT current_setting('app.tenant', true)"
-PROCESS = "SELECT pg_backend_pid()"
-WRITE = "INSERT INTO public.entry (note) VALUES (NULL)"
-STATE = """
-SELECT (SELECT count(*) FROM pg_depend
-         WHERE refclassid = 'pg_namespace'::regclass AND refobjid = pg_my_temp_schema()),
-       (SELECT array_agg(name)::text FROM pg_cursors WHERE is_holdable),
-       (SELECT array_agg(channel)::text FROM pg_listening_channels() AS channel),
-       (SELECT array_agg(name)::text FROM pg_prepared_statements WHERE from_sql),
-       (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()),
-       coalesce(current_setting('app.tenant', true), ''),
-       (SELECT array_agg((name, setting) ORDER BY name)::text FROM pg_settings
-         WHERE source = 'session' AND name NOT IN
-               ('idle_in_transaction_session_timeout', 'synchronous_commit')),
-       current_user, session_user
-"""
-"""A query for all session state except sequence values."""
 
 STATEFUL_STATEMENTS = (
     "CREATE TEMP TABLE scratch AS SELECT 1",
@@ -61,11 +49,6 @@ STATEFUL_STATEMENTS = (
     "SET ROLE pg_monitor",
     "SET SESSION AUTHORIZATION pg_monitor",
 )
-FUNCTIONS = """
-CREATE FUNCTION run(statement text) RETURNS void LANGUAGE plpgsql AS 'BEGIN EXECUTE statement; END';
-CREATE FUNCTION set_up() RETURNS void LANGUAGE sql
-    AS $$ SELECT set_config('app.tenant', 'nobody', false) $$;
-"""
 
 
 async def configure(connection: psycopg.AsyncConnection[Any]) -> None:
@@ -80,45 +63,6 @@ async def configure(connection: psycopg.AsyncConnection[Any]) -> None:
     connection.prepare_threshold = None
 
 
-class Shop:
-    """Two databases, the first with a single session."""
-
-    def __init__(self, urls: tuple[str, str], first: Any = None, **options: Any) -> None:
-        self.accounts = PostgreSQL("accounts", first or urls[0], pool_size=1, **options)
-        self.ledger = PostgreSQL("ledger", urls[1])
-        self.coordinator = Coordinator(
-            "memory:", cluster="shop", participants=[self.accounts, self.ledger]
-        )
-
-    async def run(self, *texts: str) -> Any:
-        """The row that the last of the statements returns, all of them in one transaction."""
-        async with self.coordinator.transaction():
-            connection = await self.accounts.connection()
-            for statement in texts:
-                cursor = await connection.execute(statement.encode())
-            return await cursor.fetchone() if cursor.description else None
-
-    async def leave(self, ending: str, statement: str, *parameters: str) -> None:
-        """Run `statement` in a transaction that ends as `ending` specifies."""
-        try:
-            async with self.coordinator.transaction():
-                connection = await self.accounts.connection()
-                await connection.execute(WRITE)
-                await connection.execute(statement.encode(), parameters or None)
-                if ending == "prepared":
-                    await (await self.ledger.connection()).execute(WRITE)
-                elif ending == "committed by text":
-                    await connection.execute(f"COMMIT; BEGIN READ WRITE; {WRITE}".encode())
-                    await (await self.ledger.connection()).execute(WRITE)
-                elif ending == "rolled back":
-                    raise KeyError
-        except (KeyError, psycopg.errors.InsufficientPrivilege):
-            pass
-        except TransactionAborted as error:
-            if ending != "committed by text" and "cannot PREPARE" not in str(error):
-                raise
-
-
 @pytest.fixture
 def urls(database: str, second_database: str) -> tuple[str, str]:
     query(database, "DROP FUNCTION IF EXISTS run, set_up")
@@ -127,8 +71,8 @@ def urls(database: str, second_database: str) -> tuple[str, str]:
 
 
 @pytest.fixture
-async def shop(urls: tuple[str, str]) -> AsyncIterator[Shop]:
-    shop = Shop(urls)
+async def shop(urls: tuple[str, str]) -> AsyncIterator[SingleSessionShop]:
+    shop = SingleSessionShop(urls)
     async with shop.coordinator:
         yield shop
 
@@ -144,7 +88,7 @@ async def test_session_state_is_reset_between_transactions(
     urls: tuple[str, str], set_up: Any, endings: tuple[str, ...]
 ) -> None:
     """Directly or within a function, however the transaction ends."""
-    shop = Shop(urls, configure=set_up)
+    shop = SingleSessionShop(urls, configure=set_up)
     async with shop.coordinator:
         initial = await shop.run(STATE)
         for statement in STATEFUL_STATEMENTS:
@@ -157,7 +101,7 @@ async def test_session_state_is_reset_between_transactions(
             assert await shop.run("SELECT current_setting('app.shop')") == ("it's \\ here",)
 
 
-async def by_a_connection(shop: Shop) -> None:
+async def by_a_connection(shop: SingleSessionShop) -> None:
     connection = await shop.accounts.connection()
     await connection.execute("SELECT * INTO TEMP account FROM account")
     held = connection.cursor("held", withhold=True)
@@ -165,13 +109,13 @@ async def by_a_connection(shop: Shop) -> None:
     held._closed = True  # psycopg would warn that it is forgotten
 
 
-async def by_a_session(shop: Shop) -> None:
+async def by_a_session(shop: SingleSessionShop) -> None:
     session = await shop.accounts.session()
     await session.execute(text("SELECT * INTO TEMP account FROM account"))
     await session.execute(text("SET app.tenant = 'acme'"))
 
 
-async def by_a_copy(shop: Shop) -> None:
+async def by_a_copy(shop: SingleSessionShop) -> None:
     connection = await shop.accounts.connection()
     leaving = "SELECT public.run('CREATE TEMP TABLE account (id text, balance int)')"
     async with connection.cursor().copy(f"COPY ({leaving}) TO STDOUT".encode()) as copy:
@@ -179,14 +123,14 @@ async def by_a_copy(shop: Shop) -> None:
             pass
 
 
-async def in_a_pipeline(shop: Shop) -> None:
+async def in_a_pipeline(shop: SingleSessionShop) -> None:
     connection = await shop.accounts.connection()
     async with connection.pipeline():
         await connection.execute("CREATE TEMP TABLE account (id text, balance int)")
         await connection.execute("SET app.tenant = 'acme'")
 
 
-async def by_a_blocking_connection(shop: Shop) -> None:
+async def by_a_blocking_connection(shop: SingleSessionShop) -> None:
     def leave() -> None:
         with shop.coordinator.blocking.transaction():
             connection = shop.accounts.blocking.connection()
@@ -198,7 +142,7 @@ async def by_a_blocking_connection(shop: Shop) -> None:
     await asyncio.to_thread(leave)
 
 
-async def by_a_blocking_session(shop: Shop) -> None:
+async def by_a_blocking_session(shop: SingleSessionShop) -> None:
     def leave() -> None:
         with shop.coordinator.blocking.transaction():
             session = shop.accounts.blocking.session()
@@ -209,10 +153,10 @@ async def by_a_blocking_session(shop: Shop) -> None:
 
 
 async def test_temporary_table_does_not_capture_next_insert(
-    shop: Shop, urls: tuple[str, str]
+    shop: SingleSessionShop, urls: tuple[str, str]
 ) -> None:
     initial = await shop.run(STATE)
-    ways: tuple[Callable[[Shop], Awaitable[None]], ...] = (
+    ways: tuple[Callable[[SingleSessionShop], Awaitable[None]], ...] = (
         by_a_connection,
         by_a_session,
         by_a_copy,
@@ -229,12 +173,14 @@ async def test_temporary_table_does_not_capture_next_insert(
         assert await shop.run(STATE) == initial, way.__name__
 
 
-async def _assert_insert_reaches_table(shop: Shop, url: str, name: str) -> None:
+async def _assert_insert_reaches_table(shop: SingleSessionShop, url: str, name: str) -> None:
     await shop.run(f"INSERT INTO account VALUES ('{name}', 1)")
     assert query(url, f"SELECT 1 FROM account WHERE id = '{name}'"), name
 
 
-async def test_connection_attributes_are_reset_between_transactions(shop: Shop) -> None:
+async def test_connection_attributes_are_reset_between_transactions(
+    shop: SingleSessionShop,
+) -> None:
     def state(connection: Any) -> tuple[Any, ...]:
         return (
             connection.prepare_threshold,
@@ -280,14 +226,14 @@ async def test_connection_attributes_are_reset_between_transactions(shop: Shop) 
         assert result == blocking_initial
 
 
-async def test_sequence_state_is_reset(shop: Shop, urls: tuple[str, str]) -> None:
+async def test_sequence_state_is_reset(shop: SingleSessionShop, urls: tuple[str, str]) -> None:
     """Otherwise `lastval()` could link a row to another transaction's insert."""
     await shop.run("INSERT INTO entry DEFAULT VALUES")
     with pytest.raises(psycopg.errors.ObjectNotInPrerequisiteState):
         await shop.run("SELECT lastval()")
 
 
-async def test_reset_keeps_connection(shop: Shop) -> None:
+async def test_reset_keeps_connection(shop: SingleSessionShop) -> None:
     before = await shop.run(PROCESS)
     for statement in (
         WRITE,
@@ -313,7 +259,7 @@ async def test_failed_reset_keeps_commit_and_discards_session(urls: tuple[str, s
         with suppress(psycopg.errors.InvalidParameterValue):  # sessions opened after the drop
             await connection.execute("SET default_text_search_config = 'public.mine'")
 
-    shop = Shop(urls, configure=configure)
+    shop = SingleSessionShop(urls, configure=configure)
     async with shop.coordinator:
         before = await shop.run(
             "INSERT INTO account VALUES ('kept', 1)",
@@ -324,7 +270,7 @@ async def test_failed_reset_keeps_commit_and_discards_session(urls: tuple[str, s
         assert await shop.run(PROCESS) != before
 
 
-async def test_prepared_statement_of_dropped_table_is_not_reused(shop: Shop) -> None:
+async def test_prepared_statement_of_dropped_table_is_not_reused(shop: SingleSessionShop) -> None:
     """psycopg prepares frequent statements, and the server rejects a changed result type."""
     for columns in ("1 AS a", "1 AS a, 2 AS b"):
         making = f"CREATE TEMP TABLE scratch ON COMMIT DROP AS SELECT {columns}"
@@ -352,7 +298,7 @@ async def test_engine_listener_settings_survive_reset(
         cursor.execute("SET statement_timeout = '1min'")
         cursor.close()
 
-    shop = Shop(urls, engine)
+    shop = SingleSessionShop(urls, engine)
     async with shop.coordinator:
         initial = await shop.run(STATE)
         assert "nobody" in initial

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import psycopg
 import pytest
+from psycopg.conninfo import make_conninfo
+from psycopg.rows import dict_row
 
 from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint.coordinator.errors import ConfigurationError
@@ -23,6 +25,7 @@ from syncpoint.participants.postgres.diagnostics import snapshot
 from syncpoint.participants.postgres.diagnostics.check import check_database
 from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
+from tests.support.held_clock import clock_held
 from tests.support.marks import long
 from tests.support.participants.postgres.engines import OTHER_DRIVERS, DriverApplication
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -37,9 +40,15 @@ def urls(
     request: pytest.FixtureRequest, database: str, second_database: str
 ) -> Iterator[list[str]]:
     """URLs of both databases through a pgbouncer with a small pool, in the requested mode."""
-    few = {"pool_mode": request.param, "default_pool_size": "5"}
+    few = {"pool_mode": request.param, "default_pool_size": "5", "stats_users": "postgres"}
     with Pgbouncer([database, second_database], few) as pooler:
         yield pooler.urls
+
+
+def has_waiting_client(url: str) -> bool:
+    console = make_conninfo(url, dbname="pgbouncer")
+    with psycopg.connect(console, autocommit=True, row_factory=dict_row) as connection:
+        return any(pool["cl_waiting"] for pool in connection.execute("SHOW POOLS"))
 
 
 both_modes = pytest.mark.parametrize("urls", ["session", "transaction"], indirect=True)
@@ -124,7 +133,9 @@ async def test_connection_timeout_names_pooler_size(
 
     async def note() -> None:
         steps = [(accounts, "INSERT INTO entry DEFAULT VALUES")]
-        await application.run(coordinator, lambda: steps, timeout=1)
+        with clock_held(until=lambda: has_waiting_client(urls[0])):
+            # timing: the clock is held until the transaction waits in the pooler
+            await application.run(coordinator, lambda: steps, timeout=1)
 
     async with coordinator, AsyncExitStack() as others:
         await application.connect()

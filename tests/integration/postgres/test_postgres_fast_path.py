@@ -18,22 +18,13 @@ from syncpoint.participants.postgres.managed.base import BaseManagedConnection
 from syncpoint.participants.postgres.twophase.slots import PreparedSlots
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_check_pooler import pooled
-from tests.support.participants.postgres.bank import (
-    BALANCES,
-    GIVE,
-    TAKE,
-    Bank,
-    blocking_bank,
-    wait_until,
-)
+from tests.support.participants.postgres.bank import BALANCES, GIVE, TAKE, Bank, blocking_bank
 from tests.support.participants.postgres.branches import (
     UPDATE,
     interrupt_standby_wait,
     missing_standby,
     open_branch,
     run_in_branch,
-    until,
 )
 from tests.support.participants.postgres.fast_path import (
     SET_LOCK_TIMEOUT,
@@ -43,7 +34,9 @@ from tests.support.participants.postgres.fast_path import (
     send_and_wait,
     vote_on_fast_path,
 )
+from tests.support.participants.postgres.pooler import pooled
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until, until_blocking
 
 NOTHING = "UPDATE account SET balance = 1 WHERE id = 'nobody'"
 EXTRA = f"""
@@ -207,7 +200,7 @@ def test_fast_path_detects_writes_of_every_sync_api(database: str, second_databa
             bank.accounts.blocking.session().execute(text(TAKE))
             bank.ledger.blocking.connection().execute(GIVE)
         assert fast_paths == [True]
-        wait_until(bank.nothing_is_prepared)
+        until_blocking(bank.nothing_is_prepared)
 
 
 async def test_fast_path_supports_sqlalchemy_session(bank: Bank) -> None:

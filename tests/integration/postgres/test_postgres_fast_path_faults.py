@@ -9,7 +9,7 @@ from typing import Any
 
 import psycopg
 import pytest
-from msgspec.structs import force_setattr, replace
+from msgspec.structs import replace
 from psycopg import AsyncConnection
 
 from syncpoint.coordinator.errors import TransactionAborted
@@ -18,12 +18,16 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.statements import PostgresServerInfo
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
+from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank, is_statement_running
-from tests.support.participants.postgres.branches import BALANCE
-from tests.support.participants.postgres.branches import UPDATE
-from tests.support.participants.postgres.branches import retry_until_completed
-from tests.support.participants.postgres.branches import run_in_branch
-from tests.support.waiting import until
+from tests.support.participants.postgres.branches import (
+    BALANCE,
+    UPDATE,
+    no_response_timeouts,
+    retry_until_completed,
+    run_in_branch,
+    set_deadline,
+)
 from tests.support.participants.postgres.fast_path import (
     assert_participant_idle,
     other_role,
@@ -32,6 +36,9 @@ from tests.support.participants.postgres.fast_path import (
 )
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import PATIENCE, until
+
+__all__ = ["no_response_timeouts"]
 
 PREPARE = b"PREPARE TRANSACTION"
 # A lock that the transaction asks for when it is prepared, as its deferred trigger does.
@@ -230,18 +237,19 @@ async def test_rollback_interrupts_running_prepare(
     bank = Bank((database, second_database))
     lock = locked()
     async with bank.coordinator:
-        started = time.monotonic()
         with pytest.raises(TransactionAborted, match="duplicate key"):
-            async with bank.coordinator.transaction(timeout=20):
+            async with (
+                asyncio.timeout(PATIENCE),
+                bank.coordinator.transaction(timeout=2 * PATIENCE),
+            ):
                 await (await bank.accounts.connection()).execute(TAKE)
                 await (await bank.ledger.connection()).execute(TWICE)
-        assert time.monotonic() - started < 10
         await until_idle(bank)
         assert not is_statement_running(database, "PREPARE")
         lock.close()
         assert bank.balances() == (100, 100)
-        started = time.monotonic()
-    assert time.monotonic() - started < bank.coordinator.settings.drain_timeout / 2
+        with clock_held():  # closing must not wait for `drain_timeout`
+            await bank.coordinator.close()
 
 
 async def test_prepare_response_during_rollback_is_rolled_back(
@@ -266,6 +274,7 @@ async def _close_when_running(url: str, lock: psycopg.Connection[object]) -> Non
     lock.close()
 
 
+@pytest.mark.usefixtures("no_response_timeouts")
 async def test_deadline_aborts_prepare_in_black_hole(
     database: str, second_database: str, faults: Proxy
 ) -> None:
@@ -273,13 +282,16 @@ async def test_deadline_aborts_prepare_in_black_hole(
     async with bank.coordinator:
         faults.on(PREPARE, Fault.BLACK_HOLE)
         started = time.monotonic()
-        with pytest.raises(TransactionAborted, match="deadline of 1 s") as aborted:
+        with (
+            clock_held(until=lambda: faults.fired),
+            pytest.raises(TransactionAborted, match="deadline of 1 s") as aborted,
+        ):
+            # timing: the clock is held until PREPARE is sent
             async with bank.coordinator.transaction(timeout=1):
                 await (await bank.accounts.connection()).execute(TAKE)
                 await (await bank.ledger.connection()).execute(GIVE)
-        assert 0.9 < time.monotonic() - started < 6 and aborted.value.retryable
-        async with asyncio.timeout(8):  # shorter than the response timeout
-            await until_idle(bank)
+        assert time.monotonic() - started > 0.9 and aborted.value.retryable
+        await until_idle(bank)
         assert bank.balances() == (100, 100)
 
 
@@ -288,9 +300,7 @@ async def test_response_timeout_fails_prepare_in_black_hole(
 ) -> None:
     monkeypatch.setattr("syncpoint.participants.postgres.twophase.branch.RESPONSE_TIMEOUT", 0.2)
     branch = await run_in_branch(faulty, UPDATE)
-    assert faulty._manager is not None
-    terms = faulty._manager.branches[branch.id]._terms
-    force_setattr(terms, "deadline", asyncio.get_running_loop().time() - 1)
+    set_deadline(faulty, branch, -1)
     faults.on(PREPARE, Fault.BLACK_HOLE)
     with pytest.raises(DatabaseUnavailable, match=r"no answer within 0\.2 s"):
         await vote_on_fast_path(faulty, branch)
@@ -340,6 +350,7 @@ async def test_commit_survives_server_crash_after_vote(
     assert_participant_idle(accounts)
 
 
+@pytest.mark.usefixtures("no_response_timeouts")
 async def test_commit_in_black_hole_returns_at_deadline(
     database: str, second_database: str, faults: Proxy
 ) -> None:
@@ -348,10 +359,12 @@ async def test_commit_in_black_hole_returns_at_deadline(
     async with bank.coordinator:
         faults.on(b"COMMIT PREPARED", Fault.BLACK_HOLE)
         started = time.monotonic()
-        async with bank.coordinator.transaction(timeout=2):
-            await (await bank.accounts.connection()).execute(TAKE)
-            await (await bank.ledger.connection()).execute(GIVE)
-        assert faults.fired and 1.9 < time.monotonic() - started < 6
+        with clock_held(until=lambda: faults.fired):
+            # timing: the clock is held until COMMIT PREPARED is sent
+            async with bank.coordinator.transaction(timeout=0.5):
+                await (await bank.accounts.connection()).execute(TAKE)
+                await (await bank.ledger.connection()).execute(GIVE)
+        assert faults.fired and time.monotonic() - started > 0.45
         faults.heal()
         await until_idle(bank)
     assert bank.balances() == (99, 101)

@@ -11,9 +11,9 @@ from tests.integration.postgres.response_rows_completion import FINISH
 from tests.integration.postgres.response_rows_prepare import PREPARE
 from tests.support.participants.postgres.branches import UPDATE, run_in_branch
 from tests.support.participants.postgres.fast_path import FastPathPostgreSQL, vote_on_fast_path
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.participants.postgres.reply_harness import SLOTS, ReplyHarness
 from tests.support.servers.postgres import query
-from tests.support.servers.postgres_versions import server_for_version
 
 SETTLED = ("COMMIT: success", "COMMIT: 42704")  # the regular path retries the other rows
 ROWS = PREPARE.rows | {n: row for n, row in FINISH.rows.items() if n.startswith(SETTLED)}
@@ -21,7 +21,7 @@ ROWS = PREPARE.rows | {n: row for n, row in FINISH.rows.items() if n.startswith(
 
 @pytest.fixture(scope="module")
 def shared_place() -> Iterator[ReplyHarness]:
-    with server_for_version(13, slots=SLOTS) as server:
+    with PrivateServer(major=13, max_prepared_transactions=SLOTS) as server:
         yield ReplyHarness(server)
 
 

@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import psycopg
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, Verdict, Vote, VoteKind
+from syncpoint.coordinator.model import FINISHED, Branch, Verdict, Vote, VoteKind
 from syncpoint.participants.conformance import TrialTransaction, binding, trial
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
-from tests.support.participants.postgres.branches import until
+from tests.support.participants.postgres.branches import (
+    BALANCE,
+    UPDATE,
+    no_response_timeouts,  # noqa: F401 - a fixture
+    retry_until_completed,
+    set_deadline,
+)
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.postgres import gids, query
+from tests.support.uvloop_reruns import long_on_uvloop
+from tests.support.waiting import PATIENCE, until
 
-UPDATE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
-BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
+pytestmark = long_on_uvloop
 
 
 @pytest.fixture
@@ -38,22 +44,12 @@ async def proxied(proxy: Proxy, database: str) -> AsyncIterator[PostgreSQL]:
     await participant.close()
 
 
-async def work(participant: PostgreSQL, seconds: float = 30.0) -> TrialTransaction:
+async def work(participant: PostgreSQL, seconds: float = PATIENCE) -> TrialTransaction:
     """A transaction that wrote something and awaits its end."""
     assert participant._manager is not None
     async with trial(participant._manager.binding, seconds) as transaction:
         await (await participant.connection()).execute(UPDATE.encode())
     return transaction
-
-
-async def until_ended(end: Callable[[], Awaitable[BranchOutcome]]) -> BranchOutcome:
-    """Repeat as the engine does."""
-    async with asyncio.timeout(20):
-        while True:
-            try:
-                return await end()
-            except DatabaseUnavailable:
-                await asyncio.sleep(0.02)
 
 
 def with_token(transaction: TrialTransaction, vote: Vote) -> Branch:
@@ -67,7 +63,7 @@ async def test_connection_lost_before_vote_votes_no(
     proxy.cut()
     vote = await proxied.prepare(transaction.branch.xid)
     assert vote.kind is VoteKind.ABORTED and vote.retryable
-    assert await until_ended(lambda: proxied.rollback(transaction.branch)) == FINISHED
+    assert await retry_until_completed(lambda: proxied.rollback(transaction.branch)) == FINISHED
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
 
 
@@ -80,7 +76,7 @@ async def test_lost_prepare_response_is_in_doubt_and_rolled_back(
         await proxied.prepare(transaction.branch.xid)
     assert proxy.fired == [Fault.LOSE_ANSWER]
     assert gids(database) == [str(transaction.branch.xid)]
-    assert await until_ended(lambda: proxied.rollback(transaction.branch)) == FINISHED
+    assert await retry_until_completed(lambda: proxied.rollback(transaction.branch)) == FINISHED
     assert gids(database) == [] and query(database, BALANCE) == [(100,)]
 
 
@@ -91,14 +87,14 @@ async def test_lost_prepare_request_is_unfinished_while_session_lives(
     transaction = await work(proxied)
     proxy.on(b"PREPARE TRANSACTION", Fault.BLACK_HOLE)
     task = asyncio.create_task(proxied.prepare(transaction.branch.xid))
-    await until_fired(proxy)
+    await until(lambda: proxy.fired)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
     # The proxy holds the server's end open: for the server nothing has happened.
     with pytest.raises(DatabaseUnavailable, match="not prepared yet"):
         await proxied.rollback(transaction.branch)
-    assert await until_ended(lambda: proxied.rollback(transaction.branch)) == FINISHED
+    assert await retry_until_completed(lambda: proxied.rollback(transaction.branch)) == FINISHED
     assert gids(database) == []
     rows = query(
         database,
@@ -106,12 +102,6 @@ async def test_lost_prepare_request_is_unfinished_while_session_lives(
         "AND datname = current_database()",
     )
     assert rows == []
-
-
-async def until_fired(proxy: Proxy) -> None:
-    async with asyncio.timeout(10):
-        while not proxy.fired:
-            await asyncio.sleep(0.005)
 
 
 @pytest.mark.parametrize("fault", [Fault.LOSE_REQUEST, Fault.LOSE_ANSWER])
@@ -125,7 +115,7 @@ async def test_commit_prepared_lost_is_repeated(
         await proxied.commit(branch)
     assert proxy.fired == [fault]
     assert gids(database) == ([] if fault is Fault.LOSE_ANSWER else [str(branch.xid)])
-    assert await until_ended(lambda: proxied.commit(branch)) == FINISHED
+    assert await retry_until_completed(lambda: proxied.commit(branch)) == FINISHED
     assert gids(database) == [] and query(database, BALANCE) == [(99,)]
 
 
@@ -153,7 +143,8 @@ async def test_undelivered_one_phase_commit_is_aborted(
 ) -> None:
     """The server's session is idle in its transaction and must be terminated."""
     monkeypatch.setattr("syncpoint.participants.postgres.twophase.branch.RESPONSE_TIMEOUT", 0.1)
-    transaction = await work(proxied, seconds=1)
+    transaction = await work(proxied)
+    set_deadline(proxied, transaction.branch, -1)
     proxy.on(b"COMMIT", Fault.BLACK_HOLE)
     async with asyncio.timeout(10):
         verdict, reason, retryable = await proxied.commit_one_phase(transaction.branch)
@@ -196,7 +187,7 @@ async def test_prepared_branch_survives_server_crash(
     assert caught.value.retryable
     await asyncio.to_thread(postgres_server.start)
     assert [listed.xid for listed in await accounts.recover()] == [branch.xid]
-    assert await until_ended(lambda: accounts.commit(branch)) == FINISHED
+    assert await retry_until_completed(lambda: accounts.commit(branch)) == FINISHED
     assert query(database, BALANCE) == [(99,)]
 
 
@@ -244,57 +235,63 @@ async def test_session_terminated_before_vote_votes_no(accounts: PostgreSQL, dat
     )
     vote = await accounts.prepare(transaction.branch.xid)
     assert vote.kind is VoteKind.ABORTED and vote.retryable
-    assert await until_ended(lambda: accounts.rollback(transaction.branch)) == FINISHED
+    assert await retry_until_completed(lambda: accounts.rollback(transaction.branch)) == FINISHED
 
 
+@pytest.mark.usefixtures("no_response_timeouts")
 async def test_cancellation_at_the_deadline_does_not_wait_for_a_black_hole(
     proxied: PostgreSQL, proxy: Proxy
 ) -> None:
     assert proxied._manager is not None
-    async with trial(proxied._manager.binding, seconds=1) as transaction:
+    async with trial(proxied._manager.binding) as transaction:
         connection = await proxied.connection()
         proxy.black_hole()
-        started = time.monotonic()
+        proxy.requests.clear()
+
+        async def expire_once_sent(timeout: asyncio.Timeout) -> None:
+            await until(lambda: proxy.requests)
+            timeout.reschedule(set_deadline(proxied, transaction.branch, 0))
+
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout_at(transaction.deadline), connection.transaction():
-                await connection.execute(UPDATE.encode())
+            async with asyncio.timeout(None) as timeout:
+                expiring = asyncio.create_task(expire_once_sent(timeout))
+                async with connection.transaction():
+                    await connection.execute(UPDATE.encode())
+        await expiring
         with pytest.raises(TransactionError):
             await connection.execute("SELECT 1")
     vote = await proxied.prepare(transaction.branch.xid)
     assert vote.kind is VoteKind.ABORTED
-    assert time.monotonic() - started < 4
     proxy.heal()
 
 
+@pytest.mark.usefixtures("no_response_timeouts")
 async def test_user_exception_survives_savepoint_on_dead_connection(
     proxied: PostgreSQL, proxy: Proxy
 ) -> None:
     assert proxied._manager is not None
-    async with trial(proxied._manager.binding, seconds=1) as transaction:
+    async with trial(proxied._manager.binding) as transaction:
         connection = await proxied.connection()
-        started = time.monotonic()
         with pytest.raises(ZeroDivisionError):
             async with connection.transaction():
                 proxy.black_hole()
-                await asyncio.sleep(transaction.deadline - asyncio.get_running_loop().time() + 0.01)
+                set_deadline(proxied, transaction.branch, -0.01)
                 raise ZeroDivisionError
-        assert time.monotonic() - started < 4
     await proxied.prepare(transaction.branch.xid)
     proxy.heal()
 
 
+@pytest.mark.usefixtures("no_response_timeouts")
 async def test_rolling_back_an_idle_session_in_a_black_hole_gives_up_quickly(
     proxied: PostgreSQL, proxy: Proxy, database: str
 ) -> None:
     transaction = await work(proxied)
     proxy.black_hole()
-    started = time.monotonic()
     assert await proxied.rollback(transaction.branch) == FINISHED
-    assert time.monotonic() - started < 3
     proxy.heal()
     transaction = await work(proxied)
     assert (await proxied.prepare(transaction.branch.xid)).kind is VoteKind.PREPARED
-    assert await until_ended(lambda: proxied.rollback(transaction.branch)) == FINISHED
+    assert await retry_until_completed(lambda: proxied.rollback(transaction.branch)) == FINISHED
 
 
 async def test_begin_sets_idle_in_transaction_timeout(
@@ -305,13 +302,13 @@ async def test_begin_sets_idle_in_transaction_timeout(
     await participant.open(binding())
     try:
         assert participant._manager is not None
-        async with trial(participant._manager.binding, seconds=5) as transaction:
+        async with trial(participant._manager.binding, seconds=200) as transaction:
             cursor = await (await participant.connection()).execute(
                 "SELECT setting::int FROM pg_settings "
                 "WHERE name = 'idle_in_transaction_session_timeout'"
             )
             row: Any = await cursor.fetchone()
-            assert 60_000 < row[0] <= 65_000  # milliseconds
+            assert 200_000 < row[0] <= 260_000  # milliseconds, with a minute of grace
         await participant.rollback(transaction.branch)
     finally:
         await participant.close()
@@ -334,7 +331,7 @@ async def test_url_redirected_to_different_cluster_is_detected(
             proxy.cut()
             with pytest.raises(ConfigurationError, match="a different PostgreSQL cluster"):
                 async with asyncio.timeout(10):
-                    await until_ended(lambda: participant.commit(branch))
+                    await retry_until_completed(lambda: participant.commit(branch))
         finally:
             with psycopg.connect(
                 second.url().replace(second.password, first.password), autocommit=True
@@ -342,5 +339,5 @@ async def test_url_redirected_to_different_cluster_is_detected(
                 connection.execute(f"ALTER ROLE postgres PASSWORD '{second.password}'".encode())
             proxy._server_port = first.port
             proxy.cut()
-            await until_ended(lambda: participant.commit(branch))
+            await retry_until_completed(lambda: participant.commit(branch))
             await participant.close()

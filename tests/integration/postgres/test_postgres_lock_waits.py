@@ -8,7 +8,6 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import psycopg
 import pytest
@@ -21,49 +20,27 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
 from tests.support.coordinator.orphans import leave_prepared
-from tests.support.participants.postgres.bank import wait_until
-from tests.support.servers.postgres import DATABASE, clean_database, new_database, query
-from tests.support.servers.postgres_versions import server_for_version
+from tests.support.participants.postgres.lock_waits import (
+    ADVISORY,
+    ALICE,
+    ALTER,
+    BOB,
+    READ,
+    Sessions,
+    blockers_by_session,
+    unprivileged_role,
+)
+from tests.support.participants.postgres.private_server import PrivateServer
+from tests.support.servers.postgres import DATABASE, new_database, query
 
-ALICE = "UPDATE account SET balance = balance + 1 WHERE id = 'alice'"
-BOB = "UPDATE account SET balance = balance + 1 WHERE id = 'bob'"
-ALTER = "ALTER TABLE account ADD COLUMN note text"
-READ = "SELECT count(*) FROM account"
-ADVISORY = "SELECT pg_advisory_xact_lock(17)"
+__all__ = ["unprivileged_role"]
+
 TRANSACTION = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 
 
 def branch(number: int) -> Branch:
     xid = Xid(LogId("a" * 16), MemberId("b" * 16), TRANSACTION, BranchId(f"{number:016x}"))
     return Branch(xid, "accounts")
-
-
-class Sessions:
-    """User sessions that wait for locks. They are terminated when the block ends."""
-
-    def __init__(self, url: str) -> None:
-        self.url = url
-        self._open: list[psycopg.Connection[Any]] = []
-
-    def wait(self, statement: str) -> int:
-        """Start a statement that has to wait; returns the process id once it does."""
-        connection = psycopg.connect(self.url, autocommit=True)
-        self._open.append(connection)
-        process = connection.info.backend_pid
-        connection.pgconn.send_query(statement.encode())
-        connection.pgconn.flush()
-        waits = f"SELECT 1 FROM pg_locks WHERE pid = {process} AND NOT granted"
-        wait_until(lambda: query(self.url, waits))
-        return process
-
-    def __enter__(self) -> Sessions:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for connection in self._open:
-            process = connection.info.backend_pid
-            query(self.url, f"SELECT pg_terminate_backend({process})")
-            connection.close()
 
 
 @contextmanager
@@ -89,11 +66,6 @@ def list_blocked(url: str, *branches: Branch) -> list[BlockedSession]:
     participant = PostgreSQL("accounts", url)
     assert isinstance(participant, BlockedSessionReporter)
     return list(asyncio.run(participant.waiting(branches)))
-
-
-def blockers_by_session(waiters: list[BlockedSession]) -> dict[int, int | None]:
-    """Map each session to the session that it is queued behind."""
-    return {entry.session: entry.behind for entry in waiters}
 
 
 def test_waiting_lists_row_table_advisory_and_queued_waiters(
@@ -150,17 +122,6 @@ def test_only_a_conflicting_lock_is_blamed(database: str) -> None:
         assert [(entry.branch, entry.session) for entry in blocked] == [(writer.id, waiter)]
 
 
-@pytest.fixture
-def unprivileged_role(postgres_server: EmbeddedServer) -> Iterator[str]:
-    """The URL of a role with only the default privileges."""
-    clean = clean_database(postgres_server)
-    query(clean, "CREATE ROLE poor LOGIN PASSWORD 'poor'")
-    try:
-        yield psycopg.conninfo.make_conninfo(clean, user="poor", password="poor")
-    finally:
-        query(clean, "DROP ROLE poor")
-
-
 def test_waiting_omits_query_for_unprivileged_role(database: str, unprivileged_role: str) -> None:
     one = branch(1)
     with prepared(database, (one, (ALICE,))) as sessions:
@@ -193,7 +154,7 @@ def test_waiting_works_after_restart(postgres_server: EmbeddedServer, database: 
 
 
 def test_waiting_works_on_version_13() -> None:
-    with server_for_version(13) as server:
+    with PrivateServer(major=13) as server:
         url = new_database(server)
         one = branch(1)
         with prepared(url, (one, (ALICE,))) as sessions:
@@ -204,8 +165,8 @@ def test_waiting_works_on_version_13() -> None:
             assert all(entry.seconds is not None for entry in blocked)
 
 
-def test_waiting_error_hides_password(database: str) -> None:
-    gone = psycopg.conninfo.make_conninfo(database, port=1, password="secret")
+def test_waiting_error_hides_password(database: str, refusing_port: int) -> None:
+    gone = psycopg.conninfo.make_conninfo(database, port=refusing_port, password="secret")
     with pytest.raises(DatabaseUnavailable) as raised:
         list_blocked(gone, branch(1))
     assert "could not list the waiting sessions of accounts" in str(raised.value)

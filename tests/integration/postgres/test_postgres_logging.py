@@ -23,8 +23,11 @@ from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import assert_atomic, crash_at
 from syncpoint.testing import coordinator as make_coordinator
 from tests.support.coordinator.log_records import CapturedRecords, recording
+from tests.support.held_clock import clock_held
+from tests.support.participants.postgres.bank import is_sleeping
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until
 
 CANARY = "canary-4711"
 TAKE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
@@ -188,7 +191,10 @@ async def test_logs_lost_prepare_and_commit_responses(
 
 
 async def test_logs_lost_one_phase_commit_response(
-    bank: Bank, postgres_servers: tuple[EmbeddedServer, EmbeddedServer], records: CapturedRecords
+    bank: Bank,
+    postgres_servers: tuple[EmbeddedServer, EmbeddedServer],
+    records: CapturedRecords,
+    refusing_port: int,
 ) -> None:
     async with Proxy(postgres_servers[0].port) as proxy:
         accounts = PostgreSQL("accounts", proxy.url(postgres_servers[0].url("trial")), pool_size=1)
@@ -199,11 +205,10 @@ async def test_logs_lost_one_phase_commit_response(
         async def take() -> None:
             async with bank.coordinator.transaction(timeout=20):
                 await (await accounts.connection()).execute(TAKE.encode())
-                proxy._server_port = 1  # new connections fail
+                proxy._server_port = refusing_port
 
         taking = asyncio.create_task(take())
-        while "retry" not in {vars(record)["what"] for record in records.all}:
-            await asyncio.sleep(0.005)
+        await until(lambda: "retry" in {vars(record)["what"] for record in records.all})
         proxy._server_port = postgres_servers[0].port
         await taking
         await bank.coordinator.close()
@@ -234,10 +239,16 @@ async def test_logs_recovery_and_heuristic_outcome(
     assert records.one("recovered", bank.id).outcome == "committed"
 
 
-async def test_logs_connection_revoked_at_deadline(bank: Bank, records: CapturedRecords) -> None:
+async def test_logs_connection_revoked_at_deadline(
+    bank: Bank, database: str, records: CapturedRecords
+) -> None:
     def sleep() -> None:
-        with bank.coordinator.blocking.transaction(timeout=1):
-            bank.accounts.blocking.connection().execute(b"SELECT pg_sleep(30)")
+        # timing: the clock is held until the statement runs
+        with (
+            clock_held(until=lambda: is_sleeping(database)),
+            bank.coordinator.blocking.transaction(timeout=0.2),
+        ):
+            bank.accounts.blocking.connection().execute(b"SELECT pg_sleep(600)")
 
     async with bank.coordinator:
         with pytest.raises(TransactionAborted, match="deadline"):

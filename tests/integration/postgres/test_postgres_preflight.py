@@ -7,7 +7,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,9 @@ from syncpoint.participants.postgres import embedded
 from syncpoint.participants.postgres.connection.server_connection import Configure
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.postgres import new_database, query, sessions
+from tests.support.waiting import until, until_blocking
 
 
 @pytest.mark.parametrize("name", ["", "x" * 101, "a\nb", "tab\t", "\x00"])
@@ -137,7 +138,7 @@ async def test_open_reports_role_connection_limit(database: str) -> None:
 
 
 async def test_prepared_transactions_disabled_does_not_limit_concurrency() -> None:
-    with EmbeddedServer(max_prepared_transactions=0) as server:
+    with PrivateServer(max_prepared_transactions=0) as server:
         participant = PostgreSQL("accounts", server.url(), pool_size=17)
         await participant.open(binding())
         assert participant.at_once == 17
@@ -146,7 +147,7 @@ async def test_prepared_transactions_disabled_does_not_limit_concurrency() -> No
 
 async def test_open_rejects_standby(postgres_server: EmbeddedServer) -> None:
     """A data directory marked as a standby stays in recovery indefinitely."""
-    with EmbeddedServer({"hot_standby": "on", "wal_level": "replica"}) as server:
+    with PrivateServer({"hot_standby": "on", "wal_level": "replica"}) as server:
         server.stop()
         (server._data / "standby.signal").touch()
         embedded.chown_to_server_user(server._data / "standby.signal")
@@ -198,7 +199,7 @@ async def test_unprivileged_role_is_sufficient(
         assert await participant.rollback(transaction.branch) == FINISHED
     finally:
         await participant.close()
-    assert await _eventually(lambda: sessions(database) == 0)
+    await until(lambda: sessions(database) == 0)
 
 
 async def test_server_without_wal_functions_is_supported(database: str) -> None:
@@ -224,14 +225,6 @@ async def test_server_without_wal_functions_is_supported(database: str) -> None:
         await participant.close()
         query(database, "DROP SCHEMA aurora CASCADE")
     assert query(database, "SELECT DISTINCT balance FROM account") == [(1,)]
-
-
-async def _eventually(condition: object) -> bool:
-    assert callable(condition)
-    async with asyncio.timeout(10):
-        while not condition():
-            await asyncio.sleep(0.01)
-    return True
 
 
 def test_embedded_server_restarts_with_same_data_and_port() -> None:
@@ -277,10 +270,7 @@ def test_embedded_server_exits_with_its_owner(tmp_path: Path) -> None:
     owner.send_signal(signal.SIGKILL)
     owner.wait()
     owner.stdout.close()
-    give_up = time.monotonic() + 15
-    while Path(base).exists() or _alive(int(process_id)):
-        assert time.monotonic() < give_up
-        time.sleep(0.02)
+    until_blocking(lambda: not Path(base).exists() and not _alive(int(process_id)))
 
 
 def _alive(process_id: int) -> bool:

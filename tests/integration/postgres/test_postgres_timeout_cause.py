@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import psycopg
@@ -14,20 +15,42 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from syncpoint import Coordinator, OutcomeUnknown, SagaCompensated, Sagas, TransactionAborted
+from syncpoint import (
+    Coordinator,
+    OutcomeUnknown,
+    SagaCompensated,
+    Sagas,
+    TransactionAborted,
+)
+from syncpoint.coordinator.transaction import timeout_cause
+from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.postgres.diagnostics.lock_waits import describe_wait
 from syncpoint.participants.postgres.twophase.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
+from tests.support.held_clock import clock_held
+from tests.support.participants.postgres.bank import is_sleeping
+from tests.support.participants.postgres.lock_waits import has_lock_wait
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import PATIENCE, until_blocking
 
 TAKE = "UPDATE account SET balance = balance + %s WHERE id = 'alice'"
 BY_NAME = text("UPDATE account SET balance = balance + :amount WHERE id = 'alice'")
 ONCE = "INSERT INTO entry (note) VALUES ('once')"
 """An insert whose conflict with a concurrent one is detected only at commit."""
-SECONDS = 0.5
+SECONDS = 0.2
 SECRET = 471147
+
+
+@pytest.fixture(autouse=True)
+def patient_diagnosis(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(timeout_cause, "DIAGNOSIS_TIMEOUT", PATIENCE)
+
+
+def deadline_while_waiting(url: str) -> AbstractContextManager[object]:
+    """Keep the deadline from passing before a statement waits or sleeps."""
+    return clock_held(until=lambda: has_lock_wait(url) or is_sleeping(url))
 
 
 @contextmanager
@@ -101,21 +124,19 @@ BODIES: tuple[Callable[[PostgreSQL, str], Any], ...] = (
 )
 
 
-def get_timeout_message(url: str, body: Callable[[PostgreSQL, str], Any], **options: Any) -> str:
+def get_timeout_message(url: str, body: Callable[[PostgreSQL, str], Any], hold: Any = None) -> str:
     """Run `body` in a transaction that times out, and return the error message."""
-    accounts = PostgreSQL("accounts", url, **options)
+    accounts = PostgreSQL("accounts", url)
     coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])
     call: Any = coordinator.transactional(timeout=SECONDS)(body)
 
     async def run() -> str:
         async with coordinator:
-            started = time.monotonic()
-            with pytest.raises(TransactionAborted) as raised:
+            with hold or deadline_while_waiting(url), pytest.raises(TransactionAborted) as raised:
                 if asyncio.iscoroutinefunction(body):
                     await call(accounts, url)
                 else:
                     await asyncio.to_thread(call, accounts, url)
-            assert time.monotonic() - started < SECONDS + 3
             assert raised.value.retryable
         return str(raised.value)
 
@@ -126,7 +147,7 @@ def get_timeout_message(url: str, body: Callable[[PostgreSQL, str], Any], **opti
 def test_timeout_names_row_lock_holder(database: str, way: Any) -> None:
     with forgotten_in_psql(database) as holder:
         message = get_timeout_message(database, way)
-    assert message.startswith("the deadline of 0.5 s passed: accounts waited for a lock in `UPDATE")
+    assert message.startswith("the deadline of 0.2 s passed: accounts waited for a lock in `UPDATE")
     assert f"held by {holder}" in message and "FOR UPDATE`)" in message
     assert str(SECRET) not in message and "\n" not in message
 
@@ -145,9 +166,13 @@ async def test_saga_step_timeout_names_lock_holder(database: str) -> None:
         await take()
 
     async with coordinator:
-        with forgotten_in_psql(database) as holder, pytest.raises(SagaCompensated) as raised:
+        with (
+            forgotten_in_psql(database) as holder,
+            deadline_while_waiting(database),
+            pytest.raises(SagaCompensated) as raised,
+        ):
             await pay()
-    assert "longer than 0.5 s: accounts waited for a lock in `UPDATE" in str(raised.value)
+    assert "longer than 0.2 s: accounts waited for a lock in `UPDATE" in str(raised.value)
     assert f"held by {holder}" in str(raised.value)
 
 
@@ -184,14 +209,15 @@ def test_timeout_names_prepared_lock_holder(database: str) -> None:
 def test_timeout_names_lock_holder_behind_transaction_pooler(database: str) -> None:
     settings = {"pool_mode": "transaction"}
     with Pgbouncer([database], settings) as pooler, forgotten_in_psql(database) as holder:
-        assert f"held by {holder}" in get_timeout_message(pooler.urls[0], by_connection)
+        hold = deadline_while_waiting(database)
+        assert f"held by {holder}" in get_timeout_message(pooler.urls[0], by_connection, hold)
 
 
 def test_timeout_names_slow_statement(database: str) -> None:
     async def slow(accounts: PostgreSQL, url: str) -> None:
-        await (await accounts.connection()).execute("SELECT pg_sleep(%s)", (9,))
+        await (await accounts.connection()).execute("SELECT pg_sleep(%s)", (600,))
 
-    expected = "the deadline of 0.5 s passed: accounts was still running `SELECT pg_sleep(%s)`"
+    expected = "the deadline of 0.2 s passed: accounts was still running `SELECT pg_sleep(%s)`"
     assert get_timeout_message(database, slow).startswith(expected)
 
 
@@ -199,7 +225,11 @@ async def test_timeout_names_lock_that_blocks_prepare(database: str, second_data
     accounts, ledger = PostgreSQL("accounts", database), PostgreSQL("ledger", second_database)
     both = [accounts, ledger]
     async with Coordinator("memory:", cluster="shop", participants=both) as coordinator:
-        with psycopg.connect(database) as other, pytest.raises(TransactionAborted) as raised:
+        with (
+            psycopg.connect(database) as other,
+            deadline_while_waiting(database),
+            pytest.raises(TransactionAborted) as raised,
+        ):
             other.execute(ONCE)
             async with coordinator.transaction(timeout=SECONDS):
                 await (await accounts.connection()).execute(ONCE)
@@ -211,20 +241,27 @@ async def test_timeout_names_lock_that_blocks_prepare(database: str, second_data
 async def test_timeout_names_lock_that_blocks_one_phase_commit(database: str) -> None:
     accounts = PostgreSQL("accounts", database)
     async with Coordinator("memory:", cluster="shop", participants=[accounts]) as coordinator:
-        with psycopg.connect(database) as other, pytest.raises(OutcomeUnknown) as raised:
+        with (
+            psycopg.connect(database) as other,
+            deadline_while_waiting(database),
+            pytest.raises(OutcomeUnknown) as raised,
+        ):
             other.execute(ONCE)
             async with coordinator.transaction(timeout=SECONDS):
                 await (await accounts.connection()).execute(ONCE)
-    assert "0.5 s: accounts waited for a lock in `COMMIT`, held by " in str(raised.value)
+    assert "0.2 s: accounts waited for a lock in `COMMIT`, held by " in str(raised.value)
 
 
 def test_timeout_names_blocked_event_loop(database: str) -> None:
     async def block(accounts: PostgreSQL, url: str) -> None:
         await (await accounts.connection()).execute(TAKE, (1,))
-        time.sleep(SECONDS + 0.2)  # noqa: ASYNC251  # as users do it
+        ready.set()
+        transaction = current()
+        until_blocking(lambda: time.monotonic() > transaction.deadline + 0.2)
 
-    message = get_timeout_message(database, block)
-    assert message.startswith("the deadline of 0.5 s passed: the event loop was blocked")
+    ready = threading.Event()
+    message = get_timeout_message(database, block, clock_held(until=ready.is_set))
+    assert message.startswith("the deadline of 0.2 s passed: the event loop was blocked")
 
 
 async def test_timeout_without_diagnosis_names_statement() -> None:

@@ -18,8 +18,14 @@ from syncpoint.participants.postgres.connection import psycopg_compat
 from syncpoint.participants.postgres.connection.psycopg_objects import begin_statement
 from syncpoint.participants.postgres.connection.reset import SessionResetPlan
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_pooled_sessions import FUNCTIONS, PROCESS, STATE, WRITE, Shop
 from tests.support.changed_psycopg import ROOT, environment_with_renamed_internals
+from tests.support.participants.postgres.session_state import (
+    FUNCTIONS,
+    PROCESS,
+    STATE,
+    WRITE,
+    SingleSessionShop,
+)
 from tests.support.servers.postgres import query
 
 PREPARED = "SELECT count(*) FROM pg_prepared_statements"
@@ -39,7 +45,7 @@ def fallback_records(caplog):
 
 
 async def test_installed_psycopg_passes_verification(urls, caplog):
-    shop = Shop(urls)
+    shop = SingleSessionShop(urls)
     async with shop.coordinator:
         assert psycopg_compat.is_verified and not fallback_records(caplog)
         assert await shop.run(PREPARED) == (0,)
@@ -56,7 +62,7 @@ async def test_repeated_statements_skip_thorough_reset(urls, monkeypatch, ending
         return reset
 
     monkeypatch.setattr(SessionResetPlan, "step_after", record)
-    shop = Shop(urls)
+    shop = SingleSessionShop(urls)
     # A second ledger session would see the statement for the first time.
     shop.ledger = PostgreSQL("ledger", urls[1], pool_size=1)
     participants = [shop.accounts, shop.ledger]
@@ -71,7 +77,7 @@ async def test_repeated_statements_skip_thorough_reset(urls, monkeypatch, ending
 
 
 async def test_sql_prepare_in_known_statement_does_not_leak(urls):
-    shop = Shop(urls)
+    shop = SingleSessionShop(urls)
     async with shop.coordinator:
         initial = await shop.run(STATE)
         await shop.leave("prepared", "SELECT public.run(%s)", "SELECT 1")
@@ -87,7 +93,7 @@ async def test_rollback_keeps_sql_statements_of_configure(urls):
         await connection.execute("PREPARE answer AS SELECT 42")
         connection.prepare_threshold = 0
 
-    shop = Shop(urls, configure=configure)
+    shop = SingleSessionShop(urls, configure=configure)
     async with shop.coordinator:
         process = await shop.run(PROCESS)
         await shop.leave("rolled back", WRITE)
@@ -101,7 +107,7 @@ async def test_setting_from_directly_constructed_cursor_survives_reset(urls):
         name = sql.Identifier("app", "shop")
         await connection.execute(sql.SQL("SET {} = 'north'").format(name))
 
-    shop = Shop(urls, configure=configure)
+    shop = SingleSessionShop(urls, configure=configure)
     read = "SELECT current_setting('app.tenant'), current_setting('app.shop')"
     async with shop.coordinator:
         assert [await shop.run(read) for _ in range(2)] == [("acme", "north")] * 2
@@ -110,12 +116,14 @@ async def test_setting_from_directly_constructed_cursor_survives_reset(urls):
 async def test_notifies_timeout_ends_iteration_in_both_apis(urls):
     def blocking():
         with shop.coordinator.blocking.transaction():
+            # timing: no notification is ever sent
             return list(shop.accounts.blocking.connection().notifies(timeout=0.01))
 
-    shop = Shop(urls)
+    shop = SingleSessionShop(urls)
     async with shop.coordinator:
         async with shop.coordinator.transaction():
             connection = await shop.accounts.connection()
+            # timing: no notification is ever sent
             assert [n async for n in connection.notifies(timeout=0.01)] == []
             await connection.execute(WRITE)
         assert await asyncio.to_thread(blocking) == []
@@ -194,7 +202,7 @@ async def test_changed_internal_falls_back_with_one_warning(urls, monkeypatch, c
         await connection.execute("SELECT set_config(%s, 'north', false)", ("app.shop",))
 
     change(monkeypatch)
-    shop = Shop(urls, configure=configure)
+    shop = SingleSessionShop(urls, configure=configure)
     async with shop.coordinator:
         initial = await shop.run(STATE)
         for ending in ("committed", "prepared", "rolled back"):
@@ -221,7 +229,7 @@ async def test_changed_internal_falls_back_with_one_warning(urls, monkeypatch, c
 async def test_psycopg_that_bypasses_wait_is_rejected_at_open(urls, monkeypatch):
     monkeypatch.setattr(psycopg.Cursor, "execute", lambda self, *_: self)
     with pytest.raises(ConfigurationError, match=r"do not pass through Connection\.wait"):
-        async with Shop(urls).coordinator:
+        async with SingleSessionShop(urls).coordinator:
             pass
 
 

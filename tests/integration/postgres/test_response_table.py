@@ -9,13 +9,14 @@ import pytest
 from tests.integration.postgres.response_rows_completion import FINISH
 from tests.integration.postgres.response_rows_prepare import PREPARE
 from tests.integration.postgres.response_rows_recover import RECOVER
+from tests.support.marks import long
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.participants.postgres.reply_harness import SLOTS, ReplyHarness
-from tests.support.servers.postgres_versions import server_for_version
 
 
-@pytest.fixture(scope="module", params=[13, 18])
+@pytest.fixture(scope="module", params=[long(13), 18])
 def shared_place(request: pytest.FixtureRequest) -> Iterator[ReplyHarness]:
-    with server_for_version(request.param, slots=SLOTS) as server:
+    with PrivateServer(major=request.param, max_prepared_transactions=SLOTS) as server:
         yield ReplyHarness(server)
 
 

@@ -18,15 +18,15 @@ from tests.integration.postgres.planted_classifier_bugs import CLASSIFIER_BUGS
 from tests.integration.postgres.response_rows_completion import FINISH
 from tests.integration.postgres.response_rows_prepare import PREPARE
 from tests.integration.postgres.response_rows_recover import RECOVER
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.participants.postgres.reply_harness import SLOTS, ReplyHarness
-from tests.support.servers.postgres_versions import server_for_version
 
 ROWS = PREPARE.rows | FINISH.rows | RECOVER.rows
 
 
 @pytest.fixture(scope="module")
 def shared_place() -> Iterator[ReplyHarness]:
-    with server_for_version(18, slots=SLOTS) as server:
+    with PrivateServer(max_prepared_transactions=SLOTS) as server:
         yield ReplyHarness(server)
 
 

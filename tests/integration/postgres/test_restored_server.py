@@ -15,15 +15,16 @@ from syncpoint import Coordinator, HeuristicOutcome
 from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.model import BranchOutcomeKind, Xid
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.participants.postgres.branches import until
 from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.postgres import DATABASE, clean_database, gids, query
-from tests.support.servers.replicas import NO_FSYNC, BaseBackup, once_at_failpoint
+from tests.support.servers.replicas import BaseBackup, once_at_failpoint
+from tests.support.waiting import until
 
 
 @pytest.fixture
 def server() -> Iterator[EmbeddedServer]:
-    with EmbeddedServer(NO_FSYNC) as server:
+    with PrivateServer() as server:
         yield server
 
 

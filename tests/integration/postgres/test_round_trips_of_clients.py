@@ -15,15 +15,11 @@ from sqlalchemy.orm import Session
 
 from syncpoint import Coordinator
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_round_trips import (  # noqa: F401 - fixtures
-    WARM_UP_CALLS,
-    counter,
-    log_url,
-    urls,
-)
+from tests.integration.postgres.round_trip_fixtures import WARM_UP_CALLS, counter, log_url, urls
 from tests.support.participants.postgres.orm import sqlalchemy_url
 
-# ruff: noqa: F811 - the imported fixtures are parameters
+__all__ = ["counter", "log_url", "urls"]
+
 
 UPDATE = "UPDATE counted SET balance = balance + 1"
 ROUND_TRIPS = {

@@ -17,7 +17,8 @@ from syncpoint.coordinator.admin.detail import describe_transaction
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.model import BranchId, BranchSession
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_postgres_lock_waits import (
+from tests.support.participants.postgres.engines import OTHER_DRIVERS, DriverApplication
+from tests.support.participants.postgres.lock_waits import (
     ADVISORY,
     ALICE,
     ALTER,
@@ -27,8 +28,8 @@ from tests.integration.postgres.test_postgres_lock_waits import (
     blockers_by_session,
     unprivileged_role,
 )
-from tests.support.participants.postgres.engines import OTHER_DRIVERS, DriverApplication
 from tests.support.servers.pgbouncer import Pgbouncer
+from tests.support.waiting import until
 
 __all__ = ["unprivileged_role"]
 
@@ -57,12 +58,13 @@ async def owner_and_observer(tmp_path, participants, urls):
 
 async def wait_until_listed(observer, participant="accounts"):
     """Return a snapshot in which a transaction has a branch in the participant."""
-    async with asyncio.timeout(30):
-        while True:
-            snapshot = await take_snapshot(observer)
-            if any(b.participant == participant for v in snapshot.views for b in v.branches):
-                return snapshot
-            await asyncio.sleep(0.05)
+
+    async def listed():
+        snapshot = await take_snapshot(observer)
+        names = {branch.participant for view in snapshot.views for branch in view.branches}
+        return snapshot if participant in names else None
+
+    return await until(listed)
 
 
 async def report_waiters(observer):

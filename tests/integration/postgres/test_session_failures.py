@@ -12,6 +12,8 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, InvalidRequestError, Oper
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
+from tests.support.held_clock import clock_held
+from tests.support.participants.postgres.bank import is_sleeping
 from tests.support.participants.postgres.orm import Author, Book, Shop, sqlalchemy_url
 from tests.support.servers.postgres import query
 
@@ -185,15 +187,19 @@ async def test_lock_timeout_is_retryable(shop: Shop) -> None:
 
 async def test_deadline_cancels_session_statement(shop: Shop) -> None:
     events: list[str] = []
-    with pytest.raises(TransactionAborted, match="deadline") as aborted:
-        async with shop.coordinator.transaction(timeout=1):
+    with (
+        clock_held(until=lambda: is_sleeping(shop.urls[0])),
+        pytest.raises(TransactionAborted, match="deadline") as aborted,
+    ):
+        # timing: the clock is held until the statement runs
+        async with shop.coordinator.transaction(timeout=0.2):
             session = await shop.accounts.session()
             event.listen(
                 session.sync_session, "after_rollback", lambda _: events.append("rollback")
             )
             session.add(Author(name="ursula"))
             await session.flush()
-            await session.execute(text("SELECT pg_sleep(60)"))
+            await session.execute(text("SELECT pg_sleep(600)"))
     assert aborted.value.retryable and events == ["rollback"]
     shop.assert_nothing_is_left()
 
@@ -205,9 +211,10 @@ async def test_swallowed_cancellation_votes_no(shop: Shop) -> None:
             session = await shop.accounts.session()
             session.add(Author(name="ursula"))
             await session.flush()
-            with pytest.raises(TimeoutError):
+            with clock_held(until=lambda: is_sleeping(shop.urls[0])), pytest.raises(TimeoutError):
+                # timing: the clock is held until the statement runs
                 async with asyncio.timeout(0.2):
-                    await session.execute(text("SELECT pg_sleep(60)"))
+                    await session.execute(text("SELECT pg_sleep(600)"))
     shop.assert_nothing_is_left()
 
 
@@ -220,7 +227,7 @@ async def test_running_statement_at_commit_aborts(shop: Shop) -> None:
             session = await shop.accounts.session()
             session.add(Author(name="ursula"))
             await session.flush()
-            tasks.append(asyncio.create_task(connection.execute("SELECT pg_sleep(60)")))
+            tasks.append(asyncio.create_task(connection.execute("SELECT pg_sleep(600)")))
             while not connection.lock.locked():
                 await asyncio.sleep(0)
     with pytest.raises(TransactionError):

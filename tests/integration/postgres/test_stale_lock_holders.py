@@ -18,8 +18,11 @@ from syncpoint.coordinator.admin.locks import force_release, list_held_locks
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.participants.postgres import fence_table, fencing
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_fences import BALANCE, SET, read, until_lock_wait
+from tests.support.participants.postgres.branches import BALANCE
+from tests.support.participants.postgres.fences import SET, read
+from tests.support.participants.postgres.lock_waits import until_lock_wait
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE
 
 SCHEMAS = ("shop", "billing")
 
@@ -152,7 +155,7 @@ async def test_stalled_holder_does_not_block_its_successor(start, database, requ
         async with old.lock("alice", ttl=0.5) as lock, accounts.fenced(lock) as connection:
             await connection.execute(SET, [1])
             successor = withdraw(*new)
-            await asyncio.wait([successor], timeout=10)
+            await asyncio.wait([successor], timeout=PATIENCE)
     assert successor.done()
     await successor
     assert query(database, BALANCE) == [(90,)]
@@ -192,7 +195,7 @@ async def test_prepared_transaction_of_stalled_holder_is_aborted(start, database
         monkeypatch.setattr(log, "propose", propose)
         await free_as_operator(old)
         successors.append(withdraw(*new))
-        await asyncio.wait(successors, timeout=10)
+        await asyncio.wait(successors, timeout=PATIENCE)
         assert successors[0].done()
         return await propose(proposal)
 
@@ -224,5 +227,5 @@ def test_blocking_successor_evicts_previous_holder(database):
         accounts.blocking.fenced(lock) as connection,
     ):
         connection.execute(SET, [1])
-        threads.submit(succeed).result(timeout=10)
+        threads.submit(succeed).result(timeout=PATIENCE)
     assert query(database, BALANCE) == [(90,)]

@@ -16,12 +16,13 @@ from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.participants.postgres.branches import (
     interrupt_standby_wait,
     sessions_waiting_for_standby,
-    until,
 )
 from tests.support.participants.postgres.confirmations import confirming
 from tests.support.participants.postgres.durable_bank import DurableBank
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.postgres import DATABASE, clean_database, gids, query
-from tests.support.servers.replicas import NO_FSYNC, STANDBY, Standby, once_at_failpoint
+from tests.support.servers.replicas import STANDBY, Standby, once_at_failpoint
+from tests.support.waiting import until
 
 
 class Pair:
@@ -44,7 +45,7 @@ class Pair:
 @pytest.fixture
 async def pair(tmp_path: Path, database: str) -> AsyncIterator[Pair]:
     """A primary with an asynchronous standby, and an open coordinator."""
-    with EmbeddedServer(NO_FSYNC) as primary:
+    with PrivateServer() as primary:
         clean_database(primary)
         with Standby(primary) as standby:
             await until(standby.follows)
@@ -66,10 +67,13 @@ async def test_sync_standby_down_at_prepare_aborts(pair: Pair) -> None:
     async with synchronous(pair):
         await asyncio.to_thread(pair.standby.stop)
         transfer = asyncio.create_task(pair.bank.transfer())
-        while not transfer.done():  # PREPARE waits, and then ROLLBACK PREPARED
+
+        def cancel_waits() -> bool:  # PREPARE waits, and then ROLLBACK PREPARED
             for process in sessions_waiting_for_standby(pair.on_primary):
                 query(pair.on_primary, f"SELECT pg_cancel_backend({process})")
-            await asyncio.sleep(0.01)
+            return transfer.done()
+
+        await until(cancel_waits)
         with pytest.raises(TransactionAborted, match="no synchronous standby") as raised:
             await transfer
         assert raised.value.retryable
@@ -140,9 +144,7 @@ async def test_async_standby_promoted_after_commit_commits_again(pair: Pair) -> 
         await pair.transfer_while(stop_up_to_date)
     assert pair.bank.balances() == (70, 130)
     await asyncio.to_thread(pair.standby.replace_origin)
-    async with asyncio.timeout(20):
-        while pair.bank.balances() != (70, 130) or pair.bank.in_doubt():
-            await asyncio.sleep(0.02)
+    await until(lambda: pair.bank.balances() == (70, 130) and not pair.bank.in_doubt())
     assert await pair.bank.incidents() == []
 
 

@@ -10,7 +10,12 @@ import psycopg
 import pytest
 from psycopg import sql
 
-from tests.integration.postgres.test_pooled_sessions import FUNCTIONS, STATE, WRITE, Shop
+from tests.support.participants.postgres.session_state import (
+    FUNCTIONS,
+    STATE,
+    WRITE,
+    SingleSessionShop,
+)
 from tests.support.servers.postgres import query
 
 PREPARE = "PREPARE mine AS SELECT 1"
@@ -25,7 +30,7 @@ def urls(database, second_database):
 
 @pytest.fixture
 async def shop(urls):
-    shop = Shop(urls)
+    shop = SingleSessionShop(urls)
     async with shop.coordinator:
         yield shop
 
@@ -78,7 +83,7 @@ async def test_savepoint_rollback_keeps_sql_statements_of_configure(urls, ending
     async def configure(connection):
         await connection.execute("PREPARE answer AS SELECT 42")
 
-    shop = Shop(urls, configure=configure)
+    shop = SingleSessionShop(urls, configure=configure)
     async with shop.coordinator:
         for force_rollback in (False, True):
             async with shop.coordinator.transaction():

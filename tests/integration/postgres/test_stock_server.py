@@ -24,12 +24,14 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.responses import DatabaseUnavailable
 from syncpoint.postgres import PostgreSQL
-from tests.integration.postgres.test_coordinator import QUICK, Bank
-from tests.support.participants.http.services import Payments, Shop, open_shop, serving, until
+from tests.support.participants.http.services import Payments, Shop, open_shop, serving
 from tests.support.participants.postgres.drivers import KINDS, Client
+from tests.support.participants.postgres.durable_bank import QUICK, DurableBank
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import new_database, query
+from tests.support.waiting import until
 
 LEVELS = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
 HIDDEN_WRITE = (
@@ -48,20 +50,20 @@ def log(stock_database: str, schema: str) -> str:
 
 
 @pytest.fixture
-def bank(log: str, database: str, stock_database: str) -> Bank:
-    return Bank(log, database, stock_database)
+def bank(log: str, database: str, stock_database: str) -> DurableBank:
+    return DurableBank(log, database, stock_database)
 
 
 @pytest.fixture
-def bank_with_file_log(tmp_path: Path, database: str, stock_database: str) -> Bank:
-    return Bank(f"sqlite:///{tmp_path}/log.db", database, stock_database)
+def bank_with_file_log(tmp_path: Path, database: str, stock_database: str) -> DurableBank:
+    return DurableBank(f"sqlite:///{tmp_path}/log.db", database, stock_database)
 
 
 async def execute(participant: PostgreSQL, statement: str) -> None:
     await (await participant.connection()).execute(statement.encode())
 
 
-async def transfer(bank: Bank, level: str = LEVELS[0], key: str | None = None) -> None:
+async def transfer(bank: DurableBank, level: str = LEVELS[0], key: str | None = None) -> None:
     async with bank.coordinator.transaction(key=key):
         await execute(bank.ledger, f"SET TRANSACTION ISOLATION LEVEL {level}")
         await bank.give(30)
@@ -100,7 +102,9 @@ async def test_keyed_transactions_run_at_full_concurrency(log: str, stock_databa
 
 
 @pytest.mark.parametrize("level", LEVELS)
-async def test_atomic_commit_works_in_any_order_and_isolation_level(bank: Bank, level: str) -> None:
+async def test_atomic_commit_works_in_any_order_and_isolation_level(
+    bank: DurableBank, level: str
+) -> None:
     async with bank.coordinator as coordinator:
         await transfer(bank)
         await transfer(bank, level, "key")
@@ -111,7 +115,7 @@ async def test_atomic_commit_works_in_any_order_and_isolation_level(bank: Bank, 
     assert bank.balances() == (10, 190) and bank.in_doubt() == []
 
 
-async def test_decision_recorded_by_a_branch_has_the_description(bank: Bank) -> None:
+async def test_decision_recorded_by_a_branch_has_the_description(bank: DurableBank) -> None:
     async with bank.coordinator as coordinator:
         with pytest.raises(ValueError, match="no"):
             async with coordinator.transaction(name="refund") as aborted:
@@ -130,7 +134,7 @@ async def test_decision_recorded_by_a_branch_has_the_description(bank: Bank) -> 
 
 @pytest.mark.parametrize("change", ["abort", "horizon", "identity"])
 async def test_staged_write_sees_log_changes_after_its_snapshot(
-    bank: Bank, schema: str, change: str
+    bank: DurableBank, schema: str, change: str
 ) -> None:
     async with bank.coordinator as coordinator:
         log = coordinator.engine().log
@@ -153,10 +157,10 @@ async def test_staged_write_sees_log_changes_after_its_snapshot(
     ("fault", "balances"), [(Fault.LOSE_ANSWER, (70, 130)), (Fault.LOSE_REQUEST, (100, 100))]
 )
 async def test_staged_write_with_lost_commit_is_resolved_by_log(
-    log: str, bank: Bank, fault: Fault, balances: tuple[int, int]
+    log: str, bank: DurableBank, fault: Fault, balances: tuple[int, int]
 ) -> None:
     async with Proxy(int(bank.urls[1].rpartition(":")[2].partition("/")[0])) as proxy:
-        proxied = Bank(log, bank.urls[0], proxy.url(bank.urls[1]))
+        proxied = DurableBank(log, bank.urls[0], proxy.url(bank.urls[1]))
         async with proxied.coordinator:
             proxy.on(b"WITH step AS MATERIALIZED", fault)
             (error,) = await asyncio.gather(transfer(proxied, LEVELS[2]), return_exceptions=True)
@@ -166,7 +170,7 @@ async def test_staged_write_with_lost_commit_is_resolved_by_log(
 
 
 async def test_lock_is_compared_by_the_commit_that_records_the_decision(
-    bank: Bank, schema: str
+    bank: DurableBank, schema: str
 ) -> None:
     async with bank.coordinator as coordinator:
         await bank.ledger.fences.create()
@@ -194,7 +198,11 @@ async def test_lock_is_compared_by_the_commit_that_records_the_decision(
 @pytest.mark.parametrize("level", [LEVELS[0], LEVELS[2]])
 @pytest.mark.parametrize("fixture", ["bank", "bank_with_file_log"])
 async def test_long_transaction_commits_wherever_the_log_is(
-    bank: Bank, bank_with_file_log: Bank, fixture: str, level: str, monkeypatch: pytest.MonkeyPatch
+    bank: DurableBank,
+    bank_with_file_log: DurableBank,
+    fixture: str,
+    level: str,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     bank = bank if fixture == "bank" else bank_with_file_log
     async with bank.coordinator as coordinator, coordinator.transaction():
@@ -205,7 +213,7 @@ async def test_long_transaction_commits_wherever_the_log_is(
     assert bank.balances() == (100, 130)
 
 
-async def test_saga_steps_and_saga_start_commit(bank: Bank) -> None:
+async def test_saga_steps_and_saga_start_commit(bank: DurableBank) -> None:
     sagas = Sagas(bank.coordinator)
 
     @sagas.step(transactional=True, pivot=True)
@@ -226,7 +234,7 @@ async def test_saga_steps_and_saga_start_commit(bank: Bank) -> None:
     assert bank.balances() == (70, 131)
 
 
-async def test_synchronous_transaction_and_enlisted_connection_commit(bank: Bank) -> None:
+async def test_synchronous_transaction_and_enlisted_connection_commit(bank: DurableBank) -> None:
     def move() -> None:
         with bank.coordinator.blocking.transaction(key="thread"):
             connection = bank.ledger.blocking.connection()
@@ -244,9 +252,9 @@ async def test_synchronous_transaction_and_enlisted_connection_commit(bank: Bank
     assert bank.balances() == (70, 160)
 
 
-async def test_pooler_in_transaction_mode_records_decisions(bank: Bank, schema: str) -> None:
+async def test_pooler_in_transaction_mode_records_decisions(bank: DurableBank, schema: str) -> None:
     with Pgbouncer([bank.urls[1]], {"pool_mode": "transaction"}) as pooler:
-        pooled = Bank(f"{pooler.urls[0]}?schema={schema}", bank.urls[0], pooler.urls[0])
+        pooled = DurableBank(f"{pooler.urls[0]}?schema={schema}", bank.urls[0], pooler.urls[0])
         async with pooled.coordinator:
             for level in LEVELS:
                 await transfer(pooled, level, key=level)
@@ -254,7 +262,7 @@ async def test_pooler_in_transaction_mode_records_decisions(bank: Bank, schema: 
 
 
 async def test_foreign_tables_are_rejected_only_if_written(
-    bank: Bank, stock_server: EmbeddedServer
+    bank: DurableBank, stock_server: EmbeddedServer
 ) -> None:
     remote = psycopg.conninfo.conninfo_to_dict(new_database(stock_server))
     query(
@@ -279,11 +287,13 @@ async def test_foreign_tables_are_rejected_only_if_written(
     assert bank.balances() == (70, 130) and bank.in_doubt() == []
 
 
-async def test_role_without_log_privileges_gets_the_fix(bank: Bank, log: str, schema: str) -> None:
+async def test_role_without_log_privileges_gets_the_fix(
+    bank: DurableBank, log: str, schema: str
+) -> None:
     url = bank.urls[1]
     query(url, f"CREATE ROLE {schema} LOGIN PASSWORD 'secret'; GRANT ALL ON account TO {schema}")
     login = url.partition("://")[2].partition("@")[0]
-    limited = Bank(log, bank.urls[0], url.replace(login, f"{schema}:secret"))
+    limited = DurableBank(log, bank.urls[0], url.replace(login, f"{schema}:secret"))
     async with limited.coordinator:
         with pytest.raises(TransactionAborted) as raised:
             await transfer(limited)
@@ -296,7 +306,7 @@ async def test_role_without_log_privileges_gets_the_fix(bank: Bank, log: str, sc
 
 
 @pytest.mark.parametrize("level", [LEVELS[0], LEVELS[2]])
-async def test_reader_needs_no_prepare(bank_with_file_log: Bank, level: str) -> None:
+async def test_reader_needs_no_prepare(bank_with_file_log: DurableBank, level: str) -> None:
     bank = bank_with_file_log
     async with bank.coordinator as coordinator, coordinator.transaction(key="key"):
         await execute(bank.ledger, f"SET TRANSACTION ISOLATION LEVEL {level}")
@@ -306,7 +316,7 @@ async def test_reader_needs_no_prepare(bank_with_file_log: Bank, level: str) -> 
 
 
 async def test_only_writer_commits_in_one_phase_after_readers(
-    bank_with_file_log: Bank, monkeypatch: pytest.MonkeyPatch
+    bank_with_file_log: DurableBank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     bank = bank_with_file_log
 
@@ -332,7 +342,7 @@ async def test_only_writer_commits_in_one_phase_after_readers(
 
 @pytest.mark.parametrize("key", [None, "key"])
 async def test_second_writer_with_log_elsewhere_is_final(
-    bank_with_file_log: Bank, key: str | None
+    bank_with_file_log: DurableBank, key: str | None
 ) -> None:
     async with bank_with_file_log.coordinator:
         with pytest.raises(TransactionAborted) as raised:
@@ -341,7 +351,9 @@ async def test_second_writer_with_log_elsewhere_is_final(
     assert bank_with_file_log.balances() == (100, 100) and bank_with_file_log.in_doubt() == []
 
 
-async def test_fenced_write_with_log_elsewhere_must_be_alone(bank_with_file_log: Bank) -> None:
+async def test_fenced_write_with_log_elsewhere_must_be_alone(
+    bank_with_file_log: DurableBank,
+) -> None:
     bank = bank_with_file_log
     async with bank.coordinator as coordinator, coordinator.lock("a") as lock:
         await bank.ledger.fences.create()
@@ -357,7 +369,7 @@ async def test_fenced_write_with_log_elsewhere_must_be_alone(bank_with_file_log:
     assert bank.balances() == (100, 130)
 
 
-async def test_deadline_names_the_commit_that_records_the_decision(bank: Bank) -> None:
+async def test_deadline_names_the_commit_that_records_the_decision(bank: DurableBank) -> None:
     note = "INSERT INTO entry (note) VALUES ('same')"  # its unique constraint is deferred
     async with bank.coordinator, await psycopg.AsyncConnection.connect(bank.urls[1]) as other:
         await other.execute(note)
@@ -367,7 +379,9 @@ async def test_deadline_names_the_commit_that_records_the_decision(bank: Bank) -
         await other.rollback()
 
 
-async def test_swallowed_error_is_reported_with_log_elsewhere(bank_with_file_log: Bank) -> None:
+async def test_swallowed_error_is_reported_with_log_elsewhere(
+    bank_with_file_log: DurableBank,
+) -> None:
     bank = bank_with_file_log
     async with bank.coordinator as coordinator:
         with pytest.raises(TransactionAborted, match="the error was swallowed"):
@@ -389,7 +403,7 @@ async def test_key_with_log_elsewhere_fails_at_enlistment(stock_database: str) -
 
 
 async def test_saga_step_that_cannot_commit_logs_the_fix(
-    bank_with_file_log: Bank, caplog: pytest.LogCaptureFixture
+    bank_with_file_log: DurableBank, caplog: pytest.LogCaptureFixture
 ) -> None:
     bank, sagas = bank_with_file_log, Sagas(bank_with_file_log.coordinator)
 
@@ -411,7 +425,7 @@ async def test_saga_step_that_cannot_commit_logs_the_fix(
 async def test_two_stock_databases_allow_one_writer(
     log: str, stock_database: str, stock_server: EmbeddedServer
 ) -> None:
-    bank = Bank(log, new_database(stock_server), stock_database)
+    bank = DurableBank(log, new_database(stock_server), stock_database)
     async with bank.coordinator as coordinator:
         assert coordinator.engine().limiter.max_slots == 4
         for reader, writer in ((bank.accounts, bank.ledger), (bank.ledger, bank.accounts)):
@@ -453,7 +467,9 @@ async def test_called_service_that_writes_is_final(
     assert_final(raised, "outside the transaction")
 
 
-async def test_check_lists_available_work(bank: Bank, bank_with_file_log: Bank) -> None:
+async def test_check_lists_available_work(
+    bank: DurableBank, bank_with_file_log: DurableBank
+) -> None:
     async with bank.coordinator:
         pass
     for subject, candidate in (("available", bank), ("unavailable", bank_with_file_log)):
@@ -466,8 +482,8 @@ async def test_check_lists_available_work(bank: Bank, bank_with_file_log: Bank) 
 
 @pytest.mark.long
 async def test_restart_with_another_setting_takes_effect(tmp_path: Path, database: str) -> None:
-    with EmbeddedServer({"fsync": "off"}, max_prepared_transactions=0) as server:
-        bank = Bank(f"sqlite:///{tmp_path}/log.db", database, new_database(server))
+    with PrivateServer(max_prepared_transactions=0) as server:
+        bank = DurableBank(f"sqlite:///{tmp_path}/log.db", database, new_database(server))
         async with bank.coordinator:
             for slots in (3, 0):
                 query(server.url(), f"ALTER SYSTEM SET max_prepared_transactions = {slots}")
@@ -494,14 +510,14 @@ async def test_other_drivers_commit_without_prepare(
     kind: str, log: str, stock_database: str, database: str
 ) -> None:
     client = Client(kind, stock_database)
-    bank = Bank(log, client.target, database)
+    bank = DurableBank(log, client.target, database)
     try:
         async with bank.coordinator:
             for level in LEVELS:
                 # A raw connection of these drivers has its isolation level from the start.
                 first = f"SET TRANSACTION ISOLATION LEVEL {level}" if client.shape else "SELECT 1"
                 await client.transfer(bank, first, HIDDEN_WRITE)
-        bank = Bank("memory:", client.target, database)
+        bank = DurableBank("memory:", client.target, database)
         async with bank.coordinator:
             await client.transfer(bank, "SELECT 1")
             with pytest.raises(TransactionAborted) as raised:

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 import traceback
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -20,16 +19,18 @@ import psycopg
 import pytest
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
+from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import (
     GIVE,
     SLOW,
     TAKE,
     Bank,
     blocking_bank,
+    is_sleeping,
     is_statement_running,
-    wait_until,
 )
 from tests.support.servers.postgres import query
+from tests.support.waiting import until_blocking
 
 
 @pytest.fixture
@@ -55,19 +56,17 @@ def test_running_statement_votes_no_and_spares_next_transaction(bank: Bank) -> N
         bank.accounts.blocking.connection().execute(SLOW.encode())
 
     with ThreadPoolExecutor(2) as threads:
-        started = time.monotonic()
         with (
             pytest.raises(TransactionAborted, match="still running"),
-            bank.coordinator.blocking.transaction(),
+            bank.coordinator.blocking.transaction(timeout=300),
         ):
             transfer(bank)
             running_one = in_thread(threads, stray)
-            wait_until(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
+            until_blocking(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
             waiting_one = in_thread(threads, lambda: transfer(bank))
-        assert time.monotonic() - started < 10
         for future in (running_one, waiting_one):
             assert isinstance(future.exception(10), TransactionError)
-    wait_until(
+    until_blocking(
         lambda: not is_statement_running(bank.direct[0], "pg_sleep")
     )  # it was cancelled on the server
     assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
@@ -115,7 +114,8 @@ def test_unfinished_operation_votes_no(bank: Bank, kind: str) -> None:
 def test_deadline_revokes_connection(bank: Bank) -> None:
     errors: list[Exception] = []
 
-    @bank.coordinator.transactional(timeout=1.5)
+    # timing: the clock is held until the statement runs
+    @bank.coordinator.transactional(timeout=0.2)
     def slow() -> None:
         transfer(bank)
         try:
@@ -124,12 +124,13 @@ def test_deadline_revokes_connection(bank: Bank) -> None:
             errors.append(error)
             raise
 
-    started = time.monotonic()
-    with pytest.raises(TransactionAborted, match=r"deadline of 1\.5 s"):
+    with (
+        clock_held(until=lambda: is_sleeping(bank.direct[0])),
+        pytest.raises(TransactionAborted, match=r"deadline of 0\.2 s"),
+    ):
         slow()
-    assert time.monotonic() - started < 5
     assert "cannot be used any more" in str(errors[0])
-    wait_until(lambda: not is_statement_running(bank.direct[0], "pg_sleep"))
+    until_blocking(lambda: not is_statement_running(bank.direct[0], "pg_sleep"))
     assert bank.balances() == (100, 100) and bank.nothing_is_prepared()
 
 
@@ -150,8 +151,8 @@ def test_signal_cancels_statement_and_aborts(bank: Bank) -> None:
             raise Interrupted
 
     def send() -> None:
-        wait_until(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
-        wait_until(lambda: os.kill(os.getpid(), signal.SIGUSR1) or raised.wait(1))
+        until_blocking(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
+        until_blocking(lambda: os.kill(os.getpid(), signal.SIGUSR1) or raised.wait(1))
 
     former = signal.signal(signal.SIGUSR1, interrupt)
     sender = threading.Thread(target=send)
@@ -180,7 +181,7 @@ def test_signal_inside_exchange_cancels_statement_and_aborts(bank: Bank) -> None
 
     def exchange(connection: psycopg.Connection[Any]) -> Iterator[int]:
         connection.pgconn.send_query(SLOW.encode())
-        wait_until(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
+        until_blocking(lambda: is_statement_running(bank.direct[0], "pg_sleep"))
         raise Interrupted
         yield 0
 
@@ -188,7 +189,7 @@ def test_signal_inside_exchange_cancels_statement_and_aborts(bank: Bank) -> None
         transfer(bank)
         connection = bank.accounts.blocking.connection()
         connection.wait(exchange(connection))  # type: ignore[arg-type]
-    wait_until(lambda: not is_statement_running(bank.direct[0], "pg_sleep"))
+    until_blocking(lambda: not is_statement_running(bank.direct[0], "pg_sleep"))
     assert bank.balances() == (100, 100)
     bank.coordinator.transactional(transfer)(bank)
     assert bank.balances() == (99, 101)

@@ -16,7 +16,6 @@ from syncpoint import (
     TransactionAborted,
 )
 from syncpoint.participants.postgres import barrier_table
-from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import (
     FAST_SETTINGS,
@@ -30,6 +29,7 @@ from syncpoint.testing import (
     rolled_back,
 )
 from tests.support.coordinator.restricted_role import RestrictedDatabase
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.clusters import CLUSTERS, shared_log
 from tests.support.servers.postgres import gids, new_database, query
 
@@ -123,7 +123,7 @@ async def test_crash_at_commit_ignores_failed_commit_of_decision(log_url, databa
 
 @pytest.fixture(scope="module")
 def stock_server():
-    with EmbeddedServer(max_prepared_transactions=0) as server:
+    with PrivateServer(max_prepared_transactions=0) as server:
         yield server
 
 

@@ -13,20 +13,20 @@ from syncpoint.coordinator.model import FINISHED, Verdict
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.twophase import replication
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
-from tests.integration.postgres.test_barriers import ROW, take
+from tests.support.participants.postgres.barriers import ROW, take
 from tests.support.participants.postgres.branches import (
     UPDATE,
     interrupt_standby_wait,
     missing_standby,
     run_in_branch,
     sessions_waiting_for_standby,
-    until,
     vote_after,
 )
 from tests.support.participants.postgres.clients import open_client
 from tests.support.participants.postgres.confirmations import confirming
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import DATABASE, query
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -17,30 +17,30 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
-from tests.support.participants.postgres.bank import wait_until
 from tests.support.participants.postgres.branches import (
     BALANCE,
     UPDATE,
     retry_until_completed,
     run_in_branch,
-    until,
     vote_after,
 )
+from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.proxy import Fault, Proxy
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import DATABASE, clean_database, gids, query
-from tests.support.servers.replicas import NO_FSYNC, BaseBackup, Standby
+from tests.support.servers.replicas import BaseBackup, Standby
+from tests.support.waiting import until, until_blocking
 
 XID = "SELECT pg_current_xact_id()::text"
 # Assigns an xid without writing WAL, so that a crash certainly loses it.
 NO_WAL = "SELECT pg_current_xact_id()"
-SLOW_END = "DECLARE slow CURSOR WITH HOLD FOR SELECT pg_sleep(60)"
+SLOW_END = "DECLARE slow CURSOR WITH HOLD FOR SELECT pg_sleep(600)"
 SLEEPING = "SELECT pid, backend_xid::text FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
 
 
 @pytest.fixture(scope="module")
 def server() -> Iterator[EmbeddedServer]:
-    with EmbeddedServer(NO_FSYNC) as server:
+    with PrivateServer() as server:
         yield server
 
 
@@ -99,7 +99,7 @@ async def until_pooler_reconnects(participant: PostgreSQL) -> None:
             return bool(query(participant._factory.dsn.conninfo, "SELECT 1"))
         return False
 
-    await asyncio.to_thread(wait_until, responds)
+    await asyncio.to_thread(until_blocking, responds)
 
 
 @pytest.mark.parametrize("route", ["direct", "transaction"])

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -14,8 +13,7 @@ from tests.support.servers.postgres import gids, query
 BALANCES = "SELECT balance FROM account ORDER BY id"
 TAKE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
 GIVE = "UPDATE account SET balance = balance + 1 WHERE id = 'bob'"
-SLOW = "SELECT pg_sleep(60)"
-WAIT_TIMEOUT = 15.0
+SLOW = "SELECT pg_sleep(600)"
 
 
 class Bank:
@@ -67,9 +65,7 @@ def is_statement_running(url: str, part: str) -> bool:
     )
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    """Poll until `condition` holds, and fail on timeout."""
-    deadline = time.monotonic() + WAIT_TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.01)
+def is_sleeping(url: str) -> bool:
+    """Return whether a session of the database is in `pg_sleep`."""
+    sleepers = "pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
+    return bool(query(url, f"SELECT 1 FROM {sleepers}"))

@@ -8,15 +8,17 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import psycopg
+import pytest
+from msgspec.structs import force_setattr
 
 from syncpoint.coordinator.model import Branch, BranchOutcome, Vote
 from syncpoint.participants.conformance import TrialTransaction, trial
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 UPDATE = "UPDATE account SET balance = balance - 1 WHERE id = 'alice'"
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
-WAIT_TIMEOUT = 20.0
 
 
 @asynccontextmanager
@@ -47,19 +49,23 @@ async def vote_after(participant: PostgreSQL, *statements: str) -> tuple[Branch,
 
 async def retry_until_completed(end: Callable[[], Awaitable[BranchOutcome]]) -> BranchOutcome:
     """Retry `end` while the database is unavailable, as the engine does."""
-    async with asyncio.timeout(WAIT_TIMEOUT):
-        while True:
-            try:
-                return await end()
-            except DatabaseUnavailable:
-                await asyncio.sleep(0.02)
+
+    async def attempt() -> list[BranchOutcome]:
+        try:
+            return [await end()]
+        except DatabaseUnavailable:
+            return []
+
+    outcome: BranchOutcome = (await until(attempt))[0]
+    return outcome
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Poll until `condition` holds."""
-    async with asyncio.timeout(WAIT_TIMEOUT):
-        while not condition():
-            await asyncio.sleep(0.01)
+def set_deadline(participant: PostgreSQL, branch: Branch, seconds: float) -> float:
+    """Move the deadline of an open branch to `seconds` from now, and return it."""
+    assert participant._manager is not None
+    deadline = asyncio.get_running_loop().time() + seconds
+    force_setattr(participant._manager.branches[branch.id]._terms, "deadline", deadline)
+    return deadline
 
 
 @asynccontextmanager
@@ -79,15 +85,17 @@ async def _until_commits_wait(url: str) -> None:
     """Commit repeatedly until a commit waits, because a reload takes effect asynchronously."""
     commit_something = "SELECT pg_logical_emit_message(true, 'syncpoint', 'something')"
     async with await psycopg.AsyncConnection.connect(url, autocommit=True) as session:
-        async with asyncio.timeout(WAIT_TIMEOUT):
-            while True:
-                commit = asyncio.create_task(session.execute(commit_something))
-                while not commit.done():
-                    if sessions_waiting_for_standby(url):
-                        await session.cancel_safe()
-                        await commit
-                        return
-                    await asyncio.sleep(0.005)
+
+        async def commit_waits() -> bool:
+            commit = asyncio.create_task(session.execute(commit_something))
+            await until(lambda: commit.done() or sessions_waiting_for_standby(url))
+            waits = not commit.done()
+            if waits:
+                await session.cancel_safe()
+            await commit
+            return waits
+
+        await until(commit_waits)
 
 
 def sessions_waiting_for_standby(url: str) -> list[int]:
@@ -105,3 +113,14 @@ async def interrupt_standby_wait(url: str, how: str = "pg_cancel_backend") -> No
     await until(lambda: sessions_waiting_for_standby(url))
     for process in sessions_waiting_for_standby(url):
         query(url, f"SELECT {how}({process})")
+
+
+@pytest.fixture
+def no_response_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make a call hang if it waits for a lost response, or for a lost cancel request."""
+    for name in (
+        "twophase.branch.RESPONSE_TIMEOUT",
+        "twophase.completion.RESPONSE_TIMEOUT",
+        "managed.async_connection.CANCEL_TIMEOUT",
+    ):
+        monkeypatch.setattr(f"syncpoint.participants.postgres.{name}", 3600.0)

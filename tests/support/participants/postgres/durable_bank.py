@@ -1,4 +1,4 @@
-"""A coordinator with a durable log, for tests that move, lose or restore one of its databases."""
+"""A coordinator with a durable log over two real databases."""
 
 from __future__ import annotations
 
@@ -9,39 +9,53 @@ from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.model import TransactionId
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import PATIENCE
 
-QUICK = Settings(timeout=20, timeout_max=20, retention=60, sweep_interval=0.05, beat_interval=0.05)
-BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
+QUICK = Settings(
+    timeout=PATIENCE,
+    max_timeout=PATIENCE,
+    retention=3 * PATIENCE,
+    sweep_interval=0.05,
+    heartbeat_interval=0.05,
+)
+_ADD = "UPDATE account SET balance = balance + %s WHERE id = %s"
 
 
 class DurableBank:
-    """A bank over two database URLs. Instances with the same directory share a SQLite log."""
+    """A bank over two database URLs. `log` is a URL, or the directory of a SQLite log."""
 
-    def __init__(self, directory: Path, accounts: str, ledger: str) -> None:
+    def __init__(self, log: str | Path, accounts: str, ledger: str) -> None:
         self.urls = accounts, ledger
-        self.participants = PostgreSQL("accounts", accounts), PostgreSQL("ledger", ledger)
+        self.accounts = PostgreSQL("accounts", accounts, pool_size=4)
+        self.ledger = PostgreSQL("ledger", ledger, pool_size=4)
+        self.participants = self.accounts, self.ledger
         self.coordinator = Coordinator(
-            f"sqlite:///{directory / 'log.db'}",
+            f"sqlite:///{log / 'log.db'}" if isinstance(log, Path) else log,
             cluster="bank",
             participants=self.participants,
             settings=QUICK,
         )
 
+    async def take(self, amount: int, who: str = "alice") -> None:
+        await (await self.accounts.connection()).execute(_ADD, (-amount, who))
+
+    async def give(self, amount: int, who: str = "alice") -> None:
+        async with self.ledger.connection() as connection:
+            await connection.execute(_ADD, (amount, who))
+
     async def transfer(self) -> TransactionId:
         """Move 30 from `accounts` to `ledger`."""
         async with self.coordinator.transaction() as transaction:
-            for participant, amount in zip(self.participants, (-30, 30), strict=True):
-                connection = await participant.connection()
-                await connection.execute(
-                    "UPDATE account SET balance = balance + %s WHERE id = 'alice'", (amount,)
-                )
+            await self.take(30)
+            await self.give(30)
             return transaction.id
 
     async def incidents(self) -> list[Incident]:
         return list(await self.coordinator.engine().log.incidents())
 
-    def balances(self) -> tuple[object, ...]:
-        return tuple(query(url, BALANCE)[0][0] for url in self.urls)
+    def balances(self, who: str = "alice") -> tuple[object, ...]:
+        statement = f"SELECT balance FROM account WHERE id = '{who}'"
+        return tuple(query(url, statement)[0][0] for url in self.urls)
 
     def in_doubt(self) -> list[str]:
         return [gid for url in self.urls for gid in gids(url)]

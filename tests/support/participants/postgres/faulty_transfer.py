@@ -20,8 +20,9 @@ from sqlalchemy.exc import DBAPIError
 from syncpoint.coordinator.errors import OutcomeUnknown, TransactionError
 from syncpoint.coordinator.runtime.loop_thread import LoopThread
 from syncpoint.postgres import PostgreSQL
-from tests.support.participants.postgres.bank import GIVE, TAKE, Bank, wait_until
+from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
 from tests.support.proxy import Fault, Proxy
+from tests.support.waiting import PATIENCE, until_blocking
 
 API_VARIANTS = (
     "connection",
@@ -32,7 +33,6 @@ API_VARIANTS = (
     "blocking enlisted",
 )
 COMMITTED, ABORTED, UNKNOWN = "committed", "aborted", "unknown"
-TIMEOUT = 15.0
 
 
 class Step(NamedTuple):
@@ -101,7 +101,7 @@ class FaultyBank:
             with (
                 self._recording_outcome(),
                 self._made_elsewhere(variant) as external,
-                blocking.transaction(timeout=TIMEOUT),
+                blocking.transaction(timeout=PATIENCE),
             ):
                 used = [
                     self._use_blocking(variant, participant, own)
@@ -109,7 +109,7 @@ class FaultyBank:
                 ]
                 for step in steps:
                     _assert_not_awaitable(self._take(step, used[step.where]))
-            wait_until(self.bank.nothing_is_prepared)
+            until_blocking(self.bank.nothing_is_prepared)
         finally:
             blocking.close()
 
@@ -120,7 +120,7 @@ class FaultyBank:
                 for url in self._through
             ]
             with self._recording_outcome():
-                async with self.bank.coordinator.transaction(timeout=TIMEOUT):
+                async with self.bank.coordinator.transaction(timeout=PATIENCE):
                     used = [
                         await self._use(variant, participant, own)
                         for participant, own in zip(self._participants, connections, strict=True)
@@ -129,7 +129,7 @@ class FaultyBank:
                         taken = self._take(step, used[step.where])
                         if inspect.isawaitable(taken):
                             await taken
-            await asyncio.to_thread(wait_until, self.bank.nothing_is_prepared)
+            await asyncio.to_thread(until_blocking, self.bank.nothing_is_prepared)
             for own in connections:
                 if own is not None:
                     await own.close()

@@ -14,8 +14,8 @@ from syncpoint.participants.postgres.connection.server_connection import ServerC
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
-from tests.support.participants.postgres.branches import until
 from tests.support.servers.postgres import SCHEMA, gids, new_database, query
+from tests.support.waiting import until
 
 # An INSERT into it fails when the transaction ends, with the SQLSTATE inserted.
 _FAILING = """
