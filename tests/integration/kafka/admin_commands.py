@@ -8,7 +8,6 @@ option fails.
 from __future__ import annotations
 
 import argparse
-import asyncio
 import re
 import shlex
 from collections.abc import Awaitable, Callable
@@ -24,6 +23,7 @@ from tests.support.participants.kafka.admin_messages import (
     CREATE_ACLS,
     WRITE_MARKERS,
 )
+from tests.support.waiting import until
 
 _KINDS = {"topics": 2, "brokers": 4}
 _PATTERNS = {"literal": 3, "prefixed": 4}
@@ -32,18 +32,18 @@ _OPERATIONS = {
 }  # fmt: skip
 _ALLOW = 3
 _SET = 0
-SETTLE_TIMEOUT = 60.0
 
 
 async def wait_for_findings(
     run_check: Callable[[], Awaitable[dict[str, Finding]]],
     predicate: Callable[[dict[str, Finding]], bool],
-) -> dict[str, Finding]:
+) -> None:
     """Poll until the findings satisfy `predicate`; brokers lag behind the controller."""
-    async with asyncio.timeout(SETTLE_TIMEOUT):
-        while not predicate(findings := await run_check()):
-            await asyncio.sleep(0.05)
-    return findings
+
+    async def is_satisfied() -> bool:
+        return predicate(await run_check())
+
+    await until(is_satisfied)
 
 
 async def run_admin_commands(servers: str, text: str) -> int:

@@ -20,10 +20,10 @@ from tests.support.participants.kafka.sending import (
     wait_for_markers,
 )
 from tests.support.servers.kafka import read_committed
+from tests.support.waiting import PATIENCE, until
 
 JOIN, WRITE = "AddPartitionsToTxn", "Produce"
 BRANCH_REQUESTS = (JOIN, WRITE, "EndTxn")
-TIMEOUT = 20.0
 
 
 class RecordingStore(SendingService):
@@ -41,16 +41,14 @@ class RecordingStore(SendingService):
         await self.events.send(self.topic, value, partition=partition)
 
     async def until_joined(self, times: int) -> None:
-        async with asyncio.timeout(TIMEOUT):
-            while self.sent.count(JOIN) < times:
-                await asyncio.sleep(0.01)
+        await until(lambda: self.sent.count(JOIN) >= times)
 
 
 @pytest.fixture
 async def store(broker: Brokers) -> AsyncIterator[RecordingStore]:
     store = RecordingStore(broker.bootstrap_servers, new_partitioned_topic(broker))
     async with store.coordinator:
-        async with store.coordinator.transaction(timeout=TIMEOUT):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             for partition in range(3):  # a partition that is new may have no leader for a moment
                 await store.send(b"warm%d" % partition, partition)
         store.requests.watch(store.events)
@@ -58,7 +56,7 @@ async def store(broker: Brokers) -> AsyncIterator[RecordingStore]:
 
 
 async def test_partition_is_added_while_body_runs(store: RecordingStore) -> None:
-    async with store.coordinator.transaction(timeout=TIMEOUT):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         await store.send(b"one", 0)
         await store.until_joined(1)
         assert store.sent == [JOIN]
@@ -67,7 +65,7 @@ async def test_partition_is_added_while_body_runs(store: RecordingStore) -> None
 
 
 async def test_later_partition_is_added_separately(store: RecordingStore) -> None:
-    async with store.coordinator.transaction(timeout=TIMEOUT):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         await store.send(b"one", 0)
         await store.until_joined(1)
         await store.send(b"two", 0)
@@ -77,7 +75,7 @@ async def test_later_partition_is_added_separately(store: RecordingStore) -> Non
 
 
 async def test_records_after_flush_linger_again(store: RecordingStore) -> None:
-    async with store.coordinator.transaction(timeout=TIMEOUT):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         batch = store.events.create_batch()
         batch.append(value=b"one")
         await (await store.events.send_batch(batch, store.topic, partition=0))
@@ -93,7 +91,7 @@ async def test_abort_after_adding_partition_leaves_nothing_open(
     is_refused: bool, store: RecordingStore
 ) -> None:
     with pytest.raises(TransactionAborted if is_refused else ZeroDivisionError):
-        async with asyncio.timeout(TIMEOUT), store.coordinator.transaction(timeout=TIMEOUT):
+        async with asyncio.timeout(PATIENCE), store.coordinator.transaction(timeout=PATIENCE):
             await store.send(b"one", 0)
             await store.until_joined(1)
             if not is_refused:

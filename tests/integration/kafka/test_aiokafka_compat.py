@@ -14,7 +14,7 @@ from syncpoint.participants.kafka.client import aiokafka_compat, requests
 from syncpoint.participants.kafka.client.codec import frame_request
 from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.integration.kafka.transaction_states import GENEROUS_TIMEOUT
+from tests.support.waiting import PATIENCE
 
 PLAIN = {"security_protocol": "PLAINTEXT"}
 
@@ -87,10 +87,10 @@ async def test_aiokafka_connection_closes_cleanly_after_takeover(broker: Brokers
     assert transport.get_protocol() is protocol
     request = requests.metadata([], create=False)
     transport.write(frame_request(request.codec, 4711, request.content))
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
+    async with asyncio.timeout(PATIENCE):
         assert (await protocol.first)[4:8] == (4711).to_bytes(4)
     closed = aiokafka_compat.hang_up(connection)
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
+    async with asyncio.timeout(PATIENCE):
         before.connection_lost(await protocol.lost)
         await closed
     await asyncio.sleep(0)

@@ -17,17 +17,16 @@ from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
 from tests.integration.kafka.transaction_states import (
-    GENEROUS_TIMEOUT,
     NAME,
     BranchFactory,
     connected,
     get_producer,
-    pause,
     retry_unavailable,
 )
 from tests.support.participants.kafka.admin_messages import DELETE_RECORDS, DELETE_TOPICS
 from tests.support.participants.kafka.sending import wait_for_markers
-from tests.support.servers.kafka import new_topic, read_committed, stable_offset_lag
+from tests.support.servers.kafka import new_topic, read_committed
+from tests.support.waiting import PATIENCE
 
 ROUNDS = 30
 
@@ -130,7 +129,7 @@ async def test_commit_can_be_retried_after_lost_response(
         finisher = KafkaBranchCompleter(NAME, cluster)
         await retry_unavailable(lambda: cluster.get_partitions(factory.topic))
         await retry_unavailable(lambda: cluster.describe(str(branch.xid)))  # caches the coordinator
-        await pause(broker)
+        broker.pause()
         try:
             with pytest.raises(KafkaUnavailable, match="EndTxn"):
                 await finisher.commit(branch, recent=True)
@@ -225,7 +224,7 @@ async def test_late_commit_reports_deleted_topic(broker: Brokers, factory: Branc
 async def test_late_commit_reports_recreated_topic(broker: Brokers, factory: BranchFactory) -> None:
     branch = await factory.written(b"gone", b"gone too")
     await _delete_topic(factory)
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
+    async with asyncio.timeout(PATIENCE):
         while True:
             with suppress(ConfigurationError):  # it exists, as long as it is being deleted
                 await asyncio.to_thread(broker.create_topic, factory.topic)
@@ -260,9 +259,7 @@ async def test_completed_branches_block_no_consumer(
         await factory.finisher.resolve_last_resource(
             await factory.written(partition=partition), commit=True
         )
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
-        while await stable_offset_lag(broker.bootstrap_servers, factory.topic):
-            await asyncio.sleep(0.01)
+    assert len(await read_values(broker, factory)) == 4  # returns once no transaction is open
     assert await factory.finisher.recover(factory.log) == []
 
 

@@ -11,7 +11,7 @@ from syncpoint.participants.kafka.client import aiokafka_compat, requests
 from syncpoint.participants.kafka.client.connection import BrokerConnection, BrokerConnectionLost
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.integration.kafka.transaction_states import GENEROUS_TIMEOUT, pause
+from tests.support.waiting import PATIENCE
 
 
 @pytest.fixture
@@ -19,14 +19,14 @@ async def channel(broker: Brokers) -> AsyncIterator[BrokerConnection]:
     security = {"security_protocol": "PLAINTEXT"}
     channel = BrokerConnection(await aiokafka_compat.connect("127.0.0.1", broker[0].port, security))
     yield channel
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
+    async with asyncio.timeout(PATIENCE):
         await channel.abort()
         await asyncio.sleep(0)
     assert asyncio.all_tasks() == {asyncio.current_task()}
 
 
 def send_request(channel: BrokerConnection, request: KafkaRequest) -> asyncio.Future[object]:
-    return channel.send(request, asyncio.get_running_loop().time() + GENEROUS_TIMEOUT)
+    return channel.send(request, asyncio.get_running_loop().time() + PATIENCE)
 
 
 METADATA = requests.metadata([], create=False)
@@ -49,13 +49,13 @@ async def test_connection_survives_cancelled_request(channel: BrokerConnection) 
 async def test_connection_abort_fails_pending_requests(
     channel: BrokerConnection, broker: Brokers
 ) -> None:
-    await pause(broker)
+    broker.pause()
     try:
         pending = send_request(channel, METADATA)
         closed = channel.abort()
         with pytest.raises(BrokerConnectionLost):
             await pending
-        async with asyncio.timeout(GENEROUS_TIMEOUT):
+        async with asyncio.timeout(PATIENCE):
             await closed
     finally:
         broker.resume()
@@ -67,7 +67,7 @@ async def test_connection_abort_fails_pending_requests(
 async def test_connection_discards_late_response(
     channel: BrokerConnection, broker: Brokers
 ) -> None:
-    await pause(broker)
+    broker.pause()
     try:
         with pytest.raises(TimeoutError):
             await channel.send(METADATA, asyncio.get_running_loop().time())

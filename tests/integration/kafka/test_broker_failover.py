@@ -36,13 +36,12 @@ from tests.integration.kafka.transaction_states import (
     get_id_and_epoch,
     get_producer,
     new_xid,
-    pause,
     retry_unavailable,
 )
 from tests.support.marks import long
 from tests.support.participants.kafka.sending import SendingService
-from tests.support.participants.postgres.branches import until
 from tests.support.servers.kafka import new_topic, read_committed, stable_offset_lag
+from tests.support.waiting import until
 
 BROKERS = 3
 FAILOVER_TIMEOUT = 90.0
@@ -141,7 +140,7 @@ async def test_completion_waits_while_partition_has_no_leader(
     (lost,) = await _write_off_coordinator(manual, 1, b"never read", leader=leader)
     moved, group = await _write_offset_on(factory, leader)
     await asyncio.to_thread(three[leader - 1].kill)
-    await _until_leaderless(factory)
+    await _wait_for_leader(factory, None)
     async with connected(three, request_timeout=FAILOVER_TIMEOUT) as cluster:
         other_completer = KafkaBranchCompleter(NAME, cluster)
         for call in (
@@ -166,7 +165,7 @@ async def test_completion_waits_while_partition_has_no_leader(
         description = await manual.settled(lost)
         assert description is not None and description.state == "CompleteCommit"
         await asyncio.to_thread(three.start)
-        await _until_leader_is(factory, leader)
+        await _wait_for_leader(factory, leader)
         assert await other_completer.commit(kept, recent=False) == FINISHED
         assert await other_completer.rollback(dropped) == FINISHED
         assert await other_completer.commit(moved, recent=False) == FINISHED
@@ -196,6 +195,7 @@ async def _lost_markers(servers: str) -> list[Finding]:
     return [finding for finding in findings if finding.subject == "lost markers"]
 
 
+@pytest.mark.long
 async def test_transaction_survives_leader_failover(three: Brokers, database: str) -> None:
     topic = await asyncio.to_thread(new_topic, three, 3)
     store = SendingService(three.bootstrap_servers, topic, (database,))
@@ -303,6 +303,7 @@ class RetryingProxy:
         return call_with_retries
 
 
+@pytest.mark.long
 async def test_outcomes_while_markers_are_pending(
     stuck: tuple[Brokers, BranchFactory, int],
 ) -> None:
@@ -311,7 +312,7 @@ async def test_outcomes_while_markers_are_pending(
     async with connected(brokers, request_timeout=1) as cluster:
         impatient = BranchFactory(cluster, factory.topic, factory.log)
         finisher, ids = RetryingProxy(impatient.finisher), RetryingProxy(impatient)
-        await pause(brokers[leader - 1])
+        brokers[leader - 1].pause()
         assert await finisher.commit(committed, recent=True) == FINISHED
         assert await ids.end(aborted, commit=False) in (0, 51)  # 51 if the first response was lost
         with pytest.raises(KafkaUnavailable):
@@ -394,17 +395,14 @@ async def _write_offset_on(factory: BranchFactory, node: int) -> tuple[Branch, s
     return Branch(xid, NAME, token.encode()), group
 
 
-async def _until_leaderless(factory: BranchFactory) -> None:
-    async with asyncio.timeout(FAILOVER_TIMEOUT):
-        while (await factory.cluster.topic(factory.topic)).leaders:
-            await asyncio.sleep(0.05)
+async def _wait_for_leader(factory: BranchFactory, node: int | None) -> None:
+    """Wait until `node` leads the topic's only partition, or until it has no leader."""
 
+    async def is_leader() -> bool:
+        await factory.cluster.refresh()
+        return (await factory.cluster.topic(factory.topic)).leaders.get(0) == node
 
-async def _until_leader_is(factory: BranchFactory, node: int) -> None:
-    async with asyncio.timeout(FAILOVER_TIMEOUT):
-        while factory.cluster.leader(factory.topic, 0) != node:
-            await factory.cluster.refresh()
-            await asyncio.sleep(0.05)
+    await until(is_leader, timeout=FAILOVER_TIMEOUT)
 
 
 async def _topic_on(factory: BranchFactory, node: int) -> str:

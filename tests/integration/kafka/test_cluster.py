@@ -24,14 +24,12 @@ from syncpoint.participants.kafka.client.schema_types import define_message
 from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.integration.kafka.transaction_states import (
-    GENEROUS_TIMEOUT,
-    MAX_LATENESS,
     assert_open_fails,
     connected,
-    pause,
     retry_unavailable,
 )
 from tests.support.servers.kafka_secured import PASSWORD
+from tests.support.waiting import PATIENCE
 
 SASL = {
     "security_protocol": "SASL_PLAINTEXT",
@@ -103,19 +101,18 @@ async def test_cancelled_request_does_not_affect_others(cluster: KafkaCluster) -
 
 async def test_requests_to_hung_broker_time_out_concurrently(broker: Brokers) -> None:
     async with connected(broker, request_timeout=0.5) as cluster:
-        await cluster.init_producer_id("sp:waits", 60_000, GENEROUS_TIMEOUT)
-        await pause(broker)
+        await cluster.init_producer_id("sp:waits", 60_000, PATIENCE)
+        broker.pause()
         try:
-            started = time.monotonic()
-            results = await asyncio.gather(
-                cluster.request(1, requests.metadata([], create=False)),
-                cluster.refresh(),
-                cluster.describe("sp:waits"),
-                cluster.init_producer_id("sp:waits", 60_000),
-                *(cluster.describe(f"sp:waits:{number}") for number in range(30)),
-                return_exceptions=True,
-            )
-            assert time.monotonic() - started < MAX_LATENESS  # not one after the other
+            async with asyncio.timeout(PATIENCE):  # one after the other, they would take 500 s
+                results = await asyncio.gather(
+                    cluster.request(1, requests.metadata([], create=False)),
+                    cluster.refresh(),
+                    cluster.describe("sp:waits"),
+                    cluster.init_producer_id("sp:waits", 60_000),
+                    *(cluster.describe(f"sp:waits:{number}") for number in range(1000)),
+                    return_exceptions=True,
+                )
         finally:
             broker.resume()
         assert {type(finding) for finding in results} == {KafkaUnavailable}
@@ -126,8 +123,8 @@ async def test_requests_to_hung_broker_time_out_concurrently(broker: Brokers) ->
 async def test_init_producer_id_is_not_retried(broker: Brokers) -> None:
     """A late duplicate of InitProducerId would abort a transaction started meanwhile."""
     async with connected(broker, request_timeout=0.5) as cluster:
-        first = await cluster.init_producer_id("sp:once", 60_000, GENEROUS_TIMEOUT)
-        await pause(broker)
+        first = await cluster.init_producer_id("sp:once", 60_000, PATIENCE)
+        broker.pause()
         try:
             with pytest.raises(KafkaUnavailable, match="InitProducerId") as caught:
                 await cluster.init_producer_id("sp:once", 60_000)
@@ -147,20 +144,17 @@ async def test_unsupported_request_and_unknown_broker_are_reported(cluster: Kafk
         await cluster.request(4711, request)
 
 
-async def test_missing_topic_is_found_after_creation(
-    cluster: KafkaCluster, broker: Brokers
-) -> None:
+async def test_missing_topic_is_found_after_creation(broker: Brokers) -> None:
     name = f"late-{time.monotonic_ns()}"
-    started = time.monotonic()
-    with pytest.raises(RequestRefused, match=f"topic '{name}'.*Fix: create it first") as caught:
-        await cluster.get_partitions(name)
-    assert caught.value.name == "UNKNOWN_TOPIC_OR_PARTITION"
-    assert time.monotonic() - started < MAX_LATENESS
-    await asyncio.to_thread(broker.create_topic, name, 3)
-    assert list(await cluster.get_partitions(name)) == [0, 1, 2]
-    assert cluster.leader(name, 2) == 1 and cluster.leader(name, 3) is None
-    with pytest.raises(RequestRefused, match="INVALID_TOPIC_EXCEPTION"):
-        await cluster.get_partitions("no/such/name")
+    async with connected(broker, request_timeout=600) as cluster:  # it does not wait that long
+        with pytest.raises(RequestRefused, match=f"topic '{name}'.*Fix: create it first") as caught:
+            await asyncio.wait_for(cluster.get_partitions(name), PATIENCE)
+        assert caught.value.name == "UNKNOWN_TOPIC_OR_PARTITION"
+        await asyncio.to_thread(broker.create_topic, name, 3)
+        assert list(await cluster.get_partitions(name)) == [0, 1, 2]
+        assert cluster.leader(name, 2) == 1 and cluster.leader(name, 3) is None
+        with pytest.raises(RequestRefused, match="INVALID_TOPIC_EXCEPTION"):
+            await cluster.get_partitions("no/such/name")
 
 
 # Unreachable brokers.

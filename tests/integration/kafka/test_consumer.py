@@ -6,18 +6,17 @@ import asyncio
 import json
 import logging
 import os
-import secrets
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
-from aiokafka import AIOKafkaProducer, ConsumerRecord, TopicPartition
+from aiokafka import ConsumerRecord, TopicPartition
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
@@ -27,39 +26,16 @@ from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
 from syncpoint.participants.kafka.producer.errors import GroupMembershipLost
-from syncpoint.postgres import PostgreSQL
-from tests.support.participants.postgres.branches import until
+from tests.support.participants.kafka.billing import (
+    Billing,
+    check_resumes_at_failed_record,
+    notes,
+    publish,
+    running,
+    until_entered,
+)
 from tests.support.servers.kafka import new_topic, read_committed
-
-# Detect members that leave silently without much delay.
-QUICK = {"session_timeout_ms": 6000, "heartbeat_interval_ms": 300, "metadata_max_age_ms": 1000}
-
-
-class Billing:
-    """A service that inserts each order into its database; `entered` reads them back."""
-
-    def __init__(self, servers: str, database: str) -> None:
-        self.group = f"billing-{secrets.token_hex(4)}"
-        self.ledger = PostgreSQL("ledger", database)
-        self.events = Kafka("events", servers)
-        self.coordinator = Coordinator(
-            "memory:", cluster="shop", participants=[self.ledger, self.events]
-        )
-        self._database = database
-
-    async def enter(self, record: ConsumerRecord) -> None:
-        conn = await self.ledger.connection()
-        await conn.execute("INSERT INTO bill (note) VALUES (%s)", (record.value.decode(),))
-
-    def consumer(self, topic: str, **options: Any) -> Consumer:
-        return Consumer(
-            self.coordinator, self.events, topic, self.group, timeout=20, **QUICK, **options
-        )
-
-    async def entered(self) -> list[str]:
-        async with await psycopg.AsyncConnection.connect(self._database) as conn:
-            rows = await (await conn.execute("SELECT note FROM bill ORDER BY note")).fetchall()
-        return [note for (note,) in rows]
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture
@@ -72,51 +48,10 @@ async def billing(broker: Brokers, database: str) -> AsyncIterator[Billing]:
         yield service
 
 
-@asynccontextmanager
-async def running(consumer: Consumer, handle: Any) -> AsyncIterator[asyncio.Task[None]]:
-    task: asyncio.Task[None] = asyncio.ensure_future(consumer.run(handle))
-    try:
-        yield task
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError, Exception):
-            await task
-
-
-async def publish(servers: str, topic: str, notes: list[str]) -> None:
-    async with AIOKafkaProducer(bootstrap_servers=servers) as producer:
-        for note in notes:
-            await producer.send_and_wait(topic, note.encode(), key=note.encode())
-
-
-async def until_entered(billing: Billing, done: Callable[[list[str]], bool]) -> list[str]:
-    async with asyncio.timeout(60):
-        while not done(rows := await billing.entered()):
-            await asyncio.sleep(0.05)
-    return rows
-
-
-def notes(first: int, last: int) -> list[str]:
-    return [f"{number:03}" for number in range(first, last)]
-
-
 async def test_consumer_resumes_at_failed_record(
     broker: Brokers, topic: str, billing: Billing
 ) -> None:
-    await publish(broker.bootstrap_servers, topic, notes(0, 8))
-
-    async def enter(record: ConsumerRecord) -> None:
-        await billing.enter(record)
-        if record.value == b"005":
-            raise ZeroDivisionError("mine")
-
-    with pytest.raises(ZeroDivisionError, match="mine"):
-        async with asyncio.timeout(60):
-            await billing.consumer(topic).run(enter)
-    assert await billing.entered() == notes(0, 5)
-    async with running(billing.consumer(topic), billing.enter):
-        rows = await until_entered(billing, lambda rows: len(rows) >= 8)
-    assert rows == notes(0, 8)
+    await check_resumes_at_failed_record(broker.bootstrap_servers, topic, billing)
 
 
 async def test_consumer_retries_retryable_abort(
@@ -230,7 +165,7 @@ async def test_offset_of_former_group_member_is_rejected(
     async with running(consumer, enter):
         await until_entered(billing, lambda found: len(found) >= 2)
     with pytest.raises(GroupMembershipLost, match="no longer a member of its group"):
-        async with billing.coordinator.transaction(timeout=20):
+        async with billing.coordinator.transaction(timeout=PATIENCE):
             await billing.ledger.connection()
             await billing.events.send_offsets({TopicPartition(topic, 0): 9}, memberships[0])
 
@@ -294,10 +229,12 @@ async def test_consume_example_stores_orders_and_forwards_invalid_ones(
         # Tests that run in the background ignore SIGINT, and their children inherit that.
         preexec_fn=partial(signal.signal, signal.SIGINT, signal.SIG_DFL),
     )  # fmt: skip
+
+    async def has_booked_or_exited() -> bool:
+        return process.returncode is not None or len(await read_committed(servers, "booked")) >= 2
+
     try:
-        async with asyncio.timeout(60):
-            while len(await read_committed(servers, "booked")) < 2 and process.returncode is None:
-                await asyncio.sleep(0.1)
+        await until(has_booked_or_exited)
     finally:
         with suppress(ProcessLookupError):
             process.send_signal(signal.SIGINT)

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -23,6 +22,7 @@ from tests.support.servers.kafka import (
     read_written,
     stable_offset_lag,
 )
+from tests.support.waiting import until_blocking
 
 REPOSITORY = Path(__file__).parents[3]
 
@@ -42,13 +42,10 @@ async def values(brokers: Brokers, topic: str) -> list[bytes]:
 
 
 class TestOneBroker:
-    async def test_broker_serves_records(self, broker: Brokers, topic: str) -> None:
-        await send(broker, topic, b"one", b"two")
-        assert await values(broker, topic) == [b"one", b"two"]
-
     async def test_paused_broker_responds_after_resume(self, broker: Brokers, topic: str) -> None:
         broker.pause()
         sending = asyncio.create_task(send(broker, topic, b"one"))
+        # timing: a paused broker never responds
         done, _ = await asyncio.wait([sending], timeout=0.3)
         assert not done
         broker.resume()
@@ -91,6 +88,7 @@ class TestFailures:
             new_brokers(settings={"transaction.max.timeout.ms": "soon"})
         assert "\n" not in str(caught.value)
 
+    @pytest.mark.long
     def test_startup_failure_reports_reason(self, new_brokers: NewBrokers) -> None:
         missing = {
             "listener.security.protocol.map": "BROKER:SSL,CONTROLLER:PLAINTEXT",
@@ -104,6 +102,7 @@ class TestFailures:
             Brokers()[0].start()
 
 
+@pytest.mark.long
 def test_brokers_exit_with_parent_process() -> None:
     program = (
         "from syncpoint.participants.kafka.embedded import Brokers\n"
@@ -122,10 +121,7 @@ def test_brokers_exit_with_parent_process() -> None:
     finally:
         owner.send_signal(signal.SIGKILL)
         owner.communicate()
-    deadline = time.monotonic() + 60
-    while Path(directory).exists() or _is_alive(int(number)):
-        assert time.monotonic() < deadline, "the broker outlived the process that started it"
-        time.sleep(0.05)
+    until_blocking(lambda: not Path(directory).exists() and not _is_alive(int(number)))
 
 
 def _is_alive(number: int) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -19,6 +20,7 @@ from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.producer.state import ProducerState
 from tests.support.participants.kafka.sending import SendingService, values
 from tests.support.servers.kafka import new_topic, read_committed
+from tests.support.waiting import PATIENCE
 
 Send = Callable[[SendingService], Awaitable[Any]]
 
@@ -96,24 +98,21 @@ INVALID_SENDS: list[tuple[Send, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("send", "part"), INVALID_SENDS, ids=[part for _, part in INVALID_SENDS])
-async def test_swallowed_send_error_aborts_transaction(
-    store: SendingService, send: Send, part: str
-) -> None:
-    with pytest.raises(TransactionAborted) as raised:
-        async with store.coordinator.transaction(timeout=20):
-            await store.events.send(store.topic, b"good")
-            with pytest.raises(TransactionError) as refused:
-                await send(store)
-            assert part in str(refused.value)
-    assert part in str(raised.value) and not raised.value.retryable
+async def test_swallowed_send_error_aborts_transaction(store: SendingService) -> None:
+    for send, part in INVALID_SENDS:
+        with pytest.raises(TransactionAborted, match=re.escape(part)) as raised:
+            async with store.coordinator.transaction(timeout=PATIENCE):
+                await store.events.send(store.topic, b"good")
+                with pytest.raises(TransactionError, match=re.escape(part)):
+                    await send(store)
+        assert not raised.value.retryable, part
     assert await read_committed(store.servers, store.topic) == []
 
 
 async def send_one_oversized_record(store: SendingService) -> None:
     """Send three records, one too large for the topic, and ignore their futures."""
     with suppress(TransactionAborted):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             for size in (10, 100_000, 10):
                 batch = store.events.create_batch()
                 batch.append(value=b"x" * size)
@@ -134,7 +133,7 @@ async def small(broker: Brokers) -> AsyncIterator[SendingService]:
 
 async def test_broker_rejection_votes_no(small: SendingService) -> None:
     with pytest.raises(TransactionAborted, match=r"max\.message\.bytes") as raised:
-        async with small.coordinator.transaction(timeout=20):
+        async with small.coordinator.transaction(timeout=PATIENCE):
             good = await small.events.send(small.topic, b"good")
             await good
             large = await small.events.send(small.topic, b"x" * 100_000)
@@ -177,7 +176,7 @@ async def test_send_after_commit_started_is_rejected(store: SendingService) -> N
         await may_continue.wait()
         await store.events.send(store.topic, b"stray")
 
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         await store.events.send(store.topic, b"good")
         task = asyncio.create_task(stray())
     may_continue.set()
@@ -188,7 +187,7 @@ async def test_send_after_commit_started_is_rejected(store: SendingService) -> N
 
 async def test_send_still_running_at_commit_votes_no(store: SendingService) -> None:
     with pytest.raises(TransactionAborted, match="a send was still running"):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.events.send(store.topic, b"good")
             pending = asyncio.create_task(store.events.send("missing", b"x"))
             await asyncio.sleep(0)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextvars import copy_context
@@ -16,9 +15,11 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted,
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.blocking import BlockingKafka
 from syncpoint.participants.kafka.embedded import Brokers
+from tests.support.deadlines import expire
 from tests.support.participants.kafka.sending import ENTER, SendingService, values
 from tests.support.servers.kafka import new_topic, read_committed
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE, until_blocking
 
 
 @pytest.fixture
@@ -40,11 +41,11 @@ def sold(store: SendingService) -> list[set[str]]:
 
 
 def test_blocking_database_and_topic_commit_together(store: SendingService) -> None:
-    with store.coordinator.blocking.transaction(timeout=20):
+    with store.coordinator.blocking.transaction(timeout=PATIENCE):
         sell(store, "one")
         sent = store.events.blocking.send(store.topic, b"two", headers=[("a", b"b")])
         assert isinstance(sent, Future) and not sent.cancel()
-        assert sent.result(20).topic == store.topic
+        assert sent.result(PATIENCE).topic == store.topic
     assert sold(store) == [{"one"}, {"one", "two"}]
 
 
@@ -60,7 +61,7 @@ def test_blocking_exception_aborts_both_and_propagates(store: SendingService) ->
 
 
 def test_blocking_threads_send_concurrently(store: SendingService) -> None:
-    with store.coordinator.blocking.transaction(timeout=20), ThreadPoolExecutor(8) as threads:
+    with store.coordinator.blocking.transaction(timeout=PATIENCE), ThreadPoolExecutor(8) as threads:
         sending = [
             threads.submit(
                 copy_context().run, store.events.blocking.send, store.topic, str(number).encode()
@@ -75,7 +76,7 @@ def test_blocking_threads_send_concurrently(store: SendingService) -> None:
 
 def test_blocking_send_batch_and_send_offsets(store: SendingService) -> None:
     group = f"group {store.topic}"
-    with store.coordinator.blocking.transaction(timeout=20):
+    with store.coordinator.blocking.transaction(timeout=PATIENCE):
         batch = store.events.blocking.create_batch()
         batch.append(value=b"one")
         batch.append(value=b"two")
@@ -89,7 +90,7 @@ def test_blocking_send_batch_and_send_offsets(store: SendingService) -> None:
 def test_blocking_swallowed_send_error_votes_no(store: SendingService) -> None:
     with (
         pytest.raises(TransactionAborted, match="key must be bytes"),
-        store.coordinator.blocking.transaction(timeout=20),
+        store.coordinator.blocking.transaction(timeout=PATIENCE),
     ):
         sell(store, "one")
         with pytest.raises(TransactionError, match="key must be bytes"):
@@ -101,11 +102,11 @@ def test_blocking_late_record_failure_fails_future(broker: Brokers, store: Sendi
     topic = new_topic(broker, max_message_bytes=1000)
     with (
         pytest.raises(TransactionAborted, match="MESSAGE_TOO_LARGE"),
-        store.coordinator.blocking.transaction(timeout=20),
+        store.coordinator.blocking.transaction(timeout=PATIENCE),
     ):
         sent = store.events.blocking.send(topic, b"x" * 2000)
         with pytest.raises(TransactionAborted, match="MESSAGE_TOO_LARGE"):
-            sent.result(20)
+            sent.result(PATIENCE)
 
 
 def test_blocking_and_async_apis_have_same_methods() -> None:
@@ -129,7 +130,7 @@ def test_mixing_blocking_and_async_apis_is_rejected(store: SendingService) -> No
         with pytest.raises(TransactionError, match="begun by an asynchronous function"):
             store.events.blocking.send(store.topic, b"x")
 
-    with store.coordinator.blocking.transaction(timeout=20):
+    with store.coordinator.blocking.transaction(timeout=PATIENCE):
         asyncio.run(send_from_coroutine())
     store.coordinator.blocking.run(asynchronous())
     with pytest.raises(TransactionError, match="outside a transaction"):
@@ -139,19 +140,19 @@ def test_mixing_blocking_and_async_apis_is_rejected(store: SendingService) -> No
 
 def test_blocking_send_after_deadline_is_rejected(store: SendingService) -> None:
     with (
-        pytest.raises(TransactionAborted, match="the deadline of 1 s passed"),
-        store.coordinator.blocking.transaction(timeout=1) as transaction,
+        pytest.raises(TransactionAborted, match="the deadline of 60 s passed"),
+        store.coordinator.blocking.transaction(timeout=60) as transaction,
     ):
-        wait([store.events.blocking.send(store.topic, b"one")])  # written, if that is in time
-        while not transaction.expired:
-            time.sleep(0.01)
+        store.events.blocking.send(store.topic, b"one").result()
+        expire(transaction)
+        until_blocking(lambda: transaction.expired)
         with pytest.raises(TransactionError):
             store.events.blocking.send(store.topic, b"two")
     assert asyncio.run(read_committed(store.servers, store.topic)) == []
 
 
 def test_forked_child_must_open_own_participant(store: SendingService) -> None:
-    with store.coordinator.blocking.transaction(timeout=20):
+    with store.coordinator.blocking.transaction(timeout=PATIENCE):
         sell(store, "one")
         child = os.fork()
         if child == 0:

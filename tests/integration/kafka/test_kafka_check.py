@@ -27,9 +27,9 @@ from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from tests.integration.kafka.admin_commands import run_admin_commands, wait_for_findings
-from tests.integration.kafka.transaction_states import GENEROUS_TIMEOUT
 from tests.support.participants.kafka.sending import id_in_use, open_cluster
 from tests.support.servers.kafka import NewBrokers, new_topic, read_committed
+from tests.support.waiting import PATIENCE
 
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
@@ -72,7 +72,7 @@ async def run_check(
 ) -> dict[str, Finding]:
     """Return the findings by subject, asserting that every problem comes with a fix."""
     location = KafkaConnectionConfig.from_options(
-        "events", servers, **{"request_timeout": GENEROUS_TIMEOUT, **options}
+        "events", servers, **{"request_timeout": PATIENCE, **options}
     )
     findings = await check_cluster("events", location, mode, log, settings or Settings())
     assert len({finding.subject for finding in findings}) == len(findings)
@@ -123,9 +123,7 @@ async def test_check_notes_single_broker(broker: Brokers, topic: str) -> None:
     assert "rights" not in findings and "settings" not in findings
 
 
-async def test_check_names_unsafe_settings_with_working_fixes(
-    misconfigured: Brokers, new_brokers: NewBrokers
-) -> None:
+async def test_check_names_unsafe_settings_with_working_fixes(misconfigured: Brokers) -> None:
     findings = await run_check(misconfigured.bootstrap_servers)
     assert must_change(findings) == {
         "transaction.max.timeout.ms",
@@ -148,13 +146,19 @@ async def test_check_names_unsafe_settings_with_working_fixes(
         ),
     )
 
+
+@pytest.mark.long
+async def test_check_accepts_suggested_server_properties(
+    misconfigured: Brokers, new_brokers: NewBrokers
+) -> None:
+    findings = await run_check(misconfigured.bootstrap_servers)
     lines = dict(
         re.findall(r"([a-z.]+)=(\S+) in server\.properties of every", join_fixes(findings))
     )
     kept = {name: value for name, value in UNSAFE_SETTINGS.items() if name not in lines}
     restarted = await asyncio.to_thread(new_brokers, settings=kept | lines)
     findings = await run_check(restarted.bootstrap_servers)
-    assert must_change(findings) == {"unclean.leader.election.enable"}, "which was set by a command"
+    assert must_change(findings) == {"unclean.leader.election.enable"}, "which is set by a command"
     assert findings["offsets.retention.minutes"].level is OK
 
 
@@ -168,7 +172,7 @@ async def test_default_settings_suffice_for_one_last_resource(
     other = Kafka("other", servers, mode="last_resource")
     async with Coordinator("memory:", cluster="two", participants=[other, events]) as coordinator:
         with pytest.raises(ConfigurationError, match="at most one can take part"):
-            async with coordinator.transaction(timeout=20):
+            async with coordinator.transaction(timeout=PATIENCE):
                 await events.send(topic, b"x")
                 await other.send(theirs, b"x")
         async with coordinator.transaction(timeout=20) as transaction:
@@ -228,6 +232,7 @@ async def test_check_counts_open_transactions_by_owner(broker: Brokers, topic: s
         for count in ("1 ours", "1 of other decision logs", "1 of others"):
             assert count in message
         assert "lost markers" not in findings, "they are open on both sides"
+        # timing: the transactions must be older than this limit
         impatient = Settings(timeout=1e-3, timeout_max=1e-3)
         findings = await run_check(broker.bootstrap_servers, settings=impatient)
         assert findings["old transactions"].message.startswith("1 of ours")
@@ -244,7 +249,7 @@ async def test_check_reports_unreachable_broker(unused_port: int, silent_port: i
     assert findings.keys() == {"connection"}
     assert f"cannot reach broker 127.0.0.1:{unused_port}" in findings["connection"].message
     assert "start the brokers, or correct bootstrap_servers" in findings["connection"].fix
-    findings = await run_check(f"127.0.0.1:{silent_port}", request_timeout=2)
+    findings = await run_check(f"127.0.0.1:{silent_port}", request_timeout=0.2)
     assert findings.keys() == {"connection"} and findings["connection"].level is MUST
     assert f"127.0.0.1:{silent_port}" in findings["connection"].message
     findings = await run_check("no-such-host.invalid")

@@ -20,10 +20,13 @@ from syncpoint.participants.kafka.client.pool import BrokerConnectionPool, Kafka
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
-from tests.integration.kafka.transaction_states import GENEROUS_TIMEOUT, NAME, connected
+from tests.integration.kafka.transaction_states import NAME, connected
+from tests.support.deadlines import expire
 from tests.support.participants.kafka.admin_messages import ALTER_CLIENT_QUOTAS
+from tests.support.participants.kafka.sending import RequestRecorder
 from tests.support.proxy import Proxy, has_keepalive
 from tests.support.servers.kafka import read_committed
+from tests.support.waiting import PATIENCE, until
 
 METADATA = requests.metadata([], create=False)
 SIZE = 500_000
@@ -57,22 +60,27 @@ async def test_transaction_commits_while_connection_is_throttled(
     broker: Brokers, topic: str
 ) -> None:
     """The broker reads nothing for minutes from the connection that exceeded the quota."""
-    events = Kafka(NAME, broker.bootstrap_servers, request_timeout=5 * GENEROUS_TIMEOUT)
+    events = Kafka(NAME, broker.bootstrap_servers, request_timeout=5 * PATIENCE)
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     count = 0
     async with quota(broker, 100.0), coordinator:
         cluster = await events.cluster()
-        async with asyncio.timeout(GENEROUS_TIMEOUT):
+        async with asyncio.timeout(PATIENCE):
             while not throttled_connections(cluster):
-                async with coordinator.transaction(timeout=5 * GENEROUS_TIMEOUT):
+                async with coordinator.transaction(timeout=5 * PATIENCE):
                     await events.send(topic, bytes(SIZE))
                 count += 1
         (connection,) = throttled_connections(cluster)
-        assert connection.throttle_seconds > GENEROUS_TIMEOUT
+        assert connection.throttle_seconds > PATIENCE
+        recorder = RequestRecorder()
+        recorder.watch(events)
         # Further records do not bypass the quota, and the sender gets an error.
         with pytest.raises(TransactionAborted, match="producer_byte_rate"):
-            async with coordinator.transaction(timeout=2):
+            async with coordinator.transaction(timeout=5 * PATIENCE):
                 await events.send(topic, b"one more")
+                await until(lambda: recorder.names.count("Produce") >= 2)  # the first was refused
+                (branch,) = events._manager.open_branches.values()
+                branch.producer._state._deadline = asyncio.get_running_loop().time()
         assert throttled_connections(cluster) == [connection]
     assert len(await read_committed(broker.bootstrap_servers, topic)) == count
 
@@ -83,13 +91,22 @@ async def test_deadline_during_throttling_names_quota(broker: Brokers, topic: st
     coordinator = Coordinator("memory:", cluster="shop", participants=[events])
     async with quota(broker, 5000.0), coordinator:
         cluster = await events.cluster()
-        async with asyncio.timeout(GENEROUS_TIMEOUT):
+        async with asyncio.timeout(PATIENCE):
             while not throttled_connections(cluster):
-                async with coordinator.transaction(timeout=5 * GENEROUS_TIMEOUT):
+                async with coordinator.transaction(timeout=5 * PATIENCE):
                     await events.send(topic, bytes(SIZE))
+        recorder = RequestRecorder()
+        recorder.watch(events)
+
+        async def expire_during_send() -> None:
+            await until(lambda: "Produce" in recorder.names)
+            expire(transaction)
+
         with pytest.raises(TransactionAborted, match=r"not written 1 .+producer_byte_rate"):
-            async with coordinator.transaction(timeout=1):
+            async with coordinator.transaction(timeout=5 * PATIENCE) as transaction:
                 await events.send(topic, b"one more")
+                expiring = asyncio.create_task(expire_during_send())
+        await expiring
 
 
 async def test_disconnect_after_handshake_is_reported(
@@ -107,7 +124,7 @@ async def test_disconnect_after_handshake_is_reported(
         NAME, KafkaConnectionConfig.from_options(NAME, broker.bootstrap_servers)
     )
     with pytest.raises(KafkaUnavailable, match="closed the connection after the handshake"):
-        await connections.request(("127.0.0.1", broker[0].port), METADATA, GENEROUS_TIMEOUT)
+        await connections.request(("127.0.0.1", broker[0].port), METADATA, PATIENCE)
     await connections.close()
 
 
@@ -127,7 +144,7 @@ async def test_idle_connection_dropped_by_network_is_replaced(
         location = KafkaConnectionConfig.from_options(NAME, f"127.0.0.1:{proxy.port}")
         connections = BrokerConnectionPool(NAME, location)
         try:
-            await connections.request(address, METADATA, GENEROUS_TIMEOUT)
+            await connections.request(address, METADATA, PATIENCE)
             (first,) = connections._open[address]
             assert has_keepalive(first)
             proxy.forget_links()

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from aiokafka import TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
@@ -24,15 +25,15 @@ from syncpoint.kafka import KafkaUnavailable
 from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client.connection import BrokerConnection
 from syncpoint.participants.kafka.embedded import Brokers
+from tests.support.marks import long
 from tests.support.participants.kafka.sending import (
-    WAIT_TIMEOUT,
     SendingService,
-    time_out_waits_early,
     values,
     wait_for_markers,
 )
-from tests.support.servers.kafka import new_topic, read_committed, stable_offset_lag
+from tests.support.servers.kafka import new_topic, read_committed
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import PATIENCE, until
 
 ROOT = Path(__file__).parents[3]
 RESTART_TIMEOUT = 90.0
@@ -77,7 +78,7 @@ async def test_lost_message_is_retried_without_duplicates(
     store: SendingService, name: str, answer: bool
 ) -> None:
     dropper = MessageDropper(store, name, answer=answer)
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         sent = await store.events.send(store.topic, b"one")
         await sent
         later = await store.events.send(store.topic, b"two")
@@ -96,7 +97,7 @@ async def test_commit_is_retried_on_another_connection(
     broker: Brokers, topic: str, is_silent: bool
 ) -> None:
     """The first attempt takes the fast path, over an existing connection."""
-    store = SendingService(broker.bootstrap_servers, topic, request_timeout=2)
+    store = SendingService(broker.bootstrap_servers, topic)
     used: list[BrokerConnection] = []
     async with store.coordinator:
         opened = store.events._manager
@@ -113,8 +114,11 @@ async def test_commit_is_retried_on_another_connection(
             return connection
 
         opened.cluster.connection_to = failing  # type: ignore[method-assign]
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await (await store.events.send(store.topic, b"one"))
+            # Only now, because a commit is retried however often it times out.
+            impatient = msgspec.structs.replace(opened.cluster._config, request_timeout=1)
+            opened.cluster._config = opened.cluster._connections._config = impatient
         assert [connection.is_connected for connection in used] == [False]
     assert values(await read_committed(store.servers, store.topic)) == {"one"}
 
@@ -123,7 +127,7 @@ async def test_init_producer_id_is_not_retried_after_lost_response(store: Sendin
     """The first request might come late, and would abort what the second one began."""
     dropper = MessageDropper(store, "InitProducerId", answer=True)
     with pytest.raises(TransactionAborted, match="InitProducerId was lost") as raised:
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.events.send(store.topic, b"one")
     assert raised.value.retryable and dropper.count == 1
     assert await read_committed(store.servers, store.topic) == []
@@ -131,23 +135,24 @@ async def test_init_producer_id_is_not_retried_after_lost_response(store: Sendin
 
 async def test_init_producer_id_is_retried_if_never_sent(store: SendingService) -> None:
     dropper = MessageDropper(store, "InitProducerId", answer=False)
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         await store.events.send(store.topic, b"one")
     assert dropper.count == 2
     assert values(await read_committed(store.servers, store.topic)) == {"one"}
 
 
-async def test_broker_killed_during_send(
-    store: SendingService, broker: Brokers, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.long
+async def test_broker_killed_during_send(store: SendingService, broker: Brokers) -> None:
     """A transaction with enough time waits for the restart; others fail near their deadline."""
     async with store.coordinator.transaction(timeout=RESTART_TIMEOUT):
         await (await store.events.send(store.topic, b"before"))
         await asyncio.to_thread(broker.kill)
         waiting = await store.events.send(store.topic, b"while")
-        time_out_waits_early(monkeypatch)
         with pytest.raises(TransactionAborted, match=r"deadline was near|cannot reach") as raised:
-            async with store.coordinator.transaction(timeout=3, propagation="requires_new"):
+            async with store.coordinator.transaction(
+                timeout=PATIENCE, propagation="requires_new"
+            ) as inner:
+                inner.waits_end = inner.loop.time() + 1  # no broker responds until it has failed
                 await store.events.send(store.topic, b"never", partition=0)
         assert raised.value.retryable
         await asyncio.to_thread(broker.start)
@@ -163,9 +168,11 @@ async def _delete(servers: str, topic: str) -> None:
     await administrator.start()
     try:
         await administrator.delete_topics([topic])
-        async with asyncio.timeout(WAIT_TIMEOUT):
-            while topic in await administrator.list_topics():
-                await asyncio.sleep(0.01)
+
+        async def is_gone() -> bool:
+            return topic not in await administrator.list_topics()
+
+        await until(is_gone)
     finally:
         await administrator.close()
 
@@ -173,7 +180,7 @@ async def _delete(servers: str, topic: str) -> None:
 async def test_deleted_topic_votes_no(store: SendingService, broker: Brokers) -> None:
     other = new_topic(broker)
     with pytest.raises(TransactionAborted, match=f"topic '{store.topic}'") as raised:
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await (await store.events.send(other, b"kept"))
             await (await store.events.send(store.topic, b"one"))
             await _delete(store.servers, store.topic)
@@ -186,7 +193,7 @@ async def test_deleted_topic_votes_no(store: SendingService, broker: Brokers) ->
 async def test_recreated_topic_votes_no(store: SendingService) -> None:
     """What was written to the old one is lost: the rest must not be committed without it."""
     with pytest.raises(TransactionAborted, match="was recreated") as raised:
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await (await store.events.send(store.topic, b"one"))
             await _delete(store.servers, store.topic)
             administrator = AIOKafkaAdminClient(bootstrap_servers=store.servers)
@@ -229,7 +236,7 @@ asyncio.run(main())
     ("mode", "point", "notes"),
     [
         ("prepared", "decide:after", {"one"}),
-        ("last_resource", "body", set()),
+        long("last_resource", "body", set()),
     ],
 )
 async def test_sweep_completes_branches_of_killed_process(
@@ -246,9 +253,9 @@ async def test_sweep_completes_branches_of_killed_process(
     arguments = (log, broker.bootstrap_servers, topic, database, mode, point)
     assert await asyncio.to_thread(_run, *arguments) == -signal.SIGKILL
     store = SendingService(broker.bootstrap_servers, topic, (database,), log, mode=mode)
-    async with store.coordinator, asyncio.timeout(WAIT_TIMEOUT):
-        while gids(database) or await stable_offset_lag(store.servers, topic):
-            await asyncio.sleep(0.05)
+    async with store.coordinator:
+        await until(lambda: not gids(database))
+        await read_committed(store.servers, topic)  # returns once no transaction is open
     await wait_for_markers(store.servers)
     assert await store.sold() == [notes, notes]
     assert query(database, "SELECT count(*) FROM entry") == [(len(notes),)]

@@ -17,14 +17,17 @@ from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.producer.offsets import GroupMembership
-from tests.integration.kafka.transaction_states import pause
+from tests.support.deadlines import expire
 from tests.support.participants.kafka.sending import (
-    WAIT_TIMEOUT,
     RequestRecorder,
     SendingService,
     wait_for_markers,
 )
 from tests.support.servers.kafka import new_topic, read_committed, stable_offset_lag
+from tests.support.uvloop_reruns import long_on_uvloop, on_uvloop
+from tests.support.waiting import PATIENCE
+
+pytestmark = long_on_uvloop
 
 
 @pytest.fixture
@@ -36,10 +39,11 @@ async def store(
         yield store
 
 
+@on_uvloop
 async def test_two_databases_and_a_topic_commit_together(store: SendingService) -> None:
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         await store.sell("one")
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         await store.sell("two")
     assert await store.sold() == [{"one", "two"}] * 3
     assert store.nothing_is_prepared()
@@ -50,14 +54,14 @@ async def test_one_database_and_a_topic_commit_together(
 ) -> None:
     store = SendingService(broker.bootstrap_servers, topic, (database,))
     async with store.coordinator:
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.sell("one")
         assert await store.sold() == [{"one"}] * 2
 
 
 async def test_body_exception_propagates_and_aborts_all(store: SendingService) -> None:
     with pytest.raises(ZeroDivisionError, match="mine"):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.sell("one")
             raise ZeroDivisionError("mine")
     assert await store.sold() == [set()] * 3
@@ -65,7 +69,7 @@ async def test_body_exception_propagates_and_aborts_all(store: SendingService) -
 
 async def test_database_no_vote_aborts_records(store: SendingService) -> None:
     with pytest.raises(TransactionAborted, match="duplicate key"):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.sell("one")
             await (await store.databases[0].connection()).execute(
                 "INSERT INTO entry (note) VALUES ('one')"
@@ -75,7 +79,7 @@ async def test_database_no_vote_aborts_records(store: SendingService) -> None:
 
 async def test_kafka_no_vote_aborts_databases(store: SendingService) -> None:
     with pytest.raises(TransactionAborted, match="value must be bytes"):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.sell("one")
             with pytest.raises(TransactionError, match="value must be bytes"):
                 await store.events.send(store.topic, "text")  # type: ignore[arg-type]
@@ -84,41 +88,42 @@ async def test_kafka_no_vote_aborts_databases(store: SendingService) -> None:
 
 
 async def test_deadline_aborts_records(store: SendingService) -> None:
-    async with store.coordinator.transaction(timeout=20):
-        await store.sell("with open connections the second is enough")
-    with pytest.raises(TransactionAborted, match="the deadline of 1 s passed") as raised:
-        async with store.coordinator.transaction(timeout=1):
+    with pytest.raises(TransactionAborted, match="the deadline of 60 s passed") as raised:
+        async with store.coordinator.transaction(timeout=60) as transaction:
             await store.sell("one")
-            await asyncio.sleep(WAIT_TIMEOUT)
+            expire(transaction)
+            await asyncio.Event().wait()
     assert raised.value.retryable
-    assert await store.sold() == [{"with open connections the second is enough"}] * 3
+    assert await store.sold() == [set()] * 3
 
 
+@on_uvloop
 async def test_deadline_error_names_unwritten_records(
     store: SendingService, broker: Brokers
 ) -> None:
-    async with store.coordinator.transaction(timeout=20):
-        await store.events.send(store.topic, b"with open connections the second is enough")
     with pytest.raises(TransactionAborted) as raised:
-        async with store.coordinator.transaction(timeout=2):
+        async with store.coordinator.transaction(timeout=PATIENCE) as transaction:
             await (await store.events.send(store.topic, b"one", partition=0))
-            await pause(broker)
+            broker.pause()
             try:
-                await (await store.events.send(store.topic, b"two", partition=0))
+                unwritten = await store.events.send(store.topic, b"two", partition=0)
+                expire(transaction)
+                await unwritten
             finally:
                 broker.resume()
     expected = f"{store.events.name} had not written 1 records to {store.topic}[0]"
     assert expected in str(raised.value)
 
 
+@on_uvloop
 async def test_cancellation_aborts_all(store: SendingService) -> None:
     working = asyncio.Event()
 
     async def work() -> None:
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.sell("one")
             working.set()
-            await asyncio.sleep(WAIT_TIMEOUT)
+            await asyncio.Event().wait()
 
     task = asyncio.create_task(work())
     await working.wait()
@@ -130,14 +135,14 @@ async def test_cancellation_aborts_all(store: SendingService) -> None:
 
 async def test_rollback_only_transaction_publishes_nothing(store: SendingService) -> None:
     with pytest.raises(TransactionAborted, match="my reason"):
-        async with store.coordinator.transaction(timeout=20) as transaction:
+        async with store.coordinator.transaction(timeout=PATIENCE) as transaction:
             await store.sell("one")
             transaction.abort("my reason")
     assert await store.sold() == [set()] * 3
 
 
 async def test_empty_branch_commits_without_request(store: SendingService) -> None:
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         await store.events.send_batch(store.events.create_batch(), store.topic, partition=0)
         requests = RequestRecorder()
         requests.watch(store.events)
@@ -149,7 +154,7 @@ async def test_empty_branch_commits_without_request(store: SendingService) -> No
 async def test_empty_branch_aborts_without_request(store: SendingService) -> None:
     requests = RequestRecorder()
     with pytest.raises(ZeroDivisionError):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             requests.watch(store.events)
             await store.events.send_batch(store.events.create_batch(), store.topic, partition=0)
             raise ZeroDivisionError
@@ -159,7 +164,7 @@ async def test_empty_branch_aborts_without_request(store: SendingService) -> Non
 async def test_completed_branches_are_not_retained(store: SendingService) -> None:
     for number in range(24):
         with suppress(ZeroDivisionError):
-            async with store.coordinator.transaction(timeout=20):
+            async with store.coordinator.transaction(timeout=PATIENCE):
                 await (await store.events.send(store.topic, b"x"))
                 1 / (number % 2)
     opened = store.events._manager
@@ -203,7 +208,7 @@ async def test_planted_bug_branches_share_transactional_id(
 
 async def test_sweep_leaves_running_transactions_alone(store: SendingService) -> None:
     """Brokers cannot distinguish open from prepared, so recovery lists running branches too."""
-    async with store.coordinator.transaction(timeout=20) as transaction:
+    async with store.coordinator.transaction(timeout=PATIENCE) as transaction:
         await (await store.events.send(store.topic, b"one"))
         for _ in range(3):
             round_ = await store.coordinator.recover()
@@ -213,6 +218,7 @@ async def test_sweep_leaves_running_transactions_alone(store: SendingService) ->
     assert len(await read_committed(store.servers, store.topic)) == 1
 
 
+@on_uvloop
 async def test_close_aborts_open_branches_and_keeps_prepared_ones(
     broker: Brokers, topic: str
 ) -> None:
@@ -252,12 +258,12 @@ async def committed_offset(servers: str, group: str, where: TopicPartition) -> i
 async def test_offsets_commit_atomically_with_transaction(store: SendingService) -> None:
     group, where = f"group {store.topic}", TopicPartition(store.topic, 0)
     with pytest.raises(ZeroDivisionError):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.events.send_offsets({where: 1}, group)
             raise ZeroDivisionError
     await wait_for_markers(store.servers)
     assert await committed_offset(store.servers, group, where) is None
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         await store.sell("one")
         await store.events.send_offsets({where: OffsetAndMetadata(7, "note")}, group)
         await store.events.send_offsets({TopicPartition(store.topic, 0): 8}, group)
@@ -280,17 +286,17 @@ async def test_offsets_of_zombie_consumer_are_rejected(store: SendingService) ->
 
     first = member()
     with pytest.raises(TransactionAborted, match="belongs to no group"):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             with pytest.raises(TransactionError, match="start it first"):
                 await store.events.send_offsets({where: 1}, first)
     async with first:
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.events.send_offsets({where: 1}, first)
         # A process that stalls until others have its partitions still has this membership.
         zombie = GroupMembership.from_argument(first)
         async with member():  # returns after the rebalance
             with pytest.raises(TransactionAborted, match="ILLEGAL_GENERATION"):
-                async with store.coordinator.transaction(timeout=20):
+                async with store.coordinator.transaction(timeout=PATIENCE):
                     await store.sell("two")
                     with pytest.raises(TransactionAborted, match="no longer a member of its group"):
                         await store.events.send_offsets({where: 2}, zombie)
@@ -303,7 +309,7 @@ async def test_participant_reopens_on_another_loop(broker: Brokers, topic: str) 
     store = SendingService(broker.bootstrap_servers, topic)
 
     async def sell(note: bytes) -> None:
-        async with store.coordinator, store.coordinator.transaction(timeout=20):
+        async with store.coordinator, store.coordinator.transaction(timeout=PATIENCE):
             await store.events.send(topic, note)
 
     await sell(b"one")
@@ -315,7 +321,7 @@ async def test_unregistered_participant_is_rejected(store: SendingService) -> No
     unregistered = Kafka("stranger", store.servers)
     await unregistered.open(binding(store.coordinator.engine().identity.id))
     try:
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             with pytest.raises(ConfigurationError, match="not a participant of this coordinator"):
                 await unregistered.send(store.topic, b"x")
     finally:

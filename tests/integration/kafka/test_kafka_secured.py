@@ -6,6 +6,7 @@ import asyncio
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -31,7 +32,6 @@ from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter
 from tests.integration.kafka.admin_commands import run_admin_commands, wait_for_findings
 from tests.integration.kafka.transaction_states import (
-    GENEROUS_TIMEOUT,
     NAME,
     BranchFactory,
     assert_open_fails,
@@ -48,6 +48,7 @@ from tests.support.servers.kafka_secured import (
     allow,
     secured_broker,
 )
+from tests.support.waiting import PATIENCE, until
 
 SASL = {
     "security_protocol": "SASL_PLAINTEXT",
@@ -114,11 +115,14 @@ async def test_connection_is_replaced_before_sasl_session_expires(secured: Secur
     (address,), metadata = location.servers, requests.metadata([], create=False)
     connections = BrokerConnectionPool(NAME, location)
     try:
-        await connections.request(address, metadata, GENEROUS_TIMEOUT)
+        await connections.request(address, metadata, PATIENCE)
         (first,) = connections._open[address]
-        while first.is_connected:
-            await connections.request(address, metadata, GENEROUS_TIMEOUT)
-            await asyncio.sleep(0.01)
+
+        async def is_replaced() -> bool:
+            await connections.request(address, metadata, PATIENCE)
+            return not first.is_connected
+
+        await until(is_replaced)
     finally:
         await connections.close()
 
@@ -130,9 +134,7 @@ async def test_auto_created_topic_is_usable(secured: SecuredBroker) -> None:
 
 async def test_check_reports_unreachable_advertised_listener(secured: SecuredBroker) -> None:
     """The broker advertises an address that only other machines can reach."""
-    location = KafkaConnectionConfig.from_options(
-        NAME, secured.astray, request_timeout=GENEROUS_TIMEOUT
-    )
+    location = KafkaConnectionConfig.from_options(NAME, secured.astray, request_timeout=PATIENCE)
     results = await check_cluster(NAME, location, KafkaMode.PREPARED, None, Settings())
     findings = {finding.subject: finding for finding in results}
     assert findings["connection"].level is Level.OK
@@ -164,7 +166,7 @@ async def test_missing_acls_are_never_ignored(secured: SecuredBroker) -> None:
         theirs = BranchFactory(administrator, topic)
         branch, other = await theirs.written(b"kept"), await theirs.written(b"dropped")
         location = KafkaConnectionConfig.from_options(
-            NAME, secured.sasl, request_timeout=GENEROUS_TIMEOUT, **SASL
+            NAME, secured.sasl, request_timeout=PATIENCE, **SASL
         )
         cluster = KafkaCluster(NAME, location)
         await cluster.open()
@@ -203,12 +205,15 @@ async def test_missing_acls_are_never_ignored(secured: SecuredBroker) -> None:
 
 async def _until_allowed(call: Callable[[], Awaitable[_T]]) -> _T:
     """Return the result of `call` once a new ACL has reached the broker."""
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
-        while True:
-            try:
-                return await call()
-            except RequestRefused:
-                await asyncio.sleep(0.02)
+    results: list[_T] = []
+
+    async def is_allowed() -> bool:
+        with suppress(RequestRefused):
+            results.append(await call())
+        return bool(results)
+
+    await until(is_allowed)
+    return results[0]
 
 
 async def test_suggested_acls_are_sufficient(secured: SecuredBroker, tmp_path: Path) -> None:

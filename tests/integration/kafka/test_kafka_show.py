@@ -27,8 +27,8 @@ from syncpoint.participants.kafka.diagnostics import blocked_consumers
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
-from tests.integration.kafka.transaction_states import GENEROUS_TIMEOUT
 from tests.support.servers.kafka import new_topic, read_committed
+from tests.support.waiting import PATIENCE
 
 DEAD = MemberId("d" * 16)
 
@@ -263,7 +263,7 @@ def test_show_branch_whose_id_another_client_took(
 
 
 async def _send(kafka: Kafka, topic: str) -> None:
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
+    async with asyncio.timeout(PATIENCE):
         await (await kafka.send(topic, b"one", b"key"))
 
 

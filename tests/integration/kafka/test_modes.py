@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
@@ -18,13 +17,13 @@ from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from tests.support.participants.kafka.sending import (
-    WAIT_TIMEOUT,
     SendingService,
     id_in_use,
     open_cluster,
     wait_for_markers,
 )
 from tests.support.servers.kafka import read_committed
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture
@@ -39,7 +38,7 @@ async def store(
 
 
 async def test_last_resource_decides_for_databases(store: SendingService) -> None:
-    async with store.coordinator.transaction(timeout=20) as transaction:
+    async with store.coordinator.transaction(timeout=PATIENCE) as transaction:
         await store.sell("one")
     assert await store.sold() == [{"one"}] * 3
     status = await store.coordinator.status(transaction.id)
@@ -48,18 +47,18 @@ async def test_last_resource_decides_for_databases(store: SendingService) -> Non
 
 async def test_last_resource_as_only_participant(broker: Brokers, topic: str) -> None:
     store = SendingService(broker.bootstrap_servers, topic, mode="last_resource")
-    async with store.coordinator, store.coordinator.transaction(timeout=20):
+    async with store.coordinator, store.coordinator.transaction(timeout=PATIENCE):
         await store.sell("one")
     assert await store.sold() == [{"one"}]
 
 
 async def test_last_resource_aborts_with_other_branches(store: SendingService) -> None:
     with pytest.raises(ZeroDivisionError):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.sell("one")
             raise ZeroDivisionError
     with pytest.raises(TransactionAborted, match="duplicate key"):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await store.sell("two")
             await (await store.databases[1].connection()).execute(
                 "INSERT INTO entry (note) VALUES ('two')"
@@ -74,10 +73,10 @@ async def test_last_resource_timeout_aborts_databases(
     """The broker's timeout expires before the decision; the prepared databases roll back."""
     with monkeypatch.context() as patched:
         patched.setattr(
-            "syncpoint.participants.kafka.resource_manager.DECISION_GRACE_SECONDS", 1 - WAIT_TIMEOUT
+            "syncpoint.participants.kafka.resource_manager.DECISION_GRACE_SECONDS", 1 - PATIENCE
         )
         with pytest.raises(TransactionAborted):
-            async with store.coordinator.transaction(timeout=WAIT_TIMEOUT) as transaction:
+            async with store.coordinator.transaction(timeout=PATIENCE) as transaction:
                 await store.sell("one")
                 (branch,) = (
                     branch
@@ -85,8 +84,8 @@ async def test_last_resource_timeout_aborts_databases(
                     if branch.participant == "events"
                 )
                 async with open_cluster(store.servers) as cluster:
-                    while not await _has_ended(cluster, await id_in_use(store.events, branch)):
-                        await asyncio.sleep(0.05)
+                    name = await id_in_use(store.events, branch)
+                    await until(lambda: _has_ended(cluster, name))
     assert await store.sold() == [set()] * 3
     assert store.nothing_is_prepared()
 
@@ -110,7 +109,7 @@ async def test_last_resource_timeout_is_deadline_plus_grace(store: SendingServic
 
 async def test_prepared_branch_never_times_out(broker: Brokers, topic: str) -> None:
     store = SendingService(broker.bootstrap_servers, topic)
-    async with store.coordinator, store.coordinator.transaction(timeout=20) as transaction:
+    async with store.coordinator, store.coordinator.transaction(timeout=PATIENCE) as transaction:
         await (await store.events.send(store.topic, b"x"))
         (branch,) = transaction._driver.core.branches
         async with open_cluster(store.servers) as cluster:
@@ -208,7 +207,7 @@ async def test_branch_aborted_by_other_client_is_heuristic(
         with pytest.raises(
             HeuristicOutcome, match="another client initialized a producer with its id"
         ):
-            async with store.coordinator.transaction(timeout=20):
+            async with store.coordinator.transaction(timeout=PATIENCE):
                 await store.sell("one")
     assert await store.sold() == [{"one"}, set()]
 

@@ -15,6 +15,7 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.participants.kafka.embedded import Brokers
+from tests.support.marks import long
 from tests.support.participants.kafka.outbox import (
     TABLE,
     UNREACHABLE_BROKER,
@@ -137,7 +138,7 @@ def test_outbox_relay_once_names_unpublished_row(
     assert capsys.readouterr().out == "Published 0 rows.\n"
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("number", [signal.SIGTERM, long(signal.SIGINT)])
 def test_outbox_relay_runs_until_signal(
     number: signal.Signals, database: str, broker: Brokers, topic: str, tmp_path: Path
 ) -> None:

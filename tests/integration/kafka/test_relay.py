@@ -17,9 +17,9 @@ from syncpoint.participants.kafka.outbox_table import LOCK, TAKE
 from tests.support.participants.kafka.outbox import (
     QUICK,
     TABLE,
-    WAIT_TIMEOUT,
     Shop,
     check_exactly_once,
+    check_late_commit_is_published,
     create_outbox_table,
     rows,
     running_relay,
@@ -28,6 +28,7 @@ from tests.support.participants.kafka.outbox import (
 from tests.support.participants.kafka.sending import time_out_waits_early, wait_for_markers
 from tests.support.servers.kafka import new_topic, read_committed
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture
@@ -97,8 +98,7 @@ async def test_concurrent_relays_publish_exactly_once(
         running_relay(shops[1].relay(5)),
     ):
         selling = [asyncio.create_task(sell(shops[n % 2], f"key-{n}")) for n in range(4)]
-        while len(sent) < 30:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(sent) >= 30)
         first.cancel()
         await asyncio.gather(*selling)
         await until_published(database)
@@ -120,6 +120,7 @@ async def test_relay_lock_admits_one_relay_at_a_time(shop: Shop, topic: str) -> 
         assert await shop.relay().once() == 1
 
 
+@pytest.mark.long
 async def test_relay_waits_for_unreachable_brokers(
     database: str, broker: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,7 +136,7 @@ async def test_relay_waits_for_unreachable_brokers(
         await asyncio.to_thread(broker.stop)
         await shop.send(topic, sent[2:4])  # senders are not blocked
         with pytest.raises(TransactionError, match="events"):
-            async with asyncio.timeout(WAIT_TIMEOUT):
+            async with asyncio.timeout(PATIENCE):
                 while True:  # until this relay gets the lock
                     assert await shop.relay().once() == 0
         await asyncio.to_thread(broker.start)
@@ -158,7 +159,7 @@ async def test_unpublishable_row_blocks_only_its_topic(
         await shop.events.send(narrow, b"1", b"key")
         await shop.events.send(topic, b"2", b"key")
     worker = shop.relay()
-    async with asyncio.timeout(WAIT_TIMEOUT):
+    async with asyncio.timeout(PATIENCE):
         assert await worker.once() == 4
     first = query(shop.database, f"SELECT min(id) FROM {TABLE}")[0][0]
     ((held, reason),) = worker.held.items()
@@ -180,18 +181,15 @@ async def test_blocked_row_is_retried_until_fixed(
     missing = f"{topic}-too"
     await shop.send(missing, [("key", 1), ("key", 2)])
     worker = shop.relay()
-    async with running_relay(worker), asyncio.timeout(WAIT_TIMEOUT):
-        while not worker.held:
-            await asyncio.sleep(0.01)
+    async with running_relay(worker):
+        await until(lambda: worker.held)
         assert "UNKNOWN_TOPIC_OR_PARTITION" in "".join(worker.held.values())
         await shop.send(missing, [("key", 3)])
         await shop.send(topic, [("key", 9)])
-        while len(rows(shop.database)) > 3:
-            await asyncio.sleep(0.01)
+        await until(lambda: len(rows(shop.database)) <= 3)
         await asyncio.to_thread(broker.create_topic, missing)
         await until_published(shop.database)
-        while worker.held:
-            await asyncio.sleep(0.01)
+        await until(lambda: not worker.held)
     await check_exactly_once(shop.servers, missing, [("key", 1), ("key", 2), ("key", 3)])
 
 
@@ -211,23 +209,7 @@ async def test_relay_ignores_rows_of_other_participants(shop: Shop, topic: str) 
 
 
 async def test_relay_does_not_skip_late_commit(shop: Shop, topic: str) -> None:
-    started, may_continue = asyncio.Event(), asyncio.Event()
-
-    async def slow() -> None:
-        async with shop.coordinator.transaction():
-            await shop.events.send(topic, b"1", b"slow")
-            started.set()
-            await may_continue.wait()
-
-    task = asyncio.create_task(slow())
-    await started.wait()
-    await shop.send(topic, [("quick", 2)])
-    worker = shop.relay()
-    assert await worker.once() == 1
-    may_continue.set()
-    await task
-    assert await worker.once() == 1
-    await check_exactly_once(shop.servers, topic, [("slow", 1), ("quick", 2)])
+    await check_late_commit_is_published(shop, topic)
 
 
 def test_relay_query_uses_index(database: str) -> None:

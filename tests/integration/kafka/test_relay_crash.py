@@ -5,80 +5,41 @@ At every point, consumers get each row exactly once and in order.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from syncpoint.participants.kafka.embedded import Brokers
+from tests.integration.kafka.relay_crash import RelayCrashScenario
+from tests.support.marks import long
 from tests.support.participants.kafka.outbox import (
     Shop,
     check_exactly_once,
     create_outbox_table,
-    rows,
     running_relay,
     until_published,
 )
 from tests.support.participants.kafka.relay_process import ROWS_MAX, RelayCrashPlan, RelayForkServer
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until
 
 POINTS = [
     ("sent", 1),
-    ("sent", ROWS_MAX),
-    ("prepare:before", 1),
-    ("prepare:before", 2),
-    ("prepare:after", 1),
-    ("prepare:after", 2),
+    long("sent", ROWS_MAX),
+    long("prepare:before", 1),
+    long("prepare:before", 2),
+    long("prepare:after", 1),
+    long("prepare:after", 2),
     ("decide:before", 1),
-    ("decide:after", 1),
-    ("ask:before", 1),
+    long("decide:after", 1),
+    long("ask:before", 1),
     ("ask:after", 1),
-    ("record-answer:before", 1),
+    long("record-answer:before", 1),
     ("record-answer:after", 1),
-    ("commit:before", 1),
-    ("commit:after", 1),
+    long("commit:before", 1),
+    long("commit:after", 1),
 ]
-
-
-@pytest.fixture(scope="module")
-def relays() -> Iterator[RelayForkServer]:
-    with RelayForkServer() as relays:
-        yield relays
-
-
-SERVICE_POINTS = [("decide:before", False), ("decide:after", True), ("commit:after", True)]
-
-
-class RelayCrashScenario:
-    """A shop, a relay to kill and its successor, all sharing one log."""
-
-    def __init__(
-        self, database: str, broker: Brokers, topic: str, relays: RelayForkServer, log: str
-    ) -> None:
-        self.shop = Shop(create_outbox_table(database), broker.bootstrap_servers, log=log)
-        self.topic = topic
-        self._relays = relays
-        self._log = log
-
-    async def kill_and_go_on(self, point: str, occurrence: int, kind: str = "relay") -> None:
-        """Send, have a relay killed, send more, and have another relay publish all."""
-        sent = [(f"key-{number % 2}", number) for number in range(12)]
-        shop = self.shop
-        async with shop.coordinator:
-            await shop.send(self.topic, sent[: ROWS_MAX + 2])
-        self._relays.kill(
-            RelayCrashPlan(
-                database=shop.database, servers=shop.servers, log=self._log,
-                point=point, occurrence=occurrence, kind=kind,
-            )
-        )  # fmt: skip
-        async with shop.coordinator:
-            await shop.send(self.topic, sent[ROWS_MAX + 2 :])
-            async with running_relay(shop.relay(ROWS_MAX)):
-                await until_published(shop.database)
-        await check_exactly_once(shop.servers, self.topic, sent)
-        assert rows(shop.database) == []
+SERVICE_POINTS = [("decide:before", False), ("decide:after", True), long("commit:after", True)]
 
 
 @pytest.fixture
@@ -128,8 +89,7 @@ async def test_outbox_record_follows_outcome_of_crashed_service(
     )  # fmt: skip
     async with shop.coordinator, running_relay(shop.relay()):
         await until_published(database)
-        while gids(second_database):
-            await asyncio.sleep(0.02)
+        await until(lambda: not gids(second_database))
     balance = query(second_database, "SELECT balance FROM account WHERE id = 'alice'")
     assert balance == [(99 if is_sent else 100,)]
     await check_exactly_once(shop.servers, topic, [("key", 7)] if is_sent else [])

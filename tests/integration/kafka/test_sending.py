@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections import defaultdict
 from collections.abc import AsyncIterator
 
@@ -25,6 +24,7 @@ from tests.support.servers.kafka import (
     read_written,
     stable_offset_lag,
 )
+from tests.support.waiting import PATIENCE
 
 
 @pytest.fixture
@@ -37,7 +37,7 @@ async def store(broker: Brokers) -> AsyncIterator[SendingService]:
 
 async def test_records_are_visible_only_after_commit(store: SendingService) -> None:
     headers = [("kind", b"sale"), ("none", None)]
-    async with store.coordinator.transaction(timeout=20) as transaction:
+    async with store.coordinator.transaction(timeout=PATIENCE) as transaction:
         headers_seen = [*headers, ("syncpoint-transaction", transaction.id.encode())]
         sent = await store.events.send(
             store.topic, b"one", key=b"k", partition=2, timestamp_ms=1_000_000, headers=headers
@@ -54,7 +54,7 @@ async def test_records_are_visible_only_after_commit(store: SendingService) -> N
 
 
 async def test_record_can_be_awaited_in_body(store: SendingService) -> None:
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         metadata = await (await store.events.send(store.topic, b"one"))
         (written,) = await read_written(store.servers, store.topic)
         assert (written.partition, written.offset) == (metadata.partition, metadata.offset)
@@ -63,12 +63,12 @@ async def test_record_can_be_awaited_in_body(store: SendingService) -> None:
 
 
 async def test_short_transaction_sends_each_request_once(store: SendingService) -> None:
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         for partition in range(3):  # a new partition's leader may not be ready yet
             await store.events.send(store.topic, b"warm", partition=partition)
     requests = RequestRecorder()
     requests.watch(store.events)
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         for number in range(30):
             await store.events.send(store.topic, b"x", key=str(number).encode())
     unrelated = ("ListTransactions", "DescribeTransactions", "Metadata", "FindCoordinator")
@@ -78,7 +78,7 @@ async def test_short_transaction_sends_each_request_once(store: SendingService) 
 
 async def test_key_partitioning_matches_other_clients(store: SendingService) -> None:
     keys = [f"key {number}".encode() for number in range(40)]
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         ours = [await store.events.send(store.topic, b"ours", key=key) for key in keys]
     async with AIOKafkaProducer(bootstrap_servers=store.servers) as producer:
         theirs = [await producer.send_and_wait(store.topic, b"theirs", key=key) for key in keys]
@@ -110,7 +110,7 @@ async def test_many_batches_of_records_keep_their_order(
 
 
 async def test_records_without_a_key_share_a_batch(store: SendingService) -> None:
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         sent = [await store.events.send(store.topic, b"x") for _ in range(50)]
     assert len({sent_record.result().partition for sent_record in sent}) == 1
 
@@ -119,7 +119,7 @@ async def test_tasks_of_transaction_send_concurrently(store: SendingService) -> 
     async def one(number: int) -> None:
         await store.events.send(store.topic, str(number).encode())
 
-    async with store.coordinator.transaction(timeout=20) as transaction:
+    async with store.coordinator.transaction(timeout=PATIENCE) as transaction:
         await asyncio.gather(*(one(number) for number in range(100)))
         assert len(transaction._driver.core.branches) == 1
     received = values(await read_committed(store.servers, store.topic))
@@ -127,7 +127,7 @@ async def test_tasks_of_transaction_send_concurrently(store: SendingService) -> 
 
 
 async def test_send_batch_sends_records_unchanged(store: SendingService) -> None:
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         batch = store.events.create_batch()
         while batch.append(key=b"k", value=b"v", timestamp=5) is not None:
             pass
@@ -144,7 +144,7 @@ async def test_send_batch_sends_records_unchanged(store: SendingService) -> None
 
 
 async def test_batches_and_records_keep_call_order(store: SendingService) -> None:
-    async with store.coordinator.transaction(timeout=20):
+    async with store.coordinator.transaction(timeout=PATIENCE):
         for number in range(4):
             await store.events.send(store.topic, b"%d a" % number, partition=0)
             batch = store.events.create_batch()
@@ -158,7 +158,7 @@ async def test_batches_and_records_keep_call_order(store: SendingService) -> Non
 
 async def test_aborted_records_are_invisible(store: SendingService) -> None:
     with pytest.raises(ZeroDivisionError):
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             written = await store.events.send(store.topic, b"written")
             await written
             waiting = await store.events.send(store.topic, b"waiting")
@@ -173,10 +173,12 @@ async def test_nested_branch_abort_does_not_affect_outer(broker: Brokers) -> Non
     """Two branches write to two partitions concurrently, and complete independently."""
     store = SendingService(broker.bootstrap_servers, new_topic(broker, 2))
     async with store.coordinator:
-        async with store.coordinator.transaction(timeout=20):
+        async with store.coordinator.transaction(timeout=PATIENCE):
             await (await store.events.send(store.topic, b"outer", partition=0))
             with pytest.raises(ZeroDivisionError):
-                async with store.coordinator.transaction(timeout=20, propagation="requires_new"):
+                async with store.coordinator.transaction(
+                    timeout=PATIENCE, propagation="requires_new"
+                ):
                     await (await store.events.send(store.topic, b"inner", partition=1))
                     raise ZeroDivisionError
         assert values(await read_committed(store.servers, store.topic)) == {"outer"}
@@ -184,9 +186,7 @@ async def test_nested_branch_abort_does_not_affect_outer(broker: Brokers) -> Non
 
 async def test_linger_does_not_delay_vote(broker: Brokers) -> None:
     store = SendingService(broker.bootstrap_servers, new_topic(broker), linger_ms=60_000)
-    async with store.coordinator:
-        started = time.monotonic()
-        async with store.coordinator.transaction(timeout=30):
-            await store.events.send(store.topic, b"one")
-        assert time.monotonic() - started < 20
+    # The deadline would pass before the batch has lingered.
+    async with store.coordinator, store.coordinator.transaction(timeout=50):
+        await store.events.send(store.topic, b"one")
     assert values(await read_committed(store.servers, store.topic)) == {"one"}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Iterator
 
 import pytest
 
@@ -13,12 +12,14 @@ from syncpoint.coordinator.runtime import failpoint
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.postgres import PostgreSQL
-from tests.integration.kafka import test_consumer, test_relay
-from tests.integration.kafka.test_relay_crash import RelayCrashScenario
+from tests.integration.kafka.relay_crash import RelayCrashScenario
+from tests.support.marks import long
+from tests.support.participants.kafka.billing import Billing, check_resumes_at_failed_record
 from tests.support.participants.kafka.outbox import (
     TABLE,
     Shop,
     check_exactly_once,
+    check_late_commit_is_published,
     create_outbox_table,
     rows,
     running_relay,
@@ -32,7 +33,7 @@ from tests.support.servers.postgres import query
 POINTS = [
     ("ask:after", 1),
     *(
-        pytest.param(*point, marks=pytest.mark.long)
+        long(*point)
         for point in [
             ("one-phase:before", 1),
             ("one-phase:after", 1),
@@ -48,12 +49,6 @@ POINTS = [
         ]
     ),
 ]
-
-
-@pytest.fixture(scope="module")
-def relays() -> Iterator[RelayForkServer]:
-    with RelayForkServer() as relays:
-        yield relays
 
 
 @pytest.fixture
@@ -110,7 +105,7 @@ async def test_relay_blocks_only_the_topic_of_an_unpublishable_row(shop: Shop, t
 @pytest.mark.long
 async def test_relay_does_not_skip_late_commit(shop: Shop, topic: str) -> None:
     async with shop.coordinator:
-        await test_relay.test_relay_does_not_skip_late_commit(shop, topic)
+        await check_late_commit_is_published(shop, topic)
 
 
 @pytest.mark.parametrize("change", ["created_at = now() - interval '2 days'", "key = 'other log'"])
@@ -135,9 +130,9 @@ async def test_relay_does_not_guess_the_outcome_of_a_batch(
     ("point", "occurrence"),
     [
         ("one-phase:before", 1),
-        pytest.param("prepare:before", 1, marks=pytest.mark.long),
-        pytest.param("ask:before", 1, marks=pytest.mark.long),
-        pytest.param("one-phase:before", 2, marks=pytest.mark.long),
+        long("prepare:before", 1),
+        long("ask:before", 1),
+        long("one-phase:before", 2),
     ],
 )
 async def test_cancelled_relay_leaves_no_batch_to_expire(
@@ -169,11 +164,9 @@ async def test_consumer_commits_offsets_with_writes(
     stock_database: str, broker: Brokers, topic: str, log: str
 ) -> None:
     query(stock_database, "CREATE TABLE bill (note text)")
-    billing = test_consumer.Billing(broker.bootstrap_servers, stock_database)
-    participants = [billing.ledger, billing.events]
-    billing.coordinator = Coordinator(log, cluster="shop", participants=participants)
+    billing = Billing(broker.bootstrap_servers, stock_database, log)
     async with billing.coordinator:
-        await test_consumer.test_consumer_resumes_at_failed_record(broker, topic, billing)
+        await check_resumes_at_failed_record(broker.bootstrap_servers, topic, billing)
 
 
 async def test_last_resource_with_write_is_final(

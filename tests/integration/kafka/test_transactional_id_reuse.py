@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sqlite3
+from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -23,11 +24,11 @@ from syncpoint.participants.kafka.client.features import TRANSACTION_VERSION
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import is_pooled_id
 from syncpoint.participants.kafka.twophase.transactional_ids import MAX_EPOCH
-from tests.integration.kafka.transaction_states import GENEROUS_TIMEOUT, connected, new_log
+from tests.integration.kafka.transaction_states import connected, new_log, wait_until_settled
 from tests.support.participants.kafka import id_simulation
 from tests.support.participants.kafka.admin_messages import UPDATE_FEATURES
 from tests.support.participants.kafka.sending import SendingService, ids_in_states
-from tests.support.servers.kafka import NewBrokers, new_topic
+from tests.support.waiting import until
 
 UPGRADE, SAFE_DOWNGRADE = 1, 2
 STATES = ("Empty", "Ongoing", "CompleteCommit", "CompleteAbort")
@@ -120,8 +121,8 @@ async def bring_to_state(
             break
         arguments = name, producer.producer_id, producer.epoch
         adding = requests.add_partitions(*arguments, {topic: [0]})
-        while requests.error_codes(await cluster.request_coordinator(name, adding)) != [0]:
-            await asyncio.sleep(0.005)  # the markers of the last one are on their way
+        await wait_until_settled(cluster, name)
+        assert requests.error_codes(await cluster.request_coordinator(name, adding)) == [0]
         if state == "Ongoing" and producer.epoch == 2:
             break
         response = await cluster.request_coordinator(
@@ -129,13 +130,11 @@ async def bring_to_state(
         )
         assert response.error_code == 0
         producer = ProducerIdAndEpoch(response.producer_id, response.producer_epoch)
-    while True:
-        description = await cluster.describe(name)
-        assert description is not None
-        if not description.state.startswith("Prepare"):
-            assert (description.state, description.producer) == (state, producer)
-            return producer
-        await asyncio.sleep(0.005)
+    await wait_until_settled(cluster, name)
+    description = await cluster.describe(name)
+    assert description is not None
+    assert (description.state, description.producer) == (state, producer)
+    return producer
 
 
 @pytest.mark.parametrize("state", STATES)
@@ -174,32 +173,39 @@ async def set_transaction_version(cluster: KafkaCluster, level: int, kind: int) 
     request = requests.KafkaRequest("UpdateFeatures", UPDATE_FEATURES, 10_000, updates, False)
     (response,) = await cluster.request_all_brokers(lambda: request)
     assert not response.error_code, response
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
-        while (await cluster.features()).get(TRANSACTION_VERSION, 0) != level:
-            await asyncio.sleep(0.02)
+
+    async def is_known() -> bool:
+        return (await cluster.features()).get(TRANSACTION_VERSION, 0) == level
+
+    await until(is_known)
+
+
+@pytest.fixture
+async def downgraded(broker: Brokers) -> AsyncIterator[KafkaCluster]:
+    """A client of the shared broker, which has transaction version 1 during the test."""
+    async with connected(broker) as cluster:
+        await set_transaction_version(cluster, 1, SAFE_DOWNGRADE)
+        yield cluster
+        await set_transaction_version(cluster, 2, UPGRADE)
 
 
 async def test_ids_are_not_reused_below_transaction_version_2(
-    new_brokers: NewBrokers, tmp_path: Path
+    broker: Brokers, topic: str, downgraded: KafkaCluster, tmp_path: Path
 ) -> None:
     """EndTxn v5 would make such a broker reject the id permanently; `check` names the fix."""
-    brokers = await asyncio.to_thread(lambda: new_brokers().start())
-    servers, log = brokers.bootstrap_servers, f"sqlite:///{tmp_path}/log.db"
-    topic = await asyncio.to_thread(new_topic, brokers)
-    async with connected(brokers) as cluster:
-        await set_transaction_version(cluster, 1, SAFE_DOWNGRADE)
-        before = await sell(servers, topic, log, range(0, 6))
-        assert sum(Xid.parse(name) is not None for name in before) >= 4
-        assert not any(is_pooled_id(name, get_log_id(before)) for name in before)
-        findings = {
-            finding.subject: finding
-            for finding in await Kafka("events", servers).check(None, Settings())
-        }
-        assert findings["transactional ids"].level is Level.NOTE
-        assert "upgrade --feature transaction.version=2" in findings["transactional ids"].fix
-        await set_transaction_version(cluster, 2, UPGRADE)
-        after = await sell(servers, topic, log, range(6, 18)) - before
-        assert 1 <= len(after) <= 5 and all(is_pooled_id(name, get_log_id(after)) for name in after)
+    servers, log = broker.bootstrap_servers, f"sqlite:///{tmp_path}/log.db"
+    before = await sell(servers, topic, log, range(0, 6))
+    assert sum(Xid.parse(name) is not None for name in before) >= 4
+    assert not any(is_pooled_id(name, get_log_id(before)) for name in before)
+    findings = {
+        finding.subject: finding
+        for finding in await Kafka("events", servers).check(None, Settings())
+    }
+    assert findings["transactional ids"].level is Level.NOTE
+    assert "upgrade --feature transaction.version=2" in findings["transactional ids"].fix
+    await set_transaction_version(downgraded, 2, UPGRADE)
+    after = await sell(servers, topic, log, range(6, 18)) - before
+    assert 1 <= len(after) <= 5 and all(is_pooled_id(name, get_log_id(after)) for name in after)
 
 
 def get_log_id(names: set[str]) -> LogId:

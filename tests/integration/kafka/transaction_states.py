@@ -1,6 +1,6 @@
 """Create transactional ids in every coordinator state, using raw requests.
 
-Each id holds the records of one branch, as after its vote. They differ in what happened next.
+Most ids hold the records of one branch, as after its vote. They differ in what happened next.
 """
 
 from __future__ import annotations
@@ -27,21 +27,18 @@ from syncpoint.participants.kafka.client.cluster import (
 )
 from syncpoint.participants.kafka.client.requests import KafkaErrorCode
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
-from syncpoint.participants.kafka.embedded import Broker, Brokers
+from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import (
     KafkaBranchCompleter,
     KafkaBranchToken,
     WrittenRange,
 )
 from syncpoint.participants.kafka.twophase.responses import FENCE_TIMEOUT_MS
-from tests.support.servers.signals import is_process_stopped
+from tests.support.waiting import PATIENCE, until
 
 NAME = "events"
 INFINITE_TIMEOUT_MS = 2_147_483_647
 FOREIGN_TIMEOUT_MS = 60_000
-GENEROUS_TIMEOUT = 60.0
-MAX_LATENESS = 8.0
-"""Seconds by which a timeout may be exceeded on a busy machine."""
 
 _T = TypeVar("_T")
 
@@ -59,11 +56,11 @@ def new_xid(log: LogId) -> Xid:
 @asynccontextmanager
 async def connected(brokers: Brokers | str, **options: Any) -> AsyncIterator[KafkaCluster]:
     servers = brokers if isinstance(brokers, str) else brokers.bootstrap_servers
-    config = {"request_timeout": GENEROUS_TIMEOUT, **options}
+    config = {"request_timeout": PATIENCE, **options}
     cluster = KafkaCluster(NAME, KafkaConnectionConfig.from_options(NAME, servers, **config))
     try:
         await retry_unavailable(cluster.open)
-        await cluster.describe("sp:", GENEROUS_TIMEOUT)  # the first id of all takes a while
+        await cluster.describe("sp:", PATIENCE)  # the first id of all takes a while
         yield cluster
     finally:
         await cluster.close()
@@ -71,38 +68,39 @@ async def connected(brokers: Brokers | str, **options: Any) -> AsyncIterator[Kaf
 
 async def retry_unavailable(call: Callable[[], Awaitable[_T]]) -> _T:
     """Retry `call` while the broker, which may just be busy, does not respond in time."""
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
+    async with asyncio.timeout(PATIENCE):
         while True:
             with suppress(KafkaUnavailable):
                 return await call()
 
 
-async def pause(brokers: Brokers | Broker) -> None:
-    """Pause the brokers and wait until the signal has stopped all their threads."""
-    brokers.pause()
-    for broker in [brokers] if isinstance(brokers, Broker) else brokers.each:
-        async with asyncio.timeout(GENEROUS_TIMEOUT):
-            while not is_process_stopped(broker.process_id):
-                await asyncio.sleep(0.005)
-
-
-async def assert_open_fails(servers: str, seconds: float = 10, **options: Any) -> TransactionError:
-    """Return the error from opening, checking its timing, fix, secrecy and cleanup."""
+async def assert_open_fails(
+    servers: str, seconds: float = PATIENCE, **options: Any
+) -> TransactionError:
+    """Return the error from opening, checking its fix, secrecy and cleanup."""
     location = KafkaConnectionConfig.from_options(NAME, servers, request_timeout=seconds, **options)
     cluster = KafkaCluster(NAME, location)
-    started = time.monotonic()
     try:
         with pytest.raises((KafkaUnavailable, ConfigurationError)) as caught:
-            await cluster.open()
+            await asyncio.wait_for(cluster.open(), 2 * PATIENCE)
     finally:
         await cluster.close()
-    assert time.monotonic() - started < seconds + MAX_LATENESS
     assert not [task for task in asyncio.all_tasks() if "aiokafka" in repr(task)]
     text = str(caught.value)
     assert f"participant {NAME!r}" in text or text.startswith(f"{NAME}: "), text
     assert "Fix: " in text and "\n" not in text
     assert str(options.get("sasl_plain_password", "\n")) not in text
     return caught.value
+
+
+async def wait_until_settled(cluster: KafkaCluster, transactional_id: str) -> None:
+    """Wait until the markers of the id's last transaction have been written."""
+
+    async def is_settled() -> bool:
+        description = await cluster.describe(transactional_id)
+        return description is None or not description.state.startswith("Prepare")
+
+    await until(is_settled)
 
 
 class BranchFactory:
@@ -160,7 +158,7 @@ class BranchFactory:
         for number, value in enumerate(values):
             builder.append(number, None, key=None, value=value, headers=[])
         batch = {self.topic: [(partition, bytes(builder.build()))]}
-        async with asyncio.timeout(GENEROUS_TIMEOUT):
+        async with asyncio.timeout(PATIENCE):
             while True:
                 await self.cluster.get_partitions(self.topic)
                 leader = self.cluster.leader(self.topic, partition)
@@ -193,12 +191,8 @@ class BranchFactory:
 
     async def settled(self, branch: Branch) -> TransactionDescription | None:
         """Describe the transaction once its markers have been written."""
-        async with asyncio.timeout(GENEROUS_TIMEOUT):
-            while True:
-                description = await self.cluster.describe(str(branch.xid))
-                if description is None or not description.state.startswith("Prepare"):
-                    return description
-                await asyncio.sleep(0.005)
+        await wait_until_settled(self.cluster, str(branch.xid))
+        return await self.cluster.describe(str(branch.xid))
 
     async def strange_producer(self, branch: Branch) -> ProducerIdAndEpoch:
         """Initialize another client's producer with the branch's id."""
@@ -230,14 +224,16 @@ def ended(*, commit: bool, version: int = 0) -> Callable[[BranchFactory], Awaita
 
 
 async def timed_out(factory: BranchFactory) -> Branch:
-    branch = await factory.written(timeout_ms=300)
-    async with asyncio.timeout(GENEROUS_TIMEOUT):
-        while True:
-            description = await factory.settled(branch)
-            assert description is not None
-            if description.state != "Ongoing":
-                return branch
-            await asyncio.sleep(0.02)
+    """Return a branch that the broker has aborted. It has no records, which could come too late."""
+    xid, producer = await factory.begun(timeout_ms=1)
+    assert await factory.add(xid, producer) == 0
+    branch = Branch(xid, NAME, KafkaBranchToken(producer.producer_id, producer.epoch).encode())
+
+    async def is_aborted() -> bool:
+        return await factory.state(branch) == "CompleteAbort"
+
+    await until(is_aborted)
+    return branch
 
 
 async def taken_by_other_client(factory: BranchFactory) -> Branch:

@@ -81,6 +81,7 @@ class FakeBroker:
         self._late: set[asyncio.Task[None]] = set()
 
     async def pause(self, seconds: float = 0.05) -> None:
+        # timing: simulated latency, on the virtual clock
         await asyncio.sleep(self._random.random() * seconds)
 
     def write(self, transactional_id: str, producer: ProducerIdAndEpoch, transaction: str) -> bool:

@@ -15,13 +15,13 @@ from syncpoint.participants.kafka.outbox_table import CREATE
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE, until
 
 UNREACHABLE_BROKER = "127.0.0.1:1"
 """An address on which no broker listens."""
 
 TABLE = "syncpoint_outbox"
 QUICK = Settings(sweep_interval=0.1, beat_interval=0.1, retry_most=0.5)
-WAIT_TIMEOUT = 60.0
 
 
 class Shop:
@@ -56,7 +56,7 @@ class Shop:
 
     async def send(self, topic: str, keys_and_values: Iterable[tuple[str, int]]) -> None:
         """Send the records in one transaction."""
-        async with self.coordinator.transaction(timeout=WAIT_TIMEOUT):
+        async with self.coordinator.transaction(timeout=PATIENCE):
             for key, value in keys_and_values:
                 await self.events.send(topic, b"%d" % value, key=key.encode())
 
@@ -89,10 +89,8 @@ async def running_relay(relay: Relay) -> AsyncIterator[asyncio.Task[None]]:
 async def until_published(database: str) -> None:
     """Wait until the outbox is empty and no branch is prepared."""
     prepared = "SELECT 1 FROM pg_prepared_xacts WHERE database = current_database()"
-    async with asyncio.timeout(WAIT_TIMEOUT):
-        # In this order, because a prepared branch's rows are invisible until it commits.
-        while query(database, prepared) or rows(database):
-            await asyncio.sleep(0.02)
+    # In this order, because a prepared branch's rows are invisible until it commits.
+    await until(lambda: not query(database, prepared) and not rows(database))
 
 
 async def check_exactly_once(servers: str, topic: str, sent: Iterable[tuple[str, int]]) -> None:
@@ -110,3 +108,24 @@ async def check_exactly_once(servers: str, topic: str, sent: Iterable[tuple[str,
         assert not doubled, f"doubled: {key} {actual[key]}"
         assert actual[key] == values, f"out of order: {key} {actual[key]}"
     assert actual.keys() == expected.keys()
+
+
+async def check_late_commit_is_published(shop: Shop, topic: str) -> None:
+    """Assert that the relay publishes a row that commits after a row with a higher id."""
+    started, may_continue = asyncio.Event(), asyncio.Event()
+
+    async def slow() -> None:
+        async with shop.coordinator.transaction():
+            await shop.events.send(topic, b"1", b"slow")
+            started.set()
+            await may_continue.wait()
+
+    task = asyncio.create_task(slow())
+    await started.wait()
+    await shop.send(topic, [("quick", 2)])
+    worker = shop.relay()
+    assert await worker.once() == 1
+    may_continue.set()
+    await task
+    assert await worker.once() == 1
+    await check_exactly_once(shop.servers, topic, [("slow", 1), ("quick", 2)])

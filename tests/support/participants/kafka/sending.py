@@ -19,12 +19,11 @@ from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.client.connection import BrokerConnection
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.postgres import PostgreSQL
-from tests.support.participants.postgres.branches import until
 from tests.support.servers.kafka import new_topic, read_committed, read_visible
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import PATIENCE, until
 
 QUICK = Settings(sweep_interval=0.1, beat_interval=0.1, retry_most=0.5)
-WAIT_TIMEOUT = 60.0
 OVERSIZED_BYTES = 2**21
 """More than a broker accepts in one record by default."""
 ENTER = "INSERT INTO entry (note) VALUES (%s)"
@@ -42,7 +41,7 @@ class SendingService:
         self.databases = [
             PostgreSQL(f"db{number}", url, pool_size=4) for number, url in enumerate(urls)
         ]
-        self.events = Kafka("events", servers, **how)
+        self.events = Kafka("events", servers, **{"request_timeout": PATIENCE, **how})
         self.coordinator = Coordinator(
             log, cluster="store", participants=[*self.databases, self.events], settings=QUICK
         )
@@ -102,9 +101,11 @@ async def wait_for_markers(servers: str) -> None:
     Call this before killing or stopping a single broker: if it restarts with markers pending it may
     lose them, and committed records stay invisible (KAFKA-20734).
     """
-    async with asyncio.timeout(WAIT_TIMEOUT):
-        while await ids_in_states(servers, "PrepareCommit", "PrepareAbort"):
-            await asyncio.sleep(0.01)
+
+    async def are_written() -> bool:
+        return not await ids_in_states(servers, "PrepareCommit", "PrepareAbort")
+
+    await until(are_written)
 
 
 def time_out_waits_early(monkeypatch: pytest.MonkeyPatch) -> None:
