@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Protocol, cast
+from collections.abc import Callable
+from typing import Any, Protocol, cast
 
 import pytest
 
 from syncpoint.coordinator.errors import LogUnavailable, ProtocolError
 from syncpoint.coordinator.log.base import Log
-from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, Journal, SagaRun
+from syncpoint.coordinator.log.journal import MAX_ENTRY_BYTES, Journal, SagaRun, SagaUndecided
 from syncpoint.coordinator.model import RunId, SagaStart
 from tests.integration.conformance.log_suite import Check, LogHarness
 
@@ -26,6 +27,14 @@ class LogWithJournal(Log, Journal, Protocol):
 def journal_check(function: Check) -> Check:
     JOURNAL_CHECKS[function.__name__] = function
     return function
+
+
+async def call_outcome(call: Callable[[LogWithJournal], Any], log: LogWithJournal) -> object:
+    """Return the result of a call, or the type of its error."""
+    try:
+        return await call(log)
+    except (ProtocolError, SagaUndecided) as error:
+        return type(error)
 
 
 async def open_with_journal(harness: LogHarness) -> LogWithJournal:

@@ -12,6 +12,7 @@ from syncpoint.coordinator.log.journal import SagaUndecided
 from syncpoint.coordinator.log.journal_state import JournalState
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
 from syncpoint.coordinator.log.state import LogState
+from tests.integration.conformance.implementations import IMPLEMENTATIONS, check_cases
 from tests.integration.conformance.journal_suite import JOURNAL_CHECKS
 from tests.integration.conformance.log_suite import LogHarness
 from tests.integration.conformance.planted_journal_bugs import (
@@ -19,18 +20,21 @@ from tests.integration.conformance.planted_journal_bugs import (
     LOG_BUGS,
     STATE_BUGS,
 )
-from tests.integration.conformance.test_log import IMPLEMENTATIONS
-
 
 # `make ballots SUITES=1` runs it in several databases too, while they are killed.
-@pytest.fixture(params=[kind for kind in IMPLEMENTATIONS if kind != "paxos"])
+KINDS = [kind for kind in IMPLEMENTATIONS if kind != "paxos"]
+
+
+@pytest.fixture
 async def harness(request: pytest.FixtureRequest) -> AsyncIterator[LogHarness]:
     harness = IMPLEMENTATIONS[request.param](request)
     yield harness
     await harness.close()
 
 
-@pytest.mark.parametrize("name", list(JOURNAL_CHECKS))
+@pytest.mark.parametrize(
+    ("harness", "name"), check_cases(KINDS, JOURNAL_CHECKS), indirect=["harness"]
+)
 async def test_journal_conformance(harness: LogHarness, name: str) -> None:
     await JOURNAL_CHECKS[name](harness)
 

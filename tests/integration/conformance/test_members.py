@@ -9,6 +9,7 @@ import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,10 @@ from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.coordinator.model import MemberId, TransactionId
 from tests.support.servers.clusters import STORES, shared_log
+from tests.support.uvloop_reruns import long_on_uvloop
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = long_on_uvloop
 
 ONE, OTHER = MemberId("00000000000000a1"), MemberId("00000000000000a2")
 TRANSACTION = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
@@ -46,6 +51,14 @@ def clean(directory: Path) -> None:
     for path in directory.iterdir():
         path.unlink()
     directory.rmdir()
+
+
+async def has_seen_all_changes(member: Membership, count: int) -> bool:
+    """Return True if the member reports no changes. Otherwise read the `count` members again."""
+    if not member.has_changes():
+        return True
+    assert len(await member.alive()) == count
+    return False
 
 
 @pytest.fixture
@@ -121,26 +134,25 @@ async def test_has_changes_reports_joins_orders_and_leaves(make: Callable[[], Me
     order = DrainOrder(1, True, "ann", "a new release")
     await one.join(ONE, FIRST)
 
-    async def until_change(alive: set[MemberId]) -> None:
-        while not one.has_changes():
-            await asyncio.sleep(0.01)
-        while set(await one.alive()) != alive:
-            await asyncio.sleep(0.01)
-        while not isinstance(one, MemoryMembership) and one.has_changes():
-            await one.alive()
+    async def sees(alive: set[MemberId]) -> bool:
+        return set(await one.alive()) == alive
 
-    async with asyncio.timeout(20):
-        await until_change({ONE})
-        await other.join(OTHER, FIRST)
-        await until_change({ONE, OTHER})
-        await other.send_heartbeat(Heartbeat(2, 2, orders={ONE: order}))
-        while not one.has_changes():
-            await asyncio.sleep(0.01)
-        assert (await one.alive())[OTHER].orders == {ONE: order}
-        await other.send_heartbeat(SECOND)
-        await until_change({ONE, OTHER})
-        await other.leave()
-        await until_change({ONE})
+    async def until_change(alive: set[MemberId]) -> None:
+        await until(one.has_changes)
+        await until(lambda: sees(alive))
+        if not isinstance(one, MemoryMembership):
+            await until(lambda: has_seen_all_changes(one, len(alive)))
+
+    await until_change({ONE})
+    await other.join(OTHER, FIRST)
+    await until_change({ONE, OTHER})
+    await other.send_heartbeat(Heartbeat(2, 2, orders={ONE: order}))
+    await until(one.has_changes)
+    assert (await one.alive())[OTHER].orders == {ONE: order}
+    await other.send_heartbeat(SECOND)
+    await until_change({ONE, OTHER})
+    await other.leave()
+    await until_change({ONE})
 
 
 JOIN_AND_WAIT = """
@@ -213,9 +225,7 @@ async def test_each_file_member_probes_one_other(
     with start(JOIN_AND_WAIT, directory, killed) as process:
         assert read_line(process) == "joined\n"
         for member in members:
-            while member.has_changes():
-                assert len(await member.alive()) == 21
-                await asyncio.sleep(0.01)
+            await until(partial(has_seen_all_changes, member, 21))
         probed: list[str] = []
         probe = FileMembership._probe
 
@@ -271,7 +281,7 @@ async def test_members_join_during_scans(directory: Path) -> None:
     for member, name in zip(members, names, strict=True):
         await member.join(name, FIRST)
         await asyncio.sleep(0)
-    await asyncio.wait_for(polling, 20)
+    await asyncio.wait_for(polling, PATIENCE)
     assert names_in(directory) == set(names)
 
 

@@ -21,6 +21,9 @@ from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import DEFERRED_VIOLATION, PostgresHarness, clean_database
 from tests.support.servers.postgres_tls import SecuredServer
 from tests.support.servers.replicas import NO_FSYNC
+from tests.support.uvloop_reruns import long_on_uvloop, on_uvloop
+
+pytestmark = long_on_uvloop
 
 ALL_CHECKS = conformance.CHECKS + conformance.RELEASE_CHECKS
 
@@ -75,7 +78,9 @@ def secured_server() -> Iterator[EmbeddedServer]:
         yield server
 
 
-@pytest.fixture(params=["memory", "postgres", "postgres 15 over TLS", "kafka"])
+@pytest.fixture(
+    params=["memory", pytest.param("postgres", marks=on_uvloop), "postgres 15 over TLS", "kafka"]
+)
 def harness(request: pytest.FixtureRequest) -> Harness:
     match request.param:
         case "memory":

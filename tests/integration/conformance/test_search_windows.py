@@ -12,8 +12,8 @@ from syncpoint.coordinator.log.postgresql import search as postgresql_search
 from syncpoint.coordinator.log.run_search import RunSearch
 from syncpoint.coordinator.log.sqlite import search as sqlite_search
 from syncpoint.coordinator.stores.operations import Get
+from tests.integration.conformance.implementations import IMPLEMENTATIONS
 from tests.integration.conformance.journal_suite_search import saga_search_filters_orders_and_pages
-from tests.integration.conformance.test_log import IMPLEMENTATIONS
 from tests.support.coordinator.job_costs import write_in_bulk
 from tests.support.coordinator.optimistic_store import MemoryStore, MemoryStoreState, OptimisticLog
 from tests.support.saga.many_sagas import StoredSaga, saga_puts

@@ -25,11 +25,16 @@ from syncpoint.coordinator.log.sqlite.bulk import (
 )
 from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import ABORT, SagaStart, TransactionId, Verdict
-from tests.integration.conformance.journal_suite import LogWithJournal, new_start, open_with_journal
+from tests.integration.conformance.implementations import IMPLEMENTATIONS
+from tests.integration.conformance.journal_suite import (
+    LogWithJournal,
+    call_outcome,
+    new_start,
+    open_with_journal,
+)
 from tests.integration.conformance.log_suite import LogHarness
-from tests.integration.conformance.test_journal_agreement import call_outcome
-from tests.integration.conformance.test_log import IMPLEMENTATIONS
 from tests.support.assertions import assert_equal
+from tests.support.marks import long_except
 
 ROUNDS = 120
 Call = Callable[[LogWithJournal], Awaitable[object]]
@@ -132,7 +137,7 @@ async def compare(harness: LogHarness, rng: Random) -> None:
     assert_equal(await traffic.read_all(log), await traffic.read_all(reference), "final contents")
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", long_except(range(3), 0))
 async def test_bulk_write_matches_sequential_results(
     seed: int, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
