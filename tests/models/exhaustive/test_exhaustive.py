@@ -9,7 +9,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,8 @@ from tests.models.exhaustive.search import reached, search
 from tests.models.exhaustive.state import Draft, State
 from tests.models.exhaustive.transitions import SearchWorld
 from tests.models.simulation.invariants import INVARIANTS
+from tests.support.marks import long
+from tests.support.waiting import until_blocking
 
 ROOT = Path(__file__).parents[3]
 Record = Callable[[str, object], None]
@@ -87,9 +88,9 @@ class UnreducedWorld(SearchWorld):
 @pytest.mark.parametrize(
     "bounds",
     [
-        Bounds((BranchSpec("A"),), faults=1, crashes=0),
+        long(Bounds((BranchSpec("A"),), faults=1, crashes=0)),
         Bounds((BranchSpec("A"),), faults=0, crashes=1),
-        Bounds(LOCAL, faults=0, crashes=0, sweep_crashes=0),
+        long(Bounds(LOCAL, faults=0, crashes=0, sweep_crashes=0)),
     ],
     ids=["one branch, a fault", "one branch, crashes", "two branches"],
 )
@@ -122,24 +123,25 @@ def _exit_code_and_last_line(
         assert "found" in running.stdout.readline()
         if end_by is not None:
             children = Path(f"/proc/{running.pid}/task/{running.pid}/children")
-            while not (children.exists() and children.read_text()):
-                time.sleep(0.01)
-            os.kill(int(children.read_text().split()[0]), end_by)
+            os.kill(int(until_blocking(children.read_text).split()[0]), end_by)
         output, _ = running.communicate(timeout=120)
     return running.returncode, output.splitlines()[-1]
 
 
 def test_stopped_search_reports_progress() -> None:
-    name = ("--only", "three branches")
-    code, row = _exit_code_and_last_line(*name, "--states", "2000")
+    code, row = _exit_code_and_last_line("--only", "three branches", "--states", "2000")
     assert code == 1 and row.startswith("| large: three branches | 2,000 | ")
     assert row.endswith(" states wait: stopped at 2,000 states |")
-    for bound, expected in (
-        (("--minutes", "0"), "stopped behind 0 minutes |"),
-        (("--gigabytes", "0"), "stopped at 0.0 GB |"),
-    ):
-        code, row = _exit_code_and_last_line(*name, *bound)
-        assert code == 1 and row.endswith(expected), row
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("option", "expected"),
+    [("--minutes", "stopped behind 0 minutes |"), ("--gigabytes", "stopped at 0.0 GB |")],
+)
+def test_search_stops_at_resource_limit(option: str, expected: str) -> None:
+    code, row = _exit_code_and_last_line("--only", "three branches", option, "0")
+    assert code == 1 and row.endswith(expected), row
 
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it finds the child by /proc")

@@ -345,6 +345,7 @@ BUGS = (
         "one-token-a-member",
         "each takeover generates a new token",
         ((Session, "__init__", _one_token_a_member),),
+        first_seed=54,
     ),
     Bug(
         "never-overtaken",
@@ -395,6 +396,7 @@ BUGS = (
         "raise-before-undone",
         "a failed step is undone before its exception is raised",
         _replace_next_action(_ends_before_undone(protocol.StepFailure)),
+        first_seed=44,
     ),
     Bug(
         "given-up-is-left",
@@ -442,6 +444,7 @@ BUGS = (
         "pivot-in-company",
         "a pivot starts when every other step has ended",
         ((protocol, "explain_step_rejection", _ignore_rejection("is the pivot and cannot")),),
+        first_seed=40,
     ),
     Bug(
         "beside-the-pivot",
@@ -468,11 +471,13 @@ BUGS = (
         "cancels-always",
         "a cancellation counts until the pivot starts",
         ((SagaStateMachine, "_apply_external", _cancels_always),),
+        first_seed=136,
     ),
     Bug(
         "late-is-late",
         "a deadline waits for the pivot, and counts only before it",
         ((SagaStateMachine, "_must_time_out", _deadline_ignores_pivot),),
+        first_seed=77,
     ),
     Bug(
         "back-past-the-pivot",

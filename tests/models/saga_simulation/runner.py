@@ -38,6 +38,13 @@ def find_violation(options: Options, trace: list[str] | None = None) -> Violatio
     return _run_world(World(options, trace))
 
 
+def trace_seed(seed: int) -> list[str]:
+    """Return the history of a world that breaks no invariant."""
+    trace: list[str] = []
+    World(Options(seed), trace).run()
+    return trace
+
+
 def _run_world(world: World) -> Violation | None:
     try:
         world.run()

@@ -33,14 +33,6 @@ def run_program(program: Program, chance: Random, turns: int = 10_000) -> Histor
 randoms = st.randoms(use_true_random=False)
 
 
-@settings(max_examples=150)
-@given(programs(), randoms)
-def test_replay_repeats_commands_and_outcome(program: Program, chance: Random) -> None:
-    first = run_program(program, chance)
-    again = History(perform, arguments(program), sagas.steps, first.turns)
-    assert again.outcome == first.outcome is not None
-
-
 @settings(max_examples=100)
 @given(programs(), randoms, st.integers(0, 12))
 def test_replay_continues_after_interruption(program: Program, chance: Random, turns: int) -> None:
@@ -75,13 +67,15 @@ def test_replay_is_independent_of_hash_seed(tmp_path: Path) -> None:
         assert done.stdout == f"{len(recorded)} replayed\n", done.stderr
 
 
-def test_generated_programs_cover_all_features() -> None:
+def test_replay_repeats_commands_and_outcome() -> None:
     coverage: Counter[str] = Counter()
 
     @settings(max_examples=150)
     @given(programs(), randoms)
     def check(program: Program, chance: Random) -> None:
         history = run_program(program, chance)
+        again = History(perform, arguments(program), sagas.steps, history.turns)
+        assert again.outcome == history.outcome is not None
         coverage[type(history.outcome).__name__] += 1
         coverage["long"] += len(history.turns) > 5
         coverage["parallel"] += any(len(turn.asked) > 2 for turn in history.turns)
@@ -159,22 +153,20 @@ def differs(program: Program, turns: list[RecordedActivation], deliver: Deliver)
     return outcome != recorded.outcome or set(recorded.asked) != set(commands)
 
 
-@pytest.mark.parametrize(
-    ("deliver", "at_least"), [(one_by_one, 0), (two_at_a_time, 5), (in_order_of_their_names, 5)]
-)
-def test_replay_with_wrong_delivery_is_detected(deliver: Deliver, at_least: int) -> None:
-    detected = 0
+def test_replay_with_wrong_delivery_is_detected() -> None:
+    detected: Counter[Deliver] = Counter()
 
     @settings(max_examples=100)
     @given(programs(), randoms)
     def check(program: Program, chance: Random) -> None:
-        nonlocal detected
         turns = run_program(program, chance).turns
-        detected += differs(program, turns, deliver)
+        for deliver in (one_by_one, two_at_a_time, in_order_of_their_names):
+            detected[deliver] += differs(program, turns, deliver)
 
     check()
-    assert detected >= at_least
-    assert at_least or not detected
+    assert detected[one_by_one] == 0
+    assert detected[two_at_a_time] >= 5
+    assert detected[in_order_of_their_names] >= 5
 
 
 def test_program_result_includes_every_response() -> None:

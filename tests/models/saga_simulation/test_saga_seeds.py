@@ -1,4 +1,4 @@
-"""3,000 simulated worlds of sagas break no invariant and reach the required coverage.
+"""Simulated worlds of sagas break no invariant and reach the required coverage.
 
 `SYNCPOINT_SEED` (a number, for instance of a CI run) chooses other worlds; without it they are the
 same in every run. For more, run `make simulate SAGAS=1 SEEDS=100000`.
@@ -10,16 +10,18 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from tests.models.saga_simulation.bugs import BY_NAME
 from tests.models.saga_simulation.faults import Options
+from tests.models.saga_simulation.runner import trace_seed
 from tests.models.saga_simulation.world import World
+from tests.support.marks import long
+from tests.support.tools import ROOT
 
-ROOT = Path(__file__).parents[3]
 START = 1_000_000 * int(os.environ.get("SYNCPOINT_SEED", "0"))
-SEEDS = 3_000
+COVERAGE_SEEDS = 3_000
 
 MIN_COVERAGE = {
     "COMPLETED": 1_000,
@@ -42,7 +44,7 @@ MIN_COVERAGE = {
     "an attempt overtook a mark": 30,
     "a live owner confirmed a request": 100,
 }
-"""The minimum coverage of `SEEDS` worlds, below which the test would prove nothing."""
+"""The minimum coverage of `COVERAGE_SEEDS` worlds, below which the test would prove nothing."""
 
 
 def _run(*arguments: object) -> subprocess.CompletedProcess[str]:
@@ -50,11 +52,13 @@ def _run(*arguments: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
 
 
-def test_invariants_hold_and_coverage_is_reached() -> None:
-    done = _run("--seeds", SEEDS, "--start", START, "--jobs", 2)
+@pytest.mark.parametrize("seeds", [COVERAGE_SEEDS // 3, long(COVERAGE_SEEDS)])
+def test_invariants_hold_and_coverage_is_reached(seeds: int) -> None:
+    done = _run("--seeds", seeds, "--start", START, "--jobs", 2)
     assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2_000:]
     seen = {name: int(n) for n, name in re.findall(r"^ *(\d+)  (.+)$", done.stdout, re.M)}
-    missed = {name: seen.get(name, 0) for name, n in MIN_COVERAGE.items() if seen.get(name, 0) < n}
+    floors = {name: n * seeds / COVERAGE_SEEDS for name, n in MIN_COVERAGE.items()}
+    missed = {name: seen.get(name, 0) for name, n in floors.items() if seen.get(name, 0) < n}
     assert not missed, f"reached too rarely: {missed}"
 
 
@@ -64,7 +68,8 @@ def test_skip_counts_although_the_compensation_has_just_ended(seed: int) -> None
 
 
 def test_failing_world_prints_replay_command() -> None:
-    done = _run("--seeds", 100, "--jobs", 1, "--bug", "raise-before-undone")
+    bug = BY_NAME["raise-before-undone"]
+    done = _run("--start", bug.first_seed, "--seeds", 1, "--jobs", 1, "--bug", bug.name)
     assert done.returncode == 1
     replay = re.search(
         r"^replay: python -m tests.models.saga_simulation (--seed .*)$", done.stdout, re.M
@@ -75,22 +80,16 @@ def test_failing_world_prints_replay_command() -> None:
     assert "where its end says otherwise" in again.stdout
 
 
-def _history(seed: int) -> list[str]:
-    trace: list[str] = []
-    World(Options(seed), trace).run()
-    return trace
-
-
 def test_same_seed_gives_same_history() -> None:
-    assert _history(7) == _history(7)
-    assert _history(7) != _history(8)
+    assert trace_seed(7) == trace_seed(7)
+    assert trace_seed(7) != trace_seed(8)
 
 
 def test_history_is_independent_of_hash_seed() -> None:
     program = (
         "import hashlib\n"
-        "from tests.models.saga_simulation.test_saga_seeds import _history\n"
-        "text = ''.join('\\n'.join(_history(seed)) for seed in range(40))\n"
+        "from tests.models.saga_simulation.runner import trace_seed\n"
+        "text = ''.join('\\n'.join(trace_seed(seed)) for seed in range(40))\n"
         "print(hashlib.sha256(text.encode()).hexdigest())\n"
     )
     digests = {

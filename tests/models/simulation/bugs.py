@@ -285,6 +285,7 @@ BUGS: tuple[Bug, ...] = (
         "handed-abort-unrecorded",
         "who handed the votes on cannot abort without a record",
         _core(_abort=_abort_unrecorded),
+        first_seed=247,
     ),
     Bug(
         "last-writer-wins", "the register is written once", REAL._replace(register=_LastWriterWins)
@@ -295,7 +296,12 @@ BUGS: tuple[Bug, ...] = (
         REAL._replace(register=_HorizonUnchecked, driver=around.ComparesBefore),
     ),
     Bug("horizon-falls", "the horizon only rises", REAL._replace(register=_HorizonFalls)),
-    Bug("forget-unfinished", "unfinished records stay", REAL._replace(register=_PurgesUnfinished)),
+    Bug(
+        "forget-unfinished",
+        "unfinished records stay",
+        REAL._replace(register=_PurgesUnfinished),
+        first_seed=82,
+    ),
     Bug(
         "forget-above-horizon",
         "records above the horizon stay",
@@ -417,11 +423,13 @@ BUGS: tuple[Bug, ...] = (
         "unknown-name-is-done",
         "an unknown name is done only if no PREPARE may still land",
         REAL._replace(resource=around.UnknownIsDone),
+        first_seed=88,
     ),
     Bug(
         "clear-marks-ignored",
         "the horizon waits for what the resources' sweeps saw",
         REAL._replace(horizon_candidate=_blind_candidate),
+        first_seed=55,
     ),
     Bug(
         "no-retention",
@@ -448,12 +456,13 @@ BUGS: tuple[Bug, ...] = (
         "both-answers",
         "exactly one answer of a request is enlisted",
         REAL._replace(remote=around.EnlistsBoth),
+        first_seed=210,
     ),
     Bug(
         "given-up-enlisted",
         "an answer to a request that was given up is dropped",
         REAL._replace(remote=around.EnlistsAbandoned),
-        first_seed=1_700,
+        first_seed=1_775,
     ),
     Bug(
         "called-commits-all",
@@ -474,7 +483,7 @@ BUGS: tuple[Bug, ...] = (
         "parked-hides-unnamed",
         "a branch that was seen is driven, whatever waits for a person",
         REAL._replace(sweeper=around.ParksWholly),
-        first_seed=1_000,
+        first_seed=1_229,
     ),
     Bug(
         "quarantine-stops-forgetting",

@@ -16,7 +16,7 @@ class Bug(NamedTuple):
     rule: str
     parts: Parts
     first_seed: int = 0
-    """The first seed to try. Nonzero for bugs that need a rare coincidence."""
+    """The first seed to try. For a bug that takes many seeds, one that is known to find it."""
 
 
 def mutant(

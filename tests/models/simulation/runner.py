@@ -103,6 +103,13 @@ def _add_world(summary: Summary, world: World) -> None:
         summary.outcomes[name] = summary.outcomes.get(name, 0) + count
 
 
+def trace_seed(seed: int) -> str:
+    """Return the history of a world that breaks no invariant."""
+    trace: list[str] = []
+    World(Options(seed), trace=trace).run()
+    return "\n".join(trace)
+
+
 def replay(options: Options, parts: Parts = REAL) -> Failure | None:
     """Run one world with its trace; None if nothing breaks."""
     trace: list[str] = []

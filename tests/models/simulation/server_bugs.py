@@ -157,6 +157,7 @@ SERVER_BUGS: tuple[Bug, ...] = (
         "restored-log-keeps-its-horizon",
         "after a restore the horizon is raised to the present before anything is served",
         REAL._replace(restore=_keep_backup_horizon),
+        first_seed=69,
     ),
     Bug(
         "refused-sweep-rolls-back",
@@ -173,6 +174,7 @@ SERVER_BUGS: tuple[Bug, ...] = (
         "damage-is-absence",
         "a record that cannot be read is not absent",
         REAL._replace(log=_DamageIsAbsence),
+        first_seed=181,
     ),
     Bug(
         "promotion-unnoticed",
@@ -229,6 +231,6 @@ SERVER_BUGS: tuple[Bug, ...] = (
         "live-ignored",
         "who lives and is within its deadline is left alone",
         REAL._replace(watch=EverythingIsDue),
-        first_seed=1_400,
+        first_seed=1_454,
     ),
 )

@@ -11,18 +11,17 @@ import re
 import signal
 import subprocess
 import sys
-from pathlib import Path
 from typing import NoReturn
 
 import pytest
 
 from syncpoint.coordinator.model import Outcome
 from tests.models.simulation.faults import ALL, Options
-from tests.models.simulation.runner import Summary
+from tests.models.simulation.runner import Summary, trace_seed
 from tests.models.simulation.scenarios import FLOOR_SEEDS, SCENARIOS, missed
 from tests.models.simulation.world import World
+from tests.support.tools import ROOT
 
-ROOT = Path(__file__).parents[3]
 START = 1_000_000 * int(os.environ.get("SYNCPOINT_SEED", "0"))
 
 
@@ -110,15 +109,9 @@ def test_regression_seeds_pass(seed: int) -> None:
     World(Options(seed)).run()
 
 
-def _history(seed: int) -> str:
-    trace: list[str] = []
-    World(Options(seed), trace=trace).run()
-    return "\n".join(trace)
-
-
 def test_same_seed_gives_same_history() -> None:
-    assert _history(7) == _history(7)
-    assert _history(7) != _history(8)
+    assert trace_seed(7) == trace_seed(7)
+    assert trace_seed(7) != trace_seed(8)
 
 
 def test_tracing_does_not_change_history() -> None:
@@ -133,8 +126,8 @@ def test_tracing_does_not_change_history() -> None:
 def test_history_does_not_depend_on_hash_seed() -> None:
     program = (
         "import hashlib\n"
-        "from tests.models.simulation.test_seeds import _history\n"
-        "text = ''.join(_history(seed) for seed in (3, 5, 9, 12))\n"
+        "from tests.models.simulation.runner import trace_seed\n"
+        "text = ''.join(trace_seed(seed) for seed in (3, 5, 9, 12))\n"
         "print(hashlib.sha256(text.encode()).hexdigest())\n"
     )
     digests = []
