@@ -15,11 +15,11 @@ from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.participants.postgres.binaries import find_binaries
 from tests.faults.partitions.network import Host, Link, Network
 from tests.faults.partitions.servers import Cluster
+from tests.faults.timing import holds_within_blocking, pace_blocking
 from tests.faults.torture.failover.checker import check, check_completion
 from tests.faults.torture.failover.model import ClientPlan, Effect, Evidence, Kind
 from tests.faults.torture.failover.processes import Client
 from tests.faults.torture.failover.run import Result
-from tests.faults.torture.failover.servers import wait_until
 from tests.support.servers.postgres import gids, query
 
 RECOVERY_TIMEOUT = 150.0
@@ -109,7 +109,7 @@ class _Runner:
             links, description = draw_links(self._draw, choices[name])
             began = self._elapsed()
             self._network.cut(links)
-            time.sleep(self._draw.uniform(*PARTITION_SECONDS))
+            pace_blocking(self._draw.uniform(*PARTITION_SECONDS))
             dropped, healed = self._network.heal(), self._elapsed()
             self._expect_commits(f"{name} at {began:.0f} s", ["transfer"])
             result.faults[name] += 1
@@ -138,8 +138,8 @@ class _Runner:
                 }.issuperset(kinds)
             ]
 
-        wait_until(
-            lambda: not any(client.is_running for client in find_stalled()), RECOVERY_TIMEOUT, 0.2
+        holds_within_blocking(
+            lambda: not any(client.is_running for client in find_stalled()), RECOVERY_TIMEOUT
         )
         for client in find_stalled():
             self._stalls.append(f"client {client.plan.name} did not resume after {event}")
@@ -155,7 +155,7 @@ class _Runner:
             if is_final or time.monotonic() > deadline:
                 return evidence
             previous = evidence
-            time.sleep(1)
+            pace_blocking(1)
 
     def _collect(self) -> Evidence:
         # In this order, a commit that happens meanwhile cannot appear to be lost.

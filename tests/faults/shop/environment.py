@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import secrets
 import socket
@@ -11,6 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import psycopg
@@ -20,8 +22,10 @@ from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster,
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.faults.timing import holds_within_blocking
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until_blocking
 
 ROOT = Path(__file__).parents[3]
 SERVICES = ("orders", "payments", "stock")
@@ -76,12 +80,15 @@ class ServiceProcesses(EmbeddedCluster[ClusterNode]):
 
     def _wait_until_ready(self, servers: Sequence[ClusterNode], deadline: float) -> None:
         for server in servers:
-            while True:
-                with suppress(OSError), socket.create_connection(("127.0.0.1", server.port), 1):
-                    break
-                if not server.is_running or time.monotonic() > deadline:
-                    raise ConfigurationError(f"a service did not start: {server.complaint()}")
-                time.sleep(0.05)
+            until_blocking(partial(_is_listening, server, deadline), timeout=math.inf)
+
+
+def _is_listening(server: ClusterNode, deadline: float) -> bool:
+    with suppress(OSError), socket.create_connection(("127.0.0.1", server.port), 1):
+        return True
+    if not server.is_running or time.monotonic() > deadline:
+        raise ConfigurationError(f"a service did not start: {server.complaint()}")
+    return False
 
 
 class ShopSnapshot:
@@ -135,9 +142,8 @@ class ShopEnvironment:
     def settle(self) -> float:
         """Wait until nothing is in doubt, and return the seconds that this took."""
         started = time.monotonic()
-        while pending := self.in_doubt():
-            assert time.monotonic() < started + WAIT_TIMEOUT, f"in doubt for ever: {pending}"
-            time.sleep(0.05)
+        is_settled = holds_within_blocking(lambda: not self.in_doubt(), WAIT_TIMEOUT)
+        assert is_settled, f"still in doubt: {self.in_doubt()}"
         return time.monotonic() - started
 
     def cut_connections(self, name: str) -> None:

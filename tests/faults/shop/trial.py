@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import random
-import time
 from collections import Counter
 from itertools import cycle
 from pathlib import Path
@@ -21,6 +19,8 @@ from tests.faults.shop.environment import (
     ShopSnapshot,
 )
 from tests.faults.shop.serve import ANYWHERE
+from tests.faults.timing import holds_within, pace
+from tests.support.waiting import until
 
 BEGINNING = ("prepare:before", "prepare:after", "decide:before", "decide:after")
 CALLED = ("prepare:before", "prepare:after", "answer:before", "second-phase:before",
@@ -76,9 +76,7 @@ class Trial:
     async def _until_orders_are_placed(self) -> None:
         """Wait for a commit, which shows that the shop recovered without intervention."""
         before = len(self._outcomes.committed)
-        async with asyncio.timeout(WAIT_TIMEOUT):
-            while len(self._outcomes.committed) == before:
-                await asyncio.sleep(0.02)
+        await until(lambda: len(self._outcomes.committed) > before, timeout=WAIT_TIMEOUT)
 
     def judge(self, seconds: float) -> Result:
         """Wait until nothing is in doubt, and check the result."""
@@ -106,7 +104,7 @@ class Trial:
                 outcome_set = await self._place(http, order)
                 outcome_set.add(str(order["id"]))
                 if outcome_set is not self._outcomes.committed:
-                    await asyncio.sleep(0.2)
+                    await pace(0.2)
 
     async def _place(self, http: httpx.AsyncClient, order: dict[str, object]) -> set[str]:
         try:
@@ -141,14 +139,12 @@ class Trial:
     async def _kill(self, number: int, point: str) -> str:
         """Kill a service, and return the failpoint at which it died."""
         kill_file = self._town.programs.kill_file(number)
-        deadline = time.monotonic() + REACH_TIMEOUT
         _write(kill_file, point, self._random.randint(1, MAX_OCCURRENCE))
-        while kill_file.exists():
-            if time.monotonic() > deadline:  # this failpoint is not being reached
-                point, deadline = ANYWHERE, math.inf
-                _write(kill_file, point, 1)
-            await asyncio.sleep(0.01)
-        return point
+        if await holds_within(lambda: not kill_file.exists(), REACH_TIMEOUT):
+            return point
+        _write(kill_file, ANYWHERE, 1)  # this failpoint is not being reached
+        await until(lambda: not kill_file.exists(), timeout=WAIT_TIMEOUT)
+        return ANYWHERE
 
     def _disturb_a_database(self) -> None:
         if self._random.random() < 0.5:

@@ -15,10 +15,10 @@ import httpx
 
 from syncpoint.coordinator.embedded.process import free_ports
 from tests.support.coordinator.lra.replicas import CONFIGURATION, Replica
+from tests.support.waiting import until
 
 HERE = Path(__file__).parent
 TIMEOUT = 120.0
-POLL_INTERVAL = 0.1
 
 
 class Service:
@@ -51,9 +51,12 @@ class Service:
     async def expect(self, action: str, status: str, *callbacks: str) -> None:
         """Wait until the action has ended, then check its status and its callbacks."""
         url = action.partition("?")[0]
-        async with asyncio.timeout(TIMEOUT):
-            while (actual := (await self.http.get(f"{url}/status")).text) in _UNFINISHED:
-                await asyncio.sleep(POLL_INTERVAL)
+
+        async def final_status() -> httpx.Response | None:
+            response = await self.http.get(f"{url}/status")
+            return None if response.text in _UNFINISHED else response
+
+        actual = (await until(final_status, timeout=TIMEOUT)).text
         events = [event for event, id, _ in await self.events() if id.startswith(url)]
         assert (actual, events) == (status, ["work", *callbacks]), (actual, events)
 
@@ -162,14 +165,15 @@ async def running(client: str, target: Path, folder: Path) -> AsyncIterator[Serv
 
 async def _wait_until_ready(service: Service, java: asyncio.subprocess.Process, log: Path) -> None:
     # Camel opens its ports while it is still starting routes, so wait for its startup record.
-    async with asyncio.timeout(TIMEOUT):
-        while True:
-            assert java.returncode is None, f"the service has exited: see {log}"
-            with suppress(httpx.HTTPError):
-                if b" started in " in await asyncio.to_thread(log.read_bytes):
-                    await service.events()
-                    return
-            await asyncio.sleep(POLL_INTERVAL)
+    async def is_ready() -> bool:
+        assert java.returncode is None, f"the service has exited: see {log}"
+        with suppress(httpx.HTTPError):
+            if b" started in " in await asyncio.to_thread(log.read_bytes):
+                await service.events()
+                return True
+        return False
+
+    await until(is_ready, timeout=TIMEOUT)
 
 
 async def run_client(client: str, cache: Path) -> int:

@@ -15,7 +15,6 @@ import statistics
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -26,6 +25,7 @@ from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
 from syncpoint._bench.workload import BenchDatabases, measure
 from syncpoint._demo.servers import run_two_servers
 from syncpoint.coordinator.server.access.principal import Role
+from tests.faults.timing import pace_blocking
 from tests.support.servers.daemon import daemon
 
 MIN_RATIO = 0.9
@@ -58,7 +58,7 @@ def browse(url: str, token: str) -> None:
         while True:
             browser.get("/").raise_for_status()
             print("seen", flush=True)
-            time.sleep(PAGE_EVERY_SECONDS)
+            pace_blocking(PAGE_EVERY_SECONDS)
 
 
 @contextmanager

@@ -22,6 +22,7 @@ import msgspec
 from syncpoint import ConfigurationError, Coordinator, LogUnavailable, TransactionError
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
+from tests.faults.timing import pace, pace_blocking
 from tests.faults.torture.history import HistoryFile
 from tests.faults.torture.model import (
     CLUSTER,
@@ -137,7 +138,7 @@ async def client_on_the_loop(
                 client.record_status(since, transaction, method, status)
             except TransactionError as error:
                 logging.warning("%s of %s: %s", method, transaction, error)
-        await asyncio.sleep(client.pause())
+        await pace(client.pause())
 
 
 def client_in_a_thread(
@@ -156,7 +157,7 @@ def client_in_a_thread(
                 client.record_status(since, transaction, method, status)
             except TransactionError as error:
                 logging.warning("%s of %s: %s", method, transaction, error)
-        time.sleep(client.pause())
+        pace_blocking(client.pause())
 
 
 def _participant(name: str, url: str, plan: Plan) -> SQLParticipant:
@@ -198,7 +199,7 @@ class Service:
 
     def _run_blocking(self) -> None:
         while not self._opened_blocking():
-            time.sleep(OPEN_RETRY_DELAY)
+            pace_blocking(OPEN_RETRY_DELAY)
         self._log_member_id()
         threads = [
             threading.Thread(target=self._in_a_thread, args=(number,))
@@ -209,7 +210,7 @@ class Service:
         for thread in threads:
             # An untimed join would not run the handler of a signal that another thread received.
             while thread.is_alive():
-                thread.join(timeout=0.5)
+                thread.join(timeout=0.5)  # timing: the loop repeats it
         self.coordinator.blocking.close()
 
     def _opened_blocking(self) -> bool:
@@ -225,7 +226,7 @@ class Service:
                 await self.coordinator.open()
             except TransactionError as error:
                 self._raise_unless_transient(error)
-                await asyncio.sleep(OPEN_RETRY_DELAY)
+                await pace(OPEN_RETRY_DELAY)
         self._log_member_id()
         runner = AsyncRunner(self.coordinator, self.participants, self.ids, self.topic)
         last = self.plan.clients - 1

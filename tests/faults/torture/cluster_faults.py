@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import signal
 
+from tests.faults.timing import pace
 from tests.faults.torture.faults import FaultContext, Kind, apply_rule, kill, lose, pause
 from tests.faults.torture.network import OnRequest
 from tests.faults.torture.slots import ClientSlot, DaemonSlot
@@ -47,7 +48,7 @@ async def pause_with_votes(context: FaultContext) -> str:
                     return f"{slot.name}, {votes} branches"
             finally:
                 slot.signal(signal.SIGCONT)
-            await asyncio.sleep(VOTES_PAUSE_SECONDS)
+            await pace(VOTES_PAUSE_SECONDS)
     return "it had none"
 
 

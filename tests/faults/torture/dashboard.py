@@ -27,7 +27,9 @@ from syncpoint.coordinator.model import TransactionId, id_time_ms
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.server.listener import listen
+from tests.faults.timing import pace
 from tests.support.coordinator.dashboard import API, DashboardHarness
+from tests.support.waiting import until
 
 SAMPLES = 40
 TICK_SECONDS = 0.1
@@ -53,7 +55,7 @@ async def serve(transactions: int, changes: int) -> None:
         print(f"http://{host}:{port} {harness.house.token(Role.READER, 'load')}", flush=True)
         ticks = itertools.count(1)
         while not (serving.done() or watching.done()):
-            await asyncio.sleep(TICK_SECONDS)
+            await pace(TICK_SECONDS)
             for _ in range(int(changes * TICK_SECONDS)):
                 harness.stock.prepared.pop(next(iter(harness.stock.prepared)))
                 harness.leave(harness.stock)
@@ -106,8 +108,11 @@ async def measure(url: str, token: str, streams: int) -> dict[str, float]:
     async with httpx.AsyncClient(
         base_url=url, headers=headers, timeout=60, limits=limits, trust_env=False
     ) as client:
-        while not (await client.get(f"{API}/transactions")).json()["matching"]:
-            await asyncio.sleep(TICK_SECONDS)
+
+        async def count_listed() -> int:
+            return (await client.get(f"{API}/transactions")).json()["matching"]
+
+        await until(count_listed)
         delays: list[float] = []
         tasks = [asyncio.create_task(consume_events(client)) for _ in range(streams - 1)]
         tasks.append(asyncio.create_task(measure_event_delay(client, delays)))
@@ -123,7 +128,7 @@ async def measure(url: str, token: str, streams: int) -> dict[str, float]:
                 started = time.monotonic()
                 (await client.get(path)).raise_for_status()
                 took.append(time.monotonic() - started)
-                await asyncio.sleep(TICK_SECONDS)
+                await pace(TICK_SECONDS)
             results[name] = sorted(took)[-2]
         for task in tasks:
             task.cancel()

@@ -17,10 +17,11 @@ import shutil
 import struct
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 
 import msgspec
+
+from tests.faults.timing import holds_within_blocking
 
 
 class FileSystemKind(msgspec.Struct, frozen=True):
@@ -119,14 +120,16 @@ class Disk:
 
     def unmount(self) -> None:
         """Unmount, retrying while files are open. Until then the cache survives."""
-        deadline = time.monotonic() + UNMOUNT_TIMEOUT
-        while True:
+
+        def try_unmount() -> bool:
             try:
-                return _run("umount", str(self.mount_point))
+                _run("umount", str(self.mount_point))
             except CommandFailed:
-                if time.monotonic() > deadline:
-                    raise
-                time.sleep(0.05)
+                return False
+            return True
+
+        if not holds_within_blocking(try_unmount, UNMOUNT_TIMEOUT):
+            _run("umount", str(self.mount_point))  # raises with the reason
 
 
 def _run(*command: str) -> None:

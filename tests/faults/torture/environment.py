@@ -38,6 +38,7 @@ from tests.faults.torture.model import (
 from tests.faults.torture.network import Network
 from tests.faults.torture.replicated import ReplicatedLog
 from tests.faults.torture.slots import ROOT, ClientSlot, DaemonSlot
+from tests.support.waiting import until
 
 PARTITIONS = 4
 BROKERS = 3
@@ -163,8 +164,7 @@ class TortureEnvironment:
         async with asyncio.timeout(IN_SYNC_TIMEOUT):
             await administrator.start()
             try:
-                while await _is_out_of_sync(administrator):
-                    await asyncio.sleep(0.2)
+                await until(lambda: _is_in_sync(administrator))
             finally:
                 await administrator.close()
 
@@ -179,7 +179,7 @@ class TortureEnvironment:
         return process.returncode or 0, output
 
 
-async def _is_out_of_sync(administrator: AIOKafkaAdminClient) -> bool:
+async def _is_in_sync(administrator: AIOKafkaAdminClient) -> bool:
     topics = await administrator.describe_topics([TOPIC, TRANSACTION_STATE])
     partitions = [partition for topic in topics for partition in topic["partitions"]]
-    return any(len(item["isr"]) < len(item["replicas"]) for item in partitions)
+    return all(len(item["isr"]) >= len(item["replicas"]) for item in partitions)

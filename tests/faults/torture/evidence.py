@@ -16,6 +16,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import LogId, Xid, id_floor
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
+from tests.faults.timing import pace
 from tests.faults.torture.environment import TortureEnvironment
 from tests.faults.torture.history import read_histories
 from tests.faults.torture.model import (
@@ -83,7 +84,7 @@ class Observer:
         while True:
             with suppress(LogUnavailable):  # the lock was held, so no process wrote meanwhile
                 await self._scan()
-            await asyncio.sleep(SCAN_INTERVAL)
+            await pace(SCAN_INTERVAL)
 
     async def _scan(self) -> None:
         started = time.monotonic()

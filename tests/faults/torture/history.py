@@ -71,9 +71,15 @@ class Tail:
         self.outcomes: dict[str, int] = {}
         self._directory = directory
         self._offsets: dict[Path, int] = {}
+        self._lock = threading.Lock()
 
     def look(self) -> dict[str, int]:
         """Return the counts of invocations and of each outcome so far, over all files."""
+        with self._lock:
+            self._read_new_lines()
+            return dict(self.outcomes)
+
+    def _read_new_lines(self) -> None:
         for path in self._directory.glob("*.jsonl"):
             with path.open("rb") as file:
                 file.seek(self._offsets.get(path, 0))
@@ -85,4 +91,3 @@ class Tail:
                 kind = line.get("outcome") or {"invoke": "invoked"}.get(line["type"])
                 if kind:
                     self.outcomes[kind] = self.outcomes.get(kind, 0) + 1
-        return self.outcomes

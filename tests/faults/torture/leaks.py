@@ -27,6 +27,7 @@ from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
+from tests.faults.timing import pace
 from tests.support.participants.kafka.sending import ids_in_states
 
 CHUNKS = 10
@@ -150,7 +151,7 @@ async def _sample(transactions: int, servers: str, url: str, before: set[str]) -
         async with asyncio.timeout(SETTLE_TIMEOUT):
             while tasks != len(asyncio.all_tasks()) or still_open:
                 tasks = len(asyncio.all_tasks())
-                await asyncio.sleep(0.1)
+                await pace(0.1)
                 still_open = await ids_in_states(servers, *OPEN_STATES) - before
     gc.collect()
     return UsageSample(

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import math
 import random
 import signal
 import socket
@@ -26,10 +27,10 @@ from pathlib import Path
 import httpx
 
 from tests.support.coordinator.lra.replicas import Replicas, replicas
+from tests.support.waiting import until
 
 CONCURRENCY = 16
 WAIT_TIMEOUT = 60.0
-POLL_INTERVAL = 0.05
 
 
 class Participant:
@@ -97,20 +98,22 @@ class Load:
         self, method: str, url: str, headers: dict[str, str] | None = None
     ) -> httpx.Response:
         """Send a request, retrying while its target is down."""
-        async with asyncio.timeout(WAIT_TIMEOUT):
-            while True:
-                try:
-                    response = await self._client.request(method, url, headers=headers)
-                    response.raise_for_status()
-                    return response
-                except httpx.TransportError:
-                    await asyncio.sleep(POLL_INTERVAL)
+
+        async def try_once() -> httpx.Response | None:
+            try:
+                return await self._client.request(method, url, headers=headers)
+            except httpx.TransportError:
+                return None
+
+        return (await until(try_once, timeout=WAIT_TIMEOUT)).raise_for_status()
 
     async def settle(self) -> None:
         """Wait until no callback is pending."""
-        async with asyncio.timeout(WAIT_TIMEOUT):
-            while (await self._send("GET", f"{self._daemons.url}/recovery")).json():
-                await asyncio.sleep(POLL_INTERVAL)
+
+        async def is_settled() -> bool:
+            return not (await self._send("GET", f"{self._daemons.url}/recovery")).json()
+
+        await until(is_settled, timeout=WAIT_TIMEOUT)
 
     async def statuses(self) -> Counter[str]:
         """Count the workload's actions by their status at the coordinator."""
@@ -131,8 +134,10 @@ async def run(directory: Path, actions: int, kills: int, seed: int) -> list[str]
             load, started = Load(daemons, participants, actions), time.monotonic()
             working = asyncio.create_task(load.run())
             for number in range(1, kills + 1):
-                while len(load.requested) < number * actions // (kills + 1) and not working.done():
-                    await asyncio.sleep(POLL_INTERVAL)
+                due = number * actions // (kills + 1)
+                await until(
+                    lambda due=due: len(load.requested) >= due or working.done(), timeout=math.inf
+                )
                 if rng.random() < 0.5:
                     await daemons.kill_one()
                 else:

@@ -11,7 +11,7 @@ import random
 import time
 import traceback
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -20,6 +20,7 @@ from tests.faults.torture.databases import DRIVER_ERRORS
 from tests.faults.torture.environment import TortureEnvironment
 from tests.faults.torture.faults import FaultContext
 from tests.faults.torture.model import Fault, Options
+from tests.support.waiting import PATIENCE
 
 DOUBLE_FAULT_PROBABILITY = 0.25
 """How often a second fault comes at the same moment."""
@@ -52,13 +53,17 @@ class Nemesis:
         self._count = 0
         self._file = (stage.folder / "faults.jsonl").open("ab", buffering=0)
 
-    async def run(self, seconds: float, stop: asyncio.Event) -> None:
-        """Inject faults for `seconds` and until each kind has occurred, or until `stop`."""
+    async def run(self, seconds: float, stop: asyncio.Event, is_enough: Callable[[], bool]) -> None:
+        """Inject faults for `seconds`, until each kind has occurred and until `is_enough`.
+
+        `stop` ends them early.
+        """
         deadline = time.monotonic() + seconds
         try:
             while not stop.is_set():
                 remaining = deadline - time.monotonic()
-                if remaining <= 0 and self._count >= len(self._kinds):
+                is_due = remaining <= 0 and self._count >= len(self._kinds)
+                if is_due and (is_enough() or remaining < -PATIENCE):
                     break
                 pause = self._draw.uniform(*self._stage.options.interval)
                 if remaining > 0:

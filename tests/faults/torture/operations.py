@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, suppress
 from typing import Any
@@ -25,6 +24,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.kafka import Kafka
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
+from tests.faults.timing import pace, pace_blocking
 from tests.faults.torture.model import DATABASES, EVENTS, Change
 
 KEY_SECONDS = 3.0
@@ -266,7 +266,7 @@ class AsyncRunner:
             with _swallow_mysql_violation():
                 await self._execute(operation, database, VIOLATE_CONSTRAINT)
         if operation.fate == "slow":
-            await asyncio.sleep(operation.after)
+            await pace(operation.after)
         if operation.fate == "raise":
             raise Unwanted
         if operation.fate == "doom" and transaction is not None:
@@ -360,7 +360,7 @@ class SyncRunner:
             with _swallow_mysql_violation():
                 self._execute(operation, database, VIOLATE_CONSTRAINT)
         if operation.fate == "slow":
-            time.sleep(operation.after)
+            pace_blocking(operation.after)
         if operation.fate == "raise":
             raise Unwanted
         if operation.fate == "doom" and transaction is not None:

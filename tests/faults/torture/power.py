@@ -28,6 +28,7 @@ from syncpoint.coordinator.log.base import UndecodableRecord, scan_all_records
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import Claim
 from tests.faults.crash.sqlite_process import format_decision
+from tests.faults.timing import pace_blocking
 from tests.faults.torture.disk import (
     KINDS,
     Disk,
@@ -35,13 +36,15 @@ from tests.faults.torture.disk import (
     enter_namespace,
     supported_kinds,
 )
+from tests.support.waiting import until_blocking
 
 ROOT = Path(__file__).parents[3]
 EXIT_LOST = 1
 EXIT_UNSUPPORTED = 3
 CUTS_PER_DISK = 5
 WORK_SECONDS = (0.1, 1.2)
-START_TIMEOUT = 30.0
+MIN_ACKNOWLEDGEMENTS = 10
+"""Of each process, before the power is cut."""
 MAX_PRINTED_LINES = 5
 
 
@@ -144,7 +147,7 @@ class PowerCutRun:
         processes = [self._start(path, first) for path in files]
         try:
             self._wait_for(files)
-            time.sleep(self._draw.uniform(*WORK_SECONDS))
+            pace_blocking(self._draw.uniform(*WORK_SECONDS))
             before = time.monotonic()
             self._disk.cut()
         finally:
@@ -169,12 +172,12 @@ class PowerCutRun:
         return subprocess.Popen([*module, *arguments], cwd=ROOT, stderr=subprocess.DEVNULL)
 
     def _wait_for(self, files: list[Path]) -> None:
-        """Wait until both processes are writing."""
-        deadline = time.monotonic() + START_TIMEOUT
-        while not all(path.exists() and path.stat().st_size for path in files):
-            if time.monotonic() > deadline:
-                raise RuntimeError("the processes that were to write the log did not start")
-            time.sleep(0.01)
+        """Wait until both processes have acknowledged enough writes for a meaningful cut."""
+        until_blocking(lambda: min(map(_count_lines, files)) >= MIN_ACKNOWLEDGEMENTS)
+
+
+def _count_lines(path: Path) -> int:
+    return path.read_bytes().count(b"\n") if path.exists() else 0
 
 
 class Series(msgspec.Struct, frozen=True):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 
 import msgspec
@@ -10,12 +9,14 @@ import msgspec
 from syncpoint import Coordinator
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
+from tests.faults.timing import pace
 from tests.faults.torture.databases import MySQLDatabase
 from tests.faults.torture.environment import TortureEnvironment
 from tests.faults.torture.model import CLUSTER, SETTINGS
 
 PURGE_TIMEOUT = 120.0
 POLL_SECONDS = 0.5
+# timing: the only transaction is empty
 SHORT_RETENTION = msgspec.structs.replace(SETTINGS, timeout=1, timeout_max=1, retention=5)
 
 
@@ -39,7 +40,7 @@ async def purge_markers(stage: TortureEnvironment, mysql: MySQLDatabase) -> tupl
         async with coordinator.transaction():
             pass  # the horizon never passes the newest id that the process has seen
         while left and time.monotonic() < deadline:
-            await asyncio.sleep(POLL_SECONDS)
+            await pace(POLL_SECONDS)
             left = await _count_markers(mysql)
     return before, left
 

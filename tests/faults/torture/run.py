@@ -8,12 +8,13 @@ import random
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 import msgspec
 
 from syncpoint.coordinator.embedded.mysql_binaries import MARIADB
+from tests.faults.timing import holds_within, pace
 from tests.faults.torture.checker import MAX_SCAN_GAP_SECONDS, Violation, check
 from tests.faults.torture.environment import TortureEnvironment
 from tests.faults.torture.evidence import Observer, collect, load, recovered_by_sweeps
@@ -21,13 +22,15 @@ from tests.faults.torture.faults import log_held
 from tests.faults.torture.history import Tail
 from tests.faults.torture.model import Evidence, Invoked, Options, OutcomeLine, StatusLine
 from tests.faults.torture.nemesis import Nemesis, applicable_faults
+from tests.support.waiting import PATIENCE
 
 PROGRESS_SECONDS = 5.0
-CALM_TIMEOUT = 20.0
 CALM_COMMITS_EACH = 5
 """The commits per process to wait for after the faults, before stopping the clients."""
 RECOVERY_TIMEOUT = 30
 PREPARE_WAIT_TIMEOUT = 4.0
+SLOW_PREPARE_WAIT_TIMEOUT = 20.0
+"""The further wait if nothing is prepared yet. Both together are below `MAX_SCAN_GAP_SECONDS`."""
 
 Reporter = Callable[[str], None]
 
@@ -39,12 +42,15 @@ async def torture(
     *,
     kinds: Sequence[str] | None = None,
     stop: asyncio.Event | None = None,
+    min_outcomes: Mapping[str, int] | None = None,
 ) -> None:
     """Run the torture, leaving the evidence in `directory`. `stop` ends the faults early.
 
-    `kinds` restricts the faults; by default all applicable ones occur.
+    `kinds` restricts the faults; by default all applicable ones occur. They continue until the
+    clients have seen `min_outcomes`, so that a slow machine runs longer instead of testing less.
     """
     stop = stop or asyncio.Event()
+    wanted = Counter(min_outcomes)
     async with TortureEnvironment(options, directory) as stage:
         observer = Observer(stage)
         await observer.start()
@@ -54,7 +60,7 @@ async def torture(
             progress = asyncio.create_task(_report_progress(stage, nemesis, tail, report_line))
             try:
                 await _wait_for_commits(stage, tail, each=1)
-                await nemesis.run(options.seconds, stop)
+                await nemesis.run(options.seconds, stop, lambda: Counter(tail.look()) >= wanted)
             finally:
                 progress.cancel()
             await _finish_run(stage, observer, tail, report_line)
@@ -112,12 +118,12 @@ async def _restart_for_hidden_branches(stage: TortureEnvironment) -> int:
 async def _wait_for_commits(stage: TortureEnvironment, tail: Tail, *, each: int) -> int:
     """Wait for `each` more commits per process, with a timeout, and return the total number."""
     before = tail.look().get("committed", 0)
-    deadline = time.monotonic() + CALM_TIMEOUT
-    while True:
-        done = tail.look().get("committed", 0) - before
-        if done >= each * len(stage.slots) or time.monotonic() > deadline:
-            return done
-        await asyncio.sleep(0.1)
+
+    def count_commits() -> int:
+        return tail.look().get("committed", 0) - before
+
+    await holds_within(lambda: count_commits() >= each * len(stage.slots), PATIENCE)
+    return count_commits()
 
 
 async def _end_clients(stage: TortureEnvironment) -> float:
@@ -129,10 +135,13 @@ async def _end_clients(stage: TortureEnvironment) -> float:
     started = time.monotonic()
     await asyncio.gather(*(slot.end(signal.SIGTERM) for slot in half))
     close_seconds = time.monotonic() - started
+
+    async def has_enough_prepared() -> bool:
+        return await _prepared(stage) >= len(stage.slots)
+
     async with log_held(stage):
-        deadline = time.monotonic() + PREPARE_WAIT_TIMEOUT
-        while await _prepared(stage) < len(stage.slots) and time.monotonic() < deadline:
-            await asyncio.sleep(0.1)
+        if not await holds_within(has_enough_prepared, PREPARE_WAIT_TIMEOUT):
+            await holds_within(lambda: _prepared(stage), SLOW_PREPARE_WAIT_TIMEOUT)
         await asyncio.gather(*(slot.end(signal.SIGKILL) for slot in stage.slots))
     return close_seconds
 
@@ -146,7 +155,7 @@ async def _report_progress(
     stage: TortureEnvironment, nemesis: Nemesis, tail: Tail, report_line: Reporter
 ) -> None:
     while True:
-        await asyncio.sleep(PROGRESS_SECONDS)
+        await pace(PROGRESS_SECONDS)
         counts = await asyncio.to_thread(tail.look)
         since = round(time.monotonic() - stage.epoch)
         faults = nemesis.counts()

@@ -30,17 +30,15 @@ from syncpoint._demo.servers import run_two_servers
 from tests.faults.crash.fork_server import ForkServer
 from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.process import AMOUNT, Plan
-from tests.faults.crash.test_crash_backlog import balance_changes
 from tests.support.servers.clusters import STORES, new_logs
 from tests.support.servers.daemon import daemon
 from tests.support.servers.etcd import new_prefix
+from tests.support.waiting import until_blocking
 
 TARGET_SECONDS = 2.0
 DEADLINE_SECONDS = 50.0
-WAIT_TIMEOUT = 60.0
 SLOTS_PER_TRANSACTION = 8
 """Prepared-transaction slots of a server, which all processes share."""
-POLL_SECONDS = 0.01
 _PREPARED = "SELECT count(*) FROM pg_prepared_xacts WHERE database = current_database()"
 
 
@@ -82,13 +80,12 @@ async def kill_one(harness: CrashHarness, log: str, transactions: int) -> Takeov
     killed = float(crowd.tagged_lines("reached")[0])
     first, last = await asyncio.to_thread(_watch, harness, 2 * transactions)
     assert await crowd.ended() == -signal.SIGKILL, harness.nursery.errors()
-    assert balance_changes(harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
+    assert harness.balance_changes(account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
     return Takeover(first - killed, last - killed)
 
 
 def _watch(harness: CrashHarness, branches: int) -> tuple[float, float]:
     """Return the monotonic times at which the first and the last branch were completed."""
-    deadline = time.monotonic() + WAIT_TIMEOUT
     with ExitStack() as stack:
         sessions = [
             stack.enter_context(psycopg.connect(url, autocommit=True))
@@ -96,11 +93,7 @@ def _watch(harness: CrashHarness, branches: int) -> tuple[float, float]:
         ]
 
         def until_fewer_than(limit: int) -> float:
-            while sum(_count(session) for session in sessions) >= limit:
-                assert time.monotonic() < deadline, (
-                    "timed out waiting for the branches to be completed"
-                )
-                time.sleep(POLL_SECONDS)
+            until_blocking(lambda: sum(map(_count, sessions)) < limit)
             return time.monotonic()
 
         return until_fewer_than(branches), until_fewer_than(1)

@@ -12,12 +12,13 @@ from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import KafkaResourceManager
 from syncpoint.participants.kafka.twophase.branch import KafkaBranch
 from tests.faults.torture.leaks import UsageSample, find_growth, run, table
+from tests.support.marks import long
 
 TRANSACTIONS = 150
 SHORT = {"transactions": TRANSACTIONS, "clients": 8, "chunks": 3}
 
 
-@pytest.mark.parametrize("mode", ["prepared", "last_resource"])
+@pytest.mark.parametrize("mode", ["prepared", long("last_resource")])
 async def test_kafka_transactions_leak_nothing(
     mode: str, broker: Brokers, topic: str, database: str
 ) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import tempfile
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -34,7 +35,7 @@ REPLICATED = msgspec.structs.replace(OPTIONS, seconds=12.0, clients=6, longest=3
 
 
 def run_torture(
-    options: Options, kinds: Sequence[str], *, violated: str = ""
+    options: Options, kinds: Sequence[str], *, violated: str = "", **min_outcomes: int
 ) -> tuple[Path, TortureReport, str]:
     """Run the torture with these faults. Return its directory, its report and a failure message.
 
@@ -42,22 +43,22 @@ def run_torture(
     """
     directory = Path(tempfile.mkdtemp(prefix="syncpoint-torture-"))
     output: list[str] = []
-    asyncio.run(torture(options, directory, output.append, kinds=kinds))
+    asyncio.run(torture(options, directory, output.append, kinds=kinds, min_outcomes=min_outcomes))
     report = check_run(directory)
     summary = "\n".join((*output, report.seen, *map(str, report.violations)))
     message = f"{summary}\ncheck it again: python -m tests.faults.torture check {directory}"
     names = {violation.name for violation in report.violations}
     assert violated in names if violated else not names, message
     assert report.faults.keys() == set(kinds), message
+    assert Counter(report.outcomes) >= Counter(min_outcomes), message
     return directory, report, message
 
 
 def test_torture_finds_no_violation() -> None:
-    directory, report, message = run_torture(OPTIONS, applicable_faults(OPTIONS))
+    directory, report, message = run_torture(
+        OPTIONS, applicable_faults(OPTIONS), committed=30, aborted=10, repeat=1
+    )
     # The run must not be vacuous.
-    assert report.outcomes["committed"] >= 30, message
-    assert report.outcomes["aborted"] >= 10, message
-    assert report.outcomes["repeat"] >= 1, message
     assert report.outcomes["cut off"] + report.outcomes.get("unknown", 0) >= 3, message
     assert report.recovered_by_sweeps + report.recovered_by_command >= 3, message
     assert report.recovered_by_command >= 1, message
@@ -69,9 +70,8 @@ def test_torture_finds_no_violation() -> None:
 @pytest.mark.long
 def test_torture_with_kafka_finds_no_violation() -> None:
     kinds = ("kill broker", "kill client", "pause client", "kill server")
-    directory, report, message = run_torture(WITH_A_TOPIC, kinds)
+    directory, report, message = run_torture(WITH_A_TOPIC, kinds, committed=10)
     assert report.sent >= 10, message
-    assert report.outcomes["committed"] >= 10, message
     assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
     shutil.rmtree(directory)
 
@@ -79,8 +79,7 @@ def test_torture_with_kafka_finds_no_violation() -> None:
 @pytest.mark.long
 def test_torture_with_replicated_log_finds_no_violation() -> None:
     kinds = (*cluster_faults.KINDS, "kill client", "kill server")
-    directory, report, message = run_torture(REPLICATED, kinds)
-    assert report.outcomes["committed"] >= 10, message
+    directory, report, message = run_torture(REPLICATED, kinds, committed=10)
     assert report.recovered_by_sweeps >= 1, message
     assert report.records >= 10, message
     shutil.rmtree(directory)
@@ -90,8 +89,7 @@ def test_torture_with_replicated_log_finds_no_violation() -> None:
 @pytest.mark.parametrize("flavor", FLAVORS)
 def test_torture_with_mysql_finds_no_violation(flavor: str) -> None:
     options = msgspec.structs.replace(OPTIONS, seconds=15.0, interval=(0.6, 1.2), mysql=flavor)
-    directory, report, message = run_torture(options, applicable_faults(options))
-    assert report.outcomes["committed"] >= 10, message
+    directory, report, message = run_torture(options, applicable_faults(options), committed=10)
     assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
     assert report.markers_at_end >= 1, message
     shutil.rmtree(directory)

@@ -22,6 +22,7 @@ import time
 import msgspec
 
 from syncpoint.coordinator.runtime import failpoint
+from tests.faults.timing import pace, pace_blocking
 from tests.faults.torture.failover.model import CRASH_EXIT_CODE, ClientPlan, Kind
 from tests.faults.torture.failover.workload import Workload
 
@@ -49,7 +50,7 @@ def crash_between_commits() -> None:
 
     def on_failpoint(point: str) -> None:
         if point == "commit:before" and failpoint.owner in started:
-            time.sleep(0.1)  # Let the server finish the first commit.
+            pace_blocking(0.1)  # The server usually finishes the first commit meanwhile.
             os._exit(CRASH_EXIT_CODE)
         if point in ("commit:before", "carry:before"):
             started.append(failpoint.owner)
@@ -72,7 +73,7 @@ async def work(workload: Workload, plan: ClientPlan, worker: int, draining: thre
         kind = "transfer" if plan.transfers_only else draw.choice(WORKERS[worker])
         response = await workload.run(f"{plan.name}.{worker}.{count}", kind, draw)
         os.write(sys.stdout.fileno(), msgspec.json.encode(response) + b"\n")
-        await asyncio.sleep(draw.uniform(0, PAUSE_MAX * (3 if kind == "saga" else 1)))
+        await pace(draw.uniform(0, PAUSE_MAX * (3 if kind == "saga" else 1)))
 
 
 async def serve(plan: ClientPlan) -> None:

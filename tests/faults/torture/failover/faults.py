@@ -29,6 +29,7 @@ from dataclasses import dataclass
 import psycopg
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.faults.timing import holds_within_blocking, pace_blocking
 from tests.faults.torture.failover.model import COMMIT_LOCK_KEY
 from tests.faults.torture.failover.processes import Client, paused
 from tests.faults.torture.failover.servers import (
@@ -37,7 +38,6 @@ from tests.faults.torture.failover.servers import (
     Pair,
     Topology,
     wait_for_row,
-    wait_until,
 )
 from tests.support.servers.postgres import query
 from tests.support.servers.signals import child_pids
@@ -74,7 +74,7 @@ class Context:
 def crash_between_commits(client: Client) -> None:
     """End a client, if possible between the two commits of a transaction."""
     client.send("crash")
-    wait_until(lambda: not client.is_running, AIM_TIMEOUT, interval=0.01)
+    holds_within_blocking(lambda: not client.is_running, AIM_TIMEOUT)
     client.kill()
 
 
@@ -105,17 +105,19 @@ def _interrupt_replication(context: Context, pair: Pair) -> str:
     method = context.draw.choice(("cancel", "terminate", "restart"))
     url = pair.primary.url()
     pair.standby.stop("immediate")
-    wait_until(lambda: len(query(url, f"SELECT 1 {REPLICATION_WAITS}")) >= 4, AIM_TIMEOUT)
+    holds_within_blocking(
+        lambda: len(query(url, f"SELECT 1 {REPLICATION_WAITS}")) >= 4, AIM_TIMEOUT
+    )
     context.victim.kill()
     if method == "restart":
         pair.primary.stop()
         pair.primary.start()
-        time.sleep(TAKEOVER_SECONDS)
+        pace_blocking(TAKEOVER_SECONDS)
         return method
     deadline = time.monotonic() + TAKEOVER_SECONDS
     while time.monotonic() < deadline:
         query(url, f"SELECT pg_{method}_backend(pid) {REPLICATION_WAITS}")
-        time.sleep(context.draw.uniform(0.1, 0.6))
+        pace_blocking(context.draw.uniform(0.1, 0.6))
     return method
 
 
@@ -161,7 +163,9 @@ def kill_commit(context: Context) -> str:
         lock_holder.execute(f"SET lock_timeout = '{AIM_TIMEOUT}s'")
         with suppress(psycopg.errors.LockNotAvailable):
             lock_holder.execute("SELECT pg_advisory_lock(%s)", (COMMIT_LOCK_KEY,))
-        wait_until(lambda: len(lock_holder.execute(held).fetchall()) >= 3, AIM_TIMEOUT / 2)
+        holds_within_blocking(
+            lambda: len(lock_holder.execute(held).fetchall()) >= 3, AIM_TIMEOUT / 2
+        )
         count = len(lock_holder.execute(held).fetchall())
         with paused(context.clients):
             _kill_backend(server, lock_holder.info.backend_pid)
@@ -178,7 +182,7 @@ def restore_member(context: Context) -> str:
     """Restore a Paxos member from a cold backup while the clients run."""
     member = context.draw.choice([_find_leader(context.topology), *context.topology.members])
     member.back_up()
-    time.sleep(context.draw.uniform(2, 5))
+    pace_blocking(context.draw.uniform(2, 5))
     crash_between_commits(context.victim)
     member.restore()
     context.victim.start()
@@ -197,7 +201,7 @@ def restore_leader(context: Context) -> str:
     count = len(context.victim.responses)
     for client in context.clients:
         client.start()
-    wait_until(lambda: len(context.victim.responses) > count + 20, SERVER_TIMEOUT)
+    holds_within_blocking(lambda: len(context.victim.responses) > count + 20, SERVER_TIMEOUT)
     crash_between_commits(context.victim)
     for client in context.clients:
         client.kill()
@@ -212,8 +216,8 @@ def skew_clock(context: Context) -> str:
     skew, victim = context.draw.choice(SKEWS), context.victim
     victim.start(skew)
     count = len(victim.responses)
-    wait_until(lambda: len(victim.responses) > count, SERVER_TIMEOUT / 10)
-    time.sleep(context.draw.uniform(3, 8))
+    holds_within_blocking(lambda: len(victim.responses) > count, SERVER_TIMEOUT / 10)
+    pace_blocking(context.draw.uniform(3, 8))
     victim.start()
     return f"{skew:+} s"
 

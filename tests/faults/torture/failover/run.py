@@ -13,6 +13,7 @@ from typing import get_args
 
 import msgspec
 
+from tests.faults.timing import holds_within_blocking, pace_blocking
 from tests.faults.torture.failover.checker import check, check_completion
 from tests.faults.torture.failover.faults import (
     FAULTS,
@@ -22,7 +23,7 @@ from tests.faults.torture.failover.faults import (
 )
 from tests.faults.torture.failover.model import DATABASES, ClientPlan, Effect, Evidence, Kind
 from tests.faults.torture.failover.processes import Client
-from tests.faults.torture.failover.servers import SERVER_TIMEOUT, Topology, wait_until
+from tests.faults.torture.failover.servers import SERVER_TIMEOUT, Topology
 from tests.released import versions
 from tests.support.servers.postgres import gids, query
 
@@ -83,7 +84,7 @@ def _fill_session_pools(url: str) -> None:
     """
     for _ in range(3):
         query(url, "BEGIN; LOCK TABLE lossy.log; SELECT pg_sleep(0.35); COMMIT")
-        time.sleep(0.1)
+        pace_blocking(0.1)
 
 
 class _Runner:
@@ -109,7 +110,7 @@ class _Runner:
             self._wait_for_start(clients)
             for number, name in enumerate(self._schedule()):
                 draw = random.Random(f"{self._options.seed} fault {number}")
-                time.sleep(draw.uniform(0.2, 1.5))
+                pace_blocking(draw.uniform(0.2, 1.5))
                 began = self._elapsed()
                 detail = FAULTS[name](Context(self._topology, clients, draw))
                 self._record_fault(name, detail, began)
@@ -139,14 +140,14 @@ class _Runner:
             self._wait_for_start(clients)
             _fill_session_pools(pair.primary.url())
             survivor.send("drain")
-            time.sleep(TAKEOVER_SECONDS / 2)
+            pace_blocking(TAKEOVER_SECONDS / 2)
             began = self._elapsed()
             pair.promote_standby()
             crash_between_commits(victim)
             topology.pooler.redirect(pair.primary.port, pair.standby.port)
-            wait_until(lambda: not self._prepared(), 3 * TAKEOVER_SECONDS)
+            holds_within_blocking(lambda: not self._prepared(), 3 * TAKEOVER_SECONDS)
             survivor.start()  # A restarted process must not presume abort either.
-            wait_until(lambda: not self._prepared(), 2 * TAKEOVER_SECONDS)
+            holds_within_blocking(lambda: not self._prepared(), 2 * TAKEOVER_SECONDS)
             survivor.kill()
             self._record_fault(LOSSY_SWITCH, f"{len(self._prepared())} branches wait", began)
             self._check("lossy", self._collect(clients), ignored=("completion", "resumption"))
@@ -193,7 +194,9 @@ class _Runner:
             recent = (response for response in client.responses if response.started > now)
             return {r.kind for r in recent if r.outcome == "committed"}.issuperset(kinds)
 
-        wait_until(lambda: all(has_resumed(c) or not c.is_running for c in clients), timeout, 0.2)
+        holds_within_blocking(
+            lambda: all(has_resumed(c) or not c.is_running for c in clients), timeout
+        )
         return [client for client in clients if not (has_resumed(client) and client.is_running)]
 
     def _expect_resumption(self, clients: list[Client], fault: str, kinds: Sequence[str]) -> None:
@@ -213,7 +216,7 @@ class _Runner:
         deadline = time.monotonic() + self._options.patience
         previous = self._collect(clients)
         while True:
-            time.sleep(1)
+            pace_blocking(1)
             evidence = self._collect(clients)
             is_final = evidence == previous and not any(check_completion(evidence))
             if is_final or time.monotonic() > deadline:

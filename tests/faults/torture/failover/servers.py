@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, suppress
-
-import psycopg
+from contextlib import ExitStack
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.faults.timing import holds_within_blocking
 from tests.faults.torture.failover.model import SCHEMA
 from tests.support.servers.paxos import build_paxos_url
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -29,21 +26,9 @@ SETTINGS = {
 }
 
 
-def wait_until(condition: Callable[[], object], timeout: float, interval: float = 0.1) -> bool:
-    """Poll a condition and return whether it became true. Connection errors count as false."""
-    deadline = time.monotonic() + timeout
-    while True:
-        with suppress(psycopg.OperationalError):
-            if condition():
-                return True
-        if time.monotonic() > deadline:
-            return False
-        time.sleep(interval)
-
-
 def wait_for_row(server: EmbeddedServer, statement: str) -> None:
     """Wait until a query returns a row; raises `TimeoutError`."""
-    if not wait_until(lambda: query(server.url(), statement), SERVER_TIMEOUT):
+    if not holds_within_blocking(lambda: query(server.url(), statement), SERVER_TIMEOUT):
         raise TimeoutError(f"{server} returned no row for {statement}: {server.log_tail()}")
 
 

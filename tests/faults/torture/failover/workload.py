@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import random
 import time
@@ -23,6 +22,7 @@ from syncpoint import (
     TransactionError,
 )
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
+from tests.faults.timing import pace
 from tests.faults.torture.failover.model import DATABASES, ClientPlan, Kind, Outcome, Response
 
 SETTINGS = Settings(timeout=6, timeout_max=10, retention=120, sweep_interval=0.5, retry_most=1)
@@ -112,7 +112,7 @@ class Workload:
         has_committed = False
         try:
             async with self.coordinator.lock(name, ttl=LOCK_TTL, wait=LOCK_TTL) as lock:
-                await asyncio.sleep(delay)
+                await pace(delay)
                 async with self.coordinator.transaction():
                     await self._write(databases, operation, "fenced", name=name, lock=lock)
                 has_committed = True
@@ -167,6 +167,6 @@ class Workload:
                 await self.databases["ledger"].barriers.create()
             except (TransactionError, DatabaseUnavailable, psycopg.Error) as error:
                 logging.warning("cannot open yet: %s", error)
-                await asyncio.sleep(0.5)
+                await pace(0.5)
             else:
                 return
