@@ -28,17 +28,20 @@ from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.invariants import CaseEvidence, CaseState, batch_violations, violations
 from tests.faults.crash.matrix import NETWORK_FAULTS, PAUSES, SERVER_FAULTS, Case, Fault, Scenario
 from tests.faults.crash.process import Plan
+from tests.support.marks import long
 from tests.support.proxy import Fault as LinkFault
 from tests.support.proxy import Proxy
-from tests.support.servers.signals import is_process_stopped, stopped, suspend_process
+from tests.support.servers.signals import stopped, suspend_process
+from tests.support.waiting import until
 
 MAX_PROCESSES = 40
 """Each process uses two of a server's three hundred connections."""
 MAX_CONCURRENT_STARTS = 4
 """Limits concurrent start-up, so that no transaction times out before its fault."""
-TRANSACTION_TIMEOUT = 20.0
+TRANSACTION_TIMEOUT = 50.0
+"""Never meant to pass, even while a killed server restarts."""
 PAUSED_TRANSACTION_TIMEOUT = 1.5
-"""The timeout of transactions whose process or server is paused."""
+"""The timeout of transactions whose process or server is paused. See `HeldClock`."""
 
 LINK_FAULTS = {
     Fault.LOST: LinkFault.LOSE_ANSWER,
@@ -82,6 +85,15 @@ def batches(cases: Iterable[_Case], at_once: int = MAX_PROCESSES) -> Iterator[li
         while rest:
             yield rest[:at_once]
             del rest[:at_once]
+
+
+def sampled_batches(
+    cases: Iterable[_Case], group: Callable[[Iterable[_Case]], Iterable[list[_Case]]] = batches
+) -> list[object]:
+    """Return batches as test parameters. Those with the cases outside the sample are `long`."""
+    cases = list(cases)
+    sample = group(case for case in cases if case.is_always_run)
+    return [*sample, *map(long, group(case for case in cases if not case.is_always_run))]
 
 
 class RunningCase:
@@ -147,6 +159,7 @@ class Batch:
             point=case.point if log_fault or case.fault not in NETWORK_FAULTS else "",
             occurrence=case.occurrence,
             fate=fault_actions.get(case.fault, "wait"),
+            holds_clock=case.fault in PAUSES,
             key=account if case.has_key else None,
         )
 
@@ -209,9 +222,7 @@ class Batch:
             server = self.harness.servers[SERVER_FAULTS[self.fault]]
             await self._kill_and_start(server)
         elif self.fault in SERVER_FAULTS:
-            with stopped(self.harness.servers[SERVER_FAULTS[self.fault]]) as (main, *_):
-                while not is_process_stopped(main):  # MySQL's threads stop one by one
-                    await asyncio.sleep(0.001)
+            with stopped(self.harness.servers[SERVER_FAULTS[self.fault]]):
                 for running in self.all:
                     running.alive.go_on()
                 await self._for_all_cases(self._wait_for_outcome)
@@ -236,10 +247,8 @@ class Batch:
     async def _wait_for_failpoint(self, running: RunningCase) -> None:
         """Wait until the process has reached the point of its fault."""
         if self.fault is Fault.SILENT:
-            loop = asyncio.get_running_loop()
-            deadline = loop.time() + self.seconds
-            while loop.time() < deadline and not any(p.fired for p in running.proxies.values()):
-                await asyncio.sleep(0.01)
+            await until(lambda: any(proxy.fired for proxy in running.proxies.values()))
+            running.alive.go_on()
         elif self.fault not in NETWORK_FAULTS:
             running.hit = await running.alive.wait_for_line("reached")
         else:
@@ -277,7 +286,7 @@ class Batch:
             await other.until("sweeping")
         else:
             assert await other.ended() == 0 and other.tagged_lines("exit") == ["0"], other.lines
-        await asyncio.sleep(deadline - loop.time())
+        await asyncio.sleep(deadline - loop.time())  # timing: their deadlines must have passed
         await asyncio.to_thread(self.harness.wait_for_branches_to_end)
         for running in self.all:
             running.alive.signal(signal.SIGCONT)
@@ -291,14 +300,17 @@ class Batch:
         """Stop every process, retrying if one of them holds the log file's lock."""
         path = self.log.partition("sqlite:///")[2]
         lock = Path(f"{path}.lock") if path else None
-        while True:
+
+        def try_to_stop() -> bool:
             for running in self.all:
                 suspend_process(running.alive.id)
             if lock is None or _is_unlocked(lock):
-                return
+                return True
             for running in self.all:
                 running.alive.signal(signal.SIGCONT)
-            await asyncio.sleep(0.02)
+            return False
+
+        await until(try_to_stop)
 
     @asynccontextmanager
     async def _proxies(self) -> AsyncIterator[None]:

@@ -28,6 +28,7 @@ from syncpoint.participants.postgres.drivers.base import ConnectionState
 from syncpoint.participants.postgres.drivers.session import DriverSession
 from syncpoint.participants.postgres.twophase.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
+from tests.faults.crash.clock import HeldClock
 
 STATEMENT_BYTES = {
     "PREPARE": b"PREPARE TRANSACTION",
@@ -74,6 +75,7 @@ class FaultTrigger:
         self.kind = kind
         self.wire = wire
         self.is_over = False
+        self.clock = HeldClock()
 
     def reach(self, point: str) -> None:
         """If the fault is due here, kill this process or wait for the test to resume it."""
@@ -87,6 +89,7 @@ class FaultTrigger:
         return self._left == 0
 
     def meet(self) -> None:
+        self.clock.release()
         self.wire.send_line("reached")
         if self.kind == "kill":
             os.kill(os.getpid(), signal.SIGKILL)

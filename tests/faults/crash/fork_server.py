@@ -28,6 +28,14 @@ ROOT = Path(__file__).parents[3]
 LINE_TIMEOUT = 60.0
 _MAX_MESSAGE_BYTES = 64 * 1024
 _END_ALL = b"end all"
+_LAZY_MODULES = (
+    "coordinator.members.files",
+    "coordinator.members.kv",
+    "coordinator.stores.etcd.grpc",
+    "participants.postgres.orm.statement_history",
+    "participants.postgres.orm.unenlisted_databases",
+    "participants.postgres.orm.unenlisted_sessions",
+)
 
 
 class ForkedProcess:
@@ -190,10 +198,10 @@ def _run_child(plan: Plan, connection: socket.socket) -> None:
 
 
 def _warm_up() -> None:
-    """Trigger the lazy imports of etcd and of the CLI, whose command fails harmlessly."""
+    """Trigger the lazy imports, including those of the CLI, whose command fails harmlessly."""
     cli.main(["recover", "--config", str(ROOT / "missing.toml")])
-    import_module("syncpoint.coordinator.members.kv")
-    import_module("syncpoint.coordinator.stores.etcd.grpc")
+    for name in _LAZY_MODULES:
+        import_module(f"syncpoint.{name}")
 
 
 if __name__ == "__main__":

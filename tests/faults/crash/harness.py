@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import secrets
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -16,12 +15,10 @@ from syncpoint.coordinator.model import TransactionId
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.faults.crash.databases import Database, DatabaseSnapshot, PostgresDatabase
 from tests.faults.crash.fork_server import ForkServer
-from tests.faults.crash.invariants import CaseState
+from tests.faults.crash.invariants import OPENING_BALANCE, CaseState
 from tests.faults.crash.matrix import PARTICIPANTS
 from tests.support.servers.postgres_versions import server_for_version
-
-WAIT_TIMEOUT = 30.0
-POLL_INTERVAL = 0.02
+from tests.support.waiting import until_blocking
 
 
 @contextmanager
@@ -77,17 +74,23 @@ class CrashHarness:
 
     def wait_for_sessions_to_end(self) -> None:
         """Wait until exited processes' sessions are gone, so that their statements are final."""
-        for database in self.databases.values():
-            _wait_for_none(database.has_sessions)
+        until_blocking(lambda: not any(each.has_sessions() for each in self.databases.values()))
 
     def wait_for_branches_to_end(self) -> None:
         """Wait until only the foreign branches are prepared."""
-        for database in self.databases.values():
-            _wait_for_none(database.prepared)
+        until_blocking(lambda: not any(each.prepared() for each in self.databases.values()))
 
     def prepared(self) -> dict[str, list[str]]:
         """Return the prepared branches by participant, except the foreign ones."""
         return {name: database.prepared() for name, database in self.databases.items()}
+
+    def balance_changes(self, accounts: Sequence[str]) -> tuple[list[int], list[int]]:
+        """Return each database's distinct balance changes. Half of the transfers must be whole."""
+        balances = [database.snapshot().balances for database in self.databases.values()]
+        taken, given = ([each[name] - OPENING_BALANCE for name in accounts] for each in balances)
+        assert taken == [-change for change in given]
+        assert sum(map(bool, taken)) == len(accounts) // 2, taken
+        return sorted(set(taken)), sorted(set(given), reverse=True)
 
     def config(self, log: str, timeout: float) -> Path:
         """Write a configuration file for `syncpoint recover`."""
@@ -114,13 +117,6 @@ class CrashHarness:
             }
         finally:
             await coordinator.close()
-
-
-def _wait_for_none(find: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_TIMEOUT
-    while found := find():
-        assert time.monotonic() < deadline, f"timed out: {find.__name__}() still returns {found}"
-        time.sleep(POLL_INTERVAL)
 
 
 async def _read_case_state(

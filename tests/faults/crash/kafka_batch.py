@@ -11,14 +11,10 @@ import msgspec
 from tests.faults.crash.batch import LINK_FAULTS, Batch, BatchResult, cut_by_reset
 from tests.faults.crash.kafka_harness import KafkaCrashHarness, new_topic_name
 from tests.faults.crash.kafka_matrix import EVENTS, KafkaCase
-from tests.faults.crash.matrix import NETWORK_FAULTS, PAUSES, Case, Fault
+from tests.faults.crash.matrix import NETWORK_FAULTS, Case, Fault
 from tests.faults.crash.process import Plan
 from tests.support.participants.kafka.sending import wait_for_markers
 from tests.support.proxy import Proxy
-
-TRANSACTION_TIMEOUT = 50.0
-"""A killed broker takes five seconds to restart, and longer on a busy machine."""
-PAUSED_TRANSACTION_TIMEOUT = 5.0
 
 END_TXN_BYTES = struct.pack(">hhh", 26, 5, 0)
 """EndTxn v5, and the upper half of a small correlation id."""
@@ -36,9 +32,6 @@ class KafkaBatch(Batch):
         self.mode = cases[0].mode
         self.topic = new_topic_name()
         super().__init__(harness, list(cases), planted)
-
-    def _seconds(self) -> float:
-        return PAUSED_TRANSACTION_TIMEOUT if self.fault in PAUSES else TRANSACTION_TIMEOUT
 
     def _plan(self, case: Case, account: str) -> Plan:
         number = int(account.rpartition("-")[2])

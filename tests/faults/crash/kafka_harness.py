@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 from collections.abc import Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -20,11 +19,12 @@ from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.config import KafkaMode
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.transactional_ids import IdAssignment
-from tests.faults.crash.harness import POLL_INTERVAL, WAIT_TIMEOUT, CrashHarness
+from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.invariants import CaseState
 from tests.faults.crash.kafka_matrix import EVENTS
 from tests.support.participants.kafka.sending import ids_in_states, wait_for_markers
 from tests.support.servers.kafka import new_topic, read_visible, stable_offset_lag
+from tests.support.waiting import until_blocking
 
 _T = TypeVar("_T")
 
@@ -87,10 +87,7 @@ class KafkaCrashHarness(CrashHarness):
 
     def wait_for_branches_to_end(self) -> None:
         super().wait_for_branches_to_end()
-        deadline = time.monotonic() + WAIT_TIMEOUT
-        while run_in_thread(self._open()):
-            assert time.monotonic() < deadline, "a branch of the topic did not end"
-            time.sleep(POLL_INTERVAL)
+        until_blocking(lambda: not run_in_thread(self._open()))
 
     def prepared(self) -> dict[str, list[str]]:
         return super().prepared() | {EVENTS: run_in_thread(self._open_or_waited_for())}

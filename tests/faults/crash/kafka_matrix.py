@@ -53,13 +53,20 @@ class KafkaCase(Case, frozen=True, kw_only=True):
     def is_always_run(self) -> bool:
         """Whether `make test` runs this case.
 
-        For a killed broker, it runs only the cases whose failure readers could see. A no vote
-        precedes the decision, so one mode covers both.
+        It kills the process at every boundary of a commit, except those of the first votes in the
+        second mode, and at one boundary of each abort. Most other faults run in one mode, and a
+        killed broker only where readers could see a failure.
         """
-        if self.fault is not Fault.BROKER_KILLED:
-            return self.way is not Scenario.VOTE_NO or self.mode is KafkaMode.PREPARED
-        last = self.occurrence == 3 and self.point != "prepare:before"
-        return self.way is Scenario.COMMIT and (last or self.point.startswith(("decide", "ask")))
+        if self.way is not Scenario.COMMIT:
+            is_first = (self.point, self.occurrence) == ("rollback:before", 1)
+            return self.fault is Fault.KILLED and is_first
+        if self.fault is Fault.PAUSED:
+            return self.mode is KafkaMode.LAST_RESOURCE
+        if self.fault is Fault.BROKER_KILLED:
+            last = self.occurrence == 3 and self.point != "prepare:before"
+            return self.mode is KafkaMode.PREPARED and (last or self.point.startswith("decide"))
+        is_vote = self.point.startswith(("note", "prepare")) and self.occurrence < 3
+        return not (self.decider and (is_vote or self.fault is Fault.CUT))
 
     @property
     def is_decided(self) -> bool:

@@ -77,6 +77,8 @@ EXCLUDED_CASES = {
     "carry": "the log stands in no participant here: test_shared_log_crash.py",
 }
 """The combinations that the matrix leaves out, with the reasons."""
+NOT_IN_THE_MATRIX = {"report", "ask", "record-answer", "carry"}
+"""The effects among them."""
 
 _PREPARES = [(f"prepare:{when}", n) for when in ("before", "after") for n in (1, 2)]
 _DECISION = [("decide:before", 1), ("decide:after", 1)]
@@ -124,6 +126,9 @@ STATEMENTS: dict[Scenario, list[tuple[str, str]]] = {
 }
 """The protocol statements that each participant sends in each scenario."""
 
+_COMMITS_TO_SAMPLE = (Scenario.COMMIT, Scenario.ONE_PHASE)
+_DISTINCT_PATHS = (Scenario.KEYED, Scenario.ABORT, Scenario.VOTE_NO)
+
 
 class Case(msgspec.Struct, frozen=True):
     """One fault at one boundary of one scenario."""
@@ -151,13 +156,23 @@ class Case(msgspec.Struct, frozen=True):
 
     @property
     def is_always_run(self) -> bool:
-        """Whether `make test` runs this case.
+        """Whether `make test` runs this case. `make test-long` and `make crash` run all.
 
-        For scenarios that differ only in how they write, it runs kills and lost messages. `python
-        -m tests.faults.crash --all` runs the other faults.
+        It kills the process at every boundary of each distinct path through the protocol, and
+        around the decision of the other scenarios. Other faults apply to a commit in two phases and
+        a commit in one, and a few of them to a rollback.
         """
-        alike = self.way in (Scenario.THREAD, Scenario.EXAMINED, Scenario.KEYED)
-        return not alike or self.fault in (Fault.KILLED, Fault.LOST, Fault.CUT)
+        if self.fault is Fault.KILLED:
+            is_distinct = self.way in _DISTINCT_PATHS and " " not in self.point
+            is_at_decision = (self.point, self.occurrence) in _DECISION
+            return self.way in _COMMITS_TO_SAMPLE or is_distinct or is_at_decision
+        if self.fault is Fault.SECOND_PAUSED:
+            return False
+        if self.way is Scenario.VOTE_NO:
+            return self.point in ("rollback:before", f"{ACCOUNTS} ROLLBACK PREPARED")
+        if self.fault is Fault.PAUSED and self.way is Scenario.KEYED:
+            return (self.point, self.occurrence) in _DECISION
+        return self.way in _COMMITS_TO_SAMPLE
 
     @property
     def is_inside_the_file(self) -> bool:

@@ -11,7 +11,7 @@ from typing import Any
 from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
 from syncpoint.coordinator.model import Xid
 from syncpoint.participants.mysql.statements import format_xa_id
-from tests.faults.crash.batch import Batch, batches
+from tests.faults.crash.batch import TRANSACTION_TIMEOUT, Batch, batches
 from tests.faults.crash.databases import (
     FOREIGN_GIDS,
     SNAPSHOT_QUERIES,
@@ -26,9 +26,8 @@ from tests.faults.crash.mysql_matrix import MySQLCase
 from tests.faults.crash.mysql_process import STATEMENT_BYTES
 from tests.support.servers.mysql import MySQLDatabase, reset_server
 
-TRANSACTION_TIMEOUT = 50.0
-"""A killed MySQL server takes seconds to restart, and longer on a busy machine."""
 PAUSED_TRANSACTION_TIMEOUT = 5.0
+"""Longer than for PostgreSQL, because the server derives `wait_timeout` from it."""
 
 SCHEMA = (
     "CREATE TABLE account (id varchar(64) PRIMARY KEY, balance int NOT NULL)",

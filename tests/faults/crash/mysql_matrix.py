@@ -49,6 +49,7 @@ Scenarios whose path through the adapter does not depend on the order run in one
 """
 
 _SERVER_KILLS = (Fault.FIRST_KILLED, Fault.SECOND_KILLED)
+_DISTINCT_PATHS = (Scenario.COMMIT, Scenario.READER, Scenario.VOTE_NO)
 _ALWAYS_RUN = {(LEDGER, Scenario.COMMIT), (ACCOUNTS, Scenario.ONE_PHASE)}
 
 
@@ -74,18 +75,19 @@ class MySQLCase(Case, frozen=True, kw_only=True):
     def is_always_run(self) -> bool:
         """Whether `make test` runs this case.
 
-        It kills the process at every statement of every scenario, and applies the other faults to
-        a commit in two phases and a commit in one.
+        It kills the process after every statement of a commit in two phases and in one, of a reader
+        and of an abort, in either order. The other faults apply to the statements of the commits.
         """
+        is_after_statement = self.point.endswith(":answered")
         if self.fault is Fault.KILLED and (
-            self.point.endswith(":answered") or self.way is Scenario.ABORT
+            self.way is Scenario.ABORT or (is_after_statement and self.way in _DISTINCT_PATHS)
         ):
             return True
         if (self.mysql, self.way) not in _ALWAYS_RUN or self.is_inside_the_file:
             return False
-        if self.fault in SERVER_FAULTS:
-            return self.hits_mysql_server and self.fault in _SERVER_KILLS
-        return self.fault is not Fault.SILENT
+        if self.fault in (Fault.KILLED, Fault.LOST, Fault.CUT):
+            return True
+        return self.mysql == LEDGER and is_after_statement  # a pause, or a kill of the server
 
     @property
     def outcomes(self) -> frozenset[str]:

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import threading
 import time
 from collections.abc import Iterator
 
@@ -42,10 +43,10 @@ from tests.faults.crash.fault_injection import ControlChannel
 from tests.faults.crash.kafka_matrix import SENT
 from tests.faults.crash.matrix import Scenario
 from tests.faults.crash.mysql_process import MixedApplication, patch_mysql_statements
+from tests.support.waiting import until
 
 AMOUNT = 30
 POOL_SIZE = 2
-FORGET_TIMEOUT = 10.0
 TAKE = f"UPDATE account SET balance = balance - {AMOUNT} WHERE id = %s"
 GIVE = f"UPDATE account SET balance = balance + {AMOUNT} WHERE id = %s"
 MARK = "INSERT INTO marker (transaction, account) VALUES (%s, %s)"
@@ -73,6 +74,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """kill, wait, lose or refuse. The last two apply to log calls."""
     key: str | None = None
     timeout: float = 20.0
+    holds_clock: bool = False
+    """Whether the deadline waits for the failpoint, or without one for a line from the test."""
     config: str = ""
     """The file that `syncpoint recover` reads."""
     many: tuple[str, ...] = ()
@@ -128,7 +131,9 @@ def _recover(plan: Plan, wire: ControlChannel) -> None:
     """Run `syncpoint recover` with its output redirected to the test."""
     for descriptor in (1, 2):
         os.dup2(wire.descriptor, descriptor)
-    code = cli.main(["recover", "--config", plan.config, "--wait", "30"])
+    # A planted bug may leave branches that no wait completes. Two rounds run in any case.
+    wait = "1" if plan.planted else "30"
+    code = cli.main(["recover", "--config", plan.config, "--wait", wait])
     wire.send_line("exit", code)
 
 
@@ -247,19 +252,27 @@ async def _serve(plan: Plan, wire: ControlChannel) -> None:
         fault_injection.install(trigger, urls, service.coordinator.engine().log)
     service.send_line("open")
     wire.wait()  # the deadline must not pass while other processes start
+    if plan.holds_clock:
+        _hold_clock(plan, trigger)
     started = time.monotonic()
     outcome = await service.run_for_outcome()
     service.send_line("took", f"{time.monotonic() - started:.3f}")
     service.send_line("told", *outcome)
     if plan.point.startswith("forget"):
-        # Completion records are written in batches. A pause at the point may outlast the deadline.
-        deadline = time.monotonic() + FORGET_TIMEOUT
-        while not trigger.is_over:
-            assert time.monotonic() < deadline, f"{plan.point} was not reached"
-            await asyncio.sleep(0.01)
+        await until(lambda: trigger.is_over)  # completion records are written in batches
     drivers = service.coordinator.engine().drivers
     await service.coordinator.close()
     service.send_line("left", *drivers)
+
+
+def _hold_clock(plan: Plan, trigger: fault_injection.FaultTrigger) -> None:
+    def release_on_request() -> None:
+        trigger.wire.wait()
+        trigger.clock.release()
+
+    trigger.clock.hold_after(plan.timeout / 3)
+    if not plan.point:
+        threading.Thread(target=release_on_request, daemon=True).start()
 
 
 async def _leave_in_doubt(plan: Plan, wire: ControlChannel) -> None:
@@ -277,11 +290,10 @@ async def _leave_in_doubt(plan: Plan, wire: ControlChannel) -> None:
             await all_have_worked.wait()  # or other sweeps would complete the first ones
 
     tasks = [asyncio.create_task(one(account)) for account in plan.many]
-    while len(waiting) < count:
-        await asyncio.sleep(0.01)
-        for task in tasks:
-            if task.done():
-                task.result()
+    await until(lambda: len(waiting) == count or any(task.done() for task in tasks))
+    for task in tasks:
+        if task.done():
+            task.result()
     wire.send_line("reached", time.monotonic())
     os.kill(os.getpid(), signal.SIGKILL)
 

@@ -12,6 +12,7 @@ import os
 import random
 import resource
 import signal
+import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -42,7 +43,40 @@ from syncpoint.coordinator.model import (
     id_floor,
 )
 
+ROOT = Path(__file__).parents[3]
 MEMBER = MemberId("00000000000000aa")
+
+
+class Process(subprocess.Popen[str]):
+    """A process that runs this module, controlled through lines and killed on exit."""
+
+    def __init__(self, mode: str, path: Path, *arguments: object) -> None:
+        module = [sys.executable, "-W", "ignore", "-m", "tests.faults.crash.sqlite_process"]
+        super().__init__(
+            [*module, mode, str(path), *map(str, arguments)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+            cwd=ROOT,
+        )
+
+    def line(self) -> str:
+        assert self.stdout is not None
+        return self.stdout.readline().rstrip("\n")
+
+    def lines(self) -> list[str]:
+        """Return the remaining output, once the process has exited."""
+        assert self.stdout is not None
+        return self.stdout.read().splitlines()
+
+    def go_on(self) -> None:
+        assert self.stdin is not None
+        self.stdin.write("\n")
+        self.stdin.flush()
+
+    def __exit__(self, *reason: object) -> None:
+        self.kill()
+        super().__exit__(None, None, None)
 
 
 def transaction_id(identity: LogIdentity, number: int) -> TransactionId:

@@ -1,26 +1,25 @@
-"""Recovery of hundreds of in-doubt branches uses bounded resources.
+"""Recovery of many in-doubt branches uses bounded resources.
 
 Half of the transactions are decided. Recovery reads the log in pages and stays within its
-connection pool. The rate is printed but not checked.
+connection pool.
 """
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 import signal
-import time
 
 import pytest
 
 from tests.faults.crash.harness import CrashHarness
-from tests.faults.crash.invariants import OPENING_BALANCE
 from tests.faults.crash.process import AMOUNT, POOL_SIZE, Plan
-from tests.support.servers.postgres import query, sessions
+from tests.support.marks import long
+from tests.support.servers.postgres import sessions
+from tests.support.waiting import until
 
 OWN_CONNECTIONS = 4
 """The connections that a participant uses for phase two, in addition to its pool."""
-PAGE = 20
+PAGE = 10
 
 
 async def leave_in_doubt(harness: CrashHarness, plan: Plan, processes: int, each: int) -> list[str]:
@@ -39,10 +38,10 @@ async def leave_in_doubt(harness: CrashHarness, plan: Plan, processes: int, each
 
 
 @pytest.mark.parametrize(
-    ("who", "processes"), [("recover", 5), ("sweeper", 2)], ids=["syncpoint recover", "a service"]
+    ("who", "processes"), [("recover", 2), ("sweeper", 1), long("recover", 5), long("sweeper", 2)]
 )
 async def test_recovery_drains_backlog_with_bounded_connections(
-    crash_harness: CrashHarness, who: str, processes: int, capsys: pytest.CaptureFixture[str]
+    crash_harness: CrashHarness, who: str, processes: int
 ) -> None:
     log = f"sqlite:///{crash_harness.folder / secrets.token_hex(4)}.db"
     plan = Plan(log=log, role=who, page=PAGE, **crash_harness.direct)
@@ -50,45 +49,26 @@ async def test_recovery_drains_backlog_with_bounded_connections(
     branches = sum(len(gids) for gids in crash_harness.prepared().values())
     assert branches == 2 * len(account_ids)
     # The backends of the killed processes exit asynchronously and must not count as recovery's.
-    async with asyncio.timeout(60):
-        while any(sessions(url) for url in crash_harness.direct.values()):
-            await asyncio.sleep(0.01)
+    await until(lambda: not any(map(sessions, crash_harness.direct.values())))
 
     config = str(crash_harness.config(log, plan.timeout))
-    started = time.monotonic()
     process = await crash_harness.nursery.start(
         Plan(log=log, role=who, page=PAGE, config=config, **crash_harness.direct)
     )
-    max_sessions = 0
-    while any(crash_harness.prepared().values()):
-        assert time.monotonic() < started + 60
-        max_sessions = max(max_sessions, *(sessions(url) for url in crash_harness.direct.values()))
-        await asyncio.sleep(0.01)
-    seconds = time.monotonic() - started
+    counts = []
+
+    def sample_until_recovered() -> bool:
+        counts.extend(map(sessions, crash_harness.direct.values()))
+        return not any(crash_harness.prepared().values())
+
+    await until(sample_until_recovered)
     if who == "sweeper":  # `syncpoint recover` ends by itself
         process.go_on()
     await process.ended()
-    with capsys.disabled():
-        print(
-            f"\n{who}: {branches} branches in {seconds:.2f} s, at most {max_sessions} connections"
-        )
 
-    assert 0 < max_sessions <= POOL_SIZE + OWN_CONNECTIONS
+    assert 0 < max(counts) <= POOL_SIZE + OWN_CONNECTIONS
     if who == "recover":
         assert process.tagged_lines("exit") == ["0"], process.lines
         half = len(account_ids) // 2
         assert f"{half} committed, {half} rolled back, 0 still in doubt" in "".join(process.lines)
-    assert balance_changes(crash_harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
-
-
-def balance_changes(harness: CrashHarness, account_ids: list[str]) -> tuple[list[int], list[int]]:
-    """Return each database's distinct balance changes, and assert that the two sides match."""
-    names = ", ".join(f"'{account}'" for account in account_ids)
-    statement = f"SELECT id, balance FROM account WHERE id IN ({names})"
-    changed = [
-        {account: int(str(balance)) - OPENING_BALANCE for account, balance in query(url, statement)}
-        for url in harness.direct.values()
-    ]
-    assert all(changed[0][account] == -changed[1][account] for account in account_ids)
-    assert sum(change != 0 for change in changed[0].values()) == len(account_ids) // 2, changed
-    return sorted(set(changed[0].values())), sorted(set(changed[1].values()), reverse=True)
+    assert crash_harness.balance_changes(account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])

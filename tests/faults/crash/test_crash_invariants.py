@@ -12,12 +12,17 @@ from syncpoint.coordinator.model import Status
 from syncpoint.testing import POINTS
 from tests.faults.crash.batch import Batch
 from tests.faults.crash.harness import CrashHarness
-from tests.faults.crash.invariants import CaseEvidence, CaseState, batch_violations, violations
-from tests.faults.crash.matrix import BOUNDARIES, Case, Fault, Scenario, all_cases
+from tests.faults.crash.invariants import CaseEvidence, batch_violations, violations
+from tests.faults.crash.matrix import (
+    BOUNDARIES,
+    NOT_IN_THE_MATRIX,
+    Case,
+    Fault,
+    Scenario,
+    all_cases,
+)
 from tests.faults.crash.planted_bugs import PLANTED
-
-BOTH = frozenset({"accounts", "ledger"})
-NOT_IN_THE_MATRIX = {"report", "ask", "record-answer", "carry"}
+from tests.faults.crash.sample_state import BOTH, committed_state
 
 
 @pytest.mark.parametrize("name", PLANTED)
@@ -46,20 +51,6 @@ def test_matrix_covers_every_effect_boundary() -> None:
     for fault in set(Fault) - {Fault.BROKER_KILLED}:
         met = {case.point.partition(":")[0] for case in all_cases() if case.fault is fault}
         assert met, fault
-
-
-def committed_state(**changes: object) -> CaseState:
-    """Return the state of a completed, committed transfer, with the given changes."""
-    fine = CaseState(
-        balance={"accounts": 70, "ledger": 130},
-        markers={"accounts": ["one"], "ledger": ["one"]},
-        prepared={"accounts": [], "ledger": []},
-        locked=frozenset(),
-        verdict="commit",
-        named=BOTH,
-        status=Status.COMMITTED,
-    )
-    return msgspec.structs.replace(fine, **changes)
 
 
 VALID_EVIDENCE = CaseEvidence(

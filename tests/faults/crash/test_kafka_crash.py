@@ -11,24 +11,21 @@ import pytest
 from syncpoint.coordinator.model import Status
 from syncpoint.participants.kafka.config import KafkaMode
 from syncpoint.testing import POINTS
+from tests.faults.crash.batch import sampled_batches
 from tests.faults.crash.invariants import DELEGATED, CaseEvidence, violations
 from tests.faults.crash.kafka_batch import KafkaBatch
 from tests.faults.crash.kafka_harness import KafkaCrashHarness, pairs
 from tests.faults.crash.kafka_matrix import MODES, KafkaCase, boundaries, kafka_batches, kafka_cases
 from tests.faults.crash.kafka_planted_bugs import PLANTED
 from tests.faults.crash.matrix import Fault, Scenario
-from tests.faults.crash.test_crash_invariants import committed_state
-from tests.support.marks import long
+from tests.faults.crash.sample_state import committed_state
 
-BATCHES = list(kafka_batches(each for each in kafka_cases() if each.is_always_run))
-LONG_BATCHES = {(KafkaMode.LAST_RESOURCE, Fault.BROKER_KILLED), (KafkaMode.PREPARED, Fault.PAUSED)}
-"""The two slowest faults run in one mode each in `make test`."""
 NEVER_MET = {"one-phase", "report", "carry"}
 
 
 @pytest.mark.parametrize(
     "cases",
-    [long(b) if (b[0].mode, b[0].fault) in LONG_BATCHES else b for b in BATCHES],
+    sampled_batches(kafka_cases(), kafka_batches),
     ids=lambda cases: f"{cases[0].mode}, {cases[0].fault}, {len(cases)} cases",
 )
 async def test_kafka_faults_preserve_invariants(

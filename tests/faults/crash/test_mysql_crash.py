@@ -8,20 +8,18 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.testing import POINTS
-from tests.faults.crash.matrix import Fault
+from tests.faults.crash.batch import sampled_batches
+from tests.faults.crash.matrix import NOT_IN_THE_MATRIX, Fault
 from tests.faults.crash.mysql_harness import MySQLBatch, mysql_batches
 from tests.faults.crash.mysql_matrix import STATEMENTS, mysql_cases
 from tests.faults.crash.mysql_planted_bugs import PLANTED
-from tests.faults.crash.test_crash_invariants import NOT_IN_THE_MATRIX
-from tests.support.marks import long
 
 ALWAYS_RUN = [case for case in mysql_cases() if case.is_always_run]
-LONG = [case for case in mysql_cases() if not case.is_always_run]
 
 
 @pytest.mark.parametrize(
     "cases",
-    [*mysql_batches(ALWAYS_RUN), *map(long, mysql_batches(LONG))],
+    sampled_batches(mysql_cases(), mysql_batches),
     ids=lambda cases: f"mysql {cases[0].mysql}, {cases[0].fault}, {len(cases)} cases",
 )
 async def test_mysql_faults_preserve_invariants(harnesses_with_mysql, cases):

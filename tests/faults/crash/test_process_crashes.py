@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.faults.crash.batch import Batch, batches
+from tests.faults.crash.batch import Batch, sampled_batches
 from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.matrix import Case, Fault, all_cases
 
 FAULTS = (Fault.KILLED, Fault.PAUSED)
-BATCHES = list(batches(each for each in all_cases() if each.is_always_run and each.fault in FAULTS))
+BATCHES = sampled_batches(case for case in all_cases() if case.fault in FAULTS)
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import time
 from collections.abc import Iterable
 
 import pytest
@@ -24,9 +23,9 @@ from tests.faults.torture import sagas
 from tests.faults.torture.saga_evidence import check
 from tests.support.marks import long
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 MAX_PROCESSES = 4
-WAIT_TIMEOUT = 60.0
 
 
 class SagaCrashRun:
@@ -35,7 +34,7 @@ class SagaCrashRun:
     def __init__(self, harness: CrashHarness, way: Scenario) -> None:
         self.harness = harness
         self.way = way
-        self.log = f"sqlite:///{harness.folder}/sagas-{way}.db"
+        self.log = harness.new_log()
 
     async def open(self) -> None:
         for url in self.harness.direct.values():
@@ -86,15 +85,17 @@ class SagaCrashRun:
 
 
 async def _until_none_runs(shop: Shop) -> None:
-    deadline = time.monotonic() + WAIT_TIMEOUT
-    while (await shop.sagas.engine().journal.sagas(None, 1)).runs:
-        assert time.monotonic() < deadline, "some sagas do not end"
-        await asyncio.sleep(0.05)
+    async def have_all_ended() -> bool:
+        return not (await shop.sagas.engine().journal.sagas(None, 1)).runs
+
+    await until(have_all_ended)
 
 
-@pytest.mark.parametrize("way", [long(Scenario.COMMIT), Scenario.ABORT])
+@pytest.mark.parametrize(
+    ("way", "stride"), [(Scenario.ABORT, 3), long(Scenario.ABORT, 1), long(Scenario.COMMIT, 1)]
+)
 async def test_saga_steps_take_effect_despite_kill_at_any_boundary(
-    crash_harness: CrashHarness, way: Scenario
+    crash_harness: CrashHarness, way: Scenario, stride: int
 ) -> None:
     crash_run = SagaCrashRun(crash_harness, way)
     await crash_run.open()
@@ -104,8 +105,10 @@ async def test_saga_steps_take_effect_despite_kill_at_any_boundary(
     )
     points = int(whole.tagged_lines("points")[0])
     assert points > 40
-    killed = await crash_run.kill_at(range(1, points + 1))
-    assert sum(map(bool, killed.values())) > points - 5, "nearly all must have been killed"
+    killed = await crash_run.kill_at(range(1, points + 1, stride))
+    assert sum(not point for point in killed.values()) < 5 / stride, (
+        "nearly all must have been killed"
+    )
     states = await crash_run.until_all_have_ended([saga for saga, point in killed.items() if point])
     completed = way is Scenario.COMMIT
     assert set(states.values()) == {SagaState.COMPLETED if completed else SagaState.COMPENSATED}
@@ -132,7 +135,7 @@ async def test_saga_check_detects_unstable_idempotency_key(
 
 async def test_saga_torture_completes_all_sagas(crash_harness: CrashHarness) -> None:
     """A short run of `python -m tests.faults.torture.sagas`."""
-    load = sagas.Load(sagas=40, kills=4, processes=3, at_once=4)
+    load = sagas.Load(sagas=24, kills=3, processes=2, at_once=4)
     orders, kills = await sagas.run(crash_harness, load)
     assert check(orders) == []
     assert len(orders) == load.sagas

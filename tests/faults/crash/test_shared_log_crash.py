@@ -18,19 +18,11 @@ from tests.faults.crash.batch import Batch
 from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.matrix import BOUNDARIES, Case, Fault, Scenario
 from tests.faults.crash.process import AMOUNT, Plan
-from tests.faults.crash.test_crash_backlog import balance_changes
 from tests.support.marks import long
 from tests.support.servers.etcd import new_prefix
 from tests.support.servers.postgres import new_log
 
 SURVIVORS = 2
-CASES = [
-    Case(way, point, occurrence, Fault.KILLED)
-    for way in (Scenario.COMMIT, Scenario.KEYED)
-    for point, occurrence in BOUNDARIES[way]
-]
-
-
 COLOCATED_BOUNDARIES = [("carry:before", 1), ("carry:after", 1)]
 """For a log in the ledger's database, whose commit records the decision."""
 
@@ -44,8 +36,12 @@ def log(request: pytest.FixtureRequest, crash_harness: CrashHarness) -> str:
     return new_log(crash_harness.servers[0])
 
 
-async def test_shared_log_kills_preserve_invariants(crash_harness: CrashHarness, log: str) -> None:
-    (await Batch(crash_harness, CASES, log=log).run()).check()
+@pytest.mark.parametrize("way", [long(Scenario.COMMIT), Scenario.KEYED])
+async def test_shared_log_kills_preserve_invariants(
+    crash_harness: CrashHarness, log: str, way: Scenario
+) -> None:
+    cases = [Case(way, point, occurrence, Fault.KILLED) for point, occurrence in BOUNDARIES[way]]
+    (await Batch(crash_harness, cases, log=log).run()).check()
 
 
 def colocated_cases(*scenarios: Scenario, fault: Fault = Fault.KILLED) -> list[Case]:
@@ -91,8 +87,11 @@ async def test_stock_server_kills_preserve_invariants(
     (await Batch(harness, cases, log=log).run()).check()
 
 
-async def test_colocated_commit_kills_preserve_invariants(crash_harness: CrashHarness) -> None:
-    cases = colocated_cases(Scenario.COMMIT, Scenario.EXAMINED, Scenario.KEYED)
+@pytest.mark.parametrize("way", [Scenario.COMMIT, long(Scenario.EXAMINED), long(Scenario.KEYED)])
+async def test_colocated_commit_kills_preserve_invariants(
+    crash_harness: CrashHarness, way: Scenario
+) -> None:
+    cases = colocated_cases(way)
     log = f"{crash_harness.direct['ledger']}?schema=log_{secrets.token_hex(4)}"
     (await Batch(crash_harness, cases, log=log).run()).check()
 
@@ -110,7 +109,7 @@ async def test_survivors_recover_branches_of_killed_process(
     killed = await crash_harness.nursery.start(msgspec.structs.replace(plan, role="crowd"))
     assert await killed.ended() == -signal.SIGKILL, crash_harness.nursery.errors()
     await asyncio.to_thread(crash_harness.wait_for_branches_to_end)
-    assert balance_changes(crash_harness, account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
+    assert crash_harness.balance_changes(account_ids) == ([-AMOUNT, 0], [AMOUNT, 0])
     for survivor in survivors:
         survivor.go_on()
         assert await survivor.ended() == 0, crash_harness.nursery.errors()

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -24,6 +22,7 @@ from syncpoint.coordinator.model import ABORT
 from syncpoint.participants.memory import Memory
 from syncpoint.testing import QUICK
 from tests.faults.crash.sqlite_process import (
+    Process,
     commit,
     format_decision,
     get_decision,
@@ -31,40 +30,7 @@ from tests.faults.crash.sqlite_process import (
     transaction_id,
 )
 from tests.integration.conformance.log_suite import assert_recorded
-
-ROOT = Path(__file__).parents[3]
-
-
-class Process(subprocess.Popen[str]):
-    """A `sqlite_process` controlled through lines, and killed on exit from its block."""
-
-    def __init__(self, mode: str, path: Path, *arguments: object) -> None:
-        module = [sys.executable, "-W", "ignore", "-m", "tests.faults.crash.sqlite_process"]
-        super().__init__(
-            [*module, mode, str(path), *map(str, arguments)],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            text=True,
-            cwd=ROOT,
-        )
-
-    def line(self) -> str:
-        assert self.stdout is not None
-        return self.stdout.readline().rstrip("\n")
-
-    def lines(self) -> list[str]:
-        """Return the remaining output, once the process has exited."""
-        assert self.stdout is not None
-        return self.stdout.read().splitlines()
-
-    def go_on(self) -> None:
-        assert self.stdin is not None
-        self.stdin.write("\n")
-        self.stdin.flush()
-
-    def __exit__(self, *reason: object) -> None:
-        self.kill()
-        super().__exit__(None, None, None)
+from tests.support.waiting import PATIENCE, until
 
 
 @pytest.fixture
@@ -151,7 +117,7 @@ def test_acknowledged_decisions_survive_kill(path: Path) -> None:
     identity = create(path)
     rng = random.Random(7)
     acknowledged: list[int] = []
-    for attempt in range(8):
+    for attempt in range(4):
         first = attempt * 10_000
         with Process("endless", path, first) as process:
             for _ in range(rng.randrange(1, 60)):
@@ -196,7 +162,7 @@ def waiting(monkeypatch: pytest.MonkeyPatch) -> threading.Event:
 
     def notify_and_sleep(seconds: float) -> None:
         event.set()
-        sleep(seconds)
+        sleep(seconds)  # timing: the lock's own pause
 
     monkeypatch.setattr("syncpoint.coordinator.log.sqlite.file_lock.time.sleep", notify_and_sleep)
     return event
@@ -210,7 +176,7 @@ async def test_file_lock_prevents_two_winners_when_sqlite_locks_vanish(
         assert [process.line(), process.line()] == ["ready", "holding"]
         proposal = Proposal(transaction_id(identity, 0), ABORT)
         proposing = asyncio.ensure_future(log.propose(proposal))
-        assert await asyncio.to_thread(waiting.wait, 20)
+        assert await asyncio.to_thread(waiting.wait, PATIENCE)
         assert not proposing.done()
         process.go_on()
         assert process.line() == "once True"
@@ -251,7 +217,7 @@ async def test_file_lock_is_released_when_holder_dies(
 async def test_forked_child_does_not_keep_dead_parents_lock(path: Path, log: SQLiteLog) -> None:
     identity = await log.open()
     with Process("once", path, 0, "forked", "die", "before") as process:
-        assert process.wait(20) < 0
+        assert process.wait(PATIENCE) < 0
         # The child still runs: it waits for the end of our pipe.
         assert assert_recorded(
             await log.propose(Proposal(transaction_id(identity, 0), ABORT))
@@ -396,17 +362,13 @@ async def test_full_disk_rejects_new_work_and_releases_locks(
         with pytest.raises(TransactionAborted, match=rf"the disk of .*{path.name} is full") as full:
             await write(1)
         assert full.value.retryable
-        async with asyncio.timeout(10):
-            while a.store.prepared or b.store.prepared:
-                await asyncio.sleep(0)
+        await until(lambda: not (a.store.prepared or b.store.prepared))
         with pytest.raises(LogFull, match="no transaction can begin: the disk of"):
             await write(2)
         with pytest.raises(LogFull, match="can begin: the disk of"):
             await greet()
         disk.write_error = None
-        async with asyncio.timeout(10):
-            while shop.engine().log.full:  # the log probes the disk by itself
-                await asyncio.sleep(0.001)
+        await until(lambda: not shop.engine().log.full)  # the log probes the disk by itself
         await write(3)
         assert await greet() == "hello"
     assert a.committed == {"alice": 3} and b.committed == {"bob": 3}

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from tests.faults.crash.harness import CrashHarness
 from tests.faults.torture.takeover import daemons_on, kill_one, percentile
-from tests.support.servers.etcd import new_prefix
+from tests.support.marks import long
+from tests.support.servers.clusters import new_logs
 
 
+@pytest.mark.parametrize(
+    ("store", "daemons", "transactions"), [("postgresql", 1, 10), long("etcd", 2, 40)]
+)
 async def test_daemons_recover_branches_of_killed_coordinator(
-    crash_harness: CrashHarness, etcd_three: EmbeddedEtcd, capsys: pytest.CaptureFixture[str]
+    crash_harness: CrashHarness, store: str, daemons: int, transactions: int
 ) -> None:
-    log = etcd_three.url(new_prefix())
-    with daemons_on(log, crash_harness, daemons=2):
-        takeover = await kill_one(crash_harness, log, transactions=40)
-    with capsys.disabled():
-        print(f"\nfirst branch after {takeover.first:.2f} s, last after {takeover.last:.2f} s")
+    with new_logs(store, crash_harness.servers[0]) as new_log:
+        log = new_log()
+        with daemons_on(log, crash_harness, daemons):
+            takeover = await kill_one(crash_harness, log, transactions)
     assert 0 < takeover.first <= takeover.last
 
 
