@@ -1,4 +1,4 @@
-"""Fixtures that install each Syncpoint version once per test process."""
+"""Fixtures that install each Syncpoint version once."""
 
 from __future__ import annotations
 
@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
+from tests.released.dependencies import build_once
 from tests.released.depot_scenario import Depot
-from tests.released.versions import SECOND, build_present, run, unpack_first, unpack_release
+from tests.released.versions import FIRST, SECOND, THIRD, build_present, install_release, run
 from tests.support.servers import paxos, postgres
 from tests.support.servers.etcd import new_prefix
 
@@ -20,21 +21,35 @@ print(bookings, barrier_table.CREATE, fence_table.CREATE, sep=";")
 
 
 @pytest.fixture(scope="session")
-def first(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def first() -> Path:
     """Version 0.1.0."""
-    return unpack_first(tmp_path_factory.mktemp("first"))
+    return install_release(FIRST)
 
 
 @pytest.fixture(scope="session")
-def second(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def second() -> Path:
     """Version 0.2.0."""
-    return unpack_release(SECOND, tmp_path_factory.mktemp("second"))
+    return install_release(SECOND)
 
 
 @pytest.fixture(scope="session")
-def present(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The current source."""
-    return build_present(tmp_path_factory.mktemp("present"))
+def third() -> Path:
+    """Version 0.3.0."""
+    return install_release(THIRD)
+
+
+@pytest.fixture(scope="session")
+def present(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The current source. The workers of a parallel run share it."""
+    base = tmp_path_factory.getbasetemp()
+    target = (base.parent if hasattr(request.config, "workerinput") else base) / "present"
+    return build_once(target, lambda scratch: build_present(scratch / "wheel"))
+
+
+@pytest.fixture
+def release(request: pytest.FixtureRequest) -> Path:
+    """An installed release. Parametrize it indirectly with "first", "second" or "third"."""
+    return request.getfixturevalue(request.param)
 
 
 @pytest.fixture

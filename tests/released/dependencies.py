@@ -10,6 +10,8 @@ import sys
 import sysconfig
 import tempfile
 import venv
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
@@ -25,17 +27,27 @@ def install_dependencies(release: Path) -> Path:
         RuntimeError: The installer failed. The message contains its output.
     """
     requirements = release / "requirements.txt"
-    digest = hashlib.sha256(requirements.read_bytes()).hexdigest()[:16]
+    return build_once(
+        cache_path("release-dependencies", requirements), partial(_install, requirements)
+    )
+
+
+def cache_path(kind: str, *inputs: Path) -> Path:
+    """Return the place in the user's cache for an installation that is made from these files."""
+    digest = hashlib.sha256(b"".join(path.read_bytes() for path in inputs)).hexdigest()[:16]
     # SOABI names the Python version and the platform, which compiled wheels depend on.
-    name = f"{sysconfig.get_config_var('SOABI')}-{digest}"
-    target = cache_directory() / "release-dependencies" / name
+    return cache_directory() / kind / f"{sysconfig.get_config_var('SOABI')}-{digest}"
+
+
+def build_once(target: Path, build: Callable[[Path], Path]) -> Path:
+    """Create and return `target`, unless it exists. `build` makes it in a scratch directory."""
     if target.exists():
         return target
     target.parent.mkdir(exist_ok=True)
-    with exclusive_file_lock(target.with_name(f"{name}.lock")):
+    with exclusive_file_lock(target.with_name(f"{target.name}.lock")):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
-                _install(requirements, Path(scratch)).rename(target)
+                build(Path(scratch)).rename(target)
     return target
 
 

@@ -12,9 +12,10 @@ from typing import Any
 import pytest
 
 from tests.released.lra_scenario import Daemon, finish_actions, leave_actions, serve_participants
-from tests.released.processes import Process, RemoteError, until
+from tests.released.processes import Process, RemoteError
 from tests.released.versions import SECOND, run
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until_blocking
 
 PROGRAM = SECOND / "depot.py"
 
@@ -85,7 +86,7 @@ def raises(name: str) -> pytest.RaisesExc[RemoteError]:
 
 def waits_for(process: Process, saga: str, text: str) -> list[str]:
     """Wait until the saga's description of its current activity contains `text`; return it."""
-    until(lambda: text in str(process.call("saga", saga, "doing")))
+    until_blocking(lambda: text in str(process.call("saga", saga, "doing")))
     return process.call("saga", saga, "doing")
 
 
@@ -121,7 +122,7 @@ def leave_work(depot: Depot, writer: Process) -> dict[str, int]:
         writer.call("start", "order", saga, kind)
     for saga in PURCHASES:
         writer.call("start", "purchase", saga, saga == "events queued")
-    until(lambda: all(depot.attempts(saga) for saga in BLOCKED))
+    until_blocking(lambda: all(depot.attempts(saga) for saga in BLOCKED))
     for saga in ("some events", "events queued"):
         writer.call("send", saga, "paid", 1, "deposit")
         writer.call("send", saga, "approved", {"by": "ada"}, "approval")
@@ -133,7 +134,7 @@ def leave_work(depot: Depot, writer: Process) -> dict[str, int]:
     waits_for(writer, "waking", "sleep")
     waits_for(writer, "sleeping", "sleep")
     waits_for(writer, "no events", "approved")
-    until(lambda: writer.call("saga", "some events", "progress") == "approved by ada")
+    until_blocking(lambda: writer.call("saga", "some events", "progress") == "approved by ada")
     return tokens
 
 
@@ -143,7 +144,7 @@ def finish_work(depot: Depot, finisher: Process, tokens: dict[str, int]) -> None
     _check_keys(finisher)
     _check_orders(depot, finisher)
     _check_purchases(finisher)
-    until(lambda: not depot.prepared())
+    until_blocking(lambda: not depot.prepared())
     _check_bookings(depot)
 
 

@@ -1,4 +1,4 @@
-"""Record the installed source of a release, and for 0.1.0 the data that it wrote.
+"""Record the installed source of a release, and for 0.1.0 and 0.3.0 the data that it wrote.
 
 Run `python -m tests.released.keep VERSION` once per release, in a clone with the whole history.
 """
@@ -6,44 +6,56 @@ Run `python -m tests.released.keep VERSION` once per release, in a clone with th
 from __future__ import annotations
 
 import argparse
-import io
-import subprocess
+import shutil
 import tarfile
 import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.released.hotel_scenario import VARIANTS, dump_rooms, run_hotel
 from tests.released.versions import (
     COMMITS,
     FIRST,
-    ROOT,
+    THIRD,
     build_present,
+    export_commit,
     leave_shop_unfinished,
-    unpack_first,
+    unpack_release,
 )
+from tests.support.servers.mysql import MySQLDatabase, new_server
 
 EXCLUDED_SUFFIXES = ("-shm", ".lock", "lock")
 
 
 def record_source(commit: str, target: Path) -> None:
     """Archive the files that `pip install` installs from the commit."""
-    files = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
-    assert files.returncode == 0, f"{files.stderr.decode()}: `git fetch --unshallow` gets it"
     with tempfile.TemporaryDirectory() as name:
-        source, installed = Path(name, "source"), Path(name, "installed")
-        with tarfile.open(fileobj=io.BytesIO(files.stdout)) as archive:
-            archive.extractall(source, filter="data")
+        source, installed = export_commit(commit, Path(name, "source")), Path(name, "installed")
         installed.mkdir()
         pack(build_present(installed, source), target)
 
 
-def record_data(target: Path) -> None:
+def record_shop(target: Path) -> None:
     """Archive the shop directory that killed processes of 0.1.0 leave behind."""
     with tempfile.TemporaryDirectory() as name:
         version, shop = Path(name, "version"), Path(name, "shop")
         shop.mkdir()
-        leave_shop_unfinished(unpack_first(version), shop)
+        leave_shop_unfinished(unpack_release(FIRST, version), shop)
         pack(shop, target, EXCLUDED_SUFFIXES)
+
+
+def record_hotel(target: Path) -> None:
+    """Archive the hotel directories and MySQL databases that killed processes of 0.3.0 leave."""
+    with tempfile.TemporaryDirectory() as name, new_server() as server:
+        version, data = unpack_release(THIRD, Path(name, "version")), Path(name, "data")
+        data.mkdir()
+        programs = shutil.copytree(THIRD, Path(name, "hotel"))  # the journals contain this path
+        for variant in VARIANTS:
+            rooms = MySQLDatabase(server, f"hotel_{variant}")
+            server.create_database(rooms.name)
+            run_hotel(version, programs / "leave.py", data / variant, rooms)
+            dump_rooms(rooms, data / variant)
+        pack(data, target, EXCLUDED_SUFFIXES)
 
 
 def pack(folder: Path, target: Path, left_out: Sequence[str] = ("\0",)) -> None:
@@ -68,4 +80,6 @@ if __name__ == "__main__":
     release.mkdir(exist_ok=True)
     record_source(COMMITS[release], release / "source.tar.xz")
     if release == FIRST:
-        record_data(FIRST / "data.tar.xz")
+        record_shop(FIRST / "data.tar.xz")
+    elif release == THIRD:
+        record_hotel(THIRD / "data.tar.xz")

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import httpx
 
-from tests.released.processes import Process, until
+from tests.released.processes import Process
+from tests.support.waiting import until_blocking
 
 CONFIG = """
 cluster = "shop"
@@ -107,8 +108,8 @@ class Daemon(Process):
 
     def request(self, method: str, path: str, **options: object) -> httpx.Response:
         if not self._url:
-            self._url = until(self._listening_url)
-            until(lambda: self._client.get(f"{self._url}/readyz").is_success)
+            self._url = until_blocking(self._listening_url)
+            until_blocking(lambda: self._client.get(f"{self._url}/readyz").is_success)
         response = self._client.request(method, f"{self._url}/lra-coordinator/{path}", **options)
         assert response.is_success, f"{method} {path}: {response.status_code} {response.text}"
         return response
@@ -161,7 +162,9 @@ def finish_actions(daemon: Daemon, participants: Participants, ids: dict[str, st
         for name, (status, relation) in FINAL.items()
     }
     for name, (status, _) in FINAL.items():
-        until(lambda name=name: any(call[0] == "after" for call in participants.calls[name]))
+        until_blocking(
+            lambda name=name: any(call[0] == "after" for call in participants.calls[name])
+        )
         assert daemon.on(ids[name], "GET", "/status") == status
         assert set(participants.calls[name]) == expected[name]  # delivery is at least once
     assert daemon.on(ids["nested"], "GET", "/status") == "Cancelled"

@@ -6,14 +6,11 @@ import json
 import select
 import subprocess
 import tempfile
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from tests.released.versions import SECOND, TIMEOUT, command, environment
-
-T = TypeVar("T")
 
 
 class RemoteError(Exception):
@@ -23,11 +20,16 @@ class RemoteError(Exception):
 class Process:
     """Python with the given arguments on an installed version; killed when its block ends.
 
-    The programs of release 0.2.0 are importable in it.
+    The programs of the recorded release `programs` are importable in it.
     """
 
     def __init__(
-        self, version: Path, *arguments: str | Path, cwd: Path, variables: Mapping[str, str]
+        self,
+        version: Path,
+        *arguments: str | Path,
+        cwd: Path,
+        variables: Mapping[str, str],
+        programs: Path = SECOND,
     ) -> None:
         descriptor, name = tempfile.mkstemp(".stderr", dir=cwd)
         self._stderr = Path(name)
@@ -35,7 +37,7 @@ class Process:
             self._process = subprocess.Popen(
                 command(*arguments),
                 cwd=cwd,
-                env=environment(version, SECOND, **variables),
+                env=environment(version, programs, **variables),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=stderr,
@@ -76,12 +78,3 @@ class Process:
         if "error" in response:
             raise RemoteError(f"{response['error']}: {response['message']}")
         return response["result"]
-
-
-def until(condition: Callable[[], T]) -> T:
-    """Poll `condition` until it returns a true value, and return that value."""
-    deadline = time.monotonic() + TIMEOUT
-    while not (value := condition()):
-        assert time.monotonic() < deadline, "timed out waiting for the condition"
-        time.sleep(0.05)
-    return value

@@ -1,22 +1,29 @@
 """Observes the public API of an installed version, and records that of a release.
 
-`python -m tests.released.record_surface` rewrites each release's `surface.json` from the release
+`python -m tests.released.record_surface VERSION` writes a release's `surface.json` from the release
 itself. It needs a clone with the whole history, for the release's documentation.
 """
 
 from __future__ import annotations
 
+import argparse
 import ast
 import json
 import re
-import subprocess
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from tests.released.daemon import daemon
-from tests.released.versions import COMMITS, HERE, ROOT, run, unpack_data, unpack_release
+from tests.released.versions import (
+    COMMITS,
+    HERE,
+    export_commit,
+    run,
+    unpack_data,
+    unpack_release,
+)
 
 PAGES = ("logs.md", "settings.md")
 MORE_PATHS = """
@@ -93,13 +100,13 @@ def _quoted(cell: str, words: set[str]) -> list[str]:
     return [word for word in re.findall(r"`(.+?)`", cell) if word in words]
 
 
-def _released_page(release: Path, name: str) -> str:
-    """Return a documentation page of the release, or "" if the release had no such page."""
-    git = ["git", "-C", str(ROOT)]
-    commit, path = COMMITS[release], f"docs/{name}"
-    if not subprocess.check_output([*git, "ls-tree", commit, path]):
-        return ""
-    return subprocess.check_output([*git, "show", f"{commit}:{path}"], encoding="utf-8")
+def _released_pages(release: Path, version: Path, checkout: Path) -> dict[str, str]:
+    """Return the release's documentation of log events and settings; "" for a missing page."""
+    export_commit(COMMITS[release], checkout)
+    if (checkout / "docgen").exists():
+        return json.loads(run(version, HERE / "surface_pages.py", cwd=version, programs=checkout))
+    paths = (checkout / "docs" / page for page in PAGES)
+    return {path.name: path.read_text("utf-8") if path.exists() else "" for path in paths}
 
 
 def record(release: Path) -> None:
@@ -111,11 +118,12 @@ def record(release: Path) -> None:
             **observe_python(version, folder),
             **observe_json(version, folder / "commands"),
             **observe_daemon(version, folder / "daemon"),
-            **observe_text(version, {page: _released_page(release, page) for page in PAGES}),
+            **observe_text(version, _released_pages(release, version, folder / "checkout")),
         }
     (release / "surface.json").write_text(json.dumps(surface, indent=1) + "\n")
 
 
 if __name__ == "__main__":
-    for recorded_release in COMMITS:
-        record(recorded_release)
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("version", choices=[release.name for release in COMMITS])
+    record(HERE / parser.parse_args().version)

@@ -27,11 +27,13 @@ PACKAGES = ("coordinator", "participants", "saga", "syncpoint")
 PUBLIC = (
     "syncpoint",
     "syncpoint.adapter",
+    "syncpoint.alembic",
     "syncpoint.http",
     "syncpoint.kafka",
     "syncpoint.lra",
     "syncpoint.mysql",
     "syncpoint.postgres",
+    "syncpoint.schema",
     "syncpoint.testing",
     "syncpoint.testing.conformance",
     "syncpoint.testing.fixtures",
@@ -80,7 +82,7 @@ IMPORTABLE = (
 """Exported but undocumented: the names stay importable, and their members are internal."""
 NOT_CONSTRUCTED = frozenset(
     {"BlockingCoordinator", "Crash", "Fault", "GlobalTransaction", "Lock", "Round", "Scope"}
-    | {"EnlistmentHandle"}
+    | {"EnlistmentHandle", "SweepResult", "TransactionScope"}
 )
 """Classes that only Syncpoint instantiates, so their constructors are internal."""
 OFFERED_MEMBERS = {
@@ -260,6 +262,7 @@ def returned() -> dict[str, Any]:
         "Kafka.blocking": lambda: type(kafka.blocking),
         "Kafka.create_batch()": lambda: _return_class(Kafka.create_batch),
         "Memory.blocking": lambda: type(Memory("memory").blocking),
+        "MySQL.blocking": _blocking_mysql_class,
         "PostgreSQL.blocking": lambda: type(postgres.blocking),
         "Sagas.barrier()": lambda: _return_class(Sagas.barrier),
         "Sagas.blocking": lambda: type(sagas.blocking),
@@ -272,11 +275,17 @@ def returned() -> dict[str, Any]:
     for expression, find_class in classes.items():
         try:
             described = members(find_class())
-        except AttributeError:
+        except (AttributeError, ImportError):
             continue  # not in this version; the comparison reports it if a release had it
         offered = OFFERED_MEMBERS.get(expression, described)
         descriptions[expression] = {name: described[name] for name in offered if name in described}
     return {expression: offered for expression, offered in descriptions.items() if offered}
+
+
+def _blocking_mysql_class() -> type:
+    from syncpoint.mysql import MySQL
+
+    return type(MySQL("mysql", "mysql://app@127.0.0.1:1/none").blocking)
 
 
 def _return_class(function: Any) -> Any:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.released.versions import run
 
 PROGRAM = """
@@ -43,6 +45,7 @@ asyncio.run(main(sys.argv[1]))
 """
 
 
+@pytest.mark.long
 def test_0_2_0_finishes_linked_parent_and_child(second, present, tmp_path):
     run(present, "-c", PROGRAM, "crash", cwd=tmp_path)
     assert run(second, "-c", PROGRAM, "finish", cwd=tmp_path) == "COMPLETED COMPLETED\n"

@@ -3,42 +3,54 @@
 from __future__ import annotations
 
 import json
-import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import httpx
 import pytest
 
 from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.audit import AuditLog
+from tests.released.daemon import daemon
+from tests.released.processes import Process
 from tests.released.versions import (
     FIRST,
-    command,
-    environment,
     leave_shop_unfinished,
     run,
     unpack_data,
 )
 from tests.support.servers.etcd import new_prefix
 
+COMMAND_SERVER = """
+import contextlib, io, json, sys
+from coordinator.cli import main
 
-class Shop:
-    """The directory that processes of 0.1.0 left, and one version's command line on it."""
+for line in sys.stdin:
+    with contextlib.redirect_stdout(io.StringIO()) as output:
+        code = main([*json.loads(line), "--app", "shop:coordinator"])
+    print(json.dumps({"result": [code, output.getvalue()]}), flush=True)
+"""
+
+
+class Shop(Process):
+    """The directory that processes of a release left, and one version's command line on it."""
 
     def __init__(self, version: Path, folder: Path, log: str = "") -> None:
         self.version = version
         self.folder = folder
         self.variables = {"SHOP": str(folder), "SHOP_LOG": log, "SHOP_MENDED": "yes"}
+        super().__init__(
+            version, "-c", COMMAND_SERVER, cwd=folder, variables=self.variables, programs=FIRST
+        )
 
     @property
     def ids(self) -> dict[str, str]:
-        ids: dict[str, str] = json.loads((self.folder / "ids.json").read_text())
-        return ids
+        return json.loads((self.folder / "ids.json").read_text())
 
-    def cli(self, *arguments: str, code: int = 0) -> str:
-        command = ("-m", "coordinator", *arguments, "--app", "shop:coordinator")
-        return run(self.version, *command, cwd=self.folder, codes=[code], variables=self.variables)
+    def cli(self, *arguments: str) -> str:
+        code, output = self.call(*arguments)
+        assert code == 0, (arguments, output)
+        return output
 
     def json(self, *arguments: str) -> Any:
         return json.loads(self.cli(*arguments, "--json"))
@@ -61,8 +73,9 @@ class Shop:
 
 
 @pytest.fixture
-def shop(present: Path, tmp_path: Path) -> Shop:
-    return Shop(present, unpack_data(tmp_path))
+def shop(present: Path, tmp_path: Path) -> Iterator[Shop]:
+    with Shop(present, unpack_data(tmp_path)) as shop:
+        yield shop
 
 
 def test_data_of_0_1_0_is_finished_in_sqlite(shop: Shop) -> None:
@@ -75,39 +88,27 @@ def test_data_of_0_1_0_is_finished_in_etcd(
 ) -> None:
     log = etcd.url(new_prefix())
     leave_shop_unfinished(first, tmp_path, SHOP_LOG=log)
-    Shop(present, tmp_path, log).finish()
+    with Shop(present, tmp_path, log) as shop:
+        shop.finish()
 
 
-def test_shop_of_0_2_0_is_finished(second: Path, present: Path, tmp_path: Path) -> None:
+@pytest.mark.long
+@pytest.mark.parametrize("release", ["second", "third"], indirect=True)
+def test_shop_of_later_release_is_finished(release: Path, present: Path, tmp_path: Path) -> None:
     """Covers what the depot lacks: parked sagas, incidents, operator decisions, the audit log."""
-    leave_shop_unfinished(second, tmp_path)
-    shop = Shop(present, tmp_path)
-    shop.finish()
-    shop.cli("audit", "verify")
-    assert [token["name"] for token in shop.json("token", "list")] == ["ann"]
+    leave_shop_unfinished(release, tmp_path)
+    with Shop(present, tmp_path) as shop:
+        shop.finish()
+        shop.cli("audit", "verify")
+        assert [token["name"] for token in shop.json("token", "list")] == ["ann"]
 
 
 def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop, first: Path) -> None:
     audited = shop.json("audit", "list")
     assert [row["action"] for row in audited] == ["revoke token"] * 2 + ["create token"] * 4
-    arguments = ("-m", "coordinator", "serve", "--port", "0", "--app", "shop:coordinator")
-    daemon = subprocess.Popen(
-        command(*arguments, "--log-format", "json"),
-        cwd=shop.folder,
-        env=environment(shop.version, **shop.variables),
-        stderr=subprocess.PIPE,
-    )
-    with daemon:
-        try:
-            assert daemon.stderr is not None
-            records = (json.loads(line) for line in daemon.stderr)
-            url = next(row["url"] for row in records if row.get("what") == "listening")
-            headers = {"Authorization": f"Bearer {shop.ids['token']}"}
-            response = httpx.get(f"{url}/api/v1/overview", headers=headers, trust_env=False)
-            assert response.status_code == 200, response.text
-        finally:
-            daemon.terminate()
-            daemon.communicate()
+    with daemon(shop.version, shop.folder) as client:
+        response = client.get("/api/v1/overview")
+        assert response.status_code == 200, response.text
     shop.cli("token", "create", "eve", "--role", "reader")
     shop.cli("audit", "verify", "--last", audited[0]["hash"])
     assert [row["name"] for row in shop.json("token", "list")] == ["ann", "eve"]
@@ -115,8 +116,8 @@ def test_tokens_and_audit_log_of_0_1_0_stay_usable(shop: Shop, first: Path) -> N
     (file,) = shop.folder.glob("*.access/audit.jsonl")
     ann = Principal("ann", Role.RESOLVER, "token")
     AuditLog(file).write(ann, "abort-many", "all", "the host is gone", targets=["t1", "t2"])
-    old_shop = Shop(first, shop.folder)
-    old_shop.cli("token", "revoke", "eve")
-    assert old_shop.json("audit", "list")[2]["action"] == "abort-many"
-    old_shop.cli("audit", "verify")
+    with Shop(first, shop.folder) as old_shop:
+        old_shop.cli("token", "revoke", "eve")
+        assert old_shop.json("audit", "list")[2]["action"] == "abort-many"
+        old_shop.cli("audit", "verify")
     shop.cli("audit", "verify")

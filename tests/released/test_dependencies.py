@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.released.dependencies import install_dependencies
-from tests.released.versions import FIRST, SECOND, run
+from tests.released.versions import FIRST, SECOND, THIRD, run
 
 VERSIONS = """
 import importlib.metadata, json, sys, psycopg
@@ -20,14 +20,18 @@ print(json.dumps(versions | {"psycopg": psycopg.__version__}))
 """
 
 
-@pytest.mark.parametrize(("fixture", "release"), [("first", FIRST), ("second", SECOND)])
+@pytest.mark.parametrize(
+    ("release", "recorded", "reported"),
+    [("first", FIRST, "0.1.0"), ("second", SECOND, "0.2.0"), ("third", THIRD, "0.2.0")],
+    indirect=["release"],
+)
 def test_release_imports_pinned_versions(
-    fixture: str, release: Path, request: pytest.FixtureRequest, tmp_path: Path
+    release: Path, recorded: Path, reported: str, tmp_path: Path
 ) -> None:
-    lines = (release / "requirements.txt").read_text().splitlines()
+    lines = (recorded / "requirements.txt").read_text().splitlines()
     assert all(re.fullmatch(r"[\w-]+==[\w.]+", line) for line in lines)
-    pins = dict(line.split("==") for line in lines) | {"syncpoint": release.name}
-    output = run(request.getfixturevalue(fixture), "-c", VERSIONS, *pins, cwd=tmp_path)
+    pins = dict(line.split("==") for line in lines) | {"syncpoint": reported}
+    output = run(release, "-c", VERSIONS, *pins, cwd=tmp_path)
     assert json.loads(output) == pins
 
 
@@ -45,6 +49,7 @@ def write_wheel(folder: Path) -> Path:
     return path
 
 
+@pytest.mark.long
 def test_failed_install_is_retried_and_concurrent_installs_share_the_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

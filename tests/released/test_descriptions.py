@@ -10,6 +10,8 @@ from syncpoint.coordinator.cli import main
 from tests.released.versions import run
 from tests.support.servers.postgres import gids, query
 
+pytestmark = pytest.mark.long
+
 SERVICE = """
 import asyncio, os, signal, sys
 from syncpoint import Coordinator
@@ -33,13 +35,7 @@ async def main():
 
 asyncio.run(main())
 """
-LOGS = [
-    "sqlite",
-    *(
-        pytest.param(log, marks=pytest.mark.long)
-        for log in ("postgresql", "paxos", "etcd", "zookeeper", "consul")
-    ),
-]
+LOGS = ("sqlite", "postgresql", "paxos", "etcd", "zookeeper", "consul")
 
 
 @pytest.mark.parametrize("log_url", LOGS, indirect=True)

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from tests.released import versions
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
-from tests.unit.coordinator.values.test_payload_codec import RESULT, Clinic, stored_values
+from tests.support.saga.clinic import RESULT, Clinic, stored_values
+
+pytestmark = pytest.mark.long
 
 WORKER = """
 import asyncio, logging

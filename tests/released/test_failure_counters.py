@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from syncpoint.coordinator.lra import journal
 from syncpoint.coordinator.lra.model import ParticipantResponded
@@ -10,6 +11,8 @@ from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.members.saga_counters import SagaCounters
 from syncpoint.participants.lra.protocol import ParticipantStatus
 from tests.released.versions import run
+
+pytestmark = pytest.mark.long
 
 PROGRAM = """
 import sys, msgspec

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.released.versions import run
-from tests.support.marks import long
 from tests.support.servers import postgres
+
+pytestmark = pytest.mark.long
 
 PROGRAM = """
 import asyncio, logging, os, sys, time
@@ -113,9 +114,7 @@ def test_pivot_held_for_an_overdue_timeout_is_left_alone_by_0_2_0(shop, second, 
     assert shop(present, "finish", "timeout") == "expired\n"
 
 
-@pytest.mark.parametrize(
-    "kind", ["transactional", long("transactional_sync"), long("barrier"), "barrier_sync"]
-)
+@pytest.mark.parametrize("kind", ["transactional", "transactional_sync", "barrier", "barrier_sync"])
 def test_committed_exact_result_is_left_alone_by_0_2_0(shop, second, present, kind, request):
     urls = []
     if kind.startswith("barrier"):

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.released.versions import run
-from tests.support.servers.etcd import new_prefix
+
+pytestmark = pytest.mark.long
 
 PROGRAM = """
 import asyncio, sys
@@ -41,16 +42,14 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.parametrize("kind", ["file", "etcd"])
+@pytest.mark.parametrize("log_url", ["sqlite", "etcd"], indirect=True)
 def test_idempotency_keys_work_across_versions(
-    first: Path, present: Path, tmp_path: Path, request: pytest.FixtureRequest, kind: str
+    first: Path, present: Path, tmp_path: Path, log_url: str
 ) -> None:
-    etcd = request.getfixturevalue("etcd") if kind == "etcd" else None
-    log = f"sqlite:///{tmp_path}/log.db" if etcd is None else etcd.url(new_prefix())
     (tmp_path / "program.py").write_text(PROGRAM)
 
     def call(version: Path, *calls: str) -> list[str]:
-        return run(version, "program.py", log, *calls, cwd=tmp_path).splitlines()
+        return run(version, "program.py", log_url, *calls, cwd=tmp_path).splitlines()
 
     done, repeated = ["ann paid 5", "None"], ["ann paid 5", "AlreadyDecided"]
     assert call(first, "pay-old-ann", "book-old-ann") == done

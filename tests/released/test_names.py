@@ -120,6 +120,7 @@ def test_application_can_share_installation_directory(present: Path, tmp_path: P
     run(both, program, cwd=tmp_path)
 
 
+@pytest.mark.long
 def test_mypy_resolves_legacy_names(present: Path, tmp_path: Path) -> None:
     (tmp_path / "program.py").write_text(TYPED)
     output = run(
@@ -150,6 +151,7 @@ def test_wheel_has_no_files_in_packages_that_an_application_may_own(present):
     assert not [name for name in NAMES if (present / name).exists()]
 
 
+@pytest.mark.long
 def test_sdist_builds_the_same_wheel(present, tmp_path):
     build = [sys.executable, "-m", "hatchling", "build", "--target", "sdist", "--directory"]
     subprocess.run([*build, tmp_path], cwd=ROOT, check=True, capture_output=True)

@@ -10,7 +10,9 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.admin.interventions import Intervention, apply_intervention
 from tests.released.lra_scenario import Daemon, serve_participants
 from tests.released.versions import run
-from tests.support.saga.ordering import until
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.long
 
 WORKER = """
 import asyncio
@@ -57,16 +59,8 @@ asyncio.run(main())
     ("verb", "old_outcome", "outcome", "calls"),
     [
         ("fail", "SagaCompensated", "MarkedAsFailed: ada: why", "reserve charge release"),
-        pytest.param(
-            "terminate",
-            "CompensationFailed",
-            "SagaTerminated",
-            "reserve charge",
-            marks=pytest.mark.long,
-        ),
-        pytest.param(
-            "succeed", "it is parked", "by hand", "reserve charge", marks=pytest.mark.long
-        ),
+        ("terminate", "CompensationFailed", "SagaTerminated", "reserve charge"),
+        ("succeed", "it is parked", "by hand", "reserve charge"),
     ],
 )
 async def test_0_2_0_worker_obeys(second, present, tmp_path, verb, old_outcome, outcome, calls):
@@ -82,7 +76,6 @@ async def test_0_2_0_worker_obeys(second, present, tmp_path, verb, old_outcome, 
     assert called.read_text().split() == calls.split()
 
 
-@pytest.mark.long
 async def test_0_2_0_daemon_obeys(second, tmp_path):
     log = f"sqlite:///{tmp_path}/log.db"
     statuses = {"terminate": "FailedToClose", "succeed": "Closed", "retry": "Closed"}

@@ -9,6 +9,7 @@ import pytest
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.released.versions import FIRST, run
+from tests.support.marks import long
 from tests.support.servers.kafka import new_topic, read_committed
 from tests.support.servers.postgres import new_database
 
@@ -32,7 +33,7 @@ def test_database_programs(
     assert "done" in run(present, PROGRAMS / f"{program}.py", cwd=tmp_path, variables=databases)
 
 
-@pytest.mark.parametrize("program", ["messages", "commands"])
+@pytest.mark.parametrize("program", ["messages", long("commands")])
 def test_kafka_programs(
     program: str, present: Path, databases: dict[str, str], broker: Brokers, tmp_path: Path
 ) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.released.versions import SECOND, run
+from tests.support.marks import long_except
 from tests.support.servers import paxos, postgres
 from tests.support.servers.etcd import new_prefix
 
@@ -37,7 +38,7 @@ def run_program(request: pytest.FixtureRequest, tmp_path: Path):
     return run_to_end
 
 
-@pytest.mark.parametrize("scheme", LOG_URLS)
+@pytest.mark.parametrize("scheme", long_except(LOG_URLS, "sqlite", "postgresql"))
 def test_log_url(scheme: str, run_program, request: pytest.FixtureRequest) -> None:
     run_program("any_log", SYNCPOINT_LOG=LOG_URLS[scheme](request.getfixturevalue))
 

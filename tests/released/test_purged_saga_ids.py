@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.released.versions import run
 
+pytestmark = pytest.mark.long
+
 PROGRAM = """
-import asyncio, sys, time
+import asyncio, os, sys, time
 from coordinator import Coordinator, Settings, TransactionError
 from saga import Sagas
 
-coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=Settings(timeout=1))
+settings = Settings(timeout=float(os.environ.get("START_TIMEOUT", 60)))
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=settings)
 sagas = Sagas(coordinator)
 
 @sagas.step(pivot=True)
@@ -45,5 +50,6 @@ def test_saga_id_purged_by_0_1_0_does_not_run_again(
     assert run(first, program, "18", "forget", cwd=tmp_path) == "charged\n2\n"
     output = run(present, program, "17", cwd=tmp_path)
     assert "does not run again" in output and "charged" not in output
-    output = run(first, program, "17", cwd=tmp_path)
+    # timing: 0.1.0 repeats the start, which cannot succeed, until its timeout
+    output = run(first, program, "17", cwd=tmp_path, variables={"START_TIMEOUT": "1"})
     assert "start it again under the same id" in output and "charged" not in output

@@ -8,6 +8,8 @@ import pytest
 
 from tests.released.versions import run
 
+pytestmark = pytest.mark.long
+
 PROGRAM = """
 import asyncio, sys
 from coordinator import Coordinator, Settings
@@ -53,14 +55,13 @@ def show(present, directory):
     )
 
 
-@pytest.mark.parametrize("release", [pytest.param("first", marks=pytest.mark.long), "second"])
-def test_release_continues_saga_with_tracebacks(release, request, present, program, tmp_path):
+@pytest.mark.parametrize("release", ["first", "second"], indirect=True)
+def test_release_continues_saga_with_tracebacks(release, present, program, tmp_path):
     program(present, "fail")
     assert "in charge" in show(present, tmp_path)["steps"][0]["traceback"]
-    assert program(request.getfixturevalue(release), "finish") == "charged\n"
+    assert program(release, "finish") == "charged\n"
 
 
-@pytest.mark.long
 def test_failures_of_0_2_0_are_shown_without_traceback(second, present, program, tmp_path):
     program(second, "fail")
     (step,) = show(present, tmp_path)["steps"]

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import json
 
+import pytest
+
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.incidents import advance_timeline, promotion_incident, timeline_key
 from syncpoint.coordinator.stores.base import StoreRolledBack
 from tests.integration.conformance.log_suite import LogHarness
 from tests.released.versions import run
 from tests.support.servers.postgres import new_log
+
+pytestmark = pytest.mark.long
 
 OLD_PROCESS = """
 import asyncio, json, sys

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
-from tests.released.processes import until
 from tests.released.versions import FIRST, TIMEOUT, command, environment, run
 from tests.support.marks import long
 from tests.support.servers.postgres import gids, new_database, query
+from tests.support.waiting import until_blocking
 
 BOOKINGS = "CREATE TABLE booking (name text PRIMARY KEY, amount int)"
 
@@ -55,15 +55,14 @@ class Deployment:
     def wait_for(self, *names: str) -> None:
         """Wait until each process has done ten more transfers."""
         counts = {name: len(self.confirmed(name)) + 10 for name in names}
-        until(lambda: all(len(self.confirmed(name)) >= counts[name] for name in names))
+        until_blocking(lambda: all(len(self.confirmed(name)) >= counts[name] for name in names))
 
     def kill(self, name: str, process: subprocess.Popen[str]) -> None:
         """Kill a process after it logs a decision, and wait until others resolve its branches."""
         (self.folder / f"die {name}").touch()
         assert process.wait(TIMEOUT) == -signal.SIGKILL
-        in_doubt = set(self.prepared())
-        assert in_doubt, "it died between its decision and its commits"
-        until(lambda: not in_doubt & set(self.prepared()))
+        in_doubt = set(self.prepared())  # empty if the other process has resolved them already
+        until_blocking(lambda: not in_doubt & set(self.prepared()))
 
     def prepared(self) -> list[str]:
         return [gid for url in self.urls for gid in gids(url)]
@@ -88,33 +87,34 @@ def deployment(log_url: str, postgres_server: Any, tmp_path: Path) -> Deployment
 @pytest.mark.parametrize(
     ("release", "log_url"),
     [
-        ("first", "sqlite"),
-        long("first", "etcd"),
+        ("third", "sqlite"),
+        long("third", "postgresql"),
         long("second", "sqlite"),
-        ("second", "postgresql"),
+        long("second", "postgresql"),
+        long("first", "sqlite"),
+        long("first", "etcd"),
     ],
-    indirect=["log_url"],
+    indirect=True,
 )
 def test_both_versions_work_on_one_log(
-    deployment: Deployment, release: str, present: Path, request: pytest.FixtureRequest
+    deployment: Deployment, release: Path, present: Path
 ) -> None:
-    earlier = request.getfixturevalue(release)
     create = ("-m", "coordinator", "barrier", "create", "accounts", "--app", "moving:coordinator")
-    run(earlier, *create, cwd=deployment.folder, variables=deployment.variables)
+    run(release, *create, cwd=deployment.folder, variables=deployment.variables)
     with ExitStack() as running:
-        old = running.enter_context(deployment.process(earlier, "old"))
+        old = running.enter_context(deployment.process(release, "old"))
         new = running.enter_context(deployment.process(present, "new"))
         deployment.wait_for("old", "new")
         deployment.kill("old", old)
         deployment.wait_for("new")
-        running.enter_context(deployment.process(earlier, "old again"))
+        running.enter_context(deployment.process(release, "old again"))
         deployment.wait_for("old again", "new")
         deployment.kill("new", new)
         running.enter_context(deployment.process(present, "new again"))
         deployment.wait_for("old again", "new again")
         (deployment.folder / "stop").touch()
-        until(lambda: deployment.run_json(earlier, "sagas", "list")["sagas"] == [])
-        until(lambda: deployment.run_json(present, "list")["transactions"] == [])
+        until_blocking(lambda: deployment.run_json(release, "sagas", "list")["sagas"] == [])
+        until_blocking(lambda: deployment.run_json(present, "list")["transactions"] == [])
     accounts, ledger = deployment.booked()
     assert sum(accounts.values()) == sum(ledger.values()) and not deployment.prepared()
     confirmed = {

@@ -6,6 +6,8 @@ import asyncio
 import json
 from pathlib import Path
 
+import pytest
+
 from syncpoint import Coordinator, NoSuchSaga, Sagas
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -15,6 +17,9 @@ from syncpoint.testing import QUICK
 from tests.integration.conformance.log_suite import LogHarness
 from tests.released.versions import TIMEOUT, command, environment, run
 from tests.support.coordinator.lra.harness import lra_coordinator
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.long
 
 WITHOUT_EVENTS = """
 import asyncio, logging, pathlib, sys
@@ -70,14 +75,12 @@ async def test_0_1_0_ignores_events_and_leaves_waiting_saga_alone(
     assert earlier.stdout is not None
     try:
         async with coordinator, asyncio.timeout(TIMEOUT):
-            while "enter" not in str(await _doing(sagas, "old")):
-                await asyncio.sleep(0.02)
+            await until(lambda: _is_doing(sagas, "old", "enter"))
             await sagas.send("old", "approved", "ada")
             (tmp_path / "sent").touch()
             assert await earlier.stdout.readline() == b"nobody was asked\n"
             await approve.with_id("new").start("table")
-            while "approved" not in str(await _doing(sagas, "new")):
-                await asyncio.sleep(0.02)
+            await until(lambda: _is_doing(sagas, "new", "approved"))
         async with asyncio.timeout(TIMEOUT):
             assert b"let a process of that version go on" in await earlier.stdout.readline()
         async with coordinator, asyncio.timeout(TIMEOUT):
@@ -88,11 +91,11 @@ async def test_0_1_0_ignores_events_and_leaves_waiting_saga_alone(
         await earlier.wait()
 
 
-async def _doing(sagas: Sagas, saga: str) -> list[str]:
+async def _is_doing(sagas: Sagas, saga: str, text: str) -> bool:
     try:
-        return await sagas.handle(saga).doing()
+        return text in str(await sagas.handle(saga).doing())
     except NoSuchSaga:
-        return []
+        return False
 
 
 READ_RECORD = """
@@ -154,8 +157,11 @@ async def test_0_1_0_lists_and_cancels_lra(first: Path, tmp_path: Path) -> None:
         assert rows == [("LRA shop", "COMPLETED", ""), ("LRA shop", "RUNNING", "")]
         run_id = actions[1].rpartition("/")[2]
         await asyncio.to_thread(syncpoint, "cancel", run_id, "--reason", "sold out")
-        while await lras.status(actions[1]) != "Cancelled":
-            await asyncio.sleep(0.02)
+
+        async def is_cancelled() -> bool:
+            return await lras.status(actions[1]) == "Cancelled"
+
+        await until(is_cancelled)
 
 
 KEYED_TRANSACTION = """

@@ -6,6 +6,8 @@ import pytest
 
 from tests.released.versions import run
 
+pytestmark = pytest.mark.long
+
 PROGRAM = """
 import asyncio, logging, sys
 from contextvars import ContextVar

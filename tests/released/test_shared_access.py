@@ -10,13 +10,12 @@ import pytest
 from syncpoint.coordinator.cli import main
 from tests.released.versions import run
 
-LONG = [
-    pytest.param(kind, marks=pytest.mark.long)
-    for kind in ("postgresql", "paxos", "etcd", "zookeeper", "consul")
-]
+pytestmark = pytest.mark.long
+
+LOGS = ("sqlite", "postgresql", "paxos", "etcd", "zookeeper", "consul")
 
 
-@pytest.mark.parametrize("log_url", ["sqlite", *LONG], indirect=True)
+@pytest.mark.parametrize("log_url", LOGS, indirect=True)
 def test_shared_tokens_and_audit_lines_survive_0_2_0(
     log_url: str, second: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

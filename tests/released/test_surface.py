@@ -12,14 +12,13 @@ from typing import Any
 
 import pytest
 
-from docgen import log_events, settings
-from docgen.markdown import code_list
 from tests.released.record_surface import (
     observe_daemon,
     observe_json,
     observe_python,
     observe_text,
 )
+from tests.released.surface_pages import generated_pages
 from tests.released.versions import COMMITS, FIRST, SECOND
 
 OPEN = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
@@ -30,28 +29,17 @@ EXEMPT = {
             "it is now an object that can be called as before"
         ),
     },
-    SECOND: {},
 }
 """Reported differences that break no program, each with the reason."""
 
 releases = pytest.mark.parametrize("release", COMMITS, ids=lambda release: release.name)
 
 
-def present_pages() -> dict[str, str]:
-    """Return the present log events and settings in the layout of the released pages."""
-    rows = [
-        f"| `{logger}` | | `{name}` | {code_list(event['fields'])} |"
-        for logger, events in log_events.catalog().items()
-        for name, event in events.items()
-    ]
-    return {"logs.md": "\n".join(rows), "settings.md": settings.render()}
-
-
 def differences(release: Path, observed: dict[str, Any]) -> list[str]:
     """Compare the observed parts of an API with the same parts of a release."""
     recorded = json.loads((release / "surface.json").read_text())
     reports = incompatibilities({part: recorded[part] for part in observed}, observed)
-    return [report for report in reports if report not in EXEMPT[release]]
+    return [report for report in reports if report not in EXEMPT.get(release, ())]
 
 
 def assert_compatible(release: Path, observed: dict[str, Any]) -> None:
@@ -72,7 +60,7 @@ def test_output_of_commands_and_daemon(observe, present: Path, tmp_path: Path) -
 
 
 def test_log_events_configuration_keys_and_variables(present: Path) -> None:
-    observed = observe_text(present, present_pages())
+    observed = observe_text(present, generated_pages())
     for release in COMMITS:
         assert_compatible(release, observed)
 
@@ -108,15 +96,17 @@ PLANTED = (
 def test_planted_breaks_of_each_kind_are_reported(second: Path, tmp_path: Path) -> None:
     broken = shutil.copytree(second, tmp_path / "broken", symlinks=True)
     for path in (*broken.rglob("*.py"), *broken.glob("*.dist-info/METADATA")):
-        text = path.read_text("utf-8")
+        text = original = path.read_text("utf-8")
         for pattern, replacement, _ in PLANTED:
-            text = re.sub(pattern, replacement, text)
-        path.write_text(text, "utf-8")
+            if re.search(pattern.removeprefix(r"\b"), text):  # much faster with a literal start
+                text = re.sub(pattern, replacement, text)
+        if text != original:  # the other files keep their bytecode
+            path.write_text(text, "utf-8")
     observed = {
         **observe_python(broken, tmp_path, SECOND / "surface.json"),
         **observe_json(broken, tmp_path / "commands"),
         **observe_daemon(broken, tmp_path / "daemon"),
-        **observe_text(broken, present_pages()),
+        **observe_text(broken, generated_pages()),
     }
     assert observed.keys() == json.loads((SECOND / "surface.json").read_text()).keys()
     reports = "\n".join(differences(SECOND, observed))

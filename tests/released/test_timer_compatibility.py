@@ -7,6 +7,7 @@ import json
 import pytest
 
 from tests.released.versions import run
+from tests.support.marks import long
 
 PROGRAM = """
 import asyncio, json, sys
@@ -59,20 +60,22 @@ def program(tmp_path):
     return lambda version, verb, parts: run(version, path, verb, json.dumps(parts), cwd=tmp_path)
 
 
-@pytest.mark.parametrize("release", ["first", "second"])
-def test_timer_firing_of_release_is_not_matched_to_longer_timer(release, request, present, program):
-    program(request.getfixturevalue(release), "start", [0.2, TRIAL, "charge"])
+@pytest.mark.parametrize("release", ["first", long("second")], indirect=True)
+def test_timer_firing_of_release_is_not_matched_to_longer_timer(release, present, program):
+    program(release, "start", [0.2, TRIAL, "charge"])
     versions = [[0.2, TRIAL, "charge"], [0, TRIAL, "charge"], [TRIAL, 0.2, "charge"]]
     assert program(present, "check", versions).split() == ["ok", "parked", "parked"]
     assert program(present, "finish", [0.2, 0.1, "charge"]) == "charge\n"
 
 
+@pytest.mark.long
 def test_recorded_due_time_of_0_2_0_reveals_an_added_sleep(second, present, program):
     program(second, "start", [1.2, TRIAL])
     assert program(present, "check", [[0.1, 1.2, TRIAL], [0.5, TRIAL]]).split() == ["parked", "ok"]
 
 
-@pytest.mark.parametrize("release", ["first", "second"])
-def test_release_replays_timers_of_the_present_code(release, request, present, program):
+@pytest.mark.parametrize("release", ["first", "second"], indirect=True)
+@pytest.mark.long
+def test_release_replays_timers_of_the_present_code(release, present, program):
     program(present, "start", [0.1, TRIAL, "charge"])
-    assert program(request.getfixturevalue(release), "finish", [0.1, 0.1, "charge"]) == "charge\n"
+    assert program(release, "finish", [0.1, 0.1, "charge"]) == "charge\n"

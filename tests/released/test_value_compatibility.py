@@ -79,12 +79,14 @@ def test_values_of_0_2_0_replay_with_the_same_digests(shop, second, present):
     assert shop(present, "finish", "step") == "['email', 'price']\n"
 
 
+@pytest.mark.long
 def test_simple_model_is_read_exactly_by_0_2_0(shop, second, present):
     shop(present, "start", "nowhere")
     assert shop(second, "finish", "nowhere") == "['email']\n"
 
 
 @pytest.mark.parametrize("zoned", ["saga", "step"])
+@pytest.mark.long
 def test_exact_value_is_left_alone_by_0_2_0(shop, second, present, zoned):
     shop(present, "start", zoned)
     assert shop(second, "watch", zoned) == ""

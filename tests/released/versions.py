@@ -6,6 +6,7 @@ out. The layout of the source does not matter.
 
 from __future__ import annotations
 
+import io
 import os
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import zipfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.released.dependencies import install_dependencies
+from tests.released.dependencies import build_once, cache_path, install_dependencies
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -40,14 +41,25 @@ def unpack_release(release: Path, folder: Path) -> Path:
     return folder
 
 
-def unpack_first(folder: Path) -> Path:
-    """Install release 0.1.0 into `folder` and return `folder`."""
-    return unpack_release(FIRST, folder)
+def install_release(release: Path) -> Path:
+    """Return a shared installation in the user's cache, which keeps its bytecode between runs."""
+    install_dependencies(release)  # the link to them may have lost its target
+    target = cache_path("releases", release / "source.tar.xz", release / "requirements.txt")
+    return build_once(target, lambda scratch: unpack_release(release, scratch / "release"))
 
 
-def unpack_data(folder: Path) -> Path:
-    """Extract the shop data of 0.1.0 into `folder`; its log is `syncpoint.db`."""
-    with tarfile.open(FIRST / "data.tar.xz") as archive:
+def unpack_data(folder: Path, release: Path = FIRST) -> Path:
+    """Extract a release's data into `folder`: by default the shop, whose log is `syncpoint.db`."""
+    with tarfile.open(release / "data.tar.xz") as archive:
+        archive.extractall(folder, filter="data")
+    return folder
+
+
+def export_commit(commit: str, folder: Path) -> Path:
+    """Extract the files of a commit into `folder` and return `folder`."""
+    files = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True)
+    assert files.returncode == 0, f"{files.stderr.decode()}: `git fetch --unshallow` gets it"
+    with tarfile.open(fileobj=io.BytesIO(files.stdout)) as archive:
         archive.extractall(folder, filter="data")
     return folder
 

@@ -1,4 +1,4 @@
-"""Processes of 0.2.0 and of the present code share a log, and each finishes the other's work."""
+"""Processes of a release and of the present code share a log, and finish each other's work."""
 
 from __future__ import annotations
 
@@ -12,18 +12,27 @@ from tests.released.processes import Process
 from tests.support.marks import long
 from tests.support.servers.postgres import query
 
-pytestmark = pytest.mark.parametrize("log_url", ["sqlite", long("postgresql")], indirect=True)
+pytestmark = pytest.mark.parametrize(
+    ("release", "log_url"),
+    [
+        ("third", "sqlite"),
+        long("third", "postgresql"),
+        long("second", "sqlite"),
+        long("second", "postgresql"),
+    ],
+    indirect=True,
+)
 
 
-def test_0_2_0_finishes_work_of_present_code(depot: Depot, second: Path, present: Path) -> None:
-    """The opposite direction is in `test_data_0_2_0.py`."""
-    check_takeover(depot, writer=present, finisher=second)
+def test_release_finishes_work_of_present_code(depot: Depot, release: Path, present: Path) -> None:
+    """The opposite direction is in `test_data_depot.py`."""
+    check_takeover(depot, writer=present, finisher=release)
 
 
 def test_running_versions_share_keys_locks_and_sagas(
-    depot: Depot, second: Path, present: Path
+    depot: Depot, release: Path, present: Path
 ) -> None:
-    with depot.start(second) as old, depot.start(present) as new:
+    with depot.start(release) as old, depot.start(present) as new:
         for name, owner, other in (("old", old, new), ("new", new, old)):
             check_keys(name, owner, other)
             check_locks(depot, name, owner, other)
@@ -68,11 +77,11 @@ def check_saga(name: str, owner: Process, other: Process) -> None:
 
 
 def test_running_daemons_share_an_lra(
-    log_url: str, second: Path, present: Path, tmp_path: Path
+    log_url: str, release: Path, present: Path, tmp_path: Path
 ) -> None:
     with (
         serve_participants() as participants,
-        Daemon(second, tmp_path, log_url) as old,
+        Daemon(release, tmp_path, log_url) as old,
         Daemon(present, tmp_path, log_url) as new,
     ):
         for name, starter, closer in (("old", old, new), ("new", new, old)):
