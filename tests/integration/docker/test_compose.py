@@ -5,9 +5,8 @@ from __future__ import annotations
 import json
 import ssl
 import subprocess
-import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ from tests.integration.docker.partial_transfer import (
     prepared,
     write_config,
 )
+from tests.support.waiting import until_blocking
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(900)]
 
@@ -29,7 +29,6 @@ URLS = {
 }
 LOG = "etcd://127.0.0.1:23791,127.0.0.1:23792,127.0.0.1:23793/shop"
 PORTS = (7971, 7972, 7973)
-TIMEOUT = 60.0
 
 
 def compose(*arguments: str) -> None:
@@ -48,13 +47,6 @@ def running() -> Iterator[None]:
     compose("down", "--volumes")
 
 
-def wait_until(condition: Callable[[], object], what: str) -> None:
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"{what}: not within {TIMEOUT:g} s"
-        time.sleep(0.1)
-
-
 def is_ready(port: int) -> bool:
     """Query a coordinator's readiness over TLS, accepting its self-signed certificate."""
     context = ssl._create_unverified_context()
@@ -70,12 +62,12 @@ def is_ready(port: int) -> bool:
 @pytest.mark.usefixtures("running")
 def test_compose_coordinators_recover_killed_service(tmp_path: Path) -> None:
     for port in PORTS:
-        wait_until(lambda port=port: is_ready(port), f"the coordinator at port {port} is ready")
+        until_blocking(lambda port=port: is_ready(port))
     create_accounts(URLS)
     config = write_config(tmp_path / "syncpoint.toml", LOG, "shop", URLS)
     leave_partial_transfer(config, 30)
-    wait_until(lambda: balances(URLS) == [70, 130], "the second half")
+    until_blocking(lambda: balances(URLS) == [70, 130])
     compose("kill", "coordinator-1", "coordinator-2", "etcd-1")
     leave_partial_transfer(config, 30)
-    wait_until(lambda: balances(URLS) == [40, 160], "the second half, by the last coordinator")
+    until_blocking(lambda: balances(URLS) == [40, 160])
     assert prepared(URLS) == []

@@ -6,31 +6,29 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-import psycopg
 import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION
 from syncpoint._demo.kill import stopped_at
-from syncpoint.coordinator.coordinator import Coordinator
-from syncpoint.coordinator.engine.engine import now_ms
-from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.browser import browser, log_in, open_page, switch_user
+from tests.integration.server.pages import start_session, trigger_live_update
+from tests.support.browser import browser, open_page, switch_user
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service
 from tests.support.coordinator.orphans import leave_prepared
+from tests.support.marks import long
 from tests.support.saga import dashboard_service
+from tests.support.saga.explained_sagas import FailingShop
 from tests.support.servers.daemon import Daemon, daemon
 
 __all__ = ["browser"]
 
 pytestmark = pytest.mark.timeout(400)  # browsers are slow on a busy machine
 
-QUERY = f"UPDATE account SET balance = balance + 1 WHERE id = {ACCOUNT}"
 PAGES = ("/", "/transactions", "/needs", "/sagas", "/participants", "/members", "/locks", "/audit")
 
 
@@ -48,34 +46,6 @@ def executor() -> Iterator[ThreadPoolExecutor]:
         yield threads
 
 
-def update(url: str) -> None:
-    """Update the account as another service would, waiting for the lock with a timeout."""
-    with psycopg.connect(url, autocommit=True, options="-c lock_timeout=300s") as connection:
-        connection.execute(QUERY.encode())
-
-
-def raise_horizon_to_now(config: Path) -> None:
-    """Simulate the end of the retention period: no older transaction can be decided any more."""
-
-    async def raise_horizon() -> None:
-        coordinator = Coordinator.from_config(config)
-        await coordinator.open(sweep=False)
-        await coordinator.engine().log.raise_horizon(id_floor(now_ms()))
-        await coordinator.close()
-
-    asyncio.run(raise_horizon())
-
-
-def trigger_live_update(page: Page) -> None:
-    """Trigger a live update and wait until it is rendered."""
-    page.evaluate("""() => {
-        const drawn = () => { document.body.dataset.drawn = "yes"; };
-        document.addEventListener("htmx:after:settle", drawn, { once: true, capture: true });
-        document.body.dispatchEvent(new Event("changed"));
-    }""")
-    expect(page.locator("body[data-drawn]")).to_be_attached()
-
-
 def tab_to(page: Page, name: str) -> None:
     """Press Tab until the element with this text or label has the focus."""
     for _ in range(80):
@@ -84,50 +54,6 @@ def tab_to(page: Page, name: str) -> None:
         if str(page.evaluate(focused)).strip().startswith(name):
             return
     raise AssertionError(f"{name!r} cannot be reached with the keyboard")
-
-
-def test_dashboard_shows_and_resolves_transaction_of_killed_service(
-    config: Path,
-    stage: DatabaseEnvironment,
-    running: Daemon,
-    browser: Browser,
-    executor: ThreadPoolExecutor,
-) -> None:
-    blocked: Future[None]
-    with open_page(browser, running.url) as page:
-        log_in(page, running.token("ann", Role.RESOLVER))
-        page.goto("/transactions")
-        expect(page.get_by_text("Nothing is in flight or in doubt")).to_be_visible()
-        with stopped_at(*service(config, BEFORE_DECISION)):
-            expect(page.locator("td .state")).to_have_text("in flight")
-            executor.submit(raise_horizon_to_now, config).result()
-            blocked = executor.submit(update, stage.accounts.url)
-        # The process was killed, and the page was not reloaded.
-        expect(page.locator("td .state")).to_have_text("needs attention")
-        page.locator("td a.id").click()
-        rows = page.locator("table.truth tbody tr")
-        expect(rows).to_have_count(2)
-        for row, name in zip(rows.all(), ("accounts", "ledger"), strict=True):
-            expect(row).to_contain_text(name)
-            expect(row.locator("td").nth(1)).to_have_text("nothing")
-            expect(row.locator("td").nth(2)).to_contain_text("prepared")
-        expect(page.locator("code", has_text=QUERY)).to_be_visible()
-
-        for database in stage.databases:
-            page.get_by_label("Reason").fill("the caller was told that it failed")
-            page.get_by_role("button", name=f"Roll back in {database.name}").click()
-            expect(page.get_by_text("Nothing has been changed yet.")).to_be_visible()
-            assert database.prepared()
-            page.get_by_role("button", name="Roll back this branch").click()
-            expect(page.get_by_text("Done", exact=True)).to_be_visible()
-            assert not database.prepared()
-            page.get_by_role("link", name="Back").click()
-        blocked.result()
-        expect(page.get_by_text("It blocks no sessions.")).to_be_visible()
-        page.get_by_role("link", name="Audit").click()
-        line = page.locator("tr", has_text="the caller was told that it failed").first
-        expect(line).to_contain_text("ann")
-        expect(line).to_contain_text("resolve")
 
 
 def test_dashboard_aborts_hung_transaction_by_keyboard(
@@ -171,8 +97,10 @@ def test_dashboard_aborts_hung_transaction_by_keyboard(
 def saga_service(config: Path) -> Iterator[None]:
     command = [sys.executable, "-m", dashboard_service.__name__, str(config), str(config.parent)]
     with subprocess.Popen(command) as process:
-        yield
-        process.kill()
+        try:
+            yield
+        finally:
+            process.kill()
 
 
 def test_dashboard_follows_saga_compensation_and_escapes_text(
@@ -180,7 +108,7 @@ def test_dashboard_follows_saga_compensation_and_escapes_text(
 ) -> None:
     with saga_service(config), open_page(browser, running.url) as page:
         page.on("dialog", lambda dialog: pytest.fail(f"a script ran: {dialog.message}"))
-        log_in(page, running.token("ann", Role.OPERATOR))
+        start_session(page, running.token("ann", Role.OPERATOR))
         page.goto("/sagas")
         page.get_by_role("link", name=dashboard_service.SAGA).click()
         expect(page.locator(".lead .state")).to_have_text("running")
@@ -199,7 +127,9 @@ def test_dashboard_follows_saga_compensation_and_escapes_text(
         assert dashboard_service.ARGUMENT not in page.inner_text("main")
 
 
+@pytest.mark.parametrize("paths", [("/", "/needs"), long(PAGES)], ids=["sample", "all"])
 def test_dashboard_fits_mobile_viewport_and_hides_actions_from_reader(
+    paths: tuple[str, ...],
     config: Path,
     stage: DatabaseEnvironment,
     running: Daemon,
@@ -210,9 +140,9 @@ def test_dashboard_fits_mobile_viewport_and_hides_actions_from_reader(
         leave_prepared, config, *stage.databases, account=ACCOUNT, forgotten=True
     )
     (xid, _) = leaving.result()
-    pages = (*PAGES, f"/transactions/{xid.transaction}")
+    pages = (*paths, f"/transactions/{xid.transaction}")
     with open_page(browser, running.url, width=390, height=800) as page:
-        log_in(page, running.token("bob", Role.READER))
+        start_session(page, running.token("bob", Role.READER))
         page.goto("/needs")
         expect(page.locator(".needs li")).to_have_count(2)
         for path in pages:
@@ -231,3 +161,28 @@ def test_dashboard_fits_mobile_viewport_and_hides_actions_from_reader(
         for database in stage.databases:
             for gid in database.prepared():
                 database.commit_prepared(gid)
+
+
+async def fail_in_new_process(directory):
+    """Start the saga or take it over, let its pivot fail three times, and stop."""
+    shop = FailingShop(directory, backoff=0.001)
+    async with shop.coordinator:
+        await shop.start(failures=3)
+
+
+def test_saga_page_keeps_traceback_open_while_it_refreshes(tmp_path, browser):
+    (tmp_path / "syncpoint.toml").write_text('cluster = "shop"\nlog = "sqlite:///log.db"\n')
+    with ThreadPoolExecutor() as threads:
+        threads.submit(asyncio.run, fail_in_new_process(tmp_path)).result()
+        with daemon(tmp_path) as running, open_page(browser, running.url, width=390) as page:
+            running.wait_until_ready()
+            start_session(page, running.token("ann", Role.OPERATOR))
+            page.goto("/sagas/order-1")
+            page.locator("#last-traceback summary").click()
+            page.locator(".lane.step > details > summary").first.click()
+            page.locator(".lane.step .value summary").first.click()
+            threads.submit(asyncio.run, fail_in_new_process(tmp_path)).result()
+            expect(page.locator(".lane.takeover")).to_be_visible()
+            expect(page.locator("#last-traceback pre")).to_be_visible()
+            expect(page.locator(".lane.step .value pre").first).to_be_visible()
+            assert page.evaluate("document.documentElement.scrollWidth") <= 390

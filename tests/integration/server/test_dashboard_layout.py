@@ -10,6 +10,7 @@ from starlette.routing import compile_path
 
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.api.endpoints import QUERY_ENDPOINTS
+from tests.integration.server.pages import start_session
 from tests.support.browser import browser, log_in, open_page
 from tests.support.saga.showcase_shop import FAILING_PIVOT
 from tests.support.showcase import run_showcase
@@ -64,7 +65,7 @@ def test_quarantined_transaction_is_named(showcase):
 
 def test_running_transaction_page_names_blocked_sessions(showcase, browser):
     with open_page(browser, showcase.daemon.url) as page:
-        log_in(page, showcase.daemon.token("ann", Role.OPERATOR))
+        start_session(page, showcase.daemon.token("ann", Role.OPERATOR))
         page.goto(showcase.paths["transaction-running"])
         rows = page.locator("#blocked tbody tr")
         expect(rows).to_have_count(2)

@@ -8,8 +8,8 @@ from syncpoint import Coordinator
 from syncpoint.coordinator.server.access.principal import Role
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.coordinator.server_app import ServerHarness
-from tests.unit.coordinator.values.test_payload_codec import Clinic, stored_values
-from tests.unit.saga.serialization.test_masking import CLEAR, run_service
+from tests.support.saga.clinic import Clinic, stored_values
+from tests.support.saga.secret_payloads import CLEAR, run_service
 
 
 @pytest.mark.parametrize("has_codec", [True, False])

@@ -44,6 +44,7 @@ class Operator:
             headers={"Authorization": f"Bearer {self._token}"},
             timeout=DAEMON_TIMEOUT,
             trust_env=False,
+            verify=self._running.verify,
         )
 
 

@@ -13,19 +13,17 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+import psycopg
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
 from syncpoint._demo.apps.transfer import BEFORE_DECISION
 from syncpoint._demo.kill import stopped_at
 from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import now_ms
+from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.server.access.principal import Role
-from tests.integration.server.test_dashboard import (
-    QUERY,
-    raise_horizon_to_now,
-    trigger_live_update,
-    update,
-)
+from tests.integration.server.pages import trigger_live_update
 from tests.support.browser import browser, log_in, open_page, switch_user
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment, service
 from tests.support.saga import incident_shop
@@ -38,6 +36,7 @@ __all__ = ["browser"]
 pytestmark = pytest.mark.timeout(400)  # browsers are slow on a busy machine
 
 ORDER = "order-1042"
+QUERY = f"UPDATE account SET balance = balance + 1 WHERE id = {ACCOUNT}"
 
 
 @pytest.fixture
@@ -73,6 +72,24 @@ def acquire_customer_lock(config: Path) -> None:
 
     with ThreadPoolExecutor() as threads:  # Playwright has an event loop on this thread
         threads.submit(asyncio.run, acquire()).result()
+
+
+def update(url: str) -> None:
+    """Update the account as another service would, waiting for the lock with a timeout."""
+    with psycopg.connect(url, autocommit=True, options="-c lock_timeout=300s") as connection:
+        connection.execute(QUERY.encode())
+
+
+def raise_horizon_to_now(config: Path) -> None:
+    """Simulate the end of the retention period: no older transaction can be decided any more."""
+
+    async def raise_horizon() -> None:
+        coordinator = Coordinator.from_config(config)
+        await coordinator.open(sweep=False)
+        await coordinator.engine().log.raise_horizon(id_floor(now_ms()))
+        await coordinator.close()
+
+    asyncio.run(raise_horizon())
 
 
 def navigate(page: Page, name: str) -> None:
@@ -212,14 +229,26 @@ def test_incident_of_in_doubt_branch_ends_with_blocked_session_proceeding(
     with ThreadPoolExecutor() as threads, open_page(browser, running.url) as page:
         log_in(page, running.token("ann", Role.RESOLVER))
         expect(page.locator(".verdict .state")).to_have_text("Healthy")
+        watching = page.context.new_page()  # it is never reloaded
+        watching.goto("/transactions")
+        expect(watching.get_by_text("Nothing is in flight or in doubt")).to_be_visible()
         with stopped_at(*service(config, BEFORE_DECISION)):
+            expect(watching.locator("td .state")).to_have_text("in flight")
             threads.submit(raise_horizon_to_now, config).result()  # recovery cannot decide it
             blocked = threads.submit(update, stage.accounts.url)
+        expect(watching.locator("td .state")).to_have_text("needs attention")
+        watching.close()
         follow_alert(page, "1 transaction needs attention")
         item = page.locator(".needs > li", has_text="accounts").first
         expect(item).to_contain_text("quarantined")
         item.get_by_role("link", name="See the evidence").click()
         expect(page.get_by_role("heading", level=1)).to_contain_text("transfer")
+        rows = page.locator("table.truth tbody tr")
+        expect(rows).to_have_count(2)
+        for row, name in zip(rows.all(), ("accounts", "ledger"), strict=True):
+            expect(row).to_contain_text(name)
+            expect(row.locator("td").nth(1)).to_have_text("nothing")
+            expect(row.locator("td").nth(2)).to_contain_text("prepared")
         expect(page.locator("code", has_text=QUERY)).to_be_visible()
         assert not blocked.done()
 
@@ -227,8 +256,10 @@ def test_incident_of_in_doubt_branch_ends_with_blocked_session_proceeding(
             page.get_by_label("Reason").fill(reason)
             page.get_by_role("button", name=f"Roll back in {database.name}").click()
             expect_preview(page)
+            expect(page.locator("button.main")).to_have_text("Roll back this branch")
             assert database.prepared()
             confirm(page)
+            assert not database.prepared()
         blocked.result()
         assert stage.prepared() == [] and balance(stage, ACCOUNT) == before + 1
         expect(page.get_by_text("It blocks no sessions.")).to_be_visible()

@@ -10,7 +10,6 @@ import secrets
 import ssl
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -24,9 +23,11 @@ import yaml
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LockLost
+from tests.support.marks import long
 from tests.support.servers import postgres
 from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon
 from tests.support.servers.reverse_proxies import Nginx
+from tests.support.waiting import until_blocking
 
 MANIFEST = Path(__file__).parents[3] / "docker/kubernetes/syncpoint.yaml"
 RESOURCES = {resource["kind"]: resource for resource in yaml.safe_load_all(MANIFEST.read_text())}
@@ -149,13 +150,10 @@ def get_from_both(client: httpx.Client, path: str) -> list[httpx.Response]:
 
 
 def wait_until_refused(client: httpx.Client, path: str) -> None:
-    deadline = time.monotonic() + DAEMON_TIMEOUT
-    while {response.status_code for response in get_from_both(client, path)} != {401}:
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    until_blocking(lambda: {each.status_code for each in get_from_both(client, path)} == {401})
 
 
-@pytest.mark.parametrize("version", ["1.30", "1.37"])
+@pytest.mark.parametrize("version", ["1.30", long("1.37")])
 def test_manifest_matches_kubernetes_schemas(version: str) -> None:
     assert RESOURCES.keys() == {"ConfigMap", "Deployment", "Service", "Ingress"}
     for resource in RESOURCES.values():

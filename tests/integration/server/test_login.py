@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 
 import pytest
 from playwright.sync_api import Browser, Route, expect
 
 from syncpoint.coordinator.server.access.principal import Role
-from tests.support.browser import PAGE_TIMEOUT_MS, browser, chromium, log_in, open_page
+from tests.integration.server.pages import start_session
+from tests.support.browser import browser, chromium, log_in, open_page
 from tests.support.marks import long
 from tests.support.servers.daemon import Daemon, daemon
+from tests.support.waiting import until_blocking
 
 __all__ = ["browser"]
 
@@ -95,7 +96,7 @@ def test_logout_is_not_interrupted_by_live_reload(
         if (starts == "before") change();
     }"""
     with open_page(browser, running.url, expected="401") as page:  # from a late event stream
-        log_in(page, running.token("ann", Role.READER))
+        start_session(page, running.token("ann", Role.READER))
         page.goto("/sagas")
         other_tab = page.context.new_page()  # a page that is navigating cannot be scripted
         other_tab.goto("/healthz")
@@ -105,11 +106,8 @@ def test_logout_is_not_interrupted_by_live_reload(
         page.route("**/sagas", lambda route: reloads.append(route))
 
         def wait_for_request(routes: list[Route]) -> Route:
-            deadline = time.monotonic() + PAGE_TIMEOUT_MS / 1000
-            while not routes:
-                assert time.monotonic() < deadline, "the request was not sent"
-                other_tab.wait_for_timeout(10)
-            return routes[0]
+            # Playwright runs the route handlers only during one of its calls.
+            return until_blocking(lambda: other_tab.evaluate("true") and routes)[0]
 
         page.evaluate(script, reload_starts)
         if reload_starts == "before":
@@ -133,7 +131,7 @@ def test_live_reload_leads_to_login_when_session_has_ended(
     running: Daemon, browser: Browser
 ) -> None:
     with open_page(browser, running.url, expected="401") as page:  # from a late event stream
-        log_in(page, running.token("ann", Role.READER))
+        start_session(page, running.token("ann", Role.READER))
         page.goto("/sagas")
         other_tab = page.context.new_page()  # `page` may navigate by itself at any moment
         other_tab.goto("/healthz")
@@ -142,10 +140,11 @@ def test_live_reload_leads_to_login_when_session_has_ended(
         page.wait_for_url(f"{running.url}/login?next=%2Fsagas")
 
 
+@pytest.mark.long
 def test_live_updates_reach_many_tabs(running: Daemon, browser: Browser) -> None:
     """A browser allows six connections to the daemon; one stream per tab would use them all."""
     with open_page(browser, running.url) as page:
-        log_in(page, running.token("ann", Role.READER))
+        start_session(page, running.token("ann", Role.READER))
         tabs = [page, *(page.context.new_page() for _ in range(7))]
         for tab in tabs:
             tab.goto("/transactions")
@@ -163,7 +162,7 @@ def test_failed_reload_keeps_page_and_shows_reason(
 ) -> None:
     missing = f"{running.url}/members/gone"
     with open_page(browser, running.url, expected=f"status of {status}") as page:
-        log_in(page, running.token("ann", Role.READER))
+        start_session(page, running.token("ann", Role.READER))
         page.goto("/transactions")
         page.get_by_label("Owner").fill("typed")
         page.route(
@@ -188,10 +187,10 @@ def test_lost_connection_is_shown_in_narrow_window(running: Daemon, browser: Bro
         expect(page.locator(".pulse")).to_be_visible()
 
 
-@pytest.mark.parametrize("width", [390, long(900), 1100, long(1280)])
+@pytest.mark.parametrize("width", [390, long(900), long(1100), long(1280)])
 def test_tables_fit_every_window_width(running: Daemon, browser: Browser, width: int) -> None:
     with open_page(browser, running.url, width=width) as page:
-        log_in(page, running.token("a-name-as-long-as-that-of-a-whole-team", Role.OPERATOR))
+        start_session(page, running.token("a-name-as-long-as-that-of-a-whole-team", Role.OPERATOR))
         page.request.post(
             f"{running.url}/api/v1/sagas/{'x' * 120}/cancel",
             headers={"Authorization": f"Bearer {running.token('ann', Role.RESOLVER)}"},

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,6 +13,7 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.cli.commands import list_transactions, saga_show, show
+from syncpoint.coordinator.lra import manager
 from syncpoint.coordinator.lra.callbacks import MAX_CALLS_PER_HOST
 from syncpoint.coordinator.server.access.principal import Role
 from tests.support.coordinator.lra.harness import (
@@ -21,20 +22,10 @@ from tests.support.coordinator.lra.harness import (
     MockParticipants,
     lra_coordinator,
 )
-from tests.support.participants.http.services import serving, until
+from tests.support.participants.http.services import serving
+from tests.support.waiting import until
 
-
-@pytest.fixture
-async def shop() -> AsyncIterator[MockParticipants]:
-    participants = MockParticipants()
-    async with serving(participants) as participants.url:
-        yield participants
-
-
-@pytest.fixture
-async def lras(tmp_path: Path) -> AsyncIterator[LRATestClient]:
-    async with lra_coordinator(tmp_path) as client:
-        yield client
+pytestmark = pytest.mark.usefixtures("small_trust_store")
 
 
 @pytest.mark.parametrize("way", ["close", "cancel"])
@@ -164,13 +155,15 @@ async def test_nested_lra_cancel_does_not_affect_parent(
 
 
 async def test_lra_time_limit_cancels_and_can_be_renewed(
-    lras: LRATestClient, shop: MockParticipants
+    lras: LRATestClient, shop: MockParticipants, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # The limits leave a busy machine enough time for the next two requests.
-    renewed, late, joined = [await lras.begin(TimeLimit=limit) for limit in (1500, 1500, 0)]
+    start_ms = manager.now_ms()
+    monkeypatch.setattr(manager, "now_ms", lambda: start_ms)
+    renewed, late, joined = [await lras.begin(TimeLimit=limit) for limit in (100, 100, 0)]
     assert (await lras.put(f"{renewed}/renew", params={"TimeLimit": 60_000})).status_code == 200
     await lras.join(late, shop.link("late"))
     await lras.put(joined, params={"TimeLimit": 50}, headers={"Link": shop.link("joined")})
+    monkeypatch.setattr(manager, "now_ms", lambda: start_ms + 100)
     await until(lambda: {"late after", "joined after"} <= set(shop.call_names))
     assert {"late compensate", "joined compensate"} <= set(shop.call_names)
     assert [await lras.status(item) for item in (late, joined)] == ["Cancelled", "Cancelled"]

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from syncpoint.coordinator.admin.interventions import Intervention, apply_intervention
@@ -11,7 +9,10 @@ from syncpoint.coordinator.admin.sagas import SagaReader
 from syncpoint.coordinator.lra import driver
 from syncpoint.coordinator.lra.manager import parse_run_id
 from tests.support.coordinator.lra.harness import MockParticipants, lra_coordinator
-from tests.support.participants.http.services import serving, until
+from tests.support.participants.http.services import serving
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("small_trust_store")
 
 
 @pytest.mark.parametrize(
@@ -25,7 +26,7 @@ from tests.support.participants.http.services import serving, until
     ],
 )
 async def test_stuck_lra_is_ended(tmp_path, monkeypatch, end, verb, status, calls):
-    monkeypatch.setattr(driver, "INITIAL_BACKOFF", 30)
+    monkeypatch.setattr(driver, "INITIAL_BACKOFF", 3600)
     shop = MockParticipants()
     async with serving(shop) as shop.url, lra_coordinator(tmp_path) as lras:
         shop.answers["stock complete"] = shop.answers["stock compensate"] = [(503, ""), (200, "")]
@@ -39,9 +40,11 @@ async def test_stuck_lra_is_ended(tmp_path, monkeypatch, end, verb, status, call
         assert "/stock/compensate" in " ".join(preview.consequences)
         assert len(shop.calls) == bool(end)
         await apply_intervention(journal, run, request)
-        async with asyncio.timeout(12):
-            while (await journal.find_saga(run)).ended_ms is None:
-                await asyncio.sleep(0.01)
+
+        async def has_ended():
+            return (await journal.find_saga(run)).ended_ms is not None
+
+        await until(has_ended)
         assert (await lras.status(lra), len(shop.calls)) == (status, calls)
         timeline = await SagaReader(journal, {}).line(await journal.find_saga(run))
     assert ("ada", "ticket 7") in [(said.by, said.reason) for said in timeline.said]
@@ -50,7 +53,7 @@ async def test_stuck_lra_is_ended(tmp_path, monkeypatch, end, verb, status, call
 
 async def test_own_journal_entry_does_not_cut_the_backoff_short(tmp_path, monkeypatch):
     """Recovery may read the entry before the driver that wrote it gets the log's response."""
-    monkeypatch.setattr(driver, "INITIAL_BACKOFF", 30)
+    monkeypatch.setattr(driver, "INITIAL_BACKOFF", 3600)
     shop = MockParticipants()
     async with serving(shop) as shop.url, lra_coordinator(tmp_path) as lras:
         shop.answers["stock compensate"] = [(503, "")]

@@ -6,7 +6,6 @@ import asyncio
 import json
 import logging
 import ssl
-from collections.abc import AsyncIterator
 from pathlib import Path
 
 import httpx
@@ -41,7 +40,9 @@ from tests.support.coordinator.lra.harness import (
     MockParticipants,
     lra_coordinator,
 )
-from tests.support.participants.http.services import serving, until
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.usefixtures("small_trust_store")
 
 API = "http://127.0.0.1:7979/api/v1"
 
@@ -50,19 +51,6 @@ async def intervene(coordinator: Coordinator, run: str, verb: str, reason: str, 
     """Record an operator's action as `syncpoint sagas VERB` does."""
     request = Intervention(verb, "ann", reason, step)
     return await saga_journals.intervene(coordinator, run, request, dry_run=False)
-
-
-@pytest.fixture
-async def shop() -> AsyncIterator[MockParticipants]:
-    participants = MockParticipants()
-    async with serving(participants) as participants.url:
-        yield participants
-
-
-@pytest.fixture
-async def lras(tmp_path: Path) -> AsyncIterator[LRATestClient]:
-    async with lra_coordinator(tmp_path) as client:
-        yield client
 
 
 @pytest.mark.parametrize("version", ["1.2", "2.0"])

@@ -16,6 +16,7 @@ from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironmen
 from tests.support.coordinator.orphans import leave_prepared
 from tests.support.servers.daemon import Daemon, daemon
 from tests.support.servers.postgres import query
+from tests.support.waiting import PATIENCE, until_blocking
 
 PAGE = render()
 
@@ -28,14 +29,19 @@ def missing_standby(stage: DatabaseEnvironment) -> Iterator[Callable[[], None]]:
     def wait_for(standby: str) -> None:
         query(url, f"ALTER SYSTEM SET synchronous_standby_names = '{standby}'")
         query(url, "SELECT pg_reload_conf()")
-        while query(url, "SHOW synchronous_standby_names") != [(standby,)]:
-            pass
+        until_blocking(lambda: query(url, "SHOW synchronous_standby_names") == [(standby,)])
 
     wait_for("nobody")
     try:
         yield lambda: wait_for("")
     finally:
         wait_for("")
+
+
+def configure(config: Path, **settings: float) -> None:
+    """Add settings to the configuration file, with frequent sweeps."""
+    lines = (f"{name} = {value}\n" for name, value in {"sweep_interval": 0.2, **settings}.items())
+    config.write_text(f"{config.read_text()}\n[settings]\n{''.join(lines)}")
 
 
 def wait_for_ledger_branch(running: Daemon, stage: DatabaseEnvironment) -> None:
@@ -55,6 +61,7 @@ def test_daemon_recovers_killed_service_and_exports_metrics(
     config: Path, stage: DatabaseEnvironment
 ) -> None:
     before = stage.total()
+    configure(config)
     with daemon(config.parent) as running:
         assert running.wait_until_ready() == {"ready": True, "problems": [], "away": {}}
         assert running.get("/healthz").text == "alive\n"
@@ -83,6 +90,7 @@ def test_daemon_recovers_killed_service_and_exports_metrics(
 def test_two_daemons_coexist_and_survivor_recovers(
     config: Path, stage: DatabaseEnvironment
 ) -> None:
+    configure(config)
     with daemon(config.parent) as first, daemon(config.parent) as second:
         for running in (first, second):
             running.wait_until_ready()
@@ -101,6 +109,7 @@ def test_daemon_finishes_running_recovery_on_signal(
     config: Path, stage: DatabaseEnvironment
 ) -> None:
     leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
+    configure(config, drain_timeout=600)
     with missing_standby(stage) as heal, daemon(config.parent) as running:
         wait_for_ledger_branch(running, stage)
         running.process.send_signal(signal.SIGTERM)
@@ -108,14 +117,13 @@ def test_daemon_finishes_running_recovery_on_signal(
         response = running.get("/readyz", running.reader)
         assert (response.status_code, response.json()["problems"]) == (503, ["it is stopping"])
         heal()
-        assert running.process.wait(30) == 0
+        assert running.process.wait(PATIENCE) == 0
         assert stage.prepared() == [] and not running.said("left")
 
 
 def test_daemon_exits_after_drain_timeout(config: Path, stage: DatabaseEnvironment) -> None:
     leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
-    with config.open("a") as file:
-        file.write("\n[settings]\ndrain_timeout = 0.2\n")
+    configure(config, drain_timeout=0.2)  # the commit stays blocked, so this always expires
     with missing_standby(stage), daemon(config.parent) as running:
         wait_for_ledger_branch(running, stage)
         assert running.stop() == 0
@@ -126,6 +134,7 @@ def test_daemon_exits_immediately_on_second_signal(
     config: Path, stage: DatabaseEnvironment
 ) -> None:
     leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
+    configure(config, drain_timeout=600)
     with missing_standby(stage), daemon(config.parent) as running:
         wait_for_ledger_branch(running, stage)
         running.process.send_signal(signal.SIGINT)
@@ -137,6 +146,7 @@ def test_daemon_recovers_database_unreachable_at_start(
     config: Path, stage: DatabaseEnvironment
 ) -> None:
     leave_prepared(config, *stage.databases, account=ACCOUNT, commit=True)
+    configure(config)
     stage.ledger.server.stop()
     try:
         with daemon(config.parent) as running:
