@@ -79,7 +79,7 @@ def interrupt_after(switches, function, *args):
     """Kill a greenlet after it had the given number of turns. Return True if it finished first."""
     greenlet = gevent.spawn(function, *args)
     for _ in range(switches):
-        gevent.sleep(0.0001)
+        gevent.sleep(0.0001)  # timing: only chooses the point of the interruption
     finished = greenlet.ready()
     greenlet.kill()
     greenlet.get()
@@ -100,7 +100,7 @@ def check_greenlets_contend_for_one_row():
                 accounts.blocking.session().execute(text(DEBIT))
             else:
                 accounts.blocking.connection().execute(DEBIT)
-            gevent.sleep(0.005)
+            gevent.sleep(0.005)  # timing: only lets the other greenlets run
             assert current() is transaction
             credit(f"row {number}")
             return transaction.id
@@ -114,7 +114,7 @@ def check_enlisted_sessions_contend_for_one_row():
         with Session(engine) as session, coordinator.blocking.transaction(timeout=60):
             accounts.blocking.enlist(session)
             session.execute(text(DEBIT))
-            gevent.sleep(0.005)
+            gevent.sleep(0.005)  # timing: only lets the other greenlets run
             credit(f"enlisted {number}")
 
     concurrently(run)
@@ -123,7 +123,7 @@ def check_enlisted_sessions_contend_for_one_row():
 
 def check_other_greenlets_see_no_loop_or_transaction():
     async def get_loop():
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)  # timing: only lets the other loops run
         return asyncio.get_running_loop()
 
     with coordinator.blocking.transaction():
@@ -136,7 +136,7 @@ def check_other_greenlets_see_no_loop_or_transaction():
 def check_replaced_trace_function_is_chained():
     """Profilers, and `gevent.util.assert_switches` on exit, replace Syncpoint's trace function."""
     events = []
-    gevent.sleep(0.01)
+    gevent.sleep(0.01)  # timing: only lets the other greenlets run
     greenlets.settrace(lambda event, _: events.append(event))
     transfer("traced")
     events.clear()
@@ -155,7 +155,7 @@ def check_deadline_interrupts_a_waiting_statement():
     with (
         row_locked(),
         pytest.raises(TransactionAborted, match="deadline"),
-        coordinator.blocking.transaction(timeout=0.2),
+        coordinator.blocking.transaction(timeout=0.2),  # timing: the row stays locked
     ):
         accounts.blocking.connection().execute(DEBIT)
 
@@ -177,7 +177,7 @@ def check_psycopg2_needs_a_wait_callback():
     concurrently(debit_with_psycopg2, 6)
     with row_locked():
         with pytest.raises(TransactionAborted, match="deadline"):
-            debit_with_psycopg2("late", timeout=0.2)
+            debit_with_psycopg2("late", timeout=0.2)  # timing: the row stays locked
         with pytest.raises(gevent.Timeout), gevent.Timeout(0.2):
             debit_with_psycopg2("interrupted")
     assert count_entries("psycopg2") == 6
@@ -191,7 +191,7 @@ def check_psycopg2_engine_sessions_contend_for_one_row():
     def run(_):
         with other.blocking.transaction(timeout=60):
             xid = shop.blocking.session().scalar(text(lock))
-            gevent.sleep(0.002)
+            gevent.sleep(0.002)  # timing: only lets the other greenlets run
             return xid
 
     with other.blocking:
@@ -227,7 +227,7 @@ def check_lock_excludes_other_greenlets():
     def hold(number):
         with coordinator.blocking.lock("stock", wait=60) as lock:
             holders.append(number)
-            gevent.sleep(0.002)
+            gevent.sleep(0.002)  # timing: only lets the other greenlets run
             assert holders.pop() == number and not holders
             return lock.token
 

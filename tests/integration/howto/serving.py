@@ -7,10 +7,11 @@ import os
 import shlex
 import signal
 import socket
+import ssl
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from types import ModuleType
@@ -21,6 +22,7 @@ import pytest
 
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.servers.postgres import gids, query
+from tests.support.waiting import until_blocking
 
 ROOT = Path(__file__).parents[3]
 EXAMPLES = ROOT / "examples"
@@ -77,7 +79,7 @@ class Shop:
 
     def check(self) -> None:
         """Assert that nothing is left prepared and that the total of the money is unchanged."""
-        wait_until(lambda: [gids(url) for url in self.urls] == [[], []], "something stays prepared")
+        until_blocking(lambda: [gids(url) for url in self.urls] == [[], []])
         [(here,)] = query(self.urls[0], "SELECT sum(balance) FROM account")
         [(there,)] = query(self.urls[1], "SELECT coalesce(sum(amount), 0) FROM entry")
         assert int(str(here)) + int(str(there)) == 10 * BALANCE
@@ -116,6 +118,7 @@ class Server:
         self.process = process
         self.url = url
         self._output = output
+        self.verify = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # httpx would load its CAs per call
 
     def output(self) -> str:
         return self._output.read_text(errors="replace")
@@ -124,7 +127,12 @@ class Server:
         """Send a request. The kernel queues it until the server is up."""
         headers = {} if key is None else {"Idempotency-Key": key}
         return httpx.post(
-            self.url + path, json=order, headers=headers, timeout=TIMEOUT, trust_env=False
+            self.url + path,
+            json=order,
+            headers=headers,
+            timeout=TIMEOUT,
+            trust_env=False,
+            verify=self.verify,
         )
 
 
@@ -211,7 +219,6 @@ def example_environment(shop: Shop, more: Mapping[str, str] | None = None) -> di
         **shop.environment,
         "PYTHONPATH": path,
         "HOME": str(shop.folder),  # gunicorn has a socket there
-        "PYTHONDONTWRITEBYTECODE": "1",
         **(more or {}),
     }
 
@@ -237,9 +244,20 @@ def child_pids(process_id: int) -> list[int]:
     return [int(item) for item in output.split()]
 
 
-def wait_until(condition: Callable[[], object], complaint: str) -> None:
-    """Poll a condition that no event announces."""
-    give_up = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < give_up, complaint
-        time.sleep(0.02)
+def check_django_transfers(server: Server, shop: Shop) -> None:
+    """Check the Django example's synchronous views, which use the ORM's connection."""
+    with ThreadPoolExecutor(8) as threads:
+        answers = list(
+            threads.map(
+                lambda n: server.post("/transfers", f"k{n}", source=f"a{n}", target="b", amount=n),
+                range(8),
+            )
+        )
+    assert [(item.status_code, item.text) for item in answers] == [
+        (200, f'{{"balance": {BALANCE - n}}}') for n in range(8)
+    ]
+    repeated = server.post("/transfers", "k1", source="a1", target="b", amount=1)
+    assert (repeated.status_code, repeated.text) == (200, answers[1].text)
+    assert server.post("/transfers", "k9", source="nobody", target="b", amount=1).status_code == 404
+    assert server.post("/transfers", source="a1", target="b", amount=1).status_code == 400
+    assert shop.entries() == {f"k{n}": 1 for n in range(8)}

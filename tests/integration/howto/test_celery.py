@@ -18,8 +18,8 @@ from tests.integration.howto.serving import (
     command,
     example_environment,
     running,
-    wait_until,
 )
+from tests.support.waiting import until_blocking
 
 WORKER = "tests.integration.howto.celery_worker"
 SEND = f"""
@@ -51,11 +51,10 @@ class Worker:
 
     def wait_for(self, *expected: str) -> None:
         """Wait until each text occurs in the worker's output as often as it is given."""
-        wait_until(
+        until_blocking(
             lambda: all(
                 self.output.read_text().count(text) >= expected.count(text) for text in expected
-            ),
-            f"the worker never said {expected}",
+            )
         )
 
 

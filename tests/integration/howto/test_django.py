@@ -9,41 +9,23 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from concurrent.futures import ThreadPoolExecutor
+
+import pytest
 
 from tests.integration.howto.serving import (
     BALANCE,
     EXAMPLES,
-    Server,
     Shop,
+    check_django_transfers,
     command,
     example_environment,
     serving,
 )
 
 
-def check_transfers(server: Server, shop: Shop) -> None:
-    """Synchronous views, on the connection of Django's ORM."""
-    with ThreadPoolExecutor(8) as threads:
-        answers = list(
-            threads.map(
-                lambda n: server.post("/transfers", f"k{n}", source=f"a{n}", target="b", amount=n),
-                range(8),
-            )
-        )
-    assert [(item.status_code, item.text) for item in answers] == [
-        (200, f'{{"balance": {BALANCE - n}}}') for n in range(8)
-    ]
-    repeated = server.post("/transfers", "k1", source="a1", target="b", amount=1)
-    assert (repeated.status_code, repeated.text) == (200, answers[1].text)
-    assert server.post("/transfers", "k9", source="nobody", target="b", amount=1).status_code == 404
-    assert server.post("/transfers", source="a1", target="b", amount=1).status_code == 400
-    assert shop.entries() == {f"k{n}": 1 for n in range(8)}
-
-
 def test_django_wsgi_uses_orm_connection(shop: Shop) -> None:
     with serving(shop, command("wsgi"), socket_option="--bind=fd://{}") as server:
-        check_transfers(server, shop)
+        check_django_transfers(server, shop)
         refused = server.post("/deposits", "d1", source="b", target="a1", amount=1)
         assert refused.status_code == 500
         # Whichever worker it came to, one that has opened it in a thread or one that has not yet.
@@ -52,7 +34,7 @@ def test_django_wsgi_uses_orm_connection(shop: Shop) -> None:
 
 def test_django_asgi_serves_sync_and_async_views(shop: Shop) -> None:
     with serving(shop, command("asgi"), socket_option="--fd={}") as server:
-        check_transfers(server, shop)
+        check_django_transfers(server, shop)
         for _ in range(2):
             response = server.post("/deposits", "d1", source="b", target="a1", amount=1)
             assert response.status_code == 200, response.text
@@ -60,6 +42,7 @@ def test_django_asgi_serves_sync_and_async_views(shop: Shop) -> None:
     assert shop.entries()["d1"] == 1
 
 
+@pytest.mark.long
 def test_django_asgi_fails_to_start_without_database(shop: Shop) -> None:
     shop.environment["LEDGER_URL"] = "postgresql://app@127.0.0.1:1/ledger"
     done = subprocess.run(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import runpy
 import secrets
 import shutil
 import subprocess
@@ -18,8 +19,10 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord
 from syncpoint.coordinator.model import Verdict
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from tests.support.marks import long_except
 from tests.support.servers.clusters import STORES, shared_log
 from tests.support.servers.postgres import gids, query
+from tests.support.virtual_time import virtual_clock
 
 ROOT = Path(__file__).parents[3]
 SNIPPET = re.compile(r"^```(\w+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -40,7 +43,7 @@ CREATE TABLE entry (account text, amount int);
 """
 
 
-@pytest.mark.parametrize("store", ["a file", *STORES])
+@pytest.mark.parametrize("store", long_except(["a file", *STORES], "a file", "postgresql"))
 def test_readme_example_runs_on_every_log(
     store: str,
     request: pytest.FixtureRequest,
@@ -104,10 +107,10 @@ def test_testing_example_passes(tmp_path: Path, environment: dict[str, str]) -> 
     assert [gids(url) for url in environment.values()] == [[], []]
 
 
-def test_locks_example_loses_sale_only_without_fencing() -> None:
-    output = subprocess.run(
-        [sys.executable, ROOT / "examples/locks.py"], capture_output=True, text=True, check=True
-    ).stdout
+@virtual_clock
+async def test_locks_example_loses_sale_only_without_fencing(capsys) -> None:
+    await runpy.run_path(str(ROOT / "examples/locks.py"))["main"]()
+    output = capsys.readouterr().out
     assert "Without the token 9 are left" in output
     assert "With the token 8 are left" in output
 

@@ -16,6 +16,8 @@ from fastapi import Depends
 
 from syncpoint.testing import assert_atomic, lose_answer, refuse, unreachable
 from tests.integration.howto.serving import BALANCE, Shop, load
+from tests.support.held_clock import clock_held
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -106,7 +108,7 @@ async def test_fastapi_retryable_abort_is_503(
 async def test_fastapi_session_can_be_enlisted_again(
     client: httpx.AsyncClient, example: ModuleType, shop: Shop
 ) -> None:
-    stubborn = example.coordinator.transactional(timeout=5, attempts=2)
+    stubborn = example.coordinator.transactional(timeout=60, attempts=2)
     example.app.post("/stubborn")(stubborn(example.transfer.__wrapped__))
     with refuse(example.ledger, "too many locks", retryable=True):
         response = await post(client, "/stubborn", "k", "a1", "bob", 1)
@@ -148,14 +150,20 @@ async def test_fastapi_unknown_outcome_is_202_and_can_be_polled(
         timeout=2, idempotency_key=lambda key, **_: key, record_result=True
     )
     example.app.post("/hurried")(hurried(example.transfer.__wrapped__))
-    with lose_answer(example.coordinator, "propose", times=10_000):
+    with (
+        lose_answer(example.coordinator, "propose", times=10_000) as fault,
+        clock_held(until=lambda: fault.struck),
+    ):
         response = await post(client, "/hurried", "k", "a1", "bob", 1)
     assert response.status_code == 202, response.text
     where = response.headers["Location"]
     assert where == f"/transactions/{response.json()['transaction']}"
-    while (told := await client.get(where)).json() == {"status": "undecided"}:
-        await asyncio.sleep(0.01)
-    assert told.json() == {"status": "committed"}
+
+    async def read_decision() -> str | None:
+        status: str = (await client.get(where)).json()["status"]
+        return None if status == "undecided" else status
+
+    assert await until(read_decision) == "committed"
     repeated = await post(client, "/hurried", "k", "a1", "bob", 1)
     assert (repeated.status_code, repeated.json()) == (200, {"balance": BALANCE - 1})
     assert (await client.get("/transactions/nonsense")).status_code == 404
@@ -167,7 +175,7 @@ async def test_fastapi_dependency_commits_before_response_only_in_function_scope
     client: httpx.AsyncClient, example: ModuleType
 ) -> None:
     async def begun() -> AsyncIterator[None]:
-        async with example.coordinator.transaction(timeout=5):
+        async with example.coordinator.transaction(timeout=60):
             yield
 
     async def endpoint() -> None:

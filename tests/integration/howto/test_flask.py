@@ -19,8 +19,9 @@ from tests.integration.howto.serving import (
     command,
     load,
     serving,
-    wait_until,
 )
+from tests.support.held_clock import clock_held
+from tests.support.waiting import until_blocking
 
 BIND = "--bind=fd://{}"
 
@@ -50,8 +51,13 @@ def test_flask_transfers_across_threads_and_workers(shop: Shop) -> None:
 
 def test_flask_maps_outcomes_to_responses(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     example = load("flask_app", shop, monkeypatch)
-    hurried = example.coordinator.transactional(timeout=2, idempotency_key=lambda key, **_: key)
-    monkeypatch.setattr(example, "transfer", hurried(example.transfer.__wrapped__))
+    patient, hurried = (
+        example.coordinator.transactional(timeout=seconds, idempotency_key=lambda key, **_: key)(
+            example.transfer.__wrapped__
+        )
+        for seconds in (60, 2)
+    )
+    monkeypatch.setattr(example, "transfer", patient)
     order = {"source": "a1", "target": "bob", "amount": 1}
     client = example.app.test_client()
 
@@ -62,19 +68,25 @@ def test_flask_maps_outcomes_to_responses(shop: Shop, monkeypatch: pytest.Monkey
         with refuse(example.ledger, "too many locks", retryable=True):
             response = post()
         assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
+        monkeypatch.setattr(example, "transfer", hurried)
         with unreachable(example.coordinator):
             response = post()
         assert (response.status_code, response.headers["Retry-After"]) == (503, "1")
+        monkeypatch.setattr(example, "transfer", patient)
         with refuse(example.ledger, "a deferred constraint"):
             response = post()
         assert (response.status_code, response.json) == (409, {"error": "a deferred constraint"})
-        with lose_answer(example.coordinator, "propose", times=10_000):
+        monkeypatch.setattr(example, "transfer", hurried)
+        with (
+            lose_answer(example.coordinator, "propose", times=10_000) as fault,
+            clock_held(until=lambda: fault.struck),
+        ):
             response = post()
         assert response.status_code == 202
         where = response.headers["Location"]
-        wait_until(lambda: client.get(where).json == {"status": "committed"}, "it stays unknown")
+        until_blocking(lambda: client.get(where).json == {"status": "committed"})
         assert client.get("/transactions/nonsense").status_code == 404
-        wait_until(lambda: shop.entries() == {"k": 1}, "the commit never came")
+        until_blocking(lambda: shop.entries() == {"k": 1})
 
 
 def test_flask_preload_forks_before_opening(shop: Shop) -> None:

@@ -10,8 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.howto.serving import BALANCE, Shop, command, example_environment, serving
-from tests.integration.howto.test_django import check_transfers
+from tests.integration.howto.serving import (
+    BALANCE,
+    Shop,
+    check_django_transfers,
+    command,
+    example_environment,
+    serving,
+)
 
 CASES = Path(__file__).with_name("gevent_cases.py")
 BIND = "--bind=fd://{}"
@@ -59,7 +65,7 @@ def test_gevent_gunicorn_requests_contend_for_one_row(shop: Shop, options: list[
 def test_gevent_gunicorn_runs_django(shop: Shop) -> None:
     words = command("gevent", "flask_app:app", "django_app:wsgi")
     with serving(shop, words, socket_option=BIND) as server:
-        check_transfers(server, shop)
+        check_django_transfers(server, shop)
 
 
 def run_transaction_after(setup: str) -> subprocess.CompletedProcess[str]:

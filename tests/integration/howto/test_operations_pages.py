@@ -14,6 +14,7 @@ from tests.integration.howto.page import BLOCK, DOCS, blocks
 from tests.support.coordinator.recording_shop import RecordingShop
 
 PAGES = ("dashboard", "deployment", "monitoring", "security", "stuck-sagas", "troubleshooting")
+ROOT_COMMAND = typer.main.get_command(app)
 
 
 def read_page(name):
@@ -22,7 +23,7 @@ def read_page(name):
 
 def parse_command(line):
     """Parse a command's arguments without running it."""
-    command, arguments = typer.main.get_command(app), shlex.split(line, comments=True)[1:]
+    command, arguments = ROOT_COMMAND, shlex.split(line, comments=True)[1:]
     while hasattr(command, "commands"):
         command = command.commands[arguments.pop(0)]
     command.make_context("syncpoint", arguments)

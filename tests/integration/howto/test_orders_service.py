@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import runpy
 import shlex
 import socket
@@ -27,9 +26,9 @@ from tests.integration.howto.serving import (
     example_environment,
     kill_all,
     running,
-    wait_until,
 )
 from tests.support.servers.postgres import query
+from tests.support.waiting import until, until_blocking
 
 SERVICE = EXAMPLES / "orders_service"
 README = (SERVICE / "README.md").read_text()
@@ -53,8 +52,7 @@ class Payments:
 
     async def __call__(self, scope, receive, send):
         async def send_when_released(message):
-            while self.hold:
-                await asyncio.sleep(0.01)
+            await until(lambda: not self.hold)
             await send(message)
 
         self.calls += 1
@@ -143,7 +141,7 @@ def place(client, key, quantity=1, payment_method="visa"):
 def wait_for_status(client, response, status):
     assert response.status_code == 202, response.text
     path = f"/orders/{response.json()['id']}"
-    wait_until(lambda: client.get(path).json()["status"] == status, f"{path} is not {status}")
+    until_blocking(lambda: client.get(path).json()["status"] == status)
 
 
 def test_orders_service_has_exactly_once_effects_across_kill(service, payments):
@@ -160,7 +158,7 @@ def test_orders_service_has_exactly_once_effects_across_kill(service, payments):
 
         payments.hold, payments.calls = True, 0
         interrupted = [place(client, "killed", 3), place(client, "killed declined", 4, "expired")]
-        wait_until(lambda: (payments.calls, len(payments.charges)) == (2, 2), "no charge arrived")
+        until_blocking(lambda: (payments.calls, len(payments.charges)) == (2, 2))
         kill_all(process)
     assert query(service.url, STOCK) == [(1,)]
     assert dict(query(service.url, STATUSES)) == {"paid": 1, "cancelled": 2, "processing": 2}
@@ -200,5 +198,5 @@ def test_orders_service_accepts_more_concurrent_orders_than_connections(service)
 
         responses = list(threads.map(order, range(100)))
         assert [response.status_code for response in responses] == [202] * 100
-        wait_until(lambda: query(service.url, paid) == [(100,)], "not every order is paid")
+        until_blocking(lambda: query(service.url, paid) == [(100,)])
     assert query(service.url, "SELECT stock FROM product WHERE sku = 'table'") == [(0,)]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from tests.integration.howto.serving import BALANCE, EXAMPLES, Shop, command, example_environment
 
 
@@ -39,6 +41,7 @@ def test_script_exception_rolls_back(shop: Shop) -> None:
     assert shop.entries() == {}
 
 
+@pytest.mark.long
 def test_script_reports_unreachable_ledger_as_failure(shop: Shop) -> None:
     shop.environment["LEDGER_URL"] = "postgresql://app@127.0.0.1:1/ledger"
     failed = run(shop, "a1", "bob", "30", "invoice 8")

@@ -20,6 +20,7 @@ from syncpoint.postgres import PostgreSQL
 from tests.integration.howto import page
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 BALANCE = "SELECT balance FROM account WHERE id = 'alice'"
 ENTRIES = "SELECT account, amount FROM entry ORDER BY id"
@@ -111,8 +112,7 @@ async def test_kafka_guide_snippets_run(
     async with names["coordinator"], asyncio.timeout(120):
         await names["place"]("42")
         consuming = asyncio.create_task(names["consume"]())
-        while query(second_database, ENTRIES) != [("42", 1)] and not consuming.done():
-            await asyncio.sleep(0.05)
+        await until(lambda: query(second_database, ENTRIES) == [("42", 1)] or consuming.done())
         consuming.cancel()
         with suppress(asyncio.CancelledError):
             await consuming
