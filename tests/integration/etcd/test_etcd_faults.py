@@ -203,7 +203,8 @@ async def test_full_etcd_raises_log_full_and_still_reads() -> None:
                 await client.perform(write(client, "one more"))
             (status,) = await client.status()
             assert any("NOSPACE" in error for error in status.errors)
-            assert await read_alarm(client.url, etcd[0].address) == "NOSPACE"
+            if not status.version.startswith("3.4."):  # its health page names no alarm
+                assert await read_alarm(client.url, etcd[0].address) == "NOSPACE"
         async with connected(etcd.url("any")) as client:  # what is there can still be read
             assert await versions(client) == written
             # To delete and to compact is possible as well; the rest is for the operator.
