@@ -14,6 +14,7 @@ from syncpoint import Coordinator, LockLost, Sagas, TransactionAborted, Transact
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
+from tests.support.marks import long
 from tests.support.participants.http.services import open_shop
 from tests.support.participants.kafka.outbox import create_outbox_table
 from tests.support.participants.postgres.bank import TAKE, Bank
@@ -261,7 +262,7 @@ async def test_driver_branch_leaves_nothing_in_a_poolers_session(client, databas
         pooler.close()
 
 
-@pytest.mark.parametrize("kind", ["asyncpg-engine", "psycopg2-session"])
+@pytest.mark.parametrize("kind", [long("asyncpg-engine"), "psycopg2-session"])
 async def test_driver_branch_commits_on_a_server_that_cannot_prepare(
     kind, stock_database, second_database
 ):

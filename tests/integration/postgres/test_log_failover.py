@@ -24,6 +24,7 @@ from tests.integration.postgres.logs import (
     open_log_with_harness,
     replace_server,
 )
+from tests.support.marks import long
 from tests.support.participants.postgres.branches import missing_standby
 from tests.support.participants.postgres.durable_bank import DurableBank
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -52,7 +53,7 @@ async def find_by_conflicting_insert(log, transaction):
 
 
 @pytest.mark.parametrize(
-    "find", [find_by_read, find_by_scan, find_by_key, find_by_conflicting_insert]
+    "find", [find_by_read, long(find_by_scan), long(find_by_key), find_by_conflicting_insert]
 )
 async def test_found_rows_are_withheld_until_replicated(postgres_server, find):
     admin, url = postgres_server.url(), new_log(postgres_server)

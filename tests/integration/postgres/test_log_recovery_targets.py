@@ -20,6 +20,7 @@ from tests.integration.postgres.logs import (
     replace_server,
 )
 from tests.support.coordinator.rollbacks import assert_fenced
+from tests.support.marks import long
 from tests.support.participants.postgres.branches import missing_standby
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -56,7 +57,9 @@ async def restore(server, backup, target):
     await until(lambda: query(backup.url(), "SELECT pg_is_in_recovery()") == [(False,)])
 
 
-@pytest.mark.parametrize("target", [RECOVERY_TARGET, ""], ids=["target", "end of archive"])
+@pytest.mark.parametrize(
+    "target", [pytest.param(RECOVERY_TARGET, id="target"), long("", id="end of archive")]
+)
 async def test_running_process_rejects_restore_that_has_all_its_own_writes(server, target):
     """It must not abort a transaction that another process committed after the backup."""
     url = restricted_log(server, "pg_settings")

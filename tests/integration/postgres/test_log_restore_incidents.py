@@ -57,7 +57,7 @@ async def test_older_copy_stays_fenced_after_a_restart(server):
 
 
 @pytest.mark.parametrize(
-    "target", ["recovery_target = 'immediate'\nrecovery_target_action = promote", ""]
+    "target", [long("recovery_target = 'immediate'\nrecovery_target_action = promote"), ""]
 )
 async def test_lossless_log_notices_a_restore_while_no_process_runs(server, target):
     harness = create_harness(new_log(server) + LOSSLESS)

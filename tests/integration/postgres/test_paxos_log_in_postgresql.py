@@ -152,6 +152,7 @@ async def test_stalled_writer_blocks_no_database(paxos: Servers, url: str) -> No
         await writers.stop_and_verify(log)
 
 
+@pytest.mark.long
 async def test_log_survives_crash_behind_transaction_poolers(paxos: Servers, url: str) -> None:
     """They keep a process's connection open while the database behind them crashes."""
     transactions = {"pool_mode": "transaction", "default_pool_size": "3", "server_login_retry": "1"}
@@ -205,6 +206,7 @@ async def try_request(request: Awaitable[object]) -> list:
         return []
 
 
+@pytest.mark.long
 async def test_each_process_is_cut_off_from_another_database(paxos: Servers, url: str) -> None:
     """So whichever is the primary, one of them cannot reach it."""
     async with AsyncExitStack() as stack:

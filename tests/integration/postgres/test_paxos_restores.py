@@ -19,6 +19,7 @@ from syncpoint.coordinator.stores.paxos.acceptor import Acceptor
 from syncpoint.coordinator.stores.paxos.messages import Append, ConfirmBallot, GetState, Promise
 from syncpoint.coordinator.stores.paxos.url import PaxosURL
 from tests.integration.postgres.logs import get_schema, open_log_with_harness
+from tests.support.marks import long
 from tests.support.servers.paxos import new_log
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
@@ -103,7 +104,7 @@ def undetectable_copy(cluster, server):
     return lambda: cluster.query(server, script)
 
 
-@pytest.mark.parametrize("take_copy", [cold_backup, template_copy, undetectable_copy])
+@pytest.mark.parametrize("take_copy", [long(cold_backup), template_copy, undetectable_copy])
 async def test_older_copy_of_primary_changes_no_decision(cluster, take_copy):
     restore = await asyncio.to_thread(take_copy, cluster, cluster.member(is_primary=True))
     transaction = await cluster.commit()
@@ -189,7 +190,7 @@ async def test_restore_of_all_members_seen_by_one_process_is_remembered(cluster)
         assert isinstance(await log.propose(Proposal(transaction, ABORT)), BelowHorizon)
 
 
-@pytest.mark.parametrize("take_copy", [cold_backup, template_copy])
+@pytest.mark.parametrize("take_copy", [cold_backup, long(template_copy)])
 async def test_older_copy_of_follower_changes_no_decision_when_all_restart(cluster, take_copy):
     restore = await asyncio.to_thread(take_copy, cluster, cluster.member(is_primary=False))
     transaction = await cluster.commit()

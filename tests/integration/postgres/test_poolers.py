@@ -26,7 +26,6 @@ from syncpoint.participants.postgres.diagnostics.check import check_database
 from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_clock import clock_held
-from tests.support.marks import long
 from tests.support.participants.postgres.engines import OTHER_DRIVERS, DriverApplication
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import gids, query
@@ -74,7 +73,8 @@ async def worker(log: Path, driver: str, urls: list[str]) -> dict[str, object]:
             process.kill()
 
 
-@pytest.mark.parametrize("urls", [long("session"), "transaction"], indirect=True)
+@pytest.mark.long
+@pytest.mark.parametrize("urls", ["session", "transaction"], indirect=True)
 @every_driver
 async def test_two_workers_share_a_pooler_and_many_change_one_row(
     urls: list[str], driver: str, database: str, second_database: str, tmp_path: Path

@@ -16,6 +16,7 @@ from syncpoint.coordinator.stores.postgresql.ddl import quote_identifier
 from syncpoint.postgres import PostgreSQL
 from syncpoint.schema import schema_statements
 from tests.support.coordinator.restricted_role import RestrictedDatabase, list_tables, run_psql
+from tests.support.marks import long
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import query
 
@@ -216,7 +217,7 @@ def test_create_commands_accept_role_with_some_privileges(app, command, table, r
 
 
 @pytest.mark.parametrize("has_pooler", [False, True])
-@pytest.mark.parametrize("driver", ["psycopg", "asyncpg", "psycopg2"])
+@pytest.mark.parametrize("driver", [long("psycopg"), "asyncpg", long("psycopg2")])
 def test_apply_works_with_engine_of_every_driver(driver, has_pooler, postgres_server):
     direct = postgres_server.create_database(f"apply_{driver}_{has_pooler:d}")
     pooler = Pgbouncer([direct], {"pool_mode": "transaction", "default_pool_size": "1"})

@@ -17,6 +17,7 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
+from tests.support.marks import long
 from tests.support.participants.postgres.branches import (
     BALANCE,
     UPDATE,
@@ -102,7 +103,7 @@ async def until_pooler_reconnects(participant: PostgreSQL) -> None:
     await asyncio.to_thread(until_blocking, responds)
 
 
-@pytest.mark.parametrize("route", ["direct", "transaction"])
+@pytest.mark.parametrize("route", ["direct", long("transaction")])
 @pytest.mark.parametrize("crash", ["backend", "immediate"])
 async def test_one_phase_outcome_is_unknown_when_xid_is_reused(
     server: EmbeddedServer, route: str, crash: str
@@ -115,7 +116,7 @@ async def test_one_phase_outcome_is_unknown_when_xid_is_reused(
             await commit
 
 
-@pytest.mark.parametrize("route", ["direct", "session", "transaction"])
+@pytest.mark.parametrize("route", ["direct", long("session"), "transaction"])
 async def test_one_phase_resolves_cut_connection_after_earlier_restart(
     server: EmbeddedServer, route: str
 ) -> None:
