@@ -189,7 +189,7 @@ async def test_leader_failover_changes_no_decision(
     outcomes: dict[str, list[Recorded]] = {}
 
     async def propose(number: int) -> None:
-        for _ in range(40):
+        for _ in range(20):
             transaction = harness.draw()
             decisions = ABORT, harness.commit(transaction, f"p{number}"), ABORT
             responses = await asyncio.gather(

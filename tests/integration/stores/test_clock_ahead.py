@@ -19,6 +19,7 @@ from syncpoint.coordinator.model import ABORT, TransactionId, id_floor, id_time_
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.retention import purge_sagas
 from tests.integration.stores.logs import LOGS, new_log_url
+from tests.support.marks import long_except
 from tests.support.waiting import PATIENCE
 
 DAY_MS = 86_400_000
@@ -57,7 +58,7 @@ async def test_log_created_with_clock_ahead_is_usable(kind, request, monkeypatch
         assert id_time_ms(coordinator.engine().horizon) <= now_ms()
 
 
-@pytest.mark.parametrize("kind", LOGS)
+@pytest.mark.parametrize("kind", long_except(LOGS, "sqlite", "postgresql", "etcd", "consul"))
 async def test_clock_ahead_deletes_nothing_early(kind, request, monkeypatch, postgres_server):
     url = new_log_url(kind, request)
     log, _ = open_log(url)

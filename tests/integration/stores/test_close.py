@@ -54,10 +54,13 @@ async def test_close_stops_tasks_whose_request_loses_the_cancellation(kind, requ
     monkeypatch.setattr(coordinator._recovery, "sweep", lose_cancellation)
     await until(lambda: len(waiting) == 2)
     closing = asyncio.create_task(coordinator.close())
-    await until(closing.done)
-    await closing
-    assert all(task.done() for task in waiting)
-    await until(lambda: asyncio.all_tasks() <= running and open_sockets() <= sockets)
+    try:
+        await until(closing.done)
+        await closing
+        assert all(task.done() for task in waiting)
+        await until(lambda: asyncio.all_tasks() <= running and open_sockets() <= sockets)
+    finally:
+        await tasks.stop_tasks(waiting)  # after a failure they would keep the loop from ending
 
 
 @contextmanager

@@ -17,6 +17,7 @@ from tests.integration.conformance.journal_suite_commits import make_tombstone
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.job_costs import LOCK_SEARCH, History, grow, measure, write_in_bulk
 from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
+from tests.support.marks import long
 from tests.support.servers.clusters import shared_log
 
 DIRECTORY_SPAN_MS = 4096
@@ -31,7 +32,7 @@ async def harness(store, request):
     await log_harness.close()
 
 
-@pytest.mark.parametrize("store", ["postgresql", "etcd", *LISTING_STORES])
+@pytest.mark.parametrize("store", ["postgresql", "etcd", "consul", long("zookeeper")])
 async def test_job_cost_is_independent_of_log_size(store, request):
     # A job may list a whole directory of 256 items, so both sizes end at the same offset in one.
     url, history = shared_log(store, request), History(1_750_000_000_000, DIRECTORY_SPAN_MS, 5)
