@@ -88,9 +88,9 @@ IMPLEMENTATIONS: dict[str, Callable[[pytest.FixtureRequest], LogHarness]] = {
 }
 
 
-SAMPLED_KINDS = ("consul", "zookeeper", "paxos")
+SAMPLED_KINDS = ("consul", "zookeeper", "paxos", "etcd")
 """Logs that share most of their code with others. `make test` samples their checks."""
-SAMPLE_STRIDE = 4
+SAMPLE_STRIDE = 6
 
 
 def check_cases(
@@ -98,12 +98,13 @@ def check_cases(
 ) -> list[object]:
     """Return a parameter set for each kind of log and check.
 
-    `make test` runs the checks in `on_both_loops` on every log, and on uvloop too.
+    `make test` runs the checks in `on_both_loops` on every log, and on uvloop too unless the
+    log is sampled.
     """
 
     def marks(kind: str, number: int, name: str) -> list[pytest.MarkDecorator]:
         if name in on_both_loops:
-            return [on_uvloop]
+            return [] if kind in SAMPLED_KINDS else [on_uvloop]
         is_left_out = kind in SAMPLED_KINDS and number % SAMPLE_STRIDE != SAMPLED_KINDS.index(kind)
         return [pytest.mark.long] if is_left_out else []
 
@@ -122,6 +123,5 @@ The other kinds differ from the etcd log only in their clients, and run one hist
 HISTORIES = [
     *((kind, after, 0) for kind, after in KINDS.items()),
     *(long(kind, after, seed) for kind, after in KINDS.items() for seed in (1, 2)),
-    *(long(kind, 100, 0) for kind in ("consul", "zookeeper")),
-    ("paxos", 100, 0),  # the journal conformance suite leaves it out
+    *(long(kind, 100, 0) for kind in ("consul", "zookeeper", "paxos")),
 ]

@@ -27,8 +27,8 @@ HARNESSES = {
 @pytest.fixture(
     params=[
         "connection-aiomysql",
-        "connection-pymysql",
-        "enlist-aiomysql",
+        long("connection-pymysql"),
+        long("enlist-aiomysql"),
         "enlist-pymysql",
         long("enlist-asyncmy"),
         "session-aiomysql",

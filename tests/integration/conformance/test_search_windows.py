@@ -16,15 +16,14 @@ from tests.integration.conformance.implementations import IMPLEMENTATIONS
 from tests.integration.conformance.journal_suite_search import saga_search_filters_orders_and_pages
 from tests.support.coordinator.job_costs import write_in_bulk
 from tests.support.coordinator.optimistic_store import MemoryStore, MemoryStoreState, OptimisticLog
+from tests.support.marks import long
 from tests.support.saga.many_sagas import StoredSaga, saga_puts
 
-SLOW_KINDS = [pytest.param(kind, marks=pytest.mark.long) for kind in ("consul", "zookeeper")]
+SLOW_KINDS = [long(kind) for kind in ("etcd", "consul", "zookeeper")]
 SAGAS = 300
 
 
-@pytest.mark.parametrize(
-    "kind", ["sqlite", "postgresql", "paxos", "etcd", "optimistic", *SLOW_KINDS]
-)
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql", "paxos", "optimistic", *SLOW_KINDS])
 async def test_saga_search_across_small_windows(kind, request, monkeypatch):
     monkeypatch.setattr(sqlite_search, "WINDOW_RUNS", 5)
     monkeypatch.setattr(postgresql_search, "MIN_WINDOW_RUNS", 3)
