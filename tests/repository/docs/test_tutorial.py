@@ -119,6 +119,7 @@ def reader(tmp_path: Path) -> Iterator[Reader]:
         yield Reader(tmp_path, cleanup)
 
 
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_tutorial_runs_from_empty_directory(reader: Reader) -> None:
     for name in TUTORIAL:
