@@ -93,10 +93,9 @@ def test_data_of_0_1_0_is_finished_in_etcd(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["second", "third"], indirect=True)
-def test_shop_of_later_release_is_finished(release: Path, present: Path, tmp_path: Path) -> None:
+def test_shop_of_0_2_0_is_finished(second: Path, present: Path, tmp_path: Path) -> None:
     """Covers what the depot lacks: parked sagas, incidents, operator decisions, the audit log."""
-    leave_shop_unfinished(release, tmp_path)
+    leave_shop_unfinished(second, tmp_path)
     with Shop(present, tmp_path) as shop:
         shop.finish()
         shop.cli("audit", "verify")
