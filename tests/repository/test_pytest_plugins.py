@@ -88,10 +88,10 @@ def test_kafka_modules_run_first_in_one_worker_which_then_stops_broker(tmp_path:
     assert workers == [["a"], ["start", "b", "c", "stop", "d"]]
 
 
-@pytest.mark.parametrize("area", area_names())
-def test_area_has_tests(area: str) -> None:
-    modules = (path.relative_to(TESTS).as_posix() for path in TESTS.rglob("test_*.py"))
-    assert any(is_in_area(module, area) for module in modules)
+def test_every_area_has_tests() -> None:
+    modules = [path.relative_to(TESTS).as_posix() for path in TESTS.rglob("test_*.py")]
+    for area in area_names():
+        assert any(is_in_area(module, area) for module in modules), area
 
 
 @pytest.mark.parametrize(
@@ -114,8 +114,11 @@ def test_module_belongs_to_areas(module: str, areas: list[str]) -> None:
         ("tests/integration/test_a.py::test_it", ["tmp_path"], "", []),
         ("tests/integration/test_a.py::test_it", ["postgres_servers"], "", ["PostgreSQL"]),
         ("tests/integration/test_a.py::test_it[consul]", [], "", ["Consul"]),
-        ("tests/integration/test_a.py::test_it", ["browser"], "Brokers()", ["Kafka", "Chromium"]),
+        ("tests/integration/test_a.py::test_it[etcd://host]", [], "", []),
+        ("tests/integration/test_a.py::test_it", ["new_brokers"], "", ["Kafka"]),
+        ("tests/integration/test_a.py::test_it", [], "run_two_servers()", ["PostgreSQL"]),
     ],
+    ids=["unit", "no server", "fixture", "parameter", "URL", "factory", "source"],
 )
 def test_only_programs_of_selected_tests_are_needed(
     tmp_path: Path, test: str, fixtures: list[str], source: str, programs: list[str]

@@ -16,6 +16,7 @@ from types import FrameType
 import pytest
 
 REPEAT_SECONDS = 10
+_HAS_EXPIRED = pytest.StashKey[bool]()
 
 
 @pytest.hookimpl(wrapper=True, optionalhook=True)
@@ -24,16 +25,14 @@ def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, objec
     before = signal.getsignal(signal.SIGALRM)
     result = yield
     fail_test = signal.getsignal(signal.SIGALRM)
-    is_reported = False
 
     def handler(number: int, frame: FrameType | None) -> None:
         __tracebackhide__ = True
-        nonlocal is_reported
         try:
-            if not is_reported and (stacks := format_tasks()):
-                is_reported = True
+            if _HAS_EXPIRED not in item.stash and (stacks := format_tasks()):
                 item.add_report_section("at the timeout", "asyncio tasks", stacks)
         finally:
+            item.stash[_HAS_EXPIRED] = True
             # asyncio only logs the failure if it is raised in a callback or a background task.
             signal.setitimer(signal.ITIMER_REAL, REPEAT_SECONDS)
             fail_test(number, frame)
@@ -41,6 +40,19 @@ def pytest_timeout_set_timer(item: pytest.Item) -> Generator[None, object, objec
     if fail_test is not before and callable(fail_test):
         signal.signal(signal.SIGALRM, handler)
     return result
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
+    """Stop repeating the timeout when the phase ends, so that it cannot interrupt the report."""
+    try:
+        return (yield)
+    finally:
+        if item.stash.get(_HAS_EXPIRED, False):
+            signal.setitimer(signal.ITIMER_REAL, 0)
+
+
+pytest_runtest_setup = pytest_runtest_teardown = pytest_runtest_call
 
 
 def format_tasks() -> str:
