@@ -1,7 +1,8 @@
 """A pytest plugin that installs the programs that the selected tests need, before the first test.
 
 A download therefore counts against no timeout. A test needs a program if the program's pattern
-matches its id, its fixtures, or the source of its module and of the test code that this imports.
+matches a line `module <path>`, `parameter <path> <id>` or `fixture <name>` for the test, or the
+source of its module and of the test code that this imports.
 A program that no pattern predicts is installed on first use. A failure is reported here, and again
 by each test that needs the program.
 
@@ -39,6 +40,7 @@ from tests.support.servers.zookeeper import find_jars
 from tests.support.tools import ROOT
 
 _IMPORT = re.compile(r"^\s*from (tests[\w.]*) import (\([^)]*|.*)", re.MULTILINE)
+_DEFINITIONS = re.compile(r"tests\.support\.(servers|programs)")
 _WITHOUT_SERVERS = ("tests/unit/", "tests/models/")
 
 
@@ -56,35 +58,48 @@ def _install_releases() -> None:
 
 
 def _postgresql(major: int) -> Program:
-    pattern = rf"(server_for_version\(|major=){major}\b|^id .*\[.*\b{major}\b"
+    pattern = rf"(server_for_version\(|major=){major}\b|^parameter .*/postgres/.* {major}$"
     return Program(pattern, partial(find_binaries, major))
+
+
+def _server(name: str, cluster: str) -> str:
+    """Return the pattern of a server that a fixture, a parameter or a constructor selects."""
+    return rf"^fixture \w*({name})|^parameter .* ({name})$|\b{cluster}\("
 
 
 PROGRAMS: Mapping[str, Program] = {
     "PostgreSQL": Program(
-        r"^fixture (postgres|paxos|stock)_server|EmbeddedServer\(|_servers\(|^id .*(demo|bench)",
+        _server("postgres|postgresql|paxos", r"(EmbeddedServer|\w+_servers)")
+        + r"|^module .*test_(demo|bench|tutorial)",
         lambda: find_binaries(postgres.new_server().major),
     ),
     "PostgreSQL 13": _postgresql(13),
     "PostgreSQL 15": _postgresql(15),
     "MariaDB or MySQL": Program(
-        r"^fixture mysql_server|EmbeddedMySQL\(|^id .*(mysql|mariadb)", mysql.new_server().prepare
+        r"^fixture mysql_server|^module .*mysql|^parameter .* (mysql|mariadb)$",
+        mysql.new_server().prepare,
     ),
     "MySQL": Program(r"EmbeddedMySQL\(MYSQL", EmbeddedMySQL(MYSQL).prepare),
-    "Kafka": Program(r"^fixture \w+_brokers|Brokers\(|^id .*(kafka|demo)", Brokers().prepare),
-    "etcd": Program(r"^fixture etcd|EmbeddedEtcd\(|^id .*(etcd|cluster\b)", EmbeddedEtcd().prepare),
-    "etcd 3.4": Program(r"^id .*/etcd/", EmbeddedEtcd(version=OLD).prepare),
+    "Kafka": Program(
+        r"^fixture \w+_brokers|^parameter .* kafka$|^module .*(/kafka/|_kafka\.py|test_demo)"
+        r"|^module tests/faults/.*(torture|shop)",
+        Brokers().prepare,
+    ),
+    "etcd": Program(
+        r"^fixture etcd|^parameter .* etcd$|^module .*(etcd|demo_cluster)", EmbeddedEtcd().prepare
+    ),
+    "etcd 3.4": Program(r"^module .*/etcd/", EmbeddedEtcd(version=OLD).prepare),
     "etcdctl": Program(r"find_etcdctl\(", find_etcdctl),
-    "Consul": Program(r"^(fixture|id) .*consul|EmbeddedConsul\(", EmbeddedConsul().prepare),
+    "Consul": Program(_server("consul", "EmbeddedConsul"), EmbeddedConsul().prepare),
     "ZooKeeper": Program(
-        r"^(fixture|id) .*zookeeper|EmbeddedZooKeeper\(", lambda: (find_jars(), find_java())
+        _server("zookeeper", "EmbeddedZooKeeper"), lambda: (find_jars(), find_java())
     ),
     "pgbouncer": Program(r"Pgbouncer\(", pgbouncer.find_program),
     "promtool": Program(r"servers\.promtool", find_promtool),
     "nginx": Program(r"\bNginx\b", Nginx("").prepare),
     "Caddy": Program(r"\bCaddy\b", Caddy("").prepare),
     "Chromium": Program(r"^fixture browser|=chromium\(", chromium.find_chromium),
-    "the dependencies of earlier releases": Program(r"^id tests/released/", _install_releases),
+    "the dependencies of earlier releases": Program(r"^module tests/released/", _install_releases),
 }
 
 
@@ -115,8 +130,11 @@ def needed_programs(items: Iterable[pytest.Item]) -> list[str]:
     modules: set[Path] = set()
     for item in items:
         if not item.nodeid.startswith(_WITHOUT_SERVERS):
-            lines.add(f"id {item.nodeid}")
-            lines.update(f"fixture {name}" for name in getattr(item, "fixturenames", ()))
+            module, _, name = item.nodeid.partition("::")
+            parameters = re.split(r"[][-]", name)[1:]
+            lines.add(f"module {module}")
+            lines.update(f"parameter {module} {each}" for each in parameters)
+            lines.update(f"fixture {each}" for each in getattr(item, "fixturenames", ()))
             modules.add(item.path)
     text = "\n".join([*lines, *map(_read, _with_imports(modules))])
     return [name for name, each in PROGRAMS.items() if re.search(each.pattern, text, re.MULTILINE)]
@@ -129,7 +147,7 @@ def _with_imports(modules: Collection[Path]) -> list[Path]:
         for parent, names in _IMPORT.findall(_read(module)):
             for name in (parent, *(f"{parent}.{each}" for each in re.findall(r"\w+", names))):
                 path = ROOT / f"{name.replace('.', '/')}.py"
-                if ".servers" not in name and path.is_file() and path not in found:
+                if not _DEFINITIONS.match(name) and path.is_file() and path not in found:
                     found.append(path)
     return found
 
