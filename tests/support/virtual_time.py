@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import importlib
 import itertools
 import secrets
 import selectors
@@ -22,12 +23,17 @@ from typing import Any
 import pytest
 from uuid_utils import uuid7
 
+from tests.support.waiting import PATIENCE
+
 virtual_clock = pytest.mark.virtual_clock
 
 _PASSIVE_THREADS = ("syncpoint watch", "asyncio_")
 """The watchdog, and the threads of the default executor, whose jobs are counted instead."""
 
 _THREAD_POLL_SECONDS = 0.005
+
+_LAZY_MODULES = ("log.memory", "log.sqlite", "members.memory", "members.files", "members.kv")
+"""Imported in advance: a module that is first imported during a test keeps the real clock."""
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
@@ -39,6 +45,9 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         return self.now
+
+    def skip(self, seconds: float) -> None:
+        self.now += seconds
 
     def has_outside_work(self) -> bool:
         """Return whether something other than a timer may wake a task."""
@@ -59,7 +68,7 @@ class _TimeSkippingSelector(selectors.SelectSelector):
             return events
         if timeout is None:
             raise AssertionError("deadlock: every task is waiting and no timer is set")
-        self._loop.now += timeout
+        self._loop.skip(timeout)
         return []
 
 
@@ -70,7 +79,7 @@ class VirtualClockLoop(VirtualLoop):
 
     While a socket is registered, an executor job runs, or a thread that the test started is alive
     (a synchronous step, the SQLite writer), the clock advances no faster than real time. A short
-    timeout can still race with such work.
+    timeout can still race with such work: use `hold_clock_until` or `advance_clock`.
     """
 
     def __init__(self, test_module: ModuleType | None = None) -> None:
@@ -78,6 +87,8 @@ class VirtualClockLoop(VirtualLoop):
         self._earlier_threads = set(threading.enumerate())
         self._jobs: set[asyncio.Future[Any]] = set()
         self._patches = pytest.MonkeyPatch()
+        for name in _LAZY_MODULES:
+            importlib.import_module(f"syncpoint.coordinator.{name}")
         clock = _TimeModule(self)
         replacements = [
             ("time", time, clock),
@@ -86,8 +97,14 @@ class VirtualClockLoop(VirtualLoop):
         ]
         for module in filter(None, [test_module, *_product_modules(len(sys.modules))]):
             for name, real, replacement in replacements:
-                if vars(module).get(name) is real:
+                if name in vars(module) and _is_clock(vars(module)[name], real):
                     self._patches.setattr(module, name, replacement)
+
+    def skip(self, seconds: float) -> None:
+        """Also reach the timers that asyncio treats as due, so that none fires before its time."""
+        self.now += seconds
+        horizon = self.now + self._clock_resolution
+        self.now = max([self.now, *(t.when() for t in self._scheduled if t.when() < horizon)])
 
     def has_outside_work(self) -> bool:
         threads = set(threading.enumerate()) - self._earlier_threads
@@ -106,6 +123,11 @@ class VirtualClockLoop(VirtualLoop):
     def close(self) -> None:
         self._patches.undo()
         super().close()
+
+
+def _is_clock(value: object, real: object) -> bool:
+    """Accept the clock of an earlier loop too, which a test's `monkeypatch` may have restored."""
+    return value is real or isinstance(getattr(value, "__self__", value), _TimeModule)
 
 
 @functools.lru_cache(maxsize=1)
@@ -139,6 +161,20 @@ class _TimeModule:
             return uuid7(*args, **options)
         prefix = int(self.time() * 1000) << 80 | 7 << 76 | 2 << 62
         return uuid.UUID(int=prefix | next(self._sequence) << 32 | secrets.randbits(32))
+
+
+def advance_clock(seconds: float) -> None:
+    """Move the running virtual loop's clock without running a timer, as a blocking call does."""
+    asyncio.get_running_loop().now += seconds
+
+
+async def hold_clock_until(condition: Callable[[], object]) -> None:
+    """Run the virtual loop without advancing its clock, until a thread makes a condition true."""
+    deadline = time.monotonic() + PATIENCE
+    while not condition():
+        if time.monotonic() > deadline:
+            raise AssertionError(f"the condition is still false after {PATIENCE:g} s")
+        await asyncio.sleep(0)
 
 
 def pytest_asyncio_loop_factories(

@@ -1,30 +1,50 @@
-"""The virtual clock on which the unit tests run."""
+"""The virtual clock on which the unit tests run, and the marker that selects it."""
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.model import id_time_ms
-from tests.support.virtual_time import virtual_clock
-
-pytestmark = virtual_clock
+from tests.support.virtual_time import (
+    VirtualClockLoop,
+    VirtualLoop,
+    advance_clock,
+    hold_clock_until,
+    virtual_clock,
+)
 
 
 @pytest.fixture
 async def fixture_loop():
-    await asyncio.sleep(3600)
     return asyncio.get_running_loop()
 
 
-async def test_fixtures_share_the_virtual_loop(fixture_loop):
+@virtual_clock
+async def test_marked_test_and_its_fixtures_share_a_virtual_loop(fixture_loop):
     assert fixture_loop is asyncio.get_running_loop()
+    assert isinstance(fixture_loop, VirtualClockLoop)
 
 
+async def test_unmarked_test_and_its_fixtures_share_a_real_loop(fixture_loop):
+    assert fixture_loop is asyncio.get_running_loop()
+    assert not isinstance(fixture_loop, VirtualLoop)
+    assert inspect.ismodule(time) and inspect.ismodule(engine.time)
+
+
+@pytest.mark.parametrize("seconds", [3600])
+@virtual_clock
+async def test_marker_leaves_the_test_id_unchanged(request, seconds):
+    assert request.node.name == f"test_marker_leaves_the_test_id_unchanged[{seconds}]"
+
+
+@virtual_clock
 async def test_clocks_and_ids_follow_the_loop():
     started, started_ms = time.monotonic(), engine.now_ms()
     await asyncio.sleep(3600)
@@ -35,6 +55,42 @@ async def test_clocks_and_ids_follow_the_loop():
     assert id_time_ms(ids[0]) == engine.now_ms()
 
 
+@virtual_clock
+async def test_timer_does_not_fire_early_with_an_almost_simultaneous_one():
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + 1
+    loop.call_at(deadline - 1e-12, lambda: None)
+    await asyncio.sleep(1)
+    assert loop.time() >= deadline
+
+
+def test_closing_the_loop_restores_the_clocks():
+    before = engine.time, engine.uuid7
+    loop = VirtualClockLoop()
+    assert engine.time is not before[0] and engine.uuid7 is not before[1]
+    loop.close()
+    assert (engine.time, engine.uuid7) == before
+
+
+def test_clock_of_a_closed_loop_is_replaced(monkeypatch):
+    first = VirtualClockLoop()
+    stale = engine.time
+    first.close()
+    monkeypatch.setattr(engine, "time", stale)
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        runner.run(asyncio.sleep(3600))
+        assert engine.time.monotonic() == runner.get_loop().time()
+
+
+def test_deadlock_fails_at_once():
+    with (
+        asyncio.Runner(loop_factory=VirtualClockLoop) as runner,
+        pytest.raises(AssertionError, match="deadlock"),
+    ):
+        runner.run(asyncio.Event().wait())
+
+
+@virtual_clock
 async def test_clock_does_not_jump_while_a_thread_works():
     loop, done = asyncio.get_running_loop(), asyncio.Event()
 
@@ -47,3 +103,12 @@ async def test_clock_does_not_jump_while_a_thread_works():
         threading.Thread(target=work).start()
         await done.wait()
     await asyncio.sleep(3600)
+
+
+@virtual_clock
+async def test_held_clock_moves_only_when_advanced():
+    started = time.monotonic()
+    with ThreadPoolExecutor(1) as threads:
+        await hold_clock_until(threads.submit(time.sleep, 0.02).done)
+    advance_clock(5)
+    assert time.monotonic() == started + 5
