@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -171,10 +171,3 @@ async def open_engine(
     finally:
         await engine.stop()
         await log.close()
-
-
-async def wait_until(condition: Callable[[], object], seconds: float = 5.0) -> None:
-    """Let the loop run until the condition holds."""
-    async with asyncio.timeout(seconds):
-        while not condition():
-            await asyncio.sleep(0)

@@ -10,6 +10,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Decision, TransactionId, Verdict
 from tests.integration.conformance.log_suite import LogHarness
+from tests.support.waiting import until
 
 PROPOSERS = 8
 
@@ -35,8 +36,7 @@ async def assert_acknowledged_decisions_survive(
             after += was_after
 
     async def inject_fault() -> None:
-        while len(acknowledged) < 50:
-            await asyncio.sleep(0.001)
+        await until(lambda: len(acknowledged) >= 50)
         await disturb()
         is_disturbed.set()
 

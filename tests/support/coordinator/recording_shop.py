@@ -69,7 +69,7 @@ class RecordingShop:
             self.id = transaction.id
             await self.stock.put("sold", 1)
             await self.ledger.put("paid", 1)
-            await asyncio.sleep(work)
+            await asyncio.sleep(work)  # timing: the minimum duration of the body
 
     async def verdict(self) -> str | None:
         """Return the verdict stored in the log."""

@@ -6,7 +6,7 @@ import asyncio
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, Unknown
 from syncpoint.testing import QUICK
-from tests.support.saga.ordering import until
+from tests.support.waiting import until
 
 
 class ParentChildSagas:
@@ -50,7 +50,8 @@ class ParentChildSagas:
         async def unpack(_: Unknown | None) -> None:
             if self.unpack_fails:
                 raise OSError("the warehouse is closed")
-            await asyncio.sleep(0.01)  # a parent that does not wait would compensate first
+            # timing: only a parent that does not wait could compensate first
+            await asyncio.sleep(0.01)
             self.calls.append("unpack")
 
         @sagas.step(pivot=True)
@@ -136,11 +137,13 @@ class ParentChildSagas:
         return await self.sagas.handle(self.child_id or "child").status()
 
     async def until_state(self, saga, state):
-        async with asyncio.timeout(30):
-            while await self.sagas.handle(saga).status() is not state:
-                await asyncio.sleep(0.005)
+        async def is_reached():
+            return await self.sagas.handle(saga).status() is state
+
+        await until(is_reached)
 
     async def until_doing(self, saga, text):
-        async with asyncio.timeout(30):
-            while text not in await self.sagas.handle(saga).doing():
-                await asyncio.sleep(0.005)
+        async def is_doing():
+            return text in await self.sagas.handle(saga).doing()
+
+        await until(is_doing)

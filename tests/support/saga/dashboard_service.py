@@ -7,10 +7,12 @@ compensation each wait for a file to appear.
 from __future__ import annotations
 
 import asyncio
+import math
 import sys
 from pathlib import Path
 
 from syncpoint import Coordinator, Sagas, Unknown
+from tests.support.waiting import until
 
 SAGA = "order/<img src=x onerror=alert(1)>"
 ARGUMENT = "</code><script>alert('argument')</script>"
@@ -20,11 +22,6 @@ REFUSE, UNDO = "refuse", "undo"
 
 class SoldOut(Exception):
     """A declared step error."""
-
-
-async def _until(path: Path) -> None:
-    while not await asyncio.to_thread(path.exists):
-        await asyncio.sleep(0.02)
 
 
 async def main(config: Path, directory: Path) -> None:
@@ -37,11 +34,11 @@ async def main(config: Path, directory: Path) -> None:
 
     @buy.compensation
     async def give_back(bought: str | Unknown, what: str) -> None:
-        await _until(directory / UNDO)
+        await until((directory / UNDO).exists, timeout=math.inf)
 
     @sagas.step(errors=(SoldOut,))
     async def pack(what: str) -> None:
-        await _until(directory / REFUSE)
+        await until((directory / REFUSE).exists, timeout=math.inf)
         raise SoldOut(TEXT)
 
     @pack.compensation

@@ -11,6 +11,7 @@ from syncpoint.coordinator.testing import QUICK
 from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal.store import read_entries
 from syncpoint.testing import saga_clock
+from tests.support.waiting import until
 
 DAY = 86400
 
@@ -48,12 +49,14 @@ class Deploy:
 
     async def taken_over(self):
         """Wait until this process runs the saga, or the saga is parked or has ended."""
-        async with asyncio.timeout(10):
-            while not self.sagas.engine().drivers:
-                state = await self.course()
-                if state.parked or state.done:
-                    return
-                await asyncio.sleep(0.005)
+
+        async def is_taken_over():
+            if self.sagas.engine().drivers:
+                return True
+            state = await self.course()
+            return state.parked or state.done
+
+        await until(is_taken_over)
 
 
 class Deploys:
@@ -107,6 +110,7 @@ def script(*parts):
             if callable(part):
                 await part(deploy)
             else:
+                # timing: a saga timer, which the tests skip
                 await (deploy.note(part) if isinstance(part, str) else asyncio.sleep(part))
         await deploy.charge()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from pathlib import Path
 
 from pydantic import SecretStr
@@ -11,6 +10,8 @@ from syncpoint import Coordinator, Sagas, Settings, Unknown
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 from syncpoint.saga.core.model import JournalEntry, SagaFinished, WriterToken
 from syncpoint.saga.journal import codec
+from tests.support.saga.activity import until_doing
+from tests.support.waiting import until
 
 SECRETS = ("tok-live-51Hx9", "correct-horse", "db-pass-77", "4242424242424242")
 
@@ -76,7 +77,6 @@ class FailingShop:
             "card_number": card,
         }
         handle = await self._place_order.with_id("order-1").start("1", payment, SecretStr(phrase))
-        async with asyncio.timeout(60):
-            while self.attempts < failures or "failed" not in str(await handle.doing()):
-                await asyncio.sleep(0.01)
+        await until(lambda: self.attempts >= failures)
+        await until_doing(handle, "failed")
         return handle

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from syncpoint import Coordinator, Sagas, Unknown
 from syncpoint.testing import QUICK, Memory
@@ -81,9 +80,3 @@ class Shop:
             return f"{receipt} for {weight} kg"
 
         self.place_order = place_order
-
-
-async def until(condition: Any) -> None:
-    async with asyncio.timeout(60):
-        while not condition():
-            await asyncio.sleep(0.005)

@@ -105,7 +105,7 @@ async def perform(program: Program) -> list[str]:
             case Call(step, name):
                 trail.append(await sagas.steps[step](name, len(trail)))
             case Pause(seconds):
-                await asyncio.sleep(seconds)
+                await asyncio.sleep(seconds)  # timing: a saga timer under test
                 trail.append(f"{asyncio.get_running_loop().time():.3f}")
             case Sequence(parts, times):
                 for child in parts * times:

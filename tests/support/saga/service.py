@@ -74,7 +74,7 @@ async def place_order(order: str, seconds: float = 0) -> str:
     await reserve(order)
     if CODE == "2":
         await weigh(order)
-    await asyncio.sleep(seconds)
+    await asyncio.sleep(seconds)  # timing: a saga timer under test
     receipt = await charge(order)
     await ship(order)
     return receipt

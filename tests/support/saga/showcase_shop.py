@@ -38,7 +38,7 @@ class InsufficientFunds(Exception):
 
 async def post(url, status):
     """Call an imaginary service that responds with `status`."""
-    await asyncio.sleep(random.uniform(0.02, 0.25))
+    await asyncio.sleep(random.uniform(0.02, 0.25))  # timing: paces the workload
     httpx.Response(status, request=httpx.Request("POST", url)).raise_for_status()
 
 
@@ -116,7 +116,7 @@ async def run_orders(coordinator):
         await book_delivery.with_id(PARKED).start("Friday")
         await approve_refund.with_id(WAITING).start("order-0977", 4_200)
         for number in itertools.count(1043):
-            await asyncio.sleep(random.expovariate(0.5))
+            await asyncio.sleep(random.expovariate(0.5))  # timing: paces the workload
             order, card = f"order-{number}", random.choice(["visa"] * 6 + ["expired"])
             await place_order.with_id(order).start(order, f"item-{number}", card, 1_900)
 
@@ -134,7 +134,7 @@ async def run_payments(coordinator, accounts, ledger):
             source, target = random.sample(range(SLOW_ACCOUNT + 1, ACCOUNTS + 1), 2)
             with suppress(InsufficientFunds, TransactionAborted):
                 await transfer(source, target, 50_000 if number % 40 == 0 else 7)
-            await asyncio.sleep(random.expovariate(8))
+            await asyncio.sleep(random.expovariate(8))  # timing: paces the workload
 
 
 async def run_reports(coordinator, accounts, ledger):

@@ -5,11 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import functools
-import os
-import subprocess
-import sys
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
@@ -25,7 +21,12 @@ from syncpoint import (
 )
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.memory import Memory
-from tests.support.participants.postgres.bank import wait_until
+from tests.support.deadlines import expire
+from tests.support.uvloop_reruns import on_uvloop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until_blocking
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture
@@ -112,11 +113,11 @@ def test_thread_with_callers_context_joins(shop: Coordinator, stock: Memory) -> 
 
 
 def test_deadline_aborts_blocked_body(shop: Coordinator, stock: Memory) -> None:
-    late = shop.blocking.transaction(timeout=0.1)
-    with pytest.raises(TransactionAborted, match=r"deadline of 0\.1 s") as raised, late as running:
+    late = shop.blocking.transaction(timeout=60)
+    with pytest.raises(TransactionAborted, match=r"deadline of 60 s") as raised, late as running:
         stock.blocking.put("a", 1)
-        while not running.expired:
-            time.sleep(0.005)
+        expire(running)
+        until_blocking(lambda: running.expired)
     assert raised.value.retryable
     assert stock.committed == {}
 
@@ -127,11 +128,11 @@ def test_keyboard_interrupt_after_deadline_is_not_retried(
 ) -> None:
     runs = []
 
-    @shop.transactional(timeout=0.05, attempts=3)
+    @shop.transactional(attempts=3)
     def hang() -> None:
         runs.append(running := current())
-        while running is None or not running.expired:
-            time.sleep(0.001)
+        expire(running)
+        until_blocking(lambda: running.expired)
         raise way_out
 
     with pytest.raises(way_out):
@@ -174,6 +175,7 @@ def test_hooks_run_in_body_thread(shop: Coordinator) -> None:
 # Mixing the synchronous and asynchronous APIs.
 
 
+@on_uvloop
 async def test_open_coordinator_loop_serves_threads(shop: Coordinator, stock: Memory) -> None:
     @shop.transactional
     def write() -> None:
@@ -185,6 +187,7 @@ async def test_open_coordinator_loop_serves_threads(shop: Coordinator, stock: Me
     assert stock.committed == {"a": 1}
 
 
+@on_uvloop
 async def test_sync_api_on_running_loop_raises_immediately(
     shop: Coordinator, stock: Memory
 ) -> None:
@@ -200,6 +203,7 @@ async def test_sync_api_on_running_loop_raises_immediately(
                 call()
 
 
+@on_uvloop
 async def test_sync_api_inside_async_transaction_raises(shop: Coordinator, stock: Memory) -> None:
     def begin() -> None:
         with shop.blocking.transaction():
@@ -229,7 +233,7 @@ def test_sync_decorator_rejects_coroutine_function(shop: Coordinator) -> None:
     with pytest.raises(ConfigurationError, match="coroutine function"):
         shop.blocking.transactional(write)
     with pytest.raises(ConfigurationError, match="coroutine function"):
-        shop.blocking.transactional(timeout=1)(write)
+        shop.blocking.transactional(timeout=10)(write)
     with pytest.raises(ConfigurationError, match=r"write is a coroutine function"):
         shop.blocking.transactional(functools.partial(write))
 
@@ -273,7 +277,7 @@ def test_failed_open_reaches_every_caller_and_leaks_no_thread(stock: Memory) -> 
     for _ in range(2):
         with pytest.raises(ConfigurationError, match="nowhere"), shop.blocking.transaction():
             pass
-    wait_until(lambda: threading.active_count() <= before)  # executor threads are not joined
+    until_blocking(lambda: threading.active_count() <= before)  # executor threads are not joined
 
 
 def test_concurrent_threads_open_coordinator_once(shop: Coordinator, stock: Memory) -> None:
@@ -287,55 +291,3 @@ def test_concurrent_threads_open_coordinator_once(shop: Coordinator, stock: Memo
     with ThreadPoolExecutor(6) as threads:
         list(threads.map(write, range(6)))
     assert len(stock.committed) == 6
-
-
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="forking is what is tested")
-def test_forked_child_must_open_its_own_coordinator() -> None:
-    program = """
-import os, warnings
-warnings.simplefilter("ignore")
-from syncpoint import Coordinator, TransactionError
-from syncpoint.participants.memory import Memory
-stock = Memory("stock")
-shop = Coordinator("memory:", cluster="shop", participants=[stock])
-write = shop.transactional(lambda: stock.blocking.put("a", os.getpid()))
-write()
-child = os.fork()
-if child == 0:
-    try:
-        write()
-    except TransactionError as error:
-        assert "fork" in str(error), error
-        shop.blocking.open()
-        write()
-        os._exit(0 if stock.committed == {"a": os.getpid()} else 1)
-    os._exit(2)
-assert os.waitpid(child, 0)[1] == 0
-write()
-"""
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
-    )
-    assert (done.returncode, done.stderr) == (0, "")
-
-
-def test_coordinator_closes_at_process_exit() -> None:
-    program = """
-import logging
-logging.basicConfig(level=logging.INFO, format="%(message)s")
-from syncpoint import Coordinator
-from syncpoint.participants.memory import Memory
-stock = Memory("stock")
-shop = Coordinator("memory:", cluster="shop", participants=[stock])
-shop.transactional(lambda: stock.blocking.put("a", 1))()
-real = stock.close
-async def close():
-    await real()
-    print("closed")
-stock.close = close
-"""
-    done = subprocess.run(
-        [sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=False
-    )
-    assert (done.returncode, done.stdout) == (0, "closed\n")
-    assert "Traceback" not in done.stderr

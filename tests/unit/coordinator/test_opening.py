@@ -11,6 +11,9 @@ import pytest
 from syncpoint import ConfigurationError, Coordinator, TransactionError
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 class TracksClose(Memory):

@@ -23,6 +23,7 @@ from tests.support.coordinator.leaks import (
     generate_address,
     generate_password,
 )
+from tests.support.marks import long
 
 
 def show_participant(source):
@@ -72,9 +73,10 @@ def wrap(rng, address, password):
 
 
 @pytest.mark.parametrize("show", [show_participant, show_log])
-def test_password_is_hidden_in_arguments(show, monkeypatch):
+@pytest.mark.parametrize("count", [300, long(1500)])
+def test_password_is_hidden_in_arguments(show, count, monkeypatch):
     accepted = 0
-    for seed in range(1500):
+    for seed in range(count):
         rng = random.Random(seed)
         password, pieces = generate_password(rng)
         address = generate_address(rng, password)
@@ -87,7 +89,7 @@ def test_password_is_hidden_in_arguments(show, monkeypatch):
         is_accepted, text = capture(show, source)
         accepted += is_accepted
         assert not find_leaks(text, pieces), (seed, source, text)
-    assert 150 < accepted < 1350
+    assert 0.1 * count < accepted < 0.9 * count
 
 
 def test_password_is_hidden_in_configuration_files(tmp_path):

@@ -11,13 +11,15 @@ from pathlib import Path
 import pytest
 from rich.console import Group
 
+from syncpoint import TransactionId
 from syncpoint.coordinator.cli.output import print_json, stdout_console
 from syncpoint.coordinator.errors import StepFailed, TransactionAborted
 from syncpoint.coordinator.runtime import log_setup
 from syncpoint.coordinator.runtime.log_setup import log_event, log_transaction
 from syncpoint.coordinator.sanitize import escape_text
 from tests.support.coordinator.log_records import ID as ID_IN_TEXT
-from tests.unit.coordinator.test_errors import ID
+
+ID = TransactionId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11")
 
 UNSAFE = "a\nb\r\x1b[2J\x9b1A\u2028\u202e\u200b\ud800"
 ESCAPED = r"a\nb\r\x1b[2J\u009b1A\u2028\u202e\u200b\ud800"

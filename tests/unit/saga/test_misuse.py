@@ -18,7 +18,11 @@ from syncpoint import (
     StepFailed,
     TransactionError,
 )
-from tests.support.saga.ordering import Order, Shop, SoldOut, until
+from tests.support.saga.ordering import Order, Shop, SoldOut
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture

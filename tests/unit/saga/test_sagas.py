@@ -21,7 +21,12 @@ from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.worker import engine as saga_engine
 from syncpoint.testing import QUICK, assert_atomic, crash_at, lose_answer
-from tests.support.saga.ordering import Order, Shop, SoldOut, until
+from tests.support.saga.ordering import Order, Shop, SoldOut
+from tests.support.uvloop_reruns import on_uvloop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture
@@ -31,6 +36,7 @@ async def shop() -> AsyncIterator[Shop]:
         yield service
 
 
+@on_uvloop
 async def test_saga_completes(shop: Shop) -> None:
     assert await shop.place_order(Order("ada", 2)) == "receipt for 3.0 kg"
     assert shop.did == ["reserve", "charge", "ship"]
@@ -46,6 +52,7 @@ async def test_declared_error_is_cause_of_compensation(shop: Shop) -> None:
     assert shop.did == ["reserve"], "there is nothing to undo"
 
 
+@on_uvloop
 async def test_step_failure_compensates_earlier_steps(shop: Shop) -> None:
     shop.failing["charge"] = ValueError("no such card")
     with pytest.raises(SagaCompensated) as raised:
@@ -85,6 +92,7 @@ async def test_saga_id_identifies_one_saga(shop: Shop) -> None:
     assert "ada" in str(raised.value) and "bob" in str(raised.value)
 
 
+@on_uvloop
 async def test_cancelling_waiter_does_not_cancel_saga(shop: Shop) -> None:
     shop.held["charge"] = asyncio.Event()
     waiter = asyncio.create_task(shop.place_order.with_id("order-42")(Order("ada")))
@@ -96,6 +104,7 @@ async def test_cancelling_waiter_does_not_cancel_saga(shop: Shop) -> None:
     assert await handle.result() == "receipt for 1.5 kg"
 
 
+@on_uvloop
 async def test_handle_cancels_saga(shop: Shop) -> None:
     shop.held["reserve"] = asyncio.Event()
     handle = await shop.place_order.start(Order("ada"))
@@ -135,6 +144,7 @@ async def test_cancel_is_rejected_after_pivot(shop: Shop) -> None:
     assert await handle.result() == "receipt for 1.5 kg"
 
 
+@on_uvloop
 async def test_saga_starts_when_transaction_commits(shop: Shop) -> None:
     async with shop.coordinator.transaction():
         await shop.stock.put("order", "placed")
@@ -177,14 +187,18 @@ async def test_cancelled_start_runs_if_it_was_recorded(shop: Shop) -> None:
         await until(lambda: shop.did == ["reserve", "charge", "ship"])
 
 
+@on_uvloop
 async def test_many_sagas_run_concurrently(shop: Shop) -> None:
     results = await asyncio.gather(*(shop.place_order(Order(f"{n}")) for n in range(100)))
     assert set(results) == {"receipt for 1.5 kg"}
     assert len(shop.did) == 300
 
 
-async def test_close_finishes_current_step_and_reopen_resumes() -> None:
-    shop = Shop("memory:closed-and-opened")
+@on_uvloop
+async def test_close_finishes_current_step_and_reopen_resumes(
+    request: pytest.FixtureRequest,
+) -> None:
+    shop = Shop(f"memory:{request.node.name}")
     shop.held["charge"] = asyncio.Event()
     async with shop.coordinator:
         await shop.place_order.with_id("order-42").start(Order("ada"))

@@ -13,6 +13,9 @@ from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart
 from syncpoint.testing import QUICK, Memory, lose_answer, refuse
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 _numbers = count()
 

@@ -15,12 +15,14 @@ from syncpoint.coordinator.errors import SagaCompensated, TransactionError
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.worker import engine as saga_engine
 from syncpoint.testing import QUICK, Memory
-from tests.support.saga.ordering import until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
 
-pytestmark = [
-    pytest.mark.filterwarnings("ignore:.* was never awaited:RuntimeWarning"),
-    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
-]
+UNAWAITED = (
+    "ignore:.* was never awaited:RuntimeWarning",
+    "ignore::pytest.PytestUnraisableExceptionWarning",
+)
+pytestmark = [virtual_clock, pytest.mark.filterwarnings(*UNAWAITED)]
 
 
 @pytest.fixture(autouse=True)

@@ -7,13 +7,14 @@ import signal
 import sys
 from asyncio.subprocess import Process
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import httpx
 
 from tests.support.participants.http.services import serving
+from tests.support.waiting import PATIENCE, until
 
 CONFIGURATION = """\
 cluster = "shop"
@@ -22,8 +23,6 @@ log = "sqlite:///log.db"
 [serve]
 open_lra = true
 """
-WAIT_TIMEOUT = 60.0
-POLL_INTERVAL = 0.1
 
 
 class Replica:
@@ -44,14 +43,19 @@ class Replica:
             self.process = await asyncio.create_subprocess_exec(
                 *command, cwd=self._directory, stdout=file, stderr=file
             )
-        async with asyncio.timeout(WAIT_TIMEOUT), httpx.AsyncClient() as client:
-            while not self.url:
-                await asyncio.sleep(POLL_INTERVAL)
-                output = self._output.read_text("utf-8")[size:]
-                url = output.partition("listening on ")[2].split("\n")[0] if "\n" in output else ""
-                if url:
-                    response = await client.get(f"{url}/readyz")
-                    self.url = url if response.status_code == 200 else ""
+
+        def find_url() -> str:
+            output = self._output.read_text("utf-8")[size:]
+            url, newline, _ = output.partition("listening on ")[2].partition("\n")
+            return url if newline else ""
+
+        async def is_ready() -> bool:
+            return (await client.get(f"{url}/readyz")).status_code == 200
+
+        url = await until(find_url)
+        async with httpx.AsyncClient() as client:
+            await until(is_ready)
+        self.url = url
 
     async def kill(self) -> None:
         """Kill the daemon with SIGKILL."""
@@ -69,7 +73,7 @@ class Replicas:
         self.url = ""
         self.kills = 0
         self._replicas = [Replica(directory, number) for number in range(count)]
-        self._client = httpx.AsyncClient(timeout=WAIT_TIMEOUT, trust_env=False)
+        self._client = httpx.AsyncClient(timeout=PATIENCE, trust_env=False)
 
     @property
     def _alive(self) -> list[Replica]:
@@ -94,26 +98,25 @@ class Replicas:
         """Forward a request until a daemon responds."""
         target = scope["raw_path"].decode() + "?" * bool(scope["query_string"])
         target += scope["query_string"].decode()
-        async with asyncio.timeout(WAIT_TIMEOUT):
-            while True:
-                for replica in self._alive[:1]:
-                    try:
-                        response = await self._client.request(
-                            scope["method"],
-                            replica.url + target,
-                            headers=scope["headers"],
-                            content=body,
-                        )
-                        if response.status_code != 503:
-                            return response
-                    except httpx.TransportError:
-                        pass  # it was killed: fail over
-                await asyncio.sleep(POLL_INTERVAL)
+
+        async def try_active_daemon() -> httpx.Response | None:
+            for replica in self._alive[:1]:
+                with suppress(httpx.TransportError):  # it was killed: fail over
+                    response = await self._client.request(
+                        scope["method"],
+                        replica.url + target,
+                        headers=scope["headers"],
+                        content=body,
+                    )
+                    if response.status_code != 503:
+                        return response
+            return None
+
+        return await until(try_active_daemon)
 
     async def kill_one(self) -> None:
         """Wait for a spare daemon, then kill and restart the active one."""
-        while len(self._alive) < 2:
-            await asyncio.sleep(POLL_INTERVAL)
+        await until(lambda: len(self._alive) >= 2)
         killed = self._alive[0]
         self._replicas.remove(killed)
         self._replicas.append(killed)
@@ -124,7 +127,7 @@ class Replicas:
     async def keep_killing(self, seconds: float) -> None:
         """Kill the active daemon every `seconds` seconds."""
         while True:
-            await asyncio.sleep(seconds)
+            await asyncio.sleep(seconds)  # timing: paces the faults
             await self.kill_one()
 
 

@@ -10,6 +10,9 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 DAY_MS = 86_400_000
 

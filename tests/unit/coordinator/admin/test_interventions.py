@@ -35,7 +35,10 @@ from syncpoint.saga.worker import engine as saga_engine
 from syncpoint.testing import QUICK
 from tests.models.saga_simulation.faults import Options
 from tests.models.saga_simulation.world import World
-from tests.support.saga.ordering import until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 @dataclass

@@ -23,7 +23,11 @@ from syncpoint.coordinator.server.monitor import poller
 from syncpoint.coordinator.server.monitor.poller import PollResult
 from syncpoint.testing import Memory
 from tests.support.coordinator.dashboard import DEAD, DashboardHarness
-from tests.support.saga.ordering import until
+from tests.support.marks import long_except
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 async def test_participant_that_cannot_list_branches_is_reported() -> None:
@@ -101,7 +105,7 @@ class RandomIncidents:
             await log.finish([CompletionMark(transaction, branch.id)])
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", long_except(range(12), 0, 1, 2, 3))
 async def test_incremental_snapshot_equals_full_snapshot(tmp_path: Path, seed: int) -> None:
     dashboard = DashboardHarness(tmp_path)
     await dashboard.coordinator.open(sweep=False)

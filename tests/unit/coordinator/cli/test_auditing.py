@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -223,16 +220,3 @@ def test_unusable_audit_file_leaves_recording_to_the_log(laptop: Machine) -> Non
     assert laptop.act("forget") == 5
     file.rmdir()
     assert [row["reason"] for row in laptop.audit()] == ["", "why"]
-
-
-def test_token_and_audit_commands_need_no_extra(laptop: Machine) -> None:
-    script = """
-import sys
-sys.modules.update(dict.fromkeys(["itsdangerous", "jinja2", "starlette", "httpx", "uvicorn"]))
-from syncpoint.coordinator.cli import main
-for command in sys.argv[1:]:
-    assert main(command.split()) == 0, command
-"""
-    commands = "token create ann --role admin", "token revoke ann", "recover", "audit verify"
-    environment = os.environ | {"SYNCPOINT_CONFIG": str(laptop.config)}
-    subprocess.run([sys.executable, "-c", script, *commands], env=environment, check=True)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-import time
 from typing import Any
 
 import msgspec
@@ -14,6 +14,7 @@ from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import Branch, BranchId, MemberId, TransactionId, Xid, id_floor
 from syncpoint.coordinator.participant import ParticipantBinding
+from tests.support.virtual_time import VirtualClockLoop
 from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant
 
 
@@ -28,12 +29,17 @@ class Hanging(ScriptedParticipant):
         return await super().open(binding)
 
 
-def test_drain_timeout_also_bounds_recovery_round(capsys: pytest.CaptureFixture[str]) -> None:
+def test_drain_timeout_also_bounds_recovery_round(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     settings = msgspec.structs.replace(FAST_SETTINGS, scan_timeout=0.2, drain_timeout=0.01)
     stock = Hanging("stock")
     coordinator = Coordinator("memory:", cluster="shop", participants=[stock], settings=settings)
-    began = time.monotonic()
-    assert run(coordinator, timeout=0, as_json=True) == EXIT_PENDING
-    assert time.monotonic() - began < settings.timeout_max / 2, "it was not waited for"
+    with asyncio.Runner(loop_factory=VirtualClockLoop) as runner:
+        monkeypatch.setattr(asyncio, "run", runner.run)
+        loop = runner.get_loop()
+        began = loop.time()
+        assert run(coordinator, timeout=0, as_json=True) == EXIT_PENDING
+        assert loop.time() - began < settings.timeout_max / 2, "it was not waited for"
     report: dict[str, Any] = json.loads(capsys.readouterr().out)
     assert [entry["phase"] for entry in report["left"]] == ["rolling back"]

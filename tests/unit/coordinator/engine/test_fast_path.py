@@ -25,6 +25,8 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.participant import SendRequest
 from tests.support.coordinator.log_records import CapturedRecords
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
 from tests.unit.scripted import (
     FAST_SETTINGS,
     PREPARED,
@@ -32,8 +34,9 @@ from tests.unit.scripted import (
     ScriptedParticipant,
     SlowLog,
     open_engine,
-    wait_until,
 )
+
+pytestmark = virtual_clock
 
 NO = Vote(VoteKind.ABORTED, reason="a says no")
 
@@ -77,9 +80,9 @@ async def test_fast_path_votes_and_commits_without_task() -> None:
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
         for method, response in (("prepare", PREPARED), ("commit", FINISHED)):
-            await wait_until(lambda method=method: method in a.callbacks and method in b.callbacks)
+            await until(lambda method=method: method in a.callbacks and method in b.callbacks)
             (driver,) = bench.engine.drivers.values()
-            await wait_until(lambda driver=driver: not driver._tasks)
+            await until(lambda driver=driver: not driver._tasks)
             assert driver._fast_path_pending == 2
             for participant in (a, b):
                 participant.callbacks[method](response)
@@ -92,7 +95,7 @@ async def test_declined_fast_path_falls_back_to_task() -> None:
     a, b = FastPathParticipant("a"), FastPathParticipant("b", "prepare")
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "prepare" in b.callbacks)
+        await until(lambda: "prepare" in b.callbacks)
         b.callbacks["prepare"](PREPARED)
         await running
         assert a.calls == ["prepare", "commit"] and b.calls == ["prepare at once", "commit"]
@@ -102,7 +105,7 @@ async def test_inconclusive_fast_commit_is_sent_again() -> None:
     a, b = FastPathParticipant("a", "commit"), ScriptedParticipant("b")
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "commit" in a.callbacks)
+        await until(lambda: "commit" in a.callbacks)
         a.callbacks["commit"](None)
         await running
         assert a.calls == ["prepare", "commit at once", "commit"]
@@ -122,7 +125,7 @@ async def test_vote_arrives_after_rollback(
         (driver,) = bench.engine.drivers.values()
         assert driver.is_done
         b.callbacks["prepare"](late)
-        await wait_until(lambda: not bench.engine.drivers)
+        await until(lambda: not bench.engine.drivers)
         again = ["rollback"] if late is PREPARED else []  # the branch is now prepared on the server
         assert b.calls == ["prepare at once", "rollback", *again]
 
@@ -131,12 +134,12 @@ async def test_vote_arrives_while_rollback_waits() -> None:
     a, b = ScriptedParticipant("a", NO), FastPathParticipant("b", "prepare")
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "prepare" in b.callbacks and "rollback" in a.calls)
+        await until(lambda: "prepare" in b.callbacks and "rollback" in a.calls)
         assert "rollback" not in b.calls
         b.callbacks["prepare"](PREPARED)
         with pytest.raises(TransactionAborted, match="a says no"):
             await running
-        await wait_until(lambda: not bench.engine.drivers)
+        await until(lambda: not bench.engine.drivers)
         assert b.calls[:2] == ["prepare at once", "rollback"]
 
 
@@ -149,15 +152,15 @@ async def test_late_vote_rollback_is_not_cancelled_by_earlier_rollback(
     prepare, rollback = b.hold("prepare"), b.hold("rollback")
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "rollback" in a.calls and "prepare" in b.calls)
+        await until(lambda: "rollback" in a.calls and "prepare" in b.calls)
         prepare.set()
-        await wait_until(lambda: "rollback" in b.calls)
+        await until(lambda: "rollback" in b.calls)
         await asyncio.sleep(0.1)  # longer than the wait for the prepare
         rollback.set()
         async with asyncio.timeout(FAST_SETTINGS.timeout / 2):
             with pytest.raises(TransactionAborted, match="a says no"):
                 await running
-        await wait_until(lambda: not bench.engine.drivers)
+        await until(lambda: not bench.engine.drivers)
         assert not b.prepared
 
 
@@ -167,16 +170,16 @@ async def test_rollbacks_of_one_branch_are_serialized() -> None:
     prepare, rollback = b.hold("prepare"), b.hold("rollback")
     async with open_engine(a, b) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "rollback" in a.calls and "prepare" in b.calls)
+        await until(lambda: "rollback" in a.calls and "prepare" in b.calls)
         prepare.set()
-        await wait_until(lambda: "rollback" in b.calls)
+        await until(lambda: "rollback" in b.calls)
         for _ in range(20):
             await asyncio.sleep(0)
         assert b.calls == ["prepare", "rollback"]
         rollback.set()
         with pytest.raises(TransactionAborted, match="a says no"):
             await running
-        await wait_until(lambda: not bench.engine.drivers)
+        await until(lambda: not bench.engine.drivers)
         assert b.calls == ["prepare", "rollback", "rollback"] and not b.prepared
 
 
@@ -217,7 +220,7 @@ async def test_fast_path_exception_falls_back_to_task(
             else:
                 await run(bench, a, b)
                 assert a.calls == ["prepare", "commit"]
-        await wait_until(lambda: not bench.engine.drivers)
+        await until(lambda: not bench.engine.drivers)
         assert not b.prepared
     record = records.one("not-at-once")
     assert (record.levelno, record.participant) == (logging.WARNING, "a")
@@ -232,7 +235,7 @@ async def test_response_after_engine_stop_changes_nothing() -> None:
         a, b, log=log, settings=replace(FAST_SETTINGS, drain_timeout=0.01)
     ) as bench:
         running = asyncio.create_task(run(bench, a, b))
-        await wait_until(lambda: "prepare" in a.callbacks and b.prepared)
+        await until(lambda: "prepare" in a.callbacks and b.prepared)
         await bench.engine.stop()
         a.callbacks["prepare"](PREPARED)
         await asyncio.sleep(0)
@@ -258,7 +261,7 @@ async def test_recovery_finishes_when_last_response_follows_abandoned_request() 
         recovery = asyncio.create_task(
             engine.recover(RecoveryCase(name, branches, record), seconds=60)
         )
-        await wait_until(lambda: "commit" in a.callbacks and not engine.drivers[name]._tasks)
+        await until(lambda: "commit" in a.callbacks and not engine.drivers[name]._tasks)
         assert engine.drivers[name].abandoned_reasons
         a.callbacks["commit"](FINISHED)
         driver = await asyncio.wait_for(recovery, 5)

@@ -13,9 +13,10 @@ from syncpoint.coordinator.engine.limiter import (
     ConcurrencySlot,
     WaitQueue,
 )
-from tests.support.virtual_time import virtual
+from tests.support.virtual_time import virtual_clock
+from tests.unit.coordinator.engine.limiter_slots import FOREVER, taken, work
 
-FOREVER = 1e6
+pytestmark = virtual_clock
 
 
 def now() -> float:
@@ -24,12 +25,6 @@ def now() -> float:
 
 def names(limiter: ConcurrencyLimiter) -> list[str]:
     return [name for name, _ in limiter.holders()]
-
-
-def taken(limiter: ConcurrencyLimiter, name: str) -> ConcurrencySlot:
-    token = limiter.try_acquire(name)
-    assert token is not None
-    return token
 
 
 def queued(
@@ -44,14 +39,6 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-async def work(token: ConcurrencySlot, statements: int, seconds: float) -> None:
-    for _ in range(statements):
-        token.busy()
-        await asyncio.sleep(seconds)
-        token.idle()
-
-
-@virtual
 async def test_acquire_with_free_slot_does_not_suspend() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=4)
     with pytest.raises(StopIteration) as returned:
@@ -60,7 +47,6 @@ async def test_acquire_with_free_slot_does_not_suspend() -> None:
     assert limiter.try_acquire("b") is None
 
 
-@virtual
 async def test_release_admits_only_first_waiter() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=4)
     first, second = taken(limiter, "first"), taken(limiter, "second")
@@ -76,7 +62,6 @@ async def test_release_admits_only_first_waiter() -> None:
         task.cancel()
 
 
-@virtual
 async def test_double_release_frees_one_slot() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=4)
     first = taken(limiter, "first")
@@ -87,7 +72,6 @@ async def test_double_release_frees_one_slot() -> None:
     assert limiter.try_acquire("fourth") is None
 
 
-@virtual
 async def test_cancelled_waiter_is_skipped() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=1)
     holder = taken(limiter, "holder")
@@ -99,7 +83,6 @@ async def test_cancelled_waiter_is_skipped() -> None:
     assert names(limiter) == ["next"]
 
 
-@virtual
 async def test_slot_granted_during_cancellation_is_passed_on() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=1)
     holder = taken(limiter, "holder")
@@ -111,7 +94,6 @@ async def test_slot_granted_during_cancellation_is_passed_on() -> None:
     assert names(limiter) == ["next"]
 
 
-@virtual
 async def test_wait_times_out_and_lists_holders() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=2)
     holder = taken(limiter, "reports")
@@ -130,7 +112,6 @@ async def test_wait_times_out_and_lists_holders() -> None:
     taken(limiter, "the place is free")
 
 
-@virtual
 async def test_timeout_message_lists_only_oldest_holders() -> None:
     limiter = ConcurrencyLimiter(8, max_slots=8)
     for number in range(8):
@@ -141,7 +122,6 @@ async def test_timeout_message_lists_only_oldest_holders() -> None:
         await limiter.acquire("late", now())
 
 
-@virtual
 async def test_idle_holders_slot_is_lent_to_waiter() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=10)
     calls, works = taken(limiter, "calls somebody"), taken(limiter, "works")
@@ -163,7 +143,6 @@ async def test_idle_holders_slot_is_lent_to_waiter() -> None:
     assert names(limiter) == ["calls somebody", "waits for two to leave"]
 
 
-@virtual
 async def test_lent_slots_do_not_exceed_waiters() -> None:
     limiter = ConcurrencyLimiter(3, max_slots=10)
     for name in "abc":
@@ -173,7 +152,6 @@ async def test_lent_slots_do_not_exceed_waiters() -> None:
     assert limiter.try_acquire("e") is None
 
 
-@virtual
 async def test_longest_idle_slot_is_lent_first() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=10)
     worked_later, long_ago = taken(limiter, "a"), taken(limiter, "b")
@@ -187,7 +165,6 @@ async def test_longest_idle_slot_is_lent_first() -> None:
     assert limiter.try_acquire("there are three now") is None
 
 
-@virtual
 async def test_released_admission_ignores_later_calls() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=10)
     lent = taken(limiter, "a")
@@ -198,7 +175,6 @@ async def test_released_admission_ignores_later_calls() -> None:
     taken(limiter, "c")
 
 
-@virtual
 async def test_limit_does_not_exceed_smallest_pool() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=3)
     idle = [taken(limiter, "a"), taken(limiter, "b"), await limiter.acquire("c", FOREVER)]
@@ -209,7 +185,6 @@ async def test_limit_does_not_exceed_smallest_pool() -> None:
     await waiting
 
 
-@virtual
 async def test_limit_follows_pool_size_changes() -> None:
     limiter = ConcurrencyLimiter(8, max_slots=1)
     taken(limiter, "a").busy()
@@ -220,7 +195,6 @@ async def test_limit_follows_pool_size_changes() -> None:
     await waiting
 
 
-@virtual
 async def test_raised_limit_admits_waiters_before_newcomers() -> None:
     limiter = ConcurrencyLimiter(8, max_slots=1)
     taken(limiter, "a").busy()
@@ -231,7 +205,6 @@ async def test_raised_limit_admits_waiters_before_newcomers() -> None:
     await waiting
 
 
-@virtual
 async def test_lent_slot_counts_when_smallest_pool_shrinks() -> None:
     limiter = ConcurrencyLimiter(2, max_slots=3)
     idle, works = taken(limiter, "a"), taken(limiter, "b")
@@ -246,7 +219,6 @@ async def test_lent_slot_counts_when_smallest_pool_shrinks() -> None:
     await waiting
 
 
-@virtual
 async def test_holder_keeps_slot_between_consecutive_statements() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=10)
     token = taken(limiter, "works")
@@ -261,7 +233,6 @@ async def test_holder_keeps_slot_between_consecutive_statements() -> None:
     await waiting
 
 
-@virtual
 async def test_holder_is_busy_while_any_statement_runs() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=10)
     token = taken(limiter, "works")
@@ -275,7 +246,6 @@ async def test_holder_is_busy_while_any_statement_runs() -> None:
     await waiting
 
 
-@virtual
 async def test_failed_wait_leaves_queue_empty() -> None:
     line: WaitQueue[str] = WaitQueue(undo=lambda item: None)
     with pytest.raises(TimeoutError, match="not today"):
@@ -288,7 +258,6 @@ async def test_failed_wait_leaves_queue_empty() -> None:
     assert not line.waiters and line.wake_next() is None
 
 
-@virtual
 async def test_closed_queue_rejects_all_waiters() -> None:
     line: WaitQueue[str] = WaitQueue(undo=lambda item: None)
     waiting = [asyncio.create_task(line.wait(waiter, FOREVER, str)) for waiter in "ab"]
@@ -373,7 +342,6 @@ class RandomWalk:
 
 
 @pytest.mark.parametrize("seed", range(40))
-@virtual
 async def test_random_walk_keeps_order_and_limit_and_leaks_no_slot(seed: int) -> None:
     walk = RandomWalk(seed)
     clients = [asyncio.create_task(walk.client()) for _ in range(60)]

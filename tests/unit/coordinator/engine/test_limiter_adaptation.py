@@ -12,13 +12,14 @@ from syncpoint.coordinator.engine.limiter import (
     WINDOW_STATEMENTS,
     ConcurrencyLimiter,
 )
-from tests.support.virtual_time import virtual
-from tests.unit.coordinator.engine.test_limiter import FOREVER, taken, work
+from tests.support.virtual_time import virtual_clock
+from tests.unit.coordinator.engine.limiter_slots import FOREVER, taken, work
+
+pytestmark = virtual_clock
 
 MS = 0.001
 
 
-@virtual
 async def test_idle_threshold_follows_statement_latency() -> None:
     limiter = ConcurrencyLimiter(1, max_slots=1)
     assert limiter.idle_timeout == MIN_IDLE_SECONDS
@@ -43,7 +44,6 @@ class FakeCPUClock:
     ("latency", "most", "limit"),
     [(0.2 * MS, 1000, 8), (20 * MS, 1000, 400), (20 * MS, 30, 30), (20 * MS, 4, 4)],
 )
-@virtual
 async def test_limit_rises_with_database_latency(latency: float, most: int, limit: int) -> None:
     clock = FakeCPUClock()
     limiter = ConcurrencyLimiter(8, max_slots=most, cpu_clock=clock)
@@ -55,7 +55,6 @@ async def test_limit_rises_with_database_latency(latency: float, most: int, limi
     assert limiter.limit == pytest.approx(limit, abs=1)
 
 
-@virtual
 async def test_windows_are_measured_independently() -> None:
     clock = FakeCPUClock()
     limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
@@ -70,7 +69,6 @@ async def test_windows_are_measured_independently() -> None:
         assert limiter.limit == pytest.approx(limit, abs=1)
 
 
-@virtual
 async def test_concurrent_statements_are_timed_together() -> None:
     clock = FakeCPUClock()
     limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
@@ -86,7 +84,6 @@ async def test_concurrent_statements_are_timed_together() -> None:
     assert limiter.limit == pytest.approx(402, abs=1)
 
 
-@virtual
 async def test_one_fast_statement_lowers_limit_again() -> None:
     clock = FakeCPUClock()
     limiter = ConcurrencyLimiter(8, max_slots=1000, cpu_clock=clock)
@@ -98,7 +95,6 @@ async def test_one_fast_statement_lowers_limit_again() -> None:
     assert limiter.limit == 8
 
 
-@virtual
 async def test_cpu_contention_does_not_raise_limit() -> None:
     """Tasks share the CPU, so statement latency grows with their number."""
     clock = FakeCPUClock()

@@ -16,8 +16,11 @@ from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.support.coordinator.recording_shop import RecordingShop
-from tests.support.virtual_time import virtual
-from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant, open_engine, wait_until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant, open_engine
+
+pytestmark = virtual_clock
 
 
 async def test_open_and_close_are_logged(records: CapturedRecords) -> None:
@@ -85,7 +88,7 @@ async def test_completion_and_heartbeat_write_failures_are_logged(records: Captu
             assert transaction.id
             await transaction.enlist(a)
         bench.engine.members.send_heartbeat = beat  # type: ignore[method-assign]
-        await wait_until(lambda: len(levels("no-beat")) > 2 and levels("marks-late"))
+        await until(lambda: len(levels("no-beat")) > 2 and levels("marks-late"))
         # An outage of hours must not fill the disk.
         assert levels("no-beat")[:3] == [logging.WARNING, logging.DEBUG, logging.DEBUG]
         assert levels("marks-late")[0] == logging.WARNING
@@ -96,7 +99,6 @@ async def test_completion_and_heartbeat_write_failures_are_logged(records: Captu
     assert late.levelno == logging.WARNING
 
 
-@virtual
 async def test_close_with_unfinished_branch_is_logged(records: CapturedRecords) -> None:
     a = ScriptedParticipant("a")
     a.hold("commit")

@@ -14,6 +14,9 @@ from syncpoint.coordinator.model import Vote, Xid
 from syncpoint.testing import refuse
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.support.coordinator.recording_shop import RecordingShop
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture

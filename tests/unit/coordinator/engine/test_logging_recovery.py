@@ -33,7 +33,11 @@ from syncpoint.coordinator.model import (
 )
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.support.coordinator.recording_shop import RecordingShop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
 from tests.unit.scripted import ScriptedParticipant, open_engine
+
+pytestmark = virtual_clock
 
 DEAD = MemberId("d" * 16)
 FIRST = BranchId("1" * 16)
@@ -153,12 +157,10 @@ async def test_failed_sweep_is_logged(
         records.all.clear()
         engine.members = None  # type: ignore[assignment]
         sweep = asyncio.create_task(recovery.run())
-        while not records.all:
-            await asyncio.sleep(0)
+        await until(lambda: records.all)
         engine.members = MemoryMembership({})
         engine.log = UnresponsiveLog()
-        while len(records.all) < 2:
-            await asyncio.sleep(0.001)
+        await until(lambda: len(records.all) >= 2)
         sweep.cancel()
         engine.log = bench.log
     assert records.one("sweep-failed").levelno == logging.ERROR

@@ -16,7 +16,11 @@ from syncpoint.coordinator.model import Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.testing import assert_atomic, crash_at, lose_answer, unreachable
 from tests.support.coordinator.log_records import CapturedRecords
 from tests.support.coordinator.recording_shop import RecordingShop
-from tests.support.virtual_time import virtual
+from tests.support.deadlines import expire
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until, until_blocking
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture
@@ -133,10 +137,10 @@ async def test_deadline_is_logged(shop: RecordingShop, records: CapturedRecords)
 
 async def test_sync_deadline_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     def sell() -> None:
-        with shop.coordinator.blocking.transaction(timeout=0.05) as transaction:
+        with shop.coordinator.blocking.transaction() as transaction:
             shop.id = transaction.id
-            while not transaction.expired:
-                pass
+            expire(transaction)
+            until_blocking(lambda: transaction.expired)
 
     async with shop.coordinator:
         with pytest.raises(TransactionAborted, match="deadline"):
@@ -148,8 +152,7 @@ async def test_cancelled_caller_is_logged(shop: RecordingShop, records: Captured
     async with shop.coordinator:
         with unreachable(shop.ledger):
             caller = asyncio.create_task(shop.sell())
-            while "voted" not in records.whats(shop.id):
-                await asyncio.sleep(0.001)
+            await until(lambda: "voted" in records.whats(shop.id))
             caller.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await caller
@@ -217,7 +220,6 @@ async def test_abort_recorded_by_another_member_is_logged(
     assert records.one("abort-asked").status is Status.ABORTED
 
 
-@virtual
 async def test_unresponsive_log_is_logged(
     shop: RecordingShop, records: CapturedRecords, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,8 +229,7 @@ async def test_unresponsive_log_is_logged(
     try:
         with unreachable(shop.coordinator), pytest.raises(OutcomeUnknown):
             await shop.sell(timeout=0.05)
-        while "ended" not in records.whats(shop.id):
-            await asyncio.sleep(0.001)
+        await until(lambda: "ended" in records.whats(shop.id))
         recorded = await shop.verdict()
         await assert_atomic(shop.coordinator)
     finally:
@@ -291,8 +292,7 @@ async def test_heuristic_outcome_is_logged(shop: RecordingShop, records: Capture
     records.all.clear()
     shop.ledger.store.prepared.clear()  # rolled back externally
     async with shop.coordinator:
-        while "recovered" not in records.whats(shop.id):
-            await asyncio.sleep(0.01)
+        await until(lambda: "recovered" in records.whats(shop.id))
     timeline = records.summarize(shop.id)
     assert timeline.decided == [("commit", False)]
     assert timeline.ended == shop.truth([], [], None, None).ended
@@ -317,7 +317,6 @@ async def test_heuristic_outcome_raised_to_caller_is_logged(
     assert levels(records, shop.id) == {"heuristic": logging.ERROR}
 
 
-@virtual
 async def test_participant_bug_is_logged(shop: RecordingShop, records: CapturedRecords) -> None:
     async def lies(branch: Branch) -> Any:
         raise RuntimeError("a row of the user")

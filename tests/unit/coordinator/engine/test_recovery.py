@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -34,44 +33,22 @@ from syncpoint.coordinator.model import (
     BranchId,
     BranchOutcome,
     BranchOutcomeKind,
-    Decision,
     LogId,
-    MemberId,
     TransactionId,
-    Verdict,
     Xid,
     id_floor,
 )
-from tests.support.virtual_time import virtual
+from tests.support.virtual_time import virtual_clock
+from tests.unit.coordinator.engine.prepared_branches import (
+    DEAD,
+    OTHER,
+    leave_prepared,
+    new_id,
+    record,
+)
 from tests.unit.scripted import EngineHarness, ScriptedParticipant, open_engine
 
-DEAD = MemberId("d" * 16)
-OTHER = MemberId("e" * 16)
-_numbers = itertools.count()
-
-
-def new_id(ago_ms: int = -10) -> TransactionId:
-    """Generate an id slightly above a new log's horizon, unless an older one is requested."""
-    return id_floor(now_ms() - ago_ms)
-
-
-def leave_prepared(
-    bench: EngineHarness,
-    participant: ScriptedParticipant,
-    transaction: TransactionId,
-    member: MemberId = DEAD,
-) -> Branch:
-    """Leave a prepared branch in a participant, as a dead or slow coordinator would."""
-    number = BranchId(f"{next(_numbers):016x}")
-    xid = Xid(bench.engine.identity.id, member, transaction, number)
-    branch = Branch(xid, participant.name)
-    participant.prepared[str(xid)] = branch
-    return branch
-
-
-async def record(bench: EngineHarness, transaction: TransactionId, *branches: Branch) -> None:
-    decision = Decision(Verdict.COMMIT, branches)
-    await bench.log.propose(Proposal(transaction, decision))
+pytestmark = virtual_clock
 
 
 async def settle(
@@ -118,6 +95,7 @@ async def test_branch_of_live_member_waits_for_its_published_deadline() -> None:
             assert round_.in_doubt == {transaction} and not round_.cases
         async with asyncio.timeout(5):
             while a.prepared:
+                await asyncio.sleep(0.01)
                 await recovery.sweep()
         assert a.calls[-1] == "rollback"
 
@@ -135,7 +113,6 @@ async def test_orphan_missing_from_members_heartbeats_is_resolved() -> None:
         assert (await recovery.sweep()).aborted == 1
 
 
-@virtual
 async def test_own_running_transaction_is_skipped() -> None:
     a = ScriptedParticipant("a")
     release = a.hold("commit")
@@ -395,7 +372,7 @@ async def test_branch_in_cloned_database_is_resolved_in_both() -> None:
             recovery = RecoveryLoop(bench.engine, {})
             assert not (await recovery.sweep()).clean and b.prepared and not a.prepared
             while not (await recovery.sweep()).clean:
-                pass
+                await asyncio.sleep(0.01)
             assert not b.prepared
 
 

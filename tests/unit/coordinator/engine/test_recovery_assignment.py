@@ -25,8 +25,12 @@ from syncpoint.coordinator.model import (
     Xid,
     id_floor,
 )
-from tests.unit.coordinator.engine.test_recovery import leave_prepared
-from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant, open_engine, wait_until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+from tests.unit.coordinator.engine.prepared_branches import leave_prepared
+from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant, open_engine
+
+pytestmark = virtual_clock
 
 DEAD = MemberId("d" * 16)
 LIVE_MEMBERS = [MemberId(f"{number:016x}") for number in range(5)]
@@ -107,9 +111,9 @@ async def test_sweep_starts_immediately_when_member_dies() -> None:
         other = LIVE_MEMBERS[1]
         bench.send_heartbeat_for(other, Heartbeat(now_ms(), 1, (), ("a",)))
         sweeping = asyncio.ensure_future(RecoveryLoop(bench.engine, {}).run())
-        await wait_until(lambda: a.calls == ["recover"])
+        await until(lambda: a.calls == ["recover"])
         leave_prepared(bench, a, id_floor(now_ms() + 10), other)
         bench.other_member_dies(other)
-        await wait_until(lambda: not a.prepared)
+        await until(lambda: not a.prepared)
         sweeping.cancel()
         await asyncio.gather(sweeping, return_exceptions=True)

@@ -18,8 +18,12 @@ from syncpoint.coordinator.model import Branch, Decision, Verdict
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
 from tests.support.coordinator.log_records import CapturedRecords
-from tests.unit.coordinator.engine.test_recovery import OTHER, leave_prepared, new_id, record
-from tests.unit.scripted import ScriptedParticipant, open_engine, wait_until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+from tests.unit.coordinator.engine.prepared_branches import OTHER, leave_prepared, new_id, record
+from tests.unit.scripted import ScriptedParticipant, open_engine
+
+pytestmark = virtual_clock
 
 
 async def test_hanging_participant_is_awaited_in_background(
@@ -35,11 +39,11 @@ async def test_hanging_participant_is_awaited_in_background(
             await record(bench, transaction, leave_prepared(bench, hangs, transaction))
         leave_prepared(bench, works, new_id(-1000))
         sweep = asyncio.create_task(RecoveryLoop(bench.engine, {}).run())
-        await wait_until(lambda: not works.prepared)
-        await wait_until(lambda: hangs.calls.count("commit") == 6)
+        await until(lambda: not works.prepared)
+        await until(lambda: hangs.calls.count("commit") == 6)
         assert len(hangs.prepared) == 6
         release.set()
-        await wait_until(lambda: not hangs.prepared)
+        await until(lambda: not hangs.prepared)
         assert hangs.calls.count("commit") == 6, "a round asks again while it is asked"
         sweep.cancel()
 
@@ -106,7 +110,7 @@ async def test_close_waits_for_running_recovery() -> None:
     async with open_engine(slow) as bench:
         leave_prepared(bench, slow, new_id())
         sweep = asyncio.create_task(RecoveryLoop(bench.engine, {}).run())
-        await wait_until(lambda: "rollback" in slow.calls)
+        await until(lambda: "rollback" in slow.calls)
         sweep.cancel()
         await asyncio.wait({sweep})
         asyncio.get_running_loop().call_later(0.05, release.set)
@@ -148,7 +152,7 @@ async def test_participant_unreachable_at_start_joins_later(
         }  # fmt: skip
         async with asyncio.timeout(5), coordinator.transaction():
             await there.put("a", 1)
-        await wait_until(lambda: not coordinator.unreachable)
+        await until(lambda: not coordinator.unreachable)
         async with asyncio.timeout(5), coordinator.transaction():
             await late.put("a", 1)
             await slow.put("a", 1)
@@ -176,7 +180,7 @@ async def test_duplicate_resource_is_rejected_even_when_opened_late(
     coordinator = Coordinator("memory:", cluster="shop", participants=[first, second])
     await coordinator.open(tolerate_unreachable=True)
     try:
-        await wait_until(lambda: "are one resource" in coordinator.unreachable["second"])
+        await until(lambda: "are one resource" in coordinator.unreachable["second"])
         assert set(coordinator.engine().participants) == {"first"}
     finally:
         await coordinator.close()

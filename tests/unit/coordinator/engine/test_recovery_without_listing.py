@@ -10,8 +10,11 @@ import pytest
 from syncpoint.coordinator.engine.recovery import MAX_CONCURRENT_RECOVERIES, RecoveryLoop
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Decision, Verdict
-from tests.unit.coordinator.engine.test_recovery import leave_prepared, new_id, record
+from tests.support.virtual_time import virtual_clock
+from tests.unit.coordinator.engine.prepared_branches import leave_prepared, new_id, record
 from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant, open_engine
+
+pytestmark = virtual_clock
 
 SETTINGS = msgspec.structs.replace(FAST_SETTINGS, scan_timeout=0.3)
 

@@ -22,7 +22,7 @@ from syncpoint.coordinator.model import ABORT, BranchOutcome, BranchOutcomeKind,
 from syncpoint.coordinator.protocol import Phase
 from syncpoint.testing import assert_atomic, crash_at, unreachable
 from tests.support.coordinator.recording_shop import RecordingShop
-from tests.support.virtual_time import virtual
+from tests.support.virtual_time import virtual_clock
 from tests.unit.scripted import FAST_SETTINGS, OnePhaseParticipant, ScriptedParticipant, open_engine
 
 MAX_CALLS = 12
@@ -94,7 +94,7 @@ async def test_stats_survive_reopening_and_count_recovery(
     assert measured.ended == {Outcome.COMMITTED: 1}
 
 
-@virtual
+@virtual_clock
 async def test_unfinished_transactions_are_counted_at_close_if_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

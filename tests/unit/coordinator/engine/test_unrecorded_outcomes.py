@@ -13,8 +13,11 @@ from syncpoint import OutcomeUnknown, Status, TransactionAborted
 from syncpoint.coordinator.engine import status
 from syncpoint.coordinator.model import Branch, TransactionId, Verdict
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from tests.support.virtual_time import virtual
-from tests.unit.scripted import EngineHarness, OnePhaseParticipant, SlowLog, open_engine, wait_until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+from tests.unit.scripted import EngineHarness, OnePhaseParticipant, SlowLog, open_engine
+
+pytestmark = virtual_clock
 
 
 class RejectsCommit(OnePhaseParticipant):
@@ -59,7 +62,7 @@ async def test_status_of_id_read_during_commit() -> None:
                 await transaction.enlist(a, one_phase=True)
 
         running = asyncio.create_task(body())
-        await wait_until(lambda: a.calls)
+        await until(lambda: a.calls)
         (seen_in_logs,) = bench.engine.drivers
         assert await query_status_and_abort(bench, seen_in_logs) == {Status.UNDECIDED}
         assert await query_status_and_abort(bench, begun[0].id) == {Status.UNDECIDED}
@@ -86,7 +89,7 @@ async def test_cancelled_caller_finds_id_in_exception_note() -> None:
     release = a.hold("commit_one_phase")
     async with open_engine(a, log=log) as bench:
         running = asyncio.create_task(work(bench, a))
-        await wait_until(lambda: a.calls)
+        await until(lambda: a.calls)
         (transaction,) = bench.engine.drivers
         running.cancel()
         with pytest.raises(asyncio.CancelledError) as cancelled:
@@ -94,12 +97,11 @@ async def test_cancelled_caller_finds_id_in_exception_note() -> None:
         assert f"transaction {transaction}: unknown" in cancelled.value.__notes__
         assert await query_status_and_abort(bench, transaction) == {Status.UNDECIDED}
         release.set()
-        await wait_until(lambda: not bench.engine.drivers)
+        await until(lambda: not bench.engine.drivers)
         assert await query_status_and_abort(bench, transaction) == {Status.COMMITTED}
         assert log.proposals == []
 
 
-@virtual
 async def test_timed_out_caller_learns_outcome_later() -> None:
     a, log = OnePhaseParticipant("a"), SlowLog()
     release = a.hold("commit_one_phase")
@@ -109,7 +111,7 @@ async def test_timed_out_caller_learns_outcome_later() -> None:
         transaction = unknown.value.transaction_id
         assert await query_status_and_abort(bench, transaction) == {Status.UNDECIDED}
         release.set()
-        await wait_until(lambda: not bench.engine.drivers)
+        await until(lambda: not bench.engine.drivers)
         assert await query_status_and_abort(bench, transaction) == {Status.COMMITTED}
         assert log.proposals == []
 

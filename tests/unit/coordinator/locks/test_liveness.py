@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import subprocess
-import sys
 import time
 from contextlib import ExitStack, contextmanager
 from types import SimpleNamespace
@@ -29,23 +27,17 @@ from syncpoint.coordinator.members import kv
 from syncpoint.coordinator.members.base import Heartbeat
 from syncpoint.coordinator.members.files import FileMembership
 from syncpoint.coordinator.members.kv import KVMembership
-from syncpoint.coordinator.members.processes import ProcessIdentity, has_exited, identify_process
-from syncpoint.coordinator.model import LOCKS, Claim, MemberId, RunId, id_floor
+from syncpoint.coordinator.model import LOCKS, Claim, RunId, id_floor
 from syncpoint.coordinator.transaction import idempotency
 from syncpoint.saga.worker import locks as saga_locks
+from tests.support.coordinator.lock_members import HOLDER, WATCHER, join
 from tests.support.coordinator.optimistic_store import MemoryStore, MemoryStoreState
-from tests.support.virtual_time import virtual
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
 
-HOLDER, WATCHER = MemberId("a" * 16), MemberId("b" * 16)
-
-
-async def join(shelf, member, heartbeat=None):
-    members = KVMembership("log", lambda: MemoryStore(shelf))
-    await members.join(member, heartbeat or Heartbeat(int(time.time() * 1000), 1))
-    return members
+pytestmark = virtual_clock
 
 
-@virtual
 async def test_silent_holder_is_found_with_its_own_clock_until_it_leaves():
     shelf = MemoryStoreState()
     watcher = await join(shelf, WATCHER)
@@ -62,36 +54,6 @@ async def test_silent_holder_is_found_with_its_own_clock_until_it_leaves():
     await watcher.leave()
 
 
-@pytest.mark.parametrize("is_local", [True, False])
-def test_holder_death_is_certain_only_on_its_own_machine(is_local, monkeypatch):
-    with subprocess.Popen([sys.executable, "-c", ""]) as child:
-        pass
-    namespace = identify_process().namespace if is_local else "another machine"
-    monkeypatch.setattr(kv, "identify_process", lambda: ProcessIdentity(child.pid, namespace))
-
-    @virtual
-    async def scenario():
-        shelf = MemoryStoreState()
-        watcher, holder = await join(shelf, WATCHER), await join(shelf, HOLDER)
-        await holder.register_holder(3600)
-        holder._keepalive_task.cancel()
-        await asyncio.sleep(5)
-        assert (await watcher.find_holder(HOLDER) is None) == (is_local and bool(namespace))
-        await watcher.leave()
-
-    scenario()
-
-
-def test_zombie_process_has_exited():
-    namespace = identify_process().namespace
-    with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
-        assert not has_exited(ProcessIdentity(child.pid, namespace))
-        child.kill()
-        os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
-        assert has_exited(ProcessIdentity(child.pid, namespace)) == bool(namespace)
-
-
-@virtual
 async def test_failure_detection_timeout_of_the_silent_member_applies():
     shelf = MemoryStoreState()
     watcher = await join(shelf, WATCHER)
@@ -159,8 +121,7 @@ async def test_release_is_retried_without_blocking_the_caller(pair, monkeypatch)
             attempts = outage.enter_context(failing_writes(one, until=times_out))
         times_out.set()
         async with asyncio.timeout(10):
-            while len(attempts) < 6:
-                await asyncio.sleep(0.01)
+            await until(lambda: len(attempts) >= 6)
     async with other.lock("a", "b", wait=10):
         pass
 
@@ -178,8 +139,7 @@ async def test_release_retries_end_with_the_ttl(pair):
         async with one.lock("a", ttl=0.1):
             outage.enter_context(failing_writes(one))
         async with asyncio.timeout(10):
-            while one.engine().releasing:
-                await asyncio.sleep(0.01)
+            await until(lambda: not one.engine().releasing)
 
 
 async def test_saga_does_not_reuse_a_lock_that_it_is_releasing(pair):
@@ -189,11 +149,9 @@ async def test_saga_does_not_reuse_a_lock_that_it_is_releasing(pair):
         with failing_writes(one, after=1) as attempts:
             with pytest.raises(LockTimeout):
                 await saga_locks.acquire_locks(engine, run, ["a", "b"], 0)
-            while len(attempts) < 2:
-                await asyncio.sleep(0)
+            await until(lambda: len(attempts) >= 2)
     lock = await saga_locks.acquire_locks(engine, run, ["a"], 0)
-    while engine.releasing:
-        await asyncio.sleep(0.01)
+    await until(lambda: not engine.releasing)
     stored = (await engine.log.read_key(lock.held[0].claim)).attempt
     assert stored.transaction == lock.held[0].ticket and stored.timeout_ms
 
@@ -251,12 +209,10 @@ async def test_late_release_does_not_mark_the_next_block_as_lost(pair, monkeypat
         monkeypatch.setattr(engine.log, "name_attempt", delay_once)
     async with lock, asyncio.timeout(10):
         responds.set()
-        while engine.releasing:
-            await asyncio.sleep(0.01)
+        await until(lambda: not engine.releasing)
         assert lock.token
 
 
-@virtual
 async def test_long_failure_detection_timeout_does_not_stall_a_restarted_process():
     shelf, clock = MemoryStoreState(), asyncio.get_running_loop().time
     crashed = await join(

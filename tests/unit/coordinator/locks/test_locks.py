@@ -25,6 +25,10 @@ from syncpoint.coordinator.locks import acquire, rules
 from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import MemberId, TransactionId, id_floor, id_time_ms
 from syncpoint.testing import Memory, lose_answer
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 HOUR_MS = 3_600_000
 
@@ -51,8 +55,7 @@ async def test_lock_is_exclusive_and_waiters_learn_holder(
             async with one.lock("a", "stock/17", wait=5):
                 pass
         waiting = asyncio.create_task(_token(other, "stock/17"))
-        while not other.engine().awaited_locks:
-            await asyncio.sleep(0)
+        await until(lambda: other.engine().awaited_locks)
     assert await waiting > token
     with pytest.raises(LockLost, match="block has ended"):
         _ = lock.token
@@ -87,7 +90,7 @@ async def test_expired_lock_is_taken_over_unless_renewed(
             until = time.monotonic() + 0.2
             while time.monotonic() < until:  # renewed for longer than its ttl
                 await lock.renew()
-                await asyncio.sleep(0)
+                await asyncio.sleep(0.01)
             assert not taking_over.done()
             token = lock.token
             assert await taking_over > token
@@ -211,22 +214,6 @@ async def test_cancelled_waiter_leaves_no_state(
         await asyncio.gather(taking_it, return_exceptions=True)
         assert await _token(other, "a", wait=1)
     assert one.engine().awaited_locks == {}
-
-
-async def test_forked_child_does_not_own_lock(pair: tuple[Coordinator, Coordinator]) -> None:
-    one, other = pair
-    async with one.lock("a") as lock:
-        child = os.fork()
-        if child == 0:
-            try:
-                _ = lock.token
-            except LockLost as error:
-                os._exit(7 if "parent" in str(error) else 1)
-            os._exit(2)
-        _, status = await asyncio.to_thread(os.waitpid, child, 0)
-        assert os.waitstatus_to_exitcode(status) == 7
-        with pytest.raises(LockTimeout):
-            await _token(other, "a", wait=0)
 
 
 async def test_transactional_function_runs_under_its_lock() -> None:

@@ -10,6 +10,9 @@ from syncpoint.coordinator.log.base import PERMANENT_TIMEOUT_MS, KeyAttempt
 from syncpoint.coordinator.model import Claim, MemberId, id_time_ms
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 async def test_copied_log_purges_only_temporary_attempts(tmp_path: Path) -> None:

@@ -16,7 +16,9 @@ from syncpoint.coordinator.members.kv import (
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.stores.operations import KeyValue, KVTransaction, KVTransactionResult
 from tests.support.coordinator.optimistic_store import MemoryStore, MemoryStoreState
-from tests.support.virtual_time import virtual
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 def keys(**revisions: int) -> list[KeyValue]:
@@ -119,7 +121,6 @@ async def test_member_joins_under_startup_load() -> None:
     await members.leave()
 
 
-@virtual
 async def test_heartbeat_counts_as_liveness_write() -> None:
     """Otherwise idle processes would write and read 50% more often."""
     shelf = MemoryStoreState()
@@ -135,7 +136,6 @@ async def test_heartbeat_counts_as_liveness_write() -> None:
     await members.leave()
 
 
-@virtual
 async def test_dead_members_are_removed_in_writes_that_fit_the_store() -> None:
     shelf = MemoryStoreState()
     for number in range(90):

@@ -16,7 +16,10 @@ from syncpoint.coordinator.runtime.loop_thread import EventLoopBlocked, LoopThre
 from syncpoint.coordinator.transaction import scope
 from syncpoint.coordinator.transaction import transaction as transactions
 from syncpoint.participants.memory import Memory
-from tests.unit.scripted import wait_until
+from tests.support.virtual_time import advance_clock, hold_clock_until, virtual_clock
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture
@@ -46,7 +49,7 @@ async def test_call_from_thread_that_blocks_loop_raises_with_fix(
 
     async with shop:
         with ThreadPoolExecutor(1) as threads:
-            error = threads.submit(write).exception(10)
+            error = threads.submit(write).exception(PATIENCE)
         assert isinstance(error, ConfigurationError)
         assert "await asyncio.to_thread(...)" in str(error)
         await asyncio.to_thread(shop.transactional(write))
@@ -57,7 +60,7 @@ async def test_call_from_thread_that_blocks_loop_raises_with_fix(
 async def test_commit_on_blocked_loop_has_unknown_outcome(shop: Coordinator, stock: Memory) -> None:
     written, go_on = threading.Event(), threading.Event()
 
-    @shop.transactional(timeout=0.2)
+    @shop.transactional(timeout=10)
     def write() -> None:
         stock.blocking.put("a", 1)
         written.set()
@@ -66,11 +69,12 @@ async def test_commit_on_blocked_loop_has_unknown_outcome(shop: Coordinator, sto
     async with shop:
         with ThreadPoolExecutor(1) as threads:
             task = threads.submit(write)
-            await asyncio.to_thread(written.wait)
+            await hold_clock_until(written.is_set)
+            advance_clock(10)
             go_on.set()
-            error = task.exception(10)
+            error = task.exception(PATIENCE)
         assert isinstance(error, OutcomeUnknown) and "has been blocked" in str(error)
-        await wait_until(lambda: not shop.engine().drivers)
+        await until(lambda: not shop.engine().drivers)
         assert await shop.abort(error.transaction_id) is Status.ABORTED
     assert stock.committed == {}
 
@@ -89,18 +93,23 @@ def test_abandoned_coroutine_cleans_up() -> None:
     with pytest.raises(EventLoopBlocked):
         run_on_loop(there.loop, work(), 0.01)
     go_on.set()
-    assert cleaned.wait(10)
+    assert cleaned.wait(PATIENCE)
     there.stop()
 
 
 @pytest.mark.usefixtures("impatient")
-def test_slow_call_on_running_loop_is_awaited() -> None:
-    there = LoopThread("there")
+def test_slow_call_on_running_loop_is_awaited(monkeypatch: pytest.MonkeyPatch) -> None:
+    there, periods = LoopThread("there"), []
+
+    def pass_one_period(futures: object, seconds: float) -> None:
+        asyncio.run_coroutine_threadsafe(asyncio.sleep(0), there.loop).result(PATIENCE)
+        periods.append(seconds)
 
     async def work() -> str:
-        await asyncio.sleep(0.6)
+        await until(lambda: len(periods) > 2)
         return "done"
 
+    monkeypatch.setattr(loop_thread, "wait", pass_one_period)
     assert run_on_loop(there.loop, work(), 0.5) == "done"
     there.stop()
 

@@ -6,6 +6,9 @@ import asyncio
 from contextvars import Context, ContextVar
 
 from syncpoint.coordinator.runtime.listeners import NotifyingFuture, add_listener
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 caller: ContextVar[str] = ContextVar("caller", default="")
 

@@ -7,7 +7,6 @@ import io
 import json
 import logging
 import re
-import subprocess
 import sys
 from contextlib import redirect_stderr
 from pathlib import Path
@@ -22,6 +21,9 @@ from syncpoint.coordinator.cli.outbox import outbox_app
 from syncpoint.coordinator.runtime import log_setup
 from tests.support.coordinator.log_records import recording
 from tests.support.coordinator.recording_shop import RecordingShop
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 ROOT = Path(__file__).parents[4]
 MONITORING = (ROOT / "docs/operations/monitoring.md").read_text("utf-8")
@@ -132,32 +134,6 @@ def test_every_command_accepts_log_options() -> None:
         assert command.callback is not None
         parameters = inspect.signature(command.callback).parameters
         assert {"log_level", "log_format"} <= parameters.keys(), command.callback.__name__
-
-
-def run(*options: str, serve_config: Path) -> tuple[str, str]:
-    (serve_config / "syncpoint.toml").write_text('cluster = "shop"\nlog = "memory:"\n')
-    command = [sys.executable, "-m", "syncpoint", "recover", *options]
-    done = subprocess.run(command, cwd=serve_config, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout, done.stderr
-
-
-def test_command_logs_json_to_stderr(tmp_path: Path) -> None:
-    output, errors = run(
-        "--log-level", "info", "--log-format", "json", "--json", serve_config=tmp_path
-    )
-    json.loads(output)
-    entries = [json.loads(line) for line in errors.splitlines()]
-    assert [(record["logger"], record["level"], record["what"]) for record in entries] == [
-        ("syncpoint.coordinator", "info", "opened"),
-        ("syncpoint.coordinator", "info", "closed"),
-    ]
-    assert entries[0]["message"].startswith("open: cluster shop, ")
-
-
-def test_command_logs_text(tmp_path: Path) -> None:
-    _, errors = run("--log-level", "debug", serve_config=tmp_path)
-    assert re.search(r"^\S+ \S+ INFO syncpoint\.coordinator: open: cluster shop", errors, re.M)
 
 
 @pytest.mark.parametrize(("options", "level"), [([], "WARNING"), (["-v"], "DEBUG")])

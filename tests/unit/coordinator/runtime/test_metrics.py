@@ -15,6 +15,9 @@ from syncpoint.coordinator.metrics import FAMILIES, Metrics, MetricsSnapshot
 from syncpoint.coordinator.model import BranchOutcomeKind
 from syncpoint.testing import crash_at, unreachable
 from tests.support.coordinator.recording_shop import RecordingShop
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 PAGE = render()
 ROW = re.compile(r"^\| `(syncpoint_\w+)` \| (\w+) \| (.*?)\| .+ \|$", re.MULTILINE)

@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from syncpoint.coordinator.runtime.mutex import Mutex
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 async def test_mutex_is_exclusive_and_fifo() -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 import threading
 from contextvars import ContextVar
 
@@ -45,20 +43,3 @@ async def test_run_in_thread_loses_no_call_to_a_thread_that_is_ending(monkeypatc
     monkeypatch.setattr(threads, "IDLE_SECONDS", 0.0001)
     for number in range(200):
         assert await run_in_thread(number.__neg__) == -number
-
-
-FORKING_PROGRAM = """
-import asyncio, os
-from syncpoint.coordinator.runtime import threads
-
-threads.IDLE_SECONDS = 300
-loop = asyncio.new_event_loop()
-loop.run_until_complete(threads.run_in_thread(os.getpid))
-if os.fork():
-    os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
-loop.run_until_complete(asyncio.wait_for(threads.run_in_thread(os.getpid), 60))
-"""
-
-
-def test_run_in_thread_works_on_a_loop_inherited_from_the_parent_process():
-    subprocess.run([sys.executable, "-c", FORKING_PROGRAM], check=True, timeout=200)

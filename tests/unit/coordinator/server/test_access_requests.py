@@ -17,6 +17,9 @@ from syncpoint.coordinator.server.access.limits import INITIAL_LOGIN_DELAY
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.access.routes import require_principal, route
 from tests.support.coordinator.server_app import TERMINAL, ServerHarness
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 HTML_HEADERS = {"Accept": "text/html"}
 

@@ -15,6 +15,9 @@ from syncpoint.coordinator.server.access import limits
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.access.routes import GuardedMount, GuardedRoute, route
 from tests.support.coordinator.server_app import ServerHarness
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 OPEN = None
 

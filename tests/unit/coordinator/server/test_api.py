@@ -24,6 +24,9 @@ from syncpoint.coordinator.sanitize import escape_text
 from syncpoint.coordinator.server.access.principal import Role
 from tests.support.coordinator.dashboard import DEAD, DashboardHarness
 from tests.support.coordinator.server_app import TERMINAL
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 MANY = 5_000
 

@@ -8,6 +8,9 @@ from pathlib import Path
 from syncpoint.coordinator.server.api.redaction import redact
 from syncpoint.coordinator.server.api.schemas import AttentionItem, AttentionList
 from tests.support.coordinator.dashboard import DashboardHarness
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 async def test_timeline_over_several_days_shows_dates(tmp_path: Path) -> None:

@@ -9,6 +9,9 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Decision, Verdict, id_floor
 from tests.support.coordinator.dashboard import DashboardHarness
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 CLAIMS = {
     "/": "Healthy",

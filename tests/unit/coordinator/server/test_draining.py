@@ -16,7 +16,11 @@ from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.api import members
 from tests.support.coordinator.dashboard import DashboardHarness
-from tests.support.saga.ordering import Order, Shop, until
+from tests.support.saga.ordering import Order, Shop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 HERE, THERE, ELSEWHERE = (MemberId(letter * 16) for letter in "abc")
 DRAIN = DrainOrder(1, True, "ann", "a new release", 0)

@@ -11,6 +11,9 @@ from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.api.endpoints import ACTION_ENDPOINTS
 from syncpoint.coordinator.server.api.json_body import parse_json_body
 from tests.support.coordinator.dashboard import API, DashboardHarness
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 REASON = '"reason": "why"'
 INVALID_BODIES = {

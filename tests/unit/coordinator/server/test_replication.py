@@ -18,6 +18,9 @@ from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.access.replication import synchronize
 from syncpoint.coordinator.server.access.state_dir import StateDirectory
 from tests.support.coordinator.server_app import TERMINAL, ServerHarness
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 SECRET = "a secret of more than thirty-two characters"
 

@@ -39,9 +39,12 @@ from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.coordinator.lra.harness import MockParticipants, lra_coordinator
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.participants.http.services import serving
+from tests.support.saga.clinic import stored_values
 from tests.support.saga.explained_sagas import SECRETS, FailingShop, write_journal
 from tests.support.saga.journals import OWNER, returned, started
-from tests.unit.coordinator.values.test_payload_codec import stored_values
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 CHARGE = started("charge", pivot=True, attempts=0)
 

@@ -14,6 +14,9 @@ from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.participants.memory import Memory
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.saga.many_sagas import StoredSaga
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture

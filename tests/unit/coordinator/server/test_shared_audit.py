@@ -16,6 +16,9 @@ from syncpoint.coordinator.server import audit_ring
 from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.audit import AuditLog, decode_line, encode_line
 from syncpoint.coordinator.server.shared_audit import ClusterAuditLog, DaemonAuditLog
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 ANN = Principal("ann", Role.RESOLVER, "token", "API from 10.0.0.7")
 
@@ -40,7 +43,7 @@ def daemon_log(path: Path, log: MemoryLog) -> DaemonAuditLog:
 async def act(audit: AuditLog, *targets: object) -> None:
     for target in targets:
         async with audit.action(ANN, "resolve", str(target), "why"):
-            await asyncio.sleep(0)
+            await asyncio.sleep(0.002)  # a full ring compares the times of lines, in milliseconds
 
 
 async def read_pages(*replicas: AuditLog) -> list:

@@ -8,6 +8,9 @@ import pytest
 
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.stores.retrying import KeysLocked, retry_until_timeout
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 SECONDS = 600.0
 

@@ -18,6 +18,10 @@ from syncpoint import (
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, Vote, Xid
 from syncpoint.testing import QUICK, Memory, assert_atomic, refuse, unreachable
 from tests.support.coordinator.memory_shop import Shop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture
@@ -105,8 +109,7 @@ async def test_assert_atomic_reports_running_transaction(shop: Shop) -> None:
 
     async with shop.coordinator as coordinator, asyncio.TaskGroup() as tasks:
         tasks.create_task(sell_slowly())
-        while not coordinator.engine().drivers:
-            await asyncio.sleep(0)
+        await until(lambda: coordinator.engine().drivers)
         with pytest.raises(AssertionError, match="still runs"):
             await assert_atomic(coordinator, within=0.05)
         proceed.set()

@@ -18,6 +18,10 @@ from syncpoint.testing import (
     crash_at,
 )
 from tests.support.coordinator.memory_shop import Shop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 BEFORE_DECISION = ["prepare:before", "prepare:after", "decide:before"]
 AFTER_DECISION = ["decide:after", "commit:before", "commit:after", "forget:before", "forget:after"]
@@ -109,15 +113,13 @@ async def test_crash_stops_all_transactions() -> None:
         async with coordinator.transaction():
             await stock.put("crashes", 1)
             await inside.wait()
-            while not coordinator.engine().limiter._queue:
-                await asyncio.sleep(0)
+            await until(lambda: coordinator.engine().limiter._queue)
 
     async with coordinator:
         coordinator.engine().limiter.max_slots = 2
         async with crash_at(coordinator, "one-phase:before") as crash:
             tasks = [asyncio.create_task(body()) for body in (works, crashes, waits)]
-            while not crash.happened:
-                await asyncio.sleep(0)
+            await until(lambda: crash.happened)
             proceed.set()
             ends = await asyncio.gather(*tasks, return_exceptions=True)
     assert [type(end) for end in ends] == [Crashed, Crashed, Crashed]

@@ -11,6 +11,9 @@ import pytest
 from syncpoint import Sagas
 from syncpoint.testing import RetryLimitExceeded, saga_clock
 from syncpoint.testing.fixtures import syncpoint_coordinator  # noqa: F401
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 class Payments:

@@ -27,7 +27,9 @@ from syncpoint.testing import (
 )
 from syncpoint.testing import coordinator as make_coordinator
 from tests.support.coordinator.memory_shop import Shop
-from tests.support.virtual_time import virtual
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture
@@ -99,7 +101,6 @@ async def test_unreachable_participant_aborts_and_is_recovered(shop: Shop) -> No
     assert not shop.sold
 
 
-@virtual
 async def test_unreachable_log_gives_unknown_outcome_until_recovery(
     shop: Shop,
 ) -> None:

@@ -24,6 +24,9 @@ from syncpoint.testing import (
     retry_limit,
     saga_clock,
 )
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 class Declined(Exception):

@@ -9,6 +9,9 @@ import pytest
 from syncpoint import AlreadyDecided, IdempotencyKeyConflict, TransactionError
 from syncpoint.testing import rolled_back, rolled_back_blocking
 from tests.support.coordinator.memory_shop import Shop
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 def define_sale(shop, calls):

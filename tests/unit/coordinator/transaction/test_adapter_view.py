@@ -8,6 +8,9 @@ import pytest
 
 from syncpoint import adapter, testing
 from syncpoint.participants.conformance import binding, trial
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 MEMBERS = {
     name

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextvars
 import threading
-import time
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -16,9 +15,10 @@ import pytest
 from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.memory import Memory
+from tests.support.deadlines import expire
+from tests.support.waiting import PATIENCE, until_blocking
 
-MAX_SECONDS = 10.0
-TIMEOUT = 0.5  # the body must start before it expires, also on a busy machine
+TIMEOUT = 60
 
 
 @pytest.fixture
@@ -34,13 +34,11 @@ def shop(stock: Memory) -> Iterator[Coordinator]:
 
 
 def outlive_the_deadline() -> None:
-    """Block until the current transaction has been rolled back by its deadline."""
+    """Expire the current transaction, and block until it has been rolled back."""
     transaction = current()
     assert transaction is not None
-    give_up = time.monotonic() + MAX_SECONDS
-    while not transaction.has_ended:
-        assert time.monotonic() < give_up
-        time.sleep(0.005)
+    expire(transaction)
+    until_blocking(lambda: transaction.has_ended)
 
 
 def in_a_function(shop: Coordinator, body: Callable[[], None]) -> None:
@@ -145,7 +143,7 @@ def test_thread_that_outlives_body_is_independent(shop: Coordinator, stock: Memo
     write = shop.transactional(lambda: stock.blocking.put("later", 1))
 
     def stray() -> None:
-        assert left.wait(MAX_SECONDS)
+        assert left.wait(PATIENCE)
         write()
 
     with shop.blocking.transaction():

@@ -20,6 +20,9 @@ from syncpoint.coordinator.transaction import decorator
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.coordinator.transaction.decorator import backoff_delay, is_retryable
 from syncpoint.participants.memory import Memory
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 class SerializationFailure(Exception):

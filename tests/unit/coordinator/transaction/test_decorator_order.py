@@ -19,6 +19,9 @@ from syncpoint import ConfigurationError, Coordinator, TransactionError
 from syncpoint.coordinator import coordinator
 from syncpoint.coordinator.log import open_log
 from syncpoint.participants.memory import Memory
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture

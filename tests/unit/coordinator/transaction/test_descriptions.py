@@ -32,6 +32,10 @@ from syncpoint.coordinator.transaction.labels import check_labels
 from syncpoint.testing import QUICK, Memory, crash_at, vote_no
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.coordinator.server_app import ServerHarness
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 class Shop:
@@ -71,12 +75,6 @@ class Shop:
         if is_closed:
             await viewer.close()
         return descriptions
-
-
-async def until(condition):
-    async with asyncio.timeout(10):
-        while not await condition():
-            await asyncio.sleep(0.01)
 
 
 async def test_commit_has_function_service_key_labels_and_trace_id():

@@ -34,6 +34,9 @@ from syncpoint.coordinator.transaction.fingerprint_codec import (
     split_attachment,
 )
 from syncpoint.participants.memory import Memory
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 class Client:

@@ -24,6 +24,10 @@ from syncpoint.coordinator.model import ABORT, Claim, MemberId, TransactionId
 from syncpoint.coordinator.transaction import idempotency
 from syncpoint.coordinator.transaction.idempotency import KEY_SPACE
 from syncpoint.participants.memory import Memory
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 def by_order(order: str, *_: object) -> str:
@@ -69,8 +73,7 @@ async def test_concurrent_callers_share_one_log_query(
 
     placing = [asyncio.create_task(place("a")) for _ in range(50)]
     async with asyncio.timeout(10):
-        while len(attempts) < 2 or idempotency._queues[engine]["a"].callers < 49:
-            await asyncio.sleep(0)
+        await until(lambda: len(attempts) >= 2 and idempotency._queues[engine]["a"].callers >= 49)
     go.set()
     assert await asyncio.gather(*placing) == [7] * 50
     assert len(attempts) == 3, "who commits, who waits for him, and who finds that he has"

@@ -13,6 +13,9 @@ from syncpoint import ConfigurationError, Coordinator, TransactionAborted, Trans
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.memory import Memory
 from tests.support.coordinator.log_records import recording
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 def inner(

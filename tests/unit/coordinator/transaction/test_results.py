@@ -14,6 +14,9 @@ from pydantic import BaseModel
 
 from syncpoint import AlreadyDecided, ConfigurationError, Coordinator, Status, TransactionError
 from syncpoint.participants.memory import Memory
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 @dataclass

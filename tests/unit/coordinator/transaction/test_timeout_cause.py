@@ -7,14 +7,21 @@ import re
 import threading
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from syncpoint import Coordinator, Outcome, TransactionAborted, TransactionId
 from syncpoint.coordinator.runtime import watchdog
+from syncpoint.coordinator.transaction import transaction as transactions
+from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.memory import Memory
-from tests.support.virtual_time import virtual
+from tests.support.deadlines import expire
+from tests.support.virtual_time import advance_clock, hold_clock_until, virtual_clock
+from tests.support.waiting import PATIENCE, until_blocking
+
+pytestmark = virtual_clock
 
 HERE = re.escape(str(Path(__file__)))
 
@@ -35,9 +42,9 @@ async def test_blocked_loop_reports_source_line(
     monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.01)
 
     def fetch_exchange_rate() -> None:
-        while not watchdog.get_blocking_location(loop, 0.0):  # noticed only after the deadline
-            time.sleep(0.01)
-        time.sleep(0.1)
+        advance_clock(1)
+        while not watchdog.get_blocking_location(loop, 0.0):  # `until` would be the reported line
+            time.sleep(0.001)
 
     @shop.transactional(timeout=0.05)
     async def write() -> None:
@@ -60,12 +67,13 @@ async def test_blocked_loop_reports_source_line_to_sync_caller(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(transactions, "GRACE_SECONDS", PATIENCE)
     began = threading.Event()
 
     def fetch_exchange_rate() -> None:
+        advance_clock(1)
         while not watchdog.get_blocking_location(loop, 0.0):
-            time.sleep(0.01)
-        time.sleep(0.6)
+            time.sleep(0.001)
 
     @shop.transactional(timeout=0.5)
     def write() -> None:
@@ -75,8 +83,7 @@ async def test_blocked_loop_reports_source_line_to_sync_caller(
     loop = asyncio.get_running_loop()
     async with shop:
         writing = asyncio.create_task(asyncio.to_thread(write))
-        while not began.is_set():
-            await asyncio.sleep(0)
+        await hold_clock_until(began.is_set)
         fetch_exchange_rate()
         with pytest.raises(TransactionAborted, match=r"was blocked in fetch_exchange_rate\(\) at "):
             await writing
@@ -99,14 +106,18 @@ async def test_body_awaiting_other_work_reports_source_line(
 
 def test_busy_thread_reports_source_line(shop: Coordinator) -> None:
     """Also if it returns without an error long after the deadline."""
-    over = threading.Event()
+    running = []
 
-    @shop.transactional(timeout=0.5)
+    @shop.transactional
     def write() -> None:
-        over.wait(1.5)
+        running.append(current())
+        while not running[0].has_ended:  # `until_blocking` would be the reported line
+            time.sleep(0.001)
 
-    with shop.blocking, pytest.raises(TransactionAborted) as raised:
-        write()
+    with ThreadPoolExecutor(1) as threads, shop.blocking:
+        threads.submit(lambda: expire(until_blocking(lambda: running)[0]))
+        with pytest.raises(TransactionAborted) as raised:
+            write()
     assert re.search(rf"its time ran out in write\(\) at {HERE}:\d+", str(raised.value))
 
 
@@ -129,7 +140,6 @@ class ReportsWaits(NeverVotes):
     ("kind", "said"),
     [(NeverVotes, "stock had not answered"), (ReportsWaits, "stock waited for a delivery")],
 )
-@virtual
 async def test_participant_that_has_not_voted_is_reported(
     kind: type[Memory], said: str, stock: Memory
 ) -> None:
@@ -142,7 +152,6 @@ async def test_participant_that_has_not_voted_is_reported(
     assert said in str(raised.value)
 
 
-@virtual
 async def test_last_moment_vote_counts(stock: Memory) -> None:
     """The transaction may still commit while participants are queried about their waits."""
     voted = asyncio.Event()

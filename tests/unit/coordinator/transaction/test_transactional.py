@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 
 import pytest
 
@@ -26,14 +25,16 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.protocol import Phase
 from syncpoint.coordinator.transaction.context import current
-from tests.support.virtual_time import virtual
+from tests.support.virtual_time import advance_clock, virtual_clock
+from tests.support.waiting import until
 from tests.unit.scripted import (
     OnePhaseParticipant,
     ScriptedParticipant,
     SlowLog,
     open_engine,
-    wait_until,
 )
+
+pytestmark = virtual_clock
 
 
 async def test_return_commits_every_branch_after_one_record() -> None:
@@ -112,7 +113,7 @@ async def test_id_older_than_one_second_is_published_and_commit_recorded() -> No
             await transaction.enlist(a, one_phase=True)
             driver = next(iter(bench.engine.drivers.values()))
             driver.started_at -= 1.0
-            await wait_until(lambda: not driver.core.private)
+            await until(lambda: not driver.core.private)
             alive = await bench.engine.members.alive()
             in_flight = alive[bench.engine.member].in_flight
             assert [flight.transaction for flight in in_flight] == [driver.core.id]
@@ -151,7 +152,7 @@ async def test_deadline_is_reported_when_body_raises_before_cancellation() -> No
     async with open_engine() as bench:
         with pytest.raises(TransactionAborted, match="deadline") as raised:
             async with bench.scope(timeout=0.02):
-                time.sleep(0.03)  # noqa: ASYNC251  # the loop is busy, and no timer fires
+                advance_clock(0.03)
                 raise LookupError
         assert raised.value.retryable and isinstance(raised.value.__cause__, LookupError)
 
@@ -164,10 +165,9 @@ async def test_deadline_ends_hanging_prepare() -> None:
             async with bench.scope(timeout=0.02) as transaction:
                 await transaction.enlist(a)
                 await transaction.enlist(b)
-        await wait_until(lambda: "rollback" in a.calls and "rollback" in b.calls)
+        await until(lambda: "rollback" in a.calls and "rollback" in b.calls)
 
 
-@virtual
 async def test_deadline_after_decision_still_returns_result() -> None:
     a = ScriptedParticipant("a")
     release = a.hold("commit")
@@ -176,10 +176,9 @@ async def test_deadline_after_decision_still_returns_result() -> None:
             await transaction.enlist(a)
         assert a.prepared
         release.set()
-        await wait_until(lambda: not a.prepared)
+        await until(lambda: not a.prepared)
 
 
-@virtual
 async def test_unresponsive_log_gives_unknown_outcome_and_driver_continues() -> None:
     a, log = ScriptedParticipant("a"), SlowLog()
     log.unblocked = asyncio.Event()
@@ -190,7 +189,7 @@ async def test_unresponsive_log_gives_unknown_outcome_and_driver_continues() -> 
         assert raised.value.transaction_id in str(raised.value)
         assert "rollback" not in a.calls and a.prepared
         log.unblocked.set()
-        await wait_until(lambda: not a.prepared)
+        await until(lambda: not a.prepared)
         reading = await log.read(raised.value.transaction_id)
         assert reading.record is not None
         committed = reading.record.decision.verdict is Verdict.COMMIT
@@ -236,12 +235,12 @@ async def test_cancel_before_decision_aborts() -> None:
                 await transaction.enlist(a)
 
         task = asyncio.create_task(body())
-        await wait_until(lambda: "prepare" in a.calls)
+        await until(lambda: "prepare" in a.calls)
         task.cancel()
         with pytest.raises(asyncio.CancelledError) as raised:
             await task
         assert any("aborted" in note for note in raised.value.__notes__)
-        await wait_until(lambda: "rollback" in a.calls)
+        await until(lambda: "rollback" in a.calls)
 
 
 async def test_cancel_after_decision_does_not_stop_phase_two() -> None:
@@ -254,13 +253,13 @@ async def test_cancel_after_decision_does_not_stop_phase_two() -> None:
                 await transaction.enlist(a)
 
         task = asyncio.create_task(body())
-        await wait_until(lambda: "commit" in a.calls)
+        await until(lambda: "commit" in a.calls)
         task.cancel()
         with pytest.raises(asyncio.CancelledError) as raised:
             await task
         assert any("committed" in note for note in raised.value.__notes__)
         release.set()
-        await wait_until(lambda: not a.prepared)
+        await until(lambda: not a.prepared)
 
 
 async def test_swallowed_exception_of_nested_function_marks_rollback_only() -> None:
@@ -312,7 +311,7 @@ async def test_enlist_after_commit_started_is_rejected() -> None:
         async def stray() -> None:
             transaction = current()
             assert transaction is not None
-            await wait_until(lambda: "prepare" in a.calls)
+            await until(lambda: "prepare" in a.calls)
             try:
                 await transaction.enlist(b)
             except TransactionError as error:
@@ -366,7 +365,6 @@ async def test_heuristic_outcome_is_raised_and_stored_for_operator() -> None:
         assert b.calls == ["prepare", "commit"]
 
 
-@virtual
 async def test_close_waits_for_phase_two_and_aborts_active_transactions() -> None:
     a, b = ScriptedParticipant("a"), ScriptedParticipant("b")
     release = a.hold("commit")
@@ -377,10 +375,10 @@ async def test_close_waits_for_phase_two_and_aborts_active_transactions() -> Non
         async def works() -> None:
             async with bench.scope() as transaction:
                 await transaction.enlist(b)
-                await wait_until(lambda: transaction.is_over)
+                await until(lambda: transaction.is_over)
 
         working = asyncio.create_task(works())
-        await wait_until(lambda: len(bench.engine.drivers) == 2)
+        await until(lambda: len(bench.engine.drivers) == 2)
         stopping = asyncio.create_task(bench.engine.stop())
         with pytest.raises(TransactionAborted, match="closing"):
             await working
@@ -403,7 +401,7 @@ async def test_published_event_is_rejected_only_in_one_phase() -> None:
                 await transaction.enlist(a, one_phase=True)
 
         task = asyncio.create_task(body())
-        await wait_until(lambda: "commit_one_phase" in a.calls)
+        await until(lambda: "commit_one_phase" in a.calls)
         driver = next(iter(bench.engine.drivers.values()))
         assert driver.core.phase is Phase.ONE_PHASE
         with pytest.raises(TransactionError):

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import random
-import subprocess
-import sys
 from urllib.parse import quote
 
 import pytest
@@ -211,11 +209,3 @@ def test_participant_is_looked_up_by_name(tmp_path):
         coordinator.participant("acounts")
     with pytest.raises(ConfigurationError, match="is a PostgreSQL, not a Coordinator"):
         coordinator.participant("accounts", Coordinator)
-
-
-def test_core_imports_no_driver_to_read_a_url():
-    program = (
-        "import sys, syncpoint; syncpoint.Coordinator(' ${UNSET:-memory:}', cluster='shop'); "
-        "assert not {'psycopg', 'sqlalchemy', 'pydantic'} & set(sys.modules)"
-    )
-    subprocess.run([sys.executable, "-c", program], check=True)

@@ -26,6 +26,9 @@ from syncpoint.saga.serialization.values import (
     RecordedValueCodec,
 )
 from syncpoint.testing import QUICK
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 class Patch(BaseModel):

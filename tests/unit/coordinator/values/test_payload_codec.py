@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sqlite3
 import sys
-from contextlib import closing
 from contextvars import ContextVar
 
 import pytest
@@ -16,8 +14,6 @@ from syncpoint import (
     Coordinator,
     IdempotencyKeyConflict,
     PayloadCodecError,
-    Sagas,
-    Settings,
     TransactionAborted,
     TransactionError,
 )
@@ -26,64 +22,11 @@ from syncpoint.coordinator.transaction.fingerprint_codec import split_attachment
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.testing import check_replay
 from tests.support.coordinator.encryption import EXAMPLE, NEW_KEY, OLD_KEY, WRONG_KEY, aes_codec
+from tests.support.saga.clinic import RESULT, Clinic, stored_values
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
 
-
-class Declined(Exception):
-    pass
-
-
-class Clinic:
-    """A service whose payloads all contain the word "private"."""
-
-    def __init__(self, directory, codec=None):
-        self.coordinator = coordinator = Coordinator(
-            f"sqlite:///{directory}/log.db",
-            cluster="clinic",
-            settings=Settings(sweep_interval=0.02),
-            payload_codec=codec,
-        )
-        self.sagas = sagas = Sagas(coordinator, service="clinic")
-        self.calls = []
-
-        @sagas.step(transactional=True, harmless=True)
-        async def examine(patient: str) -> str:
-            self.calls.append("examine")
-            return f"private diagnosis of {patient}"
-
-        @sagas.step(harmless=True, errors=(Declined,))
-        async def bill(patient: str) -> None:
-            raise Declined("private reason")
-
-        @sagas.saga
-        async def treat(patient: str) -> str:
-            diagnosis = await examine(patient)
-            with pytest.raises(Declined, match="private reason"):
-                await bill(patient)
-            sagas.progress("private progress")
-            return f"{diagnosis}, {await sagas.event('consent', str)}"
-
-        @coordinator.transactional(idempotency_key=lambda key, **_: key, record_result=True)
-        async def admit(key: str, *, patient: str) -> str:
-            self.calls.append("admit")
-            await treat.with_id(key).start(patient)
-            return f"private bed of {patient}"
-
-        self.treat, self.admit = treat, admit
-
-    async def start(self):
-        async with self.coordinator:
-            handle = await self.treat.with_id("t1").start("private Ann")
-            async with asyncio.timeout(30):
-                while "consent" not in str(await handle.doing()):
-                    await asyncio.sleep(0.01)
-
-    async def finish(self):
-        async with self.coordinator, asyncio.timeout(30):
-            await self.sagas.send("t1", "consent", "private yes")
-            return await self.sagas.handle("t1").result()
-
-
-RESULT = "private diagnosis of private Ann, private yes"
+pytestmark = virtual_clock
 
 
 class FlakyCodec:
@@ -102,17 +45,9 @@ class FlakyCodec:
         return self.codec
 
 
-def stored_values(directory):
-    with closing(sqlite3.connect(directory / "log.db")) as db:
-        tables = db.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
-        rows = [row for (table,) in tables for row in db.execute(f'SELECT * FROM "{table}"')]
-    return [value for row in rows for value in row if isinstance(value, bytes | str)]
-
-
 async def until_logged(caplog, text):
     async with asyncio.timeout(30):
-        while text not in caplog.text:
-            await asyncio.sleep(0.01)
+        await until(lambda: text in caplog.text)
 
 
 @pytest.mark.parametrize("encrypted", [True, False])
@@ -179,8 +114,7 @@ async def test_failing_codec_stores_nothing_and_saga_resumes_when_it_recovers(tm
             await note()
         await until_logged(caplog, "cannot continue in this process")
         codec.broken = False
-        while not clinic.sagas.engine().drivers:
-            await asyncio.sleep(0.01)
+        await until(lambda: clinic.sagas.engine().drivers)
         assert await clinic.sagas.engine().journal.find_saga("t2") is None
     assert await clinic.finish() == RESULT
     assert "raised OSError" in caplog.text and "key material" not in caplog.text

@@ -21,6 +21,9 @@ from syncpoint.participants.kafka.producer.records import (
     partition_for_key,
     validate_record,
 )
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 OPTIONS = ProducerOptions(max_batch_size=200)
 NO_LOG_START = -1

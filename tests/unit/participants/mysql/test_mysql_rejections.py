@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 from functools import partial
 
 import pytest
@@ -72,23 +70,3 @@ def test_outbox_in_mysql_is_rejected():
 def test_create_command_rejects_mysql(config, capsys, group, message):
     assert main([group, "create", "stock", "--config", str(config)]) == 2
     assert message in capsys.readouterr().err
-
-
-def run_without(module, config, *commands):
-    """Run commands in a process in which `module` cannot be imported."""
-    code = (
-        f"import sys; sys.modules[{module!r}] = None\n"
-        "from syncpoint.coordinator.cli import main\n"
-        f"for command in {commands!r}: main([*command.split(), '--config', {str(config)!r}])"
-    )
-    return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-
-
-def test_missing_mysql_extra_names_the_install_command(config):
-    errors = run_without("aiomysql", config, "schema").stderr
-    assert "pip install" in errors and "[mysql]" in errors and errors.count("\n") == 1
-
-
-def test_mysql_commands_need_no_postgres_extra(config):
-    result = run_without("psycopg", config, "schema", "barrier create stock", "locks create stock")
-    assert "syncpoint_marker" in result.stdout and result.stderr.count("is a MySQL") == 2

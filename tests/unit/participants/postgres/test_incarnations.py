@@ -11,6 +11,9 @@ from syncpoint.participants.postgres.twophase.statements import (
     PostgresBranchToken,
     PostgresServerInfo,
 )
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 SYSTEM = 7
 

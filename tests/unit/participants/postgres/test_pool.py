@@ -13,7 +13,9 @@ from syncpoint.participants.postgres.connection import capacity
 from syncpoint.participants.postgres.connection import pool as module
 from syncpoint.participants.postgres.connection.pool import DEFAULT_IDLE_TIMEOUT, PostgresPool
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
-from tests.support.virtual_time import virtual
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 FOREVER = 1e6
 
@@ -71,7 +73,6 @@ async def becomes_true(condition: Callable[[], bool], seconds: float) -> bool:
     return condition()
 
 
-@virtual
 async def test_close_rejects_waiters_and_later_callers() -> None:
     pool = PostgresPool(FakeServer(9).open, size=1)
     assert await pool.acquire(FOREVER)
@@ -83,7 +84,6 @@ async def test_close_rejects_waiters_and_later_callers() -> None:
             await late
 
 
-@virtual
 async def test_close_rejects_caller_waiting_for_server() -> None:
     pool = PostgresPool(FakeServer(0, queues=True).open, size=1)
     waiting = asyncio.create_task(pool.acquire(FOREVER))
@@ -93,7 +93,6 @@ async def test_close_rejects_caller_waiting_for_server() -> None:
         await waiting
 
 
-@virtual
 async def test_closed_pool_leaves_nothing_on_loop() -> None:
     half_open: list[float] = []
 
@@ -118,7 +117,6 @@ async def test_closed_pool_leaves_nothing_on_loop() -> None:
         await waiting
 
 
-@virtual
 async def test_full_server_lowers_pool_limit() -> None:
     pool = PostgresPool(FakeServer(3).open, size=8)
     assert pool.capacity.limit == 8
@@ -132,7 +130,6 @@ async def test_full_server_lowers_pool_limit() -> None:
     assert pool.capacity.limit == 8
 
 
-@virtual
 async def test_connecting_caller_takes_connection_released_meanwhile() -> None:
     server = FakeServer(1, queues=True)
     pool = PostgresPool(server.open, size=8)
@@ -144,7 +141,6 @@ async def test_connecting_caller_takes_connection_released_meanwhile() -> None:
     assert await waiting is first and server.used == 1
 
 
-@virtual
 async def test_connection_granted_during_cancellation_is_not_leaked() -> None:
     server = FakeServer(1, queues=True)
     pool = PostgresPool(server.open, size=2)
@@ -157,7 +153,6 @@ async def test_connection_granted_during_cancellation_is_not_leaked() -> None:
     assert pool.acquire_idle() is first
 
 
-@virtual
 async def test_idle_connections_are_closed() -> None:
     server = FakeServer(9)
     pool = PostgresPool(server.open, size=3)
@@ -171,7 +166,6 @@ async def test_idle_connections_are_closed() -> None:
     assert await pool.acquire(FOREVER)
 
 
-@virtual
 async def test_completion_connection_behind_pooler_stays_open() -> None:
     server = FakeServer(9)
     pool = PostgresPool(server.open, size=3, min_idle=1)
@@ -181,7 +175,6 @@ async def test_completion_connection_behind_pooler_stays_open() -> None:
     assert server.used == 1 and pool.acquire_idle() is not None
 
 
-@virtual
 async def test_caller_after_outage_reconnects() -> None:
     server = FakeServer(9, seconds=100)  # requests sent to it now are lost
     pool = PostgresPool(server.open, size=8)
@@ -192,7 +185,6 @@ async def test_caller_after_outage_reconnects() -> None:
     assert await pool.acquire(now() + 1.0)
 
 
-@virtual
 async def test_pooler_connections_are_released_soon() -> None:
     server = FakeServer(4, queues=True)
     mine, others = PostgresPool(server.open, size=8), PostgresPool(server.open, size=8)
@@ -203,7 +195,6 @@ async def test_pooler_connections_are_released_soon() -> None:
     assert await others.acquire(now() + 2.0), "though the first pool has them all, idle"
 
 
-@virtual
 async def test_busy_process_shares_pooler_connections() -> None:
     server = FakeServer(4, queues=True)
     mine, others = PostgresPool(server.open, size=8), PostgresPool(server.open, size=8)
@@ -223,7 +214,6 @@ async def test_busy_process_shares_pooler_connections() -> None:
         item.cancel()
 
 
-@virtual
 async def test_pooler_silence_counts_as_rejection() -> None:
     server = FakeServer(3, queues=True)
     pool = PostgresPool(server.open, size=20)
@@ -236,7 +226,6 @@ async def test_pooler_silence_counts_as_rejection() -> None:
     await asyncio.wait(waiting)
 
 
-@virtual
 async def test_pooler_with_capacity_allows_full_pool() -> None:
     pool = PostgresPool(FakeServer(99).open, size=20)
     pool.enable_pooler_mode()

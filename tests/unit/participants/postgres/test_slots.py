@@ -8,6 +8,9 @@ import pytest
 
 from syncpoint.coordinator.model import BranchId
 from syncpoint.participants.postgres.twophase.slots import PreparedSlots
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 FOREVER = 1e12
 A, B, C, D = (BranchId(letter * 16) for letter in "abcd")

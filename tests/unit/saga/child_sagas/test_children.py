@@ -23,7 +23,10 @@ from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.testing import QUICK
 from tests.support.saga.child_sagas import ParentChildSagas
-from tests.support.saga.ordering import until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 STARTS = ["await", "start", "sync await", "sync start", "transactional", "sync transactional"]
 UNDONE = ["reserve", "pack", "unpack", "unship", "release"]

@@ -24,7 +24,11 @@ from syncpoint.saga.core.service import (
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import get_service
 from syncpoint.saga.worker import engine as saga_engine
-from tests.support.saga.ordering import Order, Shop, until
+from tests.support.saga.ordering import Order, Shop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 PARTICIPANT_SETS = (("orders", "events"), ("payments", "events"))
 CASES = {

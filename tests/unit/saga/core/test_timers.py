@@ -9,6 +9,9 @@ import pytest
 
 from syncpoint.saga.core.model import SagaState
 from tests.support.saga.deploys import DAY, Deploys, script
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 TRIAL = 30 * DAY
 

@@ -23,6 +23,9 @@ from syncpoint.saga.core.model import StepMode
 from syncpoint.saga.definition.compensation import Unknown
 from syncpoint.saga.definition.registry import SagaRegistry
 from tests.support.saga.manual_run import ManualRun, new_registry
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 @dataclass

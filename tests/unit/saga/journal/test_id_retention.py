@@ -13,6 +13,9 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import SagaCompensated, TransactionError
 from syncpoint.saga.journal.retention import build_tombstone, purge_sagas
 from syncpoint.testing import QUICK
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 class Payments:
@@ -45,6 +48,7 @@ class Payments:
         """Purge all journals, leaving only the ids."""
         journal = self.sagas.engine().journal
         while (await journal.sagas(None, 1, unended_only=False)).runs:
+            await asyncio.sleep(0.01)  # longer than the retention
             await purge_sagas(self.coordinator, journal, build_tombstone)
 
 

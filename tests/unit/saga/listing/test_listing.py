@@ -19,6 +19,9 @@ from syncpoint.saga.listing import query
 from syncpoint.saga.listing.times import parse_time
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.saga.many_sagas import JOURNALS, StoredSaga
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 HOUR_MS = 3_600_000
 KINDS_BY_STATE = {

@@ -18,7 +18,10 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import find_run
 from syncpoint.testing import QUICK, Memory, check_replay
-from tests.support.saga.ordering import until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 tenant = ContextVar("tenant", default="public")
 

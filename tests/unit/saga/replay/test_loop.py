@@ -18,6 +18,9 @@ from syncpoint.saga.core.commands import FunctionRaised, FunctionReturned
 from syncpoint.saga.replay import loop
 from syncpoint.saga.replay.runner import FunctionRunner
 from tests.support.saga.manual_run import ManualRun, new_registry
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 sagas = new_registry()
 

@@ -15,6 +15,9 @@ from syncpoint.coordinator.cli.commands.saga_replay import read_log
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.testing import assert_replays, assert_replays_blocking, check_replay
 from tests.support.saga.deploys import DAY, Deploys, script
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 OLD = script("a", 5, 30 * DAY)
 

@@ -268,7 +268,7 @@ def test_clock_follows_last_response() -> None:
         times = [loop.time()]
         await book("a")
         times.append(loop.time())
-        await asyncio.sleep(3)
+        await asyncio.sleep(3)  # timing: a saga timer, which the test fires
         times.append(sagas.now().timestamp())
         return [instant - started for instant in times]
 

@@ -16,7 +16,10 @@ from pydantic import BaseModel, Field, SecretStr
 from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, SagaState, TransactionError
 from syncpoint.saga.serialization import event_values, schemas
 from syncpoint.testing import QUICK
-from tests.support.saga.ordering import until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 validated = []
 

@@ -22,7 +22,10 @@ from syncpoint import (
 )
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.testing import QUICK, lose_answer
-from tests.support.saga.ordering import until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 @dataclass

@@ -14,7 +14,11 @@ from syncpoint.coordinator.errors import ConfigurationError, LogFull, SagaCompen
 from syncpoint.saga.core.events import CancelOperation
 from syncpoint.saga.core.model import SagaState
 from syncpoint.testing import QUICK
-from tests.support.saga.ordering import Order, Shop, until
+from tests.support.saga.ordering import Order, Shop
+from tests.support.virtual_time import hold_clock_until, virtual_clock
+from tests.support.waiting import PATIENCE, until
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture
@@ -39,11 +43,13 @@ async def test_base_exception_in_step_is_a_failure(shop: Shop) -> None:
 
 @pytest.mark.parametrize("timeout", [None, 0.05])
 async def test_compensation_waits_for_step_thread(shop: Shop, timeout: float | None) -> None:
-    did, proceed, sagas = [], threading.Event(), shop.sagas
+    did, sagas = [], shop.sagas
+    entered, proceed = threading.Event(), threading.Event()
 
     @sagas.step
     def book(name: str) -> None:
-        proceed.wait(10)
+        entered.set()
+        proceed.wait(PATIENCE)
         did.append("booked")
 
     @book.compensation
@@ -62,6 +68,7 @@ async def test_compensation_waits_for_step_thread(shop: Shop, timeout: float | N
                 both.create_task(fail(name))
 
     handle = await travel.start("ada")
+    await hold_clock_until(entered.is_set)
     [driver] = sagas.engine().drivers.values()
     steps = driver.machine.journal_state.steps
     await until(

@@ -18,7 +18,11 @@ from syncpoint.saga.replay.runner import FunctionRunner
 from syncpoint.saga.worker import engine as saga_engine
 from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.testing import QUICK
-from tests.support.saga.ordering import Order, Shop, SoldOut, until
+from tests.support.saga.ordering import Order, Shop, SoldOut
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture

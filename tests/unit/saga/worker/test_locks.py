@@ -19,6 +19,9 @@ from syncpoint.coordinator.locks import acquire, rules
 from syncpoint.coordinator.log.base import PERMANENT_TIMEOUT_MS
 from syncpoint.coordinator.model import RunId
 from syncpoint.saga.worker.locks import SagaLock, release_ended_saga_locks
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 NAME = "order/42"
 

@@ -11,6 +11,9 @@ from syncpoint import Coordinator, LockTimeout, SagaCompensated, Sagas
 from syncpoint.coordinator.admin.locks import list_held_locks
 from syncpoint.saga.journal.store import find_saga_or_run
 from syncpoint.saga.worker.locks import list_saga_locks
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 async def test_lock_and_log_records_name_the_saga(caplog):

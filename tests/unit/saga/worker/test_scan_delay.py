@@ -5,7 +5,11 @@ from __future__ import annotations
 import asyncio
 
 from syncpoint.saga.worker import engine as saga_engine
-from tests.support.saga.ordering import Order, Shop, until
+from tests.support.saga.ordering import Order, Shop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 LIVENESS_WAIT = 1.0
 

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.support.saga.ordering import Order, Shop, until
+from tests.support.saga.ordering import Order, Shop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 async def test_scan_skips_journal_of_saga_that_ended_here_meanwhile(monkeypatch):

@@ -13,11 +13,12 @@ from syncpoint.coordinator.lra.allowlist import CallbackAllowlist
 from syncpoint.coordinator.lra.callbacks import CallbackClient
 from syncpoint.coordinator.lra.manager import LRAManager
 from tests.support.saga.ordering import Shop
-from tests.support.virtual_time import virtual
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 
 @pytest.mark.parametrize("logger", ["syncpoint.sagas", "syncpoint.lra"])
-@virtual
 async def test_each_outage_warns_at_first_and_tenth_failed_scan(logger, records, monkeypatch):
     async def fail(*args, **options):
         raise LogUnavailable("the log is down")

@@ -12,7 +12,11 @@ from syncpoint import TransactionError
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.saga.worker.handle import RunHandle
 from syncpoint.testing import lose_answer, unreachable
-from tests.support.saga.ordering import Order, Shop, until
+from tests.support.saga.ordering import Order, Shop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
 
 
 @pytest.fixture

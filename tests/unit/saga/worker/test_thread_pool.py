@@ -18,7 +18,10 @@ from syncpoint.saga.core.model import AttemptFailed, AttemptRetried, JournalEntr
 from syncpoint.saga.journal.store import read_entries
 from syncpoint.saga.worker import executor
 from syncpoint.testing import QUICK, saga_clock
-from tests.support.saga.ordering import until
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until, until_blocking
+
+pytestmark = virtual_clock
 
 SAGA_THREAD_PREFIXES = ("syncpoint step", "syncpoint <Loop")
 FEW_THREADS = msgspec.structs.replace(QUICK, saga_threads=3)
@@ -75,7 +78,8 @@ async def test_parallel_sync_steps_are_bounded_by_pool_size(
         with counting:
             active += 1
             peak = max(peak, active)
-        time.sleep(0.001)
+        until_blocking(lambda: peak > 1)
+        time.sleep(0.001)  # lets surplus threads overlap
         with counting:
             active -= 1
         return number
@@ -157,7 +161,7 @@ async def test_taken_over_saga_waits_for_thread(
         @sagas.saga
         def nap(number: int) -> int:
             found = reserve(number)
-            sagas.sleep(0.2)
+            sagas.blocking.event("wake")
             return found + reserve(number)
 
         return nap
@@ -175,6 +179,7 @@ async def test_taken_over_saga_waits_for_thread(
     nap = define(after)
     with no_threads(monkeypatch) as refused:
         await second.open()
+        await after.send("nap", "wake")
         await until(lambda: len(refused) > 3)
     handle = await asyncio.to_thread(nap.with_id("nap").start, 21)
     assert await asyncio.to_thread(handle.result) == 42
@@ -185,7 +190,7 @@ async def test_taken_over_saga_waits_for_thread(
 
 
 async def test_step_waits_for_thread(sagas: Sagas, monkeypatch: pytest.MonkeyPatch) -> None:
-    @sagas.step(harmless=True, timeout=0.05)
+    @sagas.step(harmless=True, timeout=10)
     def ask(number: int) -> int:
         return number
 
@@ -196,6 +201,7 @@ async def test_step_waits_for_thread(sagas: Sagas, monkeypatch: pytest.MonkeyPat
     with no_threads(monkeypatch) as refused:
         handle = await asking.start(7)
         await until(lambda: len(refused) > 2)
+        await asyncio.sleep(11)  # the wait for a thread does not count toward the step's timeout
     assert await handle.result() == 7
 
 

@@ -23,6 +23,9 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.saga.worker.transactional_step import CommittedAttempt, TransactionalOperation
 from syncpoint.testing import QUICK, Memory, MemoryStore, lose_answer, unreachable
+from tests.support.virtual_time import virtual_clock
+
+pytestmark = virtual_clock
 
 CLAIM = step_claim(RunId("0199f3c2-7a10-7cc2-98a4-6c1c2f5d8a11"), "book", "work")
 FAR_FUTURE_MS = 1 << 47

@@ -19,8 +19,9 @@ from syncpoint.coordinator.server.access.principal import Role
 from tests.support.coordinator.encryption import NEW_KEY, aes_codec
 from tests.support.coordinator.lra.harness import MockParticipants, lra_coordinator
 from tests.support.coordinator.server_app import ServerHarness
-from tests.support.participants.http.services import serving, until
+from tests.support.participants.http.services import serving
 from tests.support.servers.promtool import check_alerts
+from tests.support.waiting import until
 
 SETTINGS = Settings(
     sweep_interval=0.02, heartbeat_interval=0.02, failing_attempts=3, drain_timeout=2
@@ -96,10 +97,8 @@ class Shop:
     def scrape(self):
         return parse(generate_latest(self.registry).decode())
 
-    async def wait_for(self, series, value):
-        async with asyncio.timeout(60):
-            while self.scrape().get(series) != value:
-                await asyncio.sleep(0.01)
+    async def until_sample(self, series, value):
+        await until(lambda: self.scrape().get(series) == value)
 
     async def get(self, path, role=Role.OPERATOR):
         return await self.daemon.visitor(self.daemon.token(role)).get(path)
@@ -124,7 +123,7 @@ async def shop(request, tmp_path):
 async def test_failing_pivot_is_reported_everywhere_until_it_ends(shop, tmp_path):
     await shop.poll()
     handle = await shop.order.with_id("order/1").start("fails")
-    await shop.wait_for(f"saga_step_failed_attempts{CHARGE}", 4)
+    await shop.until_sample(f"saga_step_failed_attempts{CHARGE}", 4)
     overview, (item,) = await shop.poll()
     assert (
         not overview["healthy"] and overview["needs"] == overview["sagas"]["total"]["failing"] == 1
@@ -157,7 +156,7 @@ async def test_failing_pivot_is_reported_everywhere_until_it_ends(shop, tmp_path
 
     shop.repaired.set()
     await handle.result()
-    await shop.wait_for('sagas_failing{function="order"}', 0)
+    await shop.until_sample('sagas_failing{function="order"}', 0)
     overview, needs = await shop.poll()
     assert overview["healthy"] and not needs
     samples = shop.scrape()
@@ -178,8 +177,8 @@ async def test_failing_pivot_is_reported_everywhere_until_it_ends(shop, tmp_path
 async def test_failing_compensation_and_parked_saga_are_listed_by_the_command(shop, tmp_path):
     await shop.order.with_id("order-\x1b[2J").start("declined")
     await shop.order.with_id("order-2").start("bug")
-    await shop.wait_for(f"saga_step_failed_attempts{REFUND}", 4)
-    await shop.wait_for('sagas_unfinished{function="order",state="parked"}', 1)
+    await shop.until_sample(f"saga_step_failed_attempts{REFUND}", 4)
+    await shop.until_sample('sagas_unfinished{function="order",state="parked"}', 1)
     assert shop.scrape()['sagas_unfinished{function="order",state="compensating"}'] == 1
     assert shop.scrape()[f"saga_step_failures_total{CHARGE}"] == 0
 
@@ -201,7 +200,7 @@ async def test_failing_compensation_and_parked_saga_are_listed_by_the_command(sh
 
 async def test_needs_page_limits_the_sagas_that_it_lists(shop):
     await shop.order.with_id("order-1").start("bug")
-    await shop.wait_for('sagas_unfinished{function="order",state="parked"}', 1)
+    await shop.until_sample('sagas_unfinished{function="order",state="parked"}', 1)
     await shop.poll()
     shop.daemon.desk.poller.latest.survey.stuck[:] *= 150
     page = (await shop.get("/needs")).text
@@ -211,7 +210,7 @@ async def test_needs_page_limits_the_sagas_that_it_lists(shop):
 async def test_waiting_sagas_are_stuck_only_when_due_without_a_worker(shop, monkeypatch):
     for kind in ("sleeps", "event", "child"):
         await shop.order.with_id(kind).start(kind)
-    await shop.wait_for('sagas_unfinished{function="order",state="waiting"}', 4)
+    await shop.until_sample('sagas_unfinished{function="order",state="waiting"}', 4)
     await shop.coordinator.close()
     assert not [name for name in shop.scrape() if name.startswith("sagas_unfinished")]
     monkeypatch.setattr(stuck_sagas, "now_ms", lambda: now_ms() + 3_600_000)
@@ -235,8 +234,8 @@ async def test_waiting_sagas_are_stuck_only_when_due_without_a_worker(shop, monk
 async def test_daemon_without_the_codec_sees_that_a_saga_keeps_failing(shop):
     await shop.order.with_id("failing").start("fails")
     await shop.order.with_id("sleeping").start("sleeps")
-    await shop.wait_for(f"saga_step_failed_attempts{CHARGE}", 4)
-    await shop.wait_for('sagas_unfinished{function="order",state="waiting"}', 1)
+    await shop.until_sample(f"saga_step_failed_attempts{CHARGE}", 4)
+    await shop.until_sample('sagas_unfinished{function="order",state="waiting"}', 1)
     overview, (item,) = await shop.poll()
     assert (item["subject"], item["evidence"]) == ("failing", "a step failed 4 times")
     assert overview["sagas"]["total"]["waiting"] == 1
@@ -246,7 +245,7 @@ async def test_polling_reads_only_changed_journals_and_a_scrape_reads_none(shop,
     await shop.order("ends")
     await shop.order.with_id("a").start("event")
     await shop.order.with_id("b").start("event")
-    await shop.wait_for('sagas_unfinished{function="order",state="waiting"}', 2)
+    await shop.until_sample('sagas_unfinished{function="order",state="waiting"}', 2)
     await shop.coordinator.close()
     log, reads = shop.daemon.coordinator.engine().log, []
     entries, list_runs = log.entries, log.sagas

@@ -35,7 +35,7 @@ from syncpoint import (
 from syncpoint.coordinator.runtime import process_hooks
 from syncpoint.coordinator.transaction.unawaited import WARNING_HOOK
 
-PROGRAM = Path(__file__).parents[3] / "support" / "process_state.py"
+PROGRAM = Path(__file__).parents[2] / "support" / "process_state.py"
 UNCHANGED = {"changed": [], "registered": []}
 
 

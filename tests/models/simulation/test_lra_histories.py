@@ -10,7 +10,7 @@ import pytest
 
 from syncpoint.coordinator.lra import driver, journal, manager, model, rules
 from syncpoint.coordinator.lra.responses import SUCCESS_STATUS, CallbackResult
-from tests.support.coordinator.lra.simulation import simulate
+from tests.models.simulation.lra_world import simulate
 
 SEEDS = range(100)
 

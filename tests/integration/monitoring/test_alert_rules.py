@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 
 from syncpoint.coordinator.log.incidents import incident_kind, promotion_incident, restore_incident
 from syncpoint.coordinator.metrics import FAMILIES, PREFIX
 from tests.support.servers.promtool import check_alerts, promtool
+from tests.support.tools import ROOT
 
-ROOT = Path(__file__).parents[4]
 RULES = (ROOT / "docker/prometheus/syncpoint.rules.yaml").read_text("utf-8")
 RUNBOOKS = "docs/operations/troubleshooting.md"
 PAGE = (ROOT / RUNBOOKS).read_text("utf-8")

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).parents[4]
+from tests.support.tools import ROOT
+
 PLUGINS = ("syncpoint.testing.fixtures", "coordinator.testing.fixtures")
 """The second is the legacy name."""
 SUITE = """

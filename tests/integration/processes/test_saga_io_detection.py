@@ -28,7 +28,8 @@ from sqlalchemy.orm import Session, sessionmaker
 from syncpoint import ConfigurationError, TransactionError
 from syncpoint.saga.core import interventions
 from syncpoint.saga.journal.store import intervene
-from tests.support.saga.ordering import Order, Shop, until
+from tests.support.saga.ordering import Order, Shop
+from tests.support.waiting import until
 
 provider = ""
 """The URL of a service that records the requests it receives."""

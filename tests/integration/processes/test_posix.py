@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
-ROOT = Path(__file__).parents[4]
+from tests.support.tools import ROOT
+
 OPTIONS = ("--asyncio-mode=auto", "--tb=short", "--assert=plain")
 
 APPLICATION_TESTS = """

@@ -26,6 +26,7 @@ from schemathesis.specs.openapi.checks import (
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.openapi import build_openapi_document
 from tests.support.coordinator.dashboard import API, DashboardHarness
+from tests.support.marks import long
 
 REFERENCE = re.compile(r'"\$ref":"#/components/schemas/([^"]+)"')
 PATHS = build_openapi_document(API)["paths"]
@@ -43,10 +44,6 @@ CHECKS = [
     response_headers_conformance,
     response_schema_conformance,
 ]
-few_examples = settings(
-    max_examples=15,
-    suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
-)
 
 
 class ApiHarness:
@@ -79,11 +76,24 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ApiHarness]:
     harness.close()
 
 
+@pytest.mark.parametrize("examples", [4, long(15)])
 @pytest.mark.parametrize("mode", GenerationMode, ids=lambda mode: mode.name.lower())
 @pytest.mark.parametrize(("path", "method"), OPERATIONS)
-@few_examples
-@given(data=st.data())
 def test_responses_match_openapi_schema(
+    api: ApiHarness, path: str, method: str, mode: GenerationMode, examples: int
+) -> None:
+    @settings(
+        max_examples=examples,
+        suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much],
+    )
+    @given(data=st.data())
+    def check(data: st.DataObject) -> None:
+        check_generated_request(api, path, method, mode, data)
+
+    check()
+
+
+def check_generated_request(
     api: ApiHarness, path: str, method: str, mode: GenerationMode, data: st.DataObject
 ) -> None:
     case = data.draw(SCHEMA[path][method].as_strategy(generation_mode=mode))
