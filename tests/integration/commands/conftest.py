@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 import pytest
+import typer.main
 
 from syncpoint.coordinator.cli.commands import drain, recover
+
+_get_command = cache(typer.main.get_command)
+
+
+@pytest.fixture(autouse=True)
+def reuse_parser(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Build the argument parser once, because that takes as long as most commands."""
+    monkeypatch.setattr(typer.main, "get_command", _get_command)
 
 
 @pytest.fixture(autouse=True)

@@ -14,6 +14,7 @@ from syncpoint._bench.workload import BenchDatabases
 from syncpoint.coordinator.cli import main
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.frozen_heap import keep_heap_frozen
+from tests.support.marks import long
 
 __all__ = ["keep_heap_frozen"]
 
@@ -36,21 +37,27 @@ def bench(capsys: pytest.CaptureFixture[str], *arguments: str) -> list[dict[str,
     return [json.loads(line) for line in capsys.readouterr().out.splitlines()]
 
 
-def test_saga_bench_measures_every_case(
-    databases: None, capsys: pytest.CaptureFixture[str]
-) -> None:
-    names = [*BASELINE_CASES, *SYNCPOINT_CASES]
-    *rows, bars = bench(capsys, "--clients", "32", "--only", ",".join(names))
-    assert [row["case"] for row in rows] == names
-    for row in rows:
-        assert row["per_second"] > 0 and row["ratio_to_journal"] > 0
-        assert ("log_writes" in row) is (row["case"] not in BASELINE_CASES)
+def check_targets(bars: dict[str, Any]) -> None:
     assert [target["name"].split(",")[0] for target in bars["bars"]] == [
         "throughput of saga-plain vs. hand-written journal",
         "throughput with 200",
         "throughput of saga-barrier vs. hand-written journal",
         "throughput of saga-transactional vs. hand-written journal",
     ]
+
+
+@pytest.mark.parametrize("clients", [2, long(32)])
+def test_saga_bench_measures_every_case(
+    clients: int, databases: None, capsys: pytest.CaptureFixture[str]
+) -> None:
+    names = [*BASELINE_CASES, *SYNCPOINT_CASES]
+    rows = bench(capsys, "--clients", str(clients), "--only", ",".join(names))
+    if clients == 32:  # the targets apply to this number
+        check_targets(rows.pop())
+    assert [row["case"] for row in rows] == names
+    for row in rows:
+        assert row["per_second"] > 0 and row["ratio_to_journal"] > 0
+        assert ("log_writes" in row) is (row["case"] not in BASELINE_CASES)
 
 
 @pytest.mark.long

@@ -17,6 +17,7 @@ from syncpoint._demo.kill import kill_at, stopped_at
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.model import Xid
 from tests.integration.commands.running import crash, stopped
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT, DatabaseEnvironment, service
 
 COMMANDS = (
@@ -113,7 +114,7 @@ def test_unwritable_stdout(output: str, code: int, said: str) -> None:
 
 def test_unreachable_log_exits_1(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "syncpoint.toml"
-    file.write_text('cluster = "shop"\nlog = "etcd://127.0.0.1:1/shop"\n')
+    file.write_text(f'cluster = "shop"\nlog = "etcd://{CLOSED_ADDRESS}/shop"\n')
     assert main(["list", "--config", str(file)]) == 1
     output, errors = capsys.readouterr()
     assert output == "" and errors.count("\n") == 1

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import psycopg
@@ -14,6 +13,7 @@ from psycopg import sql
 from syncpoint._demo.apps.transfer import BEFORE_DECISION, BETWEEN_COMMITS
 from syncpoint._demo.kill import stopped_at
 from syncpoint.coordinator.cli import main
+from syncpoint.coordinator.cli.commands import drain as drain_command
 from syncpoint.coordinator.model import Xid
 from tests.integration.commands.running import crash, stopped
 from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT, DatabaseEnvironment, service
@@ -21,6 +21,20 @@ from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT, DatabaseEn
 
 def drain(config: Path, *options: str) -> int:
     return main(["drain", "--config", str(config), *options])
+
+
+def after_first_round(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+    """Call `action` when the next drain has looked at the remaining work once."""
+    take_snapshot = drain_command.take_snapshot
+
+    async def take_snapshot_and_act(coordinator):
+        snapshot = await take_snapshot(coordinator)
+        assert snapshot.views
+        monkeypatch.setattr(drain_command, "take_snapshot", take_snapshot)
+        action()
+        return snapshot
+
+    monkeypatch.setattr(drain_command, "take_snapshot", take_snapshot_and_act)
 
 
 @pytest.mark.usefixtures("made_log")
@@ -54,9 +68,12 @@ def test_drain_recovers_crashed_transaction(
 
 
 def test_drain_waits_for_transaction_of_live_service(
-    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
+    config: Path,
+    stage: DatabaseEnvironment,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    with stopped_at(*service(config, BEFORE_DECISION)):
+    with stopped_at(*service(config, BEFORE_DECISION)) as process:
         gids = stage.prepared()
         assert drain(config, "--timeout", "0.5") == 3
         output, errors = capsys.readouterr()
@@ -65,14 +82,9 @@ def test_drain_waits_for_transaction_of_live_service(
         assert f"transaction {xid.transaction} remains, " in errors
         assert "accounts prepared, ledger prepared" in errors and "--timeout" in errors
         assert stage.prepared() == gids
-        waiting = subprocess.Popen(
-            [sys.executable, "-m", "syncpoint", "-v", "drain", "--config", str(config)],
-            stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-        )  # fmt: skip
-        assert waiting.stderr is not None
-        assert any("open:" in line for line in waiting.stderr)
-    output, _ = waiting.communicate(timeout=60)
-    assert waiting.returncode == 0 and output.startswith("Nothing is prepared anywhere")
+        after_first_round(monkeypatch, process.kill)
+        assert drain(config) == 0
+    assert capsys.readouterr().out.startswith("Nothing is prepared anywhere")
     assert stage.prepared() == []
 
 
@@ -89,21 +101,13 @@ def test_drain_reports_unreachable_server(
     assert stage.prepared() == []
 
 
-def test_drain_waits_until_server_is_back(config: Path, stage: DatabaseEnvironment) -> None:
+def test_drain_waits_until_server_is_back(
+    config: Path, stage: DatabaseEnvironment, monkeypatch: pytest.MonkeyPatch
+) -> None:
     crash(config, BETWEEN_COMMITS)
-    stage.ledger.server.stop()
-    waiting = subprocess.Popen(
-        [sys.executable, "-m", "syncpoint", "-v", "drain", "--config", str(config)],
-        stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True,
-    )  # fmt: skip
-    try:
-        assert waiting.stderr is not None
-        # This log line shows that it has opened once without the ledger.
-        assert any("open:" in line for line in waiting.stderr)
-    finally:
-        stage.ledger.server.start()
-    waiting.communicate(timeout=60)
-    assert waiting.returncode == 0
+    with stopped(stage.ledger):
+        after_first_round(monkeypatch, stage.ledger.server.start)
+        assert drain(config) == 0
     assert stage.prepared() == []
 
 

@@ -15,7 +15,7 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log.base import Word
 from syncpoint.postgres import PostgreSQL
-from tests.integration.commands.running import run_json, stopped
+from tests.integration.commands.running import run_in_thread, run_json, stopped
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
 from tests.support.coordinator.orphans import leave_prepared, resolve_manually
 from tests.support.waiting import until
@@ -176,19 +176,9 @@ def test_resolve_rejects_branch_on_unreachable_server(
     assert stage.prepared() == []
 
 
-async def run_in_subprocess(config: Path, *arguments: str) -> tuple[int, str]:
-    """Run a command in another process, and return its exit code and combined output."""
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "syncpoint", *arguments, "--config", str(config)),
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-    )
-    output, _ = await process.communicate()
-    assert process.returncode is not None
-    return process.returncode, output.decode()
-
-
-async def test_resolve_works_while_service_runs(config: Path, stage: DatabaseEnvironment) -> None:
+async def test_resolve_works_while_service_runs(
+    config: Path, stage: DatabaseEnvironment, capsys: pytest.CaptureFixture[str]
+) -> None:
     (xid,) = await asyncio.to_thread(
         lambda: leave_prepared(config, stage.ledger, account=ACCOUNT, amount=3, forgotten=True)
     )
@@ -199,17 +189,16 @@ async def test_resolve_works_while_service_runs(config: Path, stage: DatabaseEnv
     async with coordinator:
         await until(coordinator.engine().log.incidents)
         arguments = (xid.transaction, "--branch", xid.branch, "commit", *REASON)
-        code, text = await run_in_subprocess(config, "resolve", *arguments)
-        assert code == 0 and "resolved by commit" in text, text
+        assert await run_in_thread("resolve", *arguments, "--config", str(config)) == 0
+        assert "resolved by commit" in capsys.readouterr().out
         assert stage.ledger.balance(ACCOUNT) == balance + 3
         with pytest.raises(TransactionAborted, match="abort"):
             async with coordinator.transaction(timeout=120) as transaction:
                 connection = await accounts.connection()
                 await connection.execute(MOVE, (1, ACCOUNT))
-                code, text = await run_in_subprocess(
-                    config, "resolve", transaction.id, "abort", *REASON
-                )
-                assert code == 0 and "nothing of it is prepared" in text, text
+                arguments = (transaction.id, "abort", *REASON, "--config", str(config))
+                assert await run_in_thread("resolve", *arguments) == 0
+                assert "nothing of it is prepared" in capsys.readouterr().out
         assert await coordinator.status(transaction.id) is Status.ABORTED
         assert (await coordinator.recover()).incidents == []
 

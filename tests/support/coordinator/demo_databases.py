@@ -15,7 +15,7 @@ from syncpoint._demo.environment import DemoDatabase, DemoEnvironment
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.log import open_log
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from tests.support.servers.postgres import query
+from tests.support.servers.postgres import cache_connections, gids, query
 
 ACCOUNT, AMOUNT = 3, 100
 
@@ -24,7 +24,7 @@ class DatabaseEnvironment(DemoEnvironment):
     """A demo environment without a topic."""
 
     def prepared(self) -> list[str]:
-        return self.snapshot().branches
+        return [gid for database in self.databases for gid in gids(database.url)]
 
 
 @pytest.fixture(scope="module")
@@ -41,6 +41,7 @@ def stage(
     )
     for database in stage.databases:
         database.create()
+        cache_connections(database.url)
     yield stage
     for database in stage.databases:
         query(database.server.url(), f"DROP DATABASE {prefix}_{database.name} WITH (FORCE)")
