@@ -20,6 +20,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.kafka.embedded import jars
 from syncpoint.participants.kafka.embedded.jars import Jar
 from syncpoint.participants.kafka.embedded.java import find_java, java_command
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.coordinator.conda_channel import add_package
 
 CONTENT = {"first": b"classes of the first", "second": b"classes of the second"}
@@ -126,7 +127,7 @@ class TestJars:
     def test_unreachable_repository_is_reported(
         self, cache: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setenv(jars.MIRROR_VARIABLE, "http://127.0.0.1:9")
+        monkeypatch.setenv(jars.MIRROR_VARIABLE, f"http://{CLOSED_ADDRESS}")
         with pytest.raises(ConfigurationError, match=r"from http://127\.0\.0\.1:9: .*refused"):
             jars.class_path()
 

@@ -21,6 +21,7 @@ from syncpoint.coordinator.stores.etcd.status import EtcdMemberStatus
 from syncpoint.coordinator.stores.etcd.url import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.integration.conformance.log_suite import LogHarness
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.servers.etcd import connected, ensure_running, new_prefix
 
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
@@ -98,7 +99,7 @@ async def test_check_reports_foreign_or_newer_log(
 
 async def test_check_reports_unreachable_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client, "REQUEST_SECONDS", 0.1)
-    findings = await run_check("etcd://127.0.0.1:1/shop")
+    findings = await run_check(f"etcd://{CLOSED_ADDRESS}/shop")
     assert levels(findings) == {"place": MUST}
 
 

@@ -17,6 +17,7 @@ from syncpoint.coordinator.stores.etcd import grpc
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
 from syncpoint.coordinator.stores.etcd.http import read_alarm
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.proxy import Fault, Proxy, has_keepalive
 from tests.support.servers.etcd import administer, connected, get_open_error, new_prefix
 from tests.support.waiting import PATIENCE, until
@@ -227,7 +228,7 @@ def test_endpoints_of_two_clusters_are_rejected(
 
 def test_wrong_port_is_reported(etcd: EmbeddedEtcd) -> None:
     assert "is not etcd" in get_open_error(f"etcd://127.0.0.1:{etcd[0].health_port}/any")
-    assert "Connect call failed" in get_open_error("etcd://127.0.0.1:1/any")
+    assert "Connect call failed" in get_open_error(f"etcd://{CLOSED_ADDRESS}/any")
 
 
 def proxied_url(proxy: Proxy) -> str:

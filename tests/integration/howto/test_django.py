@@ -21,6 +21,7 @@ from tests.integration.howto.serving import (
     example_environment,
     serving,
 )
+from tests.support.closed_port import CLOSED_ADDRESS
 
 
 def test_django_wsgi_uses_orm_connection(shop: Shop) -> None:
@@ -44,7 +45,7 @@ def test_django_asgi_serves_sync_and_async_views(shop: Shop) -> None:
 
 @pytest.mark.long
 def test_django_asgi_fails_to_start_without_database(shop: Shop) -> None:
-    shop.environment["LEDGER_URL"] = "postgresql://app@127.0.0.1:1/ledger"
+    shop.environment["LEDGER_URL"] = f"postgresql://app@{CLOSED_ADDRESS}/ledger"
     done = subprocess.run(
         [sys.executable, "-m", *command("asgi"), "--port", "0"],
         cwd=EXAMPLES, env=example_environment(shop), capture_output=True, text=True, timeout=60,

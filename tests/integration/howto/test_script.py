@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.integration.howto.serving import BALANCE, EXAMPLES, Shop, command, example_environment
+from tests.support.closed_port import CLOSED_ADDRESS
 
 
 def run(shop: Shop, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -43,7 +44,7 @@ def test_script_exception_rolls_back(shop: Shop) -> None:
 
 @pytest.mark.long
 def test_script_reports_unreachable_ledger_as_failure(shop: Shop) -> None:
-    shop.environment["LEDGER_URL"] = "postgresql://app@127.0.0.1:1/ledger"
+    shop.environment["LEDGER_URL"] = f"postgresql://app@{CLOSED_ADDRESS}/ledger"
     failed = run(shop, "a1", "bob", "30", "invoice 8")
     assert failed.returncode == 1
     assert "ledger" in failed.stderr.splitlines()[-1], failed.stderr

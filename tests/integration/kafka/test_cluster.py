@@ -28,6 +28,7 @@ from tests.integration.kafka.transaction_states import (
     connected,
     retry_unavailable,
 )
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka_secured import PASSWORD
 from tests.support.waiting import PATIENCE
 
@@ -183,7 +184,7 @@ async def test_open_fails_on_unknown_host() -> None:
 
 
 async def test_open_needs_only_one_reachable_bootstrap_server(broker: Brokers) -> None:
-    async with connected(f"127.0.0.1:1,{broker.bootstrap_servers}") as cluster:
+    async with connected(f"{CLOSED_ADDRESS},{broker.bootstrap_servers}") as cluster:
         assert await cluster.describe("sp:x") is None
 
 

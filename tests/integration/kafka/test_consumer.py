@@ -26,6 +26,7 @@ from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
 from syncpoint.participants.kafka.producer.errors import GroupMembershipLost
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.kafka.billing import (
     Billing,
     check_resumes_at_failed_record,
@@ -188,7 +189,7 @@ async def test_consumer_rejects_invalid_arguments(broker: Brokers, billing: Bill
     }.items():
         with pytest.raises(ConfigurationError, match=f"{option} is .*{expected}"):
             Consumer(billing.coordinator, billing.events, "orders", "billing", **{option: "x"})
-    outbox = Kafka("rows", "127.0.0.1:1", mode="outbox", outbox=billing.ledger)
+    outbox = Kafka("rows", CLOSED_ADDRESS, mode="outbox", outbox=billing.ledger)
     shop = Coordinator("memory:", cluster="shop", participants=[billing.ledger, outbox])
     with pytest.raises(ConfigurationError, match="cannot commit offsets"):
         Consumer(shop, outbox, "orders", "billing")

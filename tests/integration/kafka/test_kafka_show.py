@@ -27,6 +27,7 @@ from syncpoint.participants.kafka.diagnostics import blocked_consumers
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import new_topic, read_committed
 from tests.support.waiting import PATIENCE
 
@@ -295,7 +296,7 @@ def test_show_with_unreachable_brokers(
 ) -> None:
     xid = asyncio.run(leave_open_branch(config, broker.bootstrap_servers, (topic, 0), commit=True))
     unreachable = config.with_name("away.toml")
-    unreachable.write_text(config.read_text().replace(broker.bootstrap_servers, "127.0.0.1:1"))
+    unreachable.write_text(config.read_text().replace(broker.bootstrap_servers, CLOSED_ADDRESS))
     report = run_show(unreachable, xid, capsys)
     branch = get_branch(report)
     assert (branch["holds"], branch["details"]) == ("unknown: unreachable", {})

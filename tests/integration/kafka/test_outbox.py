@@ -23,6 +23,7 @@ from syncpoint.participants.kafka.outbox import Outbox
 from syncpoint.participants.kafka.outbox_table import MAX_ROWS_PER_INSERT
 from syncpoint.participants.memory import Memory
 from syncpoint.postgres import PostgreSQL
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.kafka.outbox import (
     TABLE,
     UNREACHABLE_BROKER,
@@ -202,7 +203,7 @@ def create_coordinator(*participants: Any) -> None:
 
 
 def test_outbox_rejects_invalid_database() -> None:
-    ledger = PostgreSQL("ledger", "postgresql://nobody@127.0.0.1:1/none")
+    ledger = PostgreSQL("ledger", f"postgresql://nobody@{CLOSED_ADDRESS}/none")
     for outbox, others, expected in (
         ("ledger", [], "'ledger' is not a participant of this coordinator, which has no others"),
         ("ledgr", [ledger], "'ledgr' is not a participant of this coordinator, which has ledger"),
@@ -224,7 +225,7 @@ def test_outbox_rejects_invalid_database() -> None:
 
 
 def test_outbox_rejects_second_participant_for_same_cluster() -> None:
-    ledger = PostgreSQL("ledger", "postgresql://nobody@127.0.0.1:1/none")
+    ledger = PostgreSQL("ledger", f"postgresql://nobody@{CLOSED_ADDRESS}/none")
     events = Kafka("events", "a:9092,b:9092", mode="outbox", outbox=ledger)
     with pytest.raises(ConfigurationError, match="are one Kafka cluster"):
         create_coordinator(ledger, events, Kafka("audit", "b:9092"))
@@ -260,6 +261,6 @@ async def test_outbox_check_reports_missing_table_and_old_rows(database: str) ->
     late, healthy = await asyncio.gather(check_outbox(events), check_outbox(audit))
     assert late[0] is Level.NOTE and re.search(r"has 1 waiting, the oldest for 1\d\d s$", late[1])
     assert healthy[0] is Level.OK
-    wrong = PostgreSQL("ledger", "postgresql://nobody@127.0.0.1:1/none")
+    wrong = PostgreSQL("ledger", f"postgresql://nobody@{CLOSED_ADDRESS}/none")
     unreachable = Kafka("events", "a:1", mode="outbox", outbox=wrong).outbox
     assert unreachable is not None and (await check_outbox(unreachable))[0] is Level.MUST_CHANGE

@@ -24,6 +24,7 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.barrier_table import TABLE
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.postgres.barriers import (
     ORM_TAKE,
     ROW,
@@ -236,7 +237,7 @@ def write_config(directory: Path, database: str) -> Path:
     path.write_text(
         f'cluster = "shop"\nlog = "sqlite:///{directory}/log.db"\n'
         f'[participants.accounts]\nkind = "postgresql"\nurl = "{database}"\n'
-        '[participants.events]\nkind = "kafka"\nbootstrap_servers = "127.0.0.1:1"\n'
+        f'[participants.events]\nkind = "kafka"\nbootstrap_servers = "{CLOSED_ADDRESS}"\n'
     )
     return path
 

@@ -30,6 +30,7 @@ from syncpoint.participants.postgres.twophase import statements
 from syncpoint.participants.postgres.twophase.slots import RESERVE_FRACTION
 from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.postgres.private_server import PrivateServer
 from tests.support.proxy import Proxy
 from tests.support.servers.postgres import new_database, query
@@ -464,7 +465,7 @@ async def test_check_reports_branch_of_dropped_role(fresh: str) -> None:
 def engines(url: str) -> Iterator[Engine | AsyncEngine]:
     """Yield engines that reach the database by other means than their URL."""
     parts = psycopg.conninfo.conninfo_to_dict(url)
-    nowhere = "postgresql+psycopg://nobody@127.0.0.1:1/nowhere"
+    nowhere = f"postgresql+psycopg://nobody@{CLOSED_ADDRESS}/nowhere"
     yield create_engine(nowhere, creator=lambda: psycopg.connect(url))
     yield create_async_engine(nowhere, connect_args=parts)
     engine = create_engine(nowhere)
@@ -508,7 +509,7 @@ async def test_check_reports_failing_connection_factory(fresh: str) -> None:
         raise KeyError("no secret")
 
     for participant in (
-        PostgreSQL("a", create_engine("postgresql+psycopg://127.0.0.1:1/x", creator=fail)),
+        PostgreSQL("a", create_engine(f"postgresql+psycopg://{CLOSED_ADDRESS}/x", creator=fail)),
         PostgreSQL("b", fresh, configure=configure),
     ):
         (finding,) = await participant.check(LOG, Settings())

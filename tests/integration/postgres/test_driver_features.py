@@ -14,6 +14,7 @@ from syncpoint import Coordinator, LockLost, Sagas, TransactionAborted, Transact
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
+from tests.support.closed_port import CLOSED_PORT
 from tests.support.marks import long
 from tests.support.participants.http.services import open_shop
 from tests.support.participants.kafka.outbox import create_outbox_table
@@ -47,11 +48,9 @@ async def test_driver_branch_checks_the_fencing_token(bank, client):
     await assert_aborted_cleanly(bank, client)
 
 
-async def test_driver_branch_holds_the_rows_of_the_outbox(
-    client, database, second_database, refusing_port
-):
+async def test_driver_branch_holds_the_rows_of_the_outbox(client, database, second_database):
     bank = Bank((create_outbox_table(database), second_database), (client.target, second_database))
-    events = Kafka("events", f"127.0.0.1:{refusing_port}", mode="outbox", outbox=bank.accounts)
+    events = Kafka("events", f"127.0.0.1:{CLOSED_PORT}", mode="outbox", outbox=bank.accounts)
     value, headers = b"%s '\\\x00\xff", [("it's \\ %s \u00e9", b'"{,}\\'), ("empty", None)]
 
     def send(_):
@@ -67,10 +66,10 @@ async def test_driver_branch_holds_the_rows_of_the_outbox(
     assert bank.balances() == (99, 101)
 
 
-async def test_outbox_opens_the_branch_on_the_engine_for_a_later_session(database, refusing_port):
+async def test_outbox_opens_the_branch_on_the_engine_for_a_later_session(database):
     client = Client("asyncpg-engine", create_outbox_table(database))
     accounts = PostgreSQL("accounts", client.engine)
-    events = Kafka("events", f"127.0.0.1:{refusing_port}", mode="outbox", outbox=accounts)
+    events = Kafka("events", f"127.0.0.1:{CLOSED_PORT}", mode="outbox", outbox=accounts)
     coordinator = Coordinator("memory:", cluster="bank", participants=[accounts, events])
     async with coordinator, coordinator.transaction():
         await asyncio.gather(events.send("orders", b"1"), events.send("orders", b"2"))

@@ -18,6 +18,7 @@ from syncpoint.coordinator.participant import BlockedSession, BlockedSessionRepo
 from syncpoint.participants.postgres.diagnostics.lock_waits import LockWaitRow, _blocked_by
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
+from tests.support.closed_port import CLOSED_PORT
 from tests.support.coordinator.demo_databases import ACCOUNT, DatabaseEnvironment
 from tests.support.coordinator.orphans import leave_prepared
 from tests.support.participants.postgres.lock_waits import (
@@ -165,8 +166,8 @@ def test_waiting_works_on_version_13() -> None:
             assert all(entry.seconds is not None for entry in blocked)
 
 
-def test_waiting_error_hides_password(database: str, refusing_port: int) -> None:
-    gone = psycopg.conninfo.make_conninfo(database, port=refusing_port, password="secret")
+def test_waiting_error_hides_password(database: str) -> None:
+    gone = psycopg.conninfo.make_conninfo(database, port=CLOSED_PORT, password="secret")
     with pytest.raises(DatabaseUnavailable) as raised:
         list_blocked(gone, branch(1))
     assert "could not list the waiting sessions of accounts" in str(raised.value)

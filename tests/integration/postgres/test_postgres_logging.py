@@ -194,7 +194,6 @@ async def test_logs_lost_one_phase_commit_response(
     bank: Bank,
     postgres_servers: tuple[EmbeddedServer, EmbeddedServer],
     records: CapturedRecords,
-    refusing_port: int,
 ) -> None:
     async with Proxy(postgres_servers[0].port) as proxy:
         accounts = PostgreSQL("accounts", proxy.url(postgres_servers[0].url("trial")), pool_size=1)
@@ -205,7 +204,7 @@ async def test_logs_lost_one_phase_commit_response(
         async def take() -> None:
             async with bank.coordinator.transaction(timeout=20):
                 await (await accounts.connection()).execute(TAKE.encode())
-                proxy._server_port = refusing_port
+                proxy._server_port = CLOSED_PORT
 
         taking = asyncio.create_task(take())
         await until(lambda: "retry" in {vars(record)["what"] for record in records.all})

@@ -15,6 +15,7 @@ from syncpoint.coordinator.schema.selection import select_schemas
 from syncpoint.coordinator.stores.postgresql.ddl import quote_identifier
 from syncpoint.postgres import PostgreSQL
 from syncpoint.schema import schema_statements
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.coordinator.restricted_role import RestrictedDatabase, list_tables, run_psql
 from tests.support.marks import long
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -189,7 +190,7 @@ def test_schema_errors_are_one_line_without_password(app, capsys, arguments, mes
 
 
 def test_statements_need_no_server_and_cover_one_database():
-    first, second = (f"postgresql://127.0.0.1:1/{name}" for name in ("first", "second"))
+    first, second = (f"postgresql://{CLOSED_ADDRESS}/{name}" for name in ("first", "second"))
     participants = [PostgreSQL("first", first), PostgreSQL("second", second)]
     coordinator = Coordinator(first, cluster="shop", participants=participants)
     with pytest.raises(ConfigurationError, match=r"several databases.*participants="):

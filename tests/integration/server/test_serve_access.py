@@ -21,6 +21,7 @@ from syncpoint.coordinator.server.access import http_protocol, limits
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.coordinator.server.listener import listen
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon
 
@@ -206,11 +207,11 @@ def test_terminal_shows_one_time_login_link(tmp_path: Path) -> None:
 def test_secrets_never_appear_in_output(tmp_path: Path) -> None:
     """No log, page, error or metric contains a database password, token or cookie."""
     canaries = ["canary-3391", "canary-8127"]
-    (tmp_path / "secret").write_text(f"postgresql://app:{canaries[0]}@127.0.0.1:1/accounts\n")
+    (tmp_path / "secret").write_text(f"postgresql://app:{canaries[0]}@{CLOSED_ADDRESS}/accounts\n")
     lines = [
         CONFIG, "[participants.accounts]", 'kind = "postgresql"', 'url = "file:secret"',
         "[participants.ledger]", 'kind = "postgresql"',
-        f'url = "postgresql://app:{canaries[1]}@127.0.0.1:1/ledger?connect_timeout=1"',
+        f'url = "postgresql://app:{canaries[1]}@{CLOSED_ADDRESS}/ledger?connect_timeout=1"',
     ]  # fmt: skip
     (tmp_path / "syncpoint.toml").write_text("\n".join(lines))
     out = []

@@ -23,6 +23,7 @@ from syncpoint.participants.http.messages import (
     MessageSigner,
     VotesMessage,
 )
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.held_clock import clock_held
 from tests.support.participants.http.services import (
     SECRET,
@@ -148,7 +149,7 @@ async def test_check_reports_state_of_each_service(shop: Shop) -> None:
 
     log = shop.coordinator.engine().identity.id
     async with serving(other) as url:
-        urls = [shop.url, url, "http://127.0.0.1:1"]
+        urls = [shop.url, url, f"http://{CLOSED_ADDRESS}"]
         good, other_kind, unreachable = await Services("s", urls, secret=SECRET).check(
             log, SETTINGS
         )

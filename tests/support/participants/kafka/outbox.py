@@ -13,11 +13,12 @@ from syncpoint import Coordinator, Settings
 from syncpoint.kafka import Kafka, Relay
 from syncpoint.participants.kafka.outbox_table import CREATE
 from syncpoint.postgres import PostgreSQL
+from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import read_committed
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
 
-UNREACHABLE_BROKER = "127.0.0.1:1"
+UNREACHABLE_BROKER = CLOSED_ADDRESS
 """An address on which no broker listens."""
 
 TABLE = "syncpoint_outbox"
