@@ -22,6 +22,7 @@ from syncpoint.participants.postgres.twophase.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import assert_atomic, crash_at
 from syncpoint.testing import coordinator as make_coordinator
+from tests.support.closed_port import CLOSED_PORT
 from tests.support.coordinator.log_records import CapturedRecords, recording
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import is_sleeping
