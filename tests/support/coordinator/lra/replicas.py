@@ -148,3 +148,4 @@ async def replicas(folder: Path, count: int, *, kill_every: float = 0) -> AsyncI
                 await asyncio.wait({killing})
     finally:
         await asyncio.gather(*(replica.kill() for replica in group._replicas))
+        await group._client.aclose()
