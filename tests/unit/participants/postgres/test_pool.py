@@ -40,6 +40,7 @@ class FakeServer:
     def __init__(self, max_sessions: int, *, queues: bool = False, seconds: float = 0.01) -> None:
         self.max_sessions, self.queues, self.seconds = max_sessions, queues, seconds
         self.sessions: list[FakeConnection] = []
+        self._queue = asyncio.Lock()
 
     @property
     def used(self) -> int:
@@ -47,10 +48,11 @@ class FakeServer:
 
     async def open(self) -> ServerConnection:
         await asyncio.sleep(self.seconds)
-        while self.used >= self.max_sessions:
-            if not self.queues:
-                raise psycopg.OperationalError("FATAL:  sorry, too many clients already")
-            await asyncio.sleep(0.01)
+        async with self._queue:  # first come, first served, as in a pooler
+            while self.used >= self.max_sessions:
+                if not self.queues:
+                    raise psycopg.OperationalError("FATAL:  sorry, too many clients already")
+                await asyncio.sleep(0.01)
         self.sessions.append(FakeConnection())
         return cast(ServerConnection, self.sessions[-1])
 
@@ -209,7 +211,8 @@ async def test_busy_process_shares_pooler_connections() -> None:
 
     working = [asyncio.create_task(work()) for _ in range(8)]
     await asyncio.sleep(1.0)
-    assert await others.acquire(now() + 3.0)
+    # The busy process has four requests ahead in the queue, which take the first free sessions.
+    assert await others.acquire(now() + 2 * module.POOLER_MAX_LIFETIME)
     for item in working:
         item.cancel()
 
