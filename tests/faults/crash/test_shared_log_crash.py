@@ -36,7 +36,7 @@ def log(request: pytest.FixtureRequest, crash_harness: CrashHarness) -> str:
     return new_log(crash_harness.servers[0])
 
 
-@pytest.mark.parametrize("way", [long(Scenario.COMMIT), Scenario.KEYED])
+@pytest.mark.parametrize("way", [Scenario.COMMIT, long(Scenario.KEYED)])
 async def test_shared_log_kills_preserve_invariants(
     crash_harness: CrashHarness, log: str, way: Scenario
 ) -> None:
