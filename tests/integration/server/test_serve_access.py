@@ -20,7 +20,7 @@ import trustme
 from syncpoint.coordinator.server.access import http_protocol, limits
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
-from syncpoint.coordinator.server.listener import listen
+from syncpoint.coordinator.server.listener import is_loopback, listen
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon
@@ -152,12 +152,11 @@ def test_public_address_uses_tls_and_protects_metrics(
     certificate: tuple[Path, trustme.CA], tmp_path: Path
 ) -> None:
     directory, authority = certificate
-    lines = ['[serve]', 'host = "0.0.0.0"', f'certificate = "{directory}/certificate.pem"',
+    lines = ['[serve]', f'certificate = "{directory}/certificate.pem"',
              f'key = "{directory}/key.pem"']  # fmt: skip
     (tmp_path / "syncpoint.toml").write_text("\n".join((CONFIG, *lines)))
-    with daemon(tmp_path) as running:
-        assert running.url.startswith("https://0.0.0.0:")
-        running.url = running.url.replace("0.0.0.0", "127.0.0.1")
+    with daemon(tmp_path, as_public=True) as running:
+        assert running.url.startswith("https://127.0.0.1:")
         running.verify = ssl.create_default_context()
         authority.configure_trust(running.verify)
         assert running.get("/healthz").text == "alive\n"
@@ -238,3 +237,10 @@ def test_secrets_never_appear_in_output(tmp_path: Path) -> None:
     for secret in (*canaries, token.rpartition("_")[2]):
         assert secret not in combined
     assert cookie not in combined.replace(f'value="/{cookie}x"', "")
+
+
+@pytest.mark.parametrize(("host", "expected"), [("127.0.0.1", True), ("0.0.0.0", False)])
+def test_listener_on_all_addresses_is_public(host: str, expected: bool) -> None:
+    with socket.socket() as bound:
+        bound.bind((host, 0))  # without listen(), so it accepts no connection
+        assert is_loopback(bound) is expected

@@ -21,6 +21,10 @@ from syncpoint.coordinator.server.access.state_dir import StateDirectory
 from tests.support.waiting import until_blocking
 
 DAEMON_TIMEOUT = 100.0
+_AS_PUBLIC = (
+    "import runpy; from syncpoint.coordinator.server import listener; "
+    "listener.is_loopback = lambda _: False; runpy.run_module('syncpoint', run_name='__main__')"
+)
 
 
 class Daemon:
@@ -104,10 +108,14 @@ class Daemon:
 
 
 @contextmanager
-def daemon(folder: Path, *options: str) -> Iterator[Daemon]:
-    """Run a daemon in a directory, by default with its `syncpoint.toml`, and kill it on exit."""
+def daemon(folder: Path, *options: str, as_public: bool = False) -> Iterator[Daemon]:
+    """Run a daemon in a directory, by default with its `syncpoint.toml`, and kill it on exit.
+
+    With `as_public`, it listens on loopback but applies the rules for a public address.
+    """
     output = folder / f"daemon-{time.monotonic_ns()}.jsonl"
-    command = [sys.executable, "-m", "syncpoint", "serve", "--port", "0", *options]
+    program = ("-c", _AS_PUBLIC) if as_public else ("-m", "syncpoint")
+    command = [sys.executable, *program, "serve", "--port", "0", *options]
     with output.open("wb") as file:
         process = subprocess.Popen(
             [*command, "--log-format", "json"], cwd=folder, stdout=subprocess.DEVNULL, stderr=file
