@@ -18,6 +18,6 @@ from syncpoint.coordinator.extras import requires_extra
 
 with requires_extra("postgres"):
     from .participant import PostgreSQL
-    from .twophase.responses import DatabaseUnavailable
+    from .sql.responses import DatabaseUnavailable
 
 __all__ = ["DatabaseUnavailable", "PostgreSQL"]

@@ -38,10 +38,10 @@ from ..local.base import (
     ended_inside_block_error,
 )
 from .barrier_table import ENDED_INSIDE_BLOCK, TABLE, BarrierStatus, BarrierTable
-from .drivers.reports import collect_replication_warnings
+from .driver_reports import collect_replication_warnings
 from .managed.base import BaseManagedConnection
 from .managed.external import check_idle
-from .twophase.replication import AWAIT_STANDBYS, UNCONFIRMED
+from .sql.replication import AWAIT_STANDBYS, UNCONFIRMED
 
 _SETUP_SQLSTATES = ("42P01", "42501")
 """undefined_table and insufficient_privilege, which an operator must fix."""

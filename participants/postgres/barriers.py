@@ -32,10 +32,10 @@ from .barrier_table import TABLE, BarrierStatus, BarrierTable
 from .barrier_transaction import BarrierTransaction, purged_run_error
 from .connection.factory import ConnectionFactory
 from .diagnostics.read_only_session import open_read_only
-from .drivers.reports import is_transient_driver_error
+from .driver_reports import is_transient_driver_error
 from .resource_manager import PostgresResourceManager
-from .twophase.replication import UNCONFIRMED
-from .twophase.responses import DatabaseUnavailable, PostgresReply, is_configuration_error
+from .sql.replication import UNCONFIRMED
+from .sql.responses import DatabaseUnavailable, PostgresReply, is_configuration_error
 
 CLOSE_TIMEOUT = 1.0
 """Seconds for which `close` waits for a running operation before it raises."""

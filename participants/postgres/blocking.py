@@ -14,8 +14,8 @@ import psycopg
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from .connection.driver_session import DriverSession
 from .driver_branches import DriverBranches
-from .drivers.session import DriverSession
 from .fencing import fenced_blocking
 from .managed.external import (
     ExternalConnection,

@@ -13,7 +13,7 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.runtime.mutex import Mutex
 
-from .drivers.session import DriverSession
+from .connection.driver_session import DriverSession
 from .twophase.branch import PostgresBranch
 from .twophase.opening import AnyManagedConnection
 

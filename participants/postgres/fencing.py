@@ -44,8 +44,8 @@ from . import fence_table
 from .enlistment import Enlistment
 from .fence_table import TABLE, FenceTables
 from .managed.base import is_transient
+from .sql.responses import DatabaseUnavailable, is_configuration_error, is_retryable
 from .twophase.completion import BranchCompleter
-from .twophase.responses import DatabaseUnavailable, is_configuration_error, is_retryable
 
 TABLES_CACHE_SECONDS = 5.0
 EVICTION_INTERVAL_SECONDS = 0.25

@@ -11,9 +11,9 @@ from .connection import capacity
 from .connection.pool import PostgresPool
 from .connection.server_connection import ServerConnection
 from .diagnostics.lock_waits import describe_wait
-from .drivers.branch import DriverBranch
 from .twophase.branch import PostgresBranch
 from .twophase.completion import BranchCompleter
+from .twophase.driver_branch import DriverBranch
 
 
 async def describe_waits(

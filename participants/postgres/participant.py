@@ -49,6 +49,7 @@ from syncpoint.coordinator.urls.sources import URLSource
 from .barriers import PostgreSQLBarriers
 from .blocking import BlockingPostgreSQL
 from .connection.capacity import ColocatedDatabases
+from .connection.driver_session import DriverSession
 from .connection.engine_limits import DEFAULT_POOL_SIZE, derive_pool_limits
 from .connection.factory import create_factory
 from .connection.pool import DEFAULT_IDLE_TIMEOUT
@@ -56,7 +57,6 @@ from .connection.server_connection import Configure
 from .diagnostics.check import check_database, role_sql
 from .diagnostics.lock_waits import find_blocked_by_running, find_blocked_sessions
 from .driver_branches import DriverBranches
-from .drivers.session import DriverSession
 from .fencing import PostgresFences, fenced
 from .managed.external import (
     ExternalConnection,
@@ -68,10 +68,10 @@ from .managed.external import (
 from .preflight import connect_checked
 from .resource_manager import PostgresResourceManager
 from .schema import build_schema
+from .sql.responses import DatabaseUnavailable
+from .sql.statements import BeginOptions, PostgresBranchToken
 from .twophase import unprepared
 from .twophase.clones import are_different_servers
-from .twophase.responses import DatabaseUnavailable
-from .twophase.statements import BeginOptions, PostgresBranchToken
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine

@@ -13,7 +13,7 @@ from syncpoint.coordinator.runtime.posix import require_posix
 from .connection import capacity
 from .connection.dsn import PostgresDSN
 from .connection.server_connection import ServerConnection
-from .twophase.responses import DatabaseUnavailable, is_connection_limit, is_pooler_exhausted
+from .sql.responses import DatabaseUnavailable, is_connection_limit, is_pooler_exhausted
 
 MIN_VERSION = 130000
 

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from .twophase.responses import DatabaseUnavailable
+from .sql.responses import DatabaseUnavailable
 
 __all__ = ["DatabaseUnavailable"]

@@ -29,28 +29,29 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from . import open_branches
 from .connection import capacity
 from .connection.backend_limit import BackendLimit
+from .connection.driver_session import DriverSession
 from .connection.engine_limits import PoolLimits
 from .connection.factory import ConnectionFactory
 from .connection.identity_cache import IdentityCache
 from .connection.pool import PostgresPool
 from .connection.psycopg_objects import convert_connection
 from .connection.server_connection import ServerConnection
-from .drivers.branch import DriverBranch
-from .drivers.session import DriverSession
 from .enlistment import Enlistment
 from .fencing import PostgresFences
 from .managed.async_connection import ManagedAsyncConnection
 from .managed.base import BranchContext
 from .managed.external import ExternalConnection, check_role, check_server, managed_class_for
 from .managed.sync_connection import ManagedSyncConnection
-from .twophase import clones, statements, votes
+from .sql import statements
+from .sql.incarnations import IncarnationTracker
+from .sql.responses import DatabaseUnavailable
+from .sql.statements import BeginOptions, InDoubtPrepare, PostgresServerInfo
+from .twophase import clones, votes
 from .twophase.branch import PostgresBranch
 from .twophase.completion import BranchCompleter
-from .twophase.incarnations import IncarnationTracker
+from .twophase.driver_branch import DriverBranch
 from .twophase.opening import AnyManagedConnection, SessionOwner
-from .twophase.responses import DatabaseUnavailable
 from .twophase.slots import PreparedSlots
-from .twophase.statements import BeginOptions, InDoubtPrepare, PostgresServerInfo
 from .twophase.votes import PrecommitChecker
 
 if TYPE_CHECKING:

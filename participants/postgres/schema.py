@@ -14,7 +14,7 @@ from . import barrier_table, fence_table
 from .connection.factory import ConnectionFactory
 from .diagnostics.read_only_session import open_read_only
 from .preflight import explain_connect_error
-from .twophase.responses import DatabaseUnavailable
+from .sql.responses import DatabaseUnavailable
 
 INSPECTION_TIMEOUT = 20.0
 

@@ -12,7 +12,7 @@ from syncpoint import Coordinator, NoSuchSaga, Sagas
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.model import Branch, Decision, Verdict
-from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
+from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from syncpoint.testing import QUICK
 from tests.integration.conformance.log_suite import LogHarness
 from tests.released.versions import TIMEOUT, command, environment, run

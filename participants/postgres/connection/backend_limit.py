@@ -10,8 +10,8 @@ import asyncio
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 
-from ..twophase.replication import LABEL
-from ..twophase.responses import DatabaseUnavailable
+from ..sql.replication import LABEL
+from ..sql.responses import DatabaseUnavailable
 from .server_connection import ServerConnection
 
 POLL_SECONDS = 0.05

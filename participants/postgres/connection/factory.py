@@ -16,11 +16,11 @@ from syncpoint.coordinator.passwords import redacted_repr
 from syncpoint.coordinator.urls.sources import URLSource
 from syncpoint.coordinator.urls.variables import mark_expanded
 
-from ..drivers.detection import OTHER_DRIVERS
 from ..managed.base import is_transient
 from ..managed.external import is_sqlalchemy_object
-from ..twophase.responses import DatabaseUnavailable
+from ..sql.responses import DatabaseUnavailable
 from ..unenlisted import UnenlistedWorkWatcher
+from .driver_detection import OTHER_DRIVERS
 from .dsn import PostgresDSN
 from .server_connection import Configure, ServerConnection
 from .setup_recording import start_recording

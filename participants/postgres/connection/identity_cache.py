@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from ..twophase.incarnations import IncarnationTracker
-from ..twophase.statements import PostgresServerInfo
+from ..sql.incarnations import IncarnationTracker
+from ..sql.statements import PostgresServerInfo
 
 MAX_CONNECTIONS = 1024
 

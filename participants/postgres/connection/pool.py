@@ -18,7 +18,7 @@ import psycopg
 from syncpoint.coordinator.engine.limiter import WaitQueue
 from syncpoint.coordinator.runtime.timers import get_deadline_timer
 
-from ..twophase.responses import ServerUnresponsive, is_connection_limit
+from ..sql.responses import ServerUnresponsive, is_connection_limit
 from .capacity import ConnectionCapacity
 from .server_connection import ServerConnection
 

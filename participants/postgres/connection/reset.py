@@ -21,8 +21,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ..twophase.responses import PostgresReply
-from ..twophase.statements import UNLOCK
+from ..sql.responses import PostgresReply
+from ..sql.statements import UNLOCK
 
 _UNLOCK = UNLOCK.encode()
 

@@ -22,14 +22,14 @@ from psycopg.pq.abc import PGconn, PGresult
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.model import LogLocation
 
-from ..twophase import replication, statements
-from ..twophase.responses import (
+from ..sql import replication, statements
+from ..sql.responses import (
     DatabaseUnavailable,
     PostgresReply,
     ServerUnresponsive,
     is_replication_warning,
 )
-from ..twophase.statements import PostgresServerInfo
+from ..sql.statements import PostgresServerInfo
 from . import capacity, psycopg_compat
 from . import reset as tidying
 from .channel import SocketChannel

@@ -20,8 +20,8 @@ from ..connection import capacity
 from ..connection.dsn import PostgresDSN
 from ..connection.factory import ConnectionFactory
 from ..preflight import explain_connect_error
-from ..twophase.responses import DatabaseUnavailable
-from ..twophase.statements import BeginOptions
+from ..sql.responses import DatabaseUnavailable
+from ..sql.statements import BeginOptions
 from .findings import evaluate_server, max_connections_used, quote_identifier
 from .read_only_session import QueryFailed
 from .snapshot import REQUIRED_FUNCTIONS, read_snapshot

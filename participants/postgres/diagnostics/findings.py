@@ -13,9 +13,9 @@ from syncpoint.coordinator.participant import Finding, Level
 
 from ..preflight import CONNECTION_LIMIT_HINT, find_incompatibility
 from ..resource_manager import COMPLETION_CONNECTIONS
-from ..twophase.replication import REPLICATED
+from ..sql.replication import REPLICATED
+from ..sql.statements import BeginOptions
 from ..twophase.slots import RESERVE_FRACTION
-from ..twophase.statements import BeginOptions
 from ..twophase.unprepared import ENABLE_PREPARE, RECOMMENDED_SLOTS
 from .snapshot import RESTORE_DETECTION_FUNCTIONS, PostgresSnapshot, PreparedTransactionRow
 

@@ -29,7 +29,7 @@ from syncpoint.coordinator.model import Branch, BranchId, BranchSession, Transac
 from syncpoint.coordinator.participant import BlockedSession
 
 from ..connection.factory import ConnectionFactory
-from ..twophase.responses import DatabaseUnavailable, PostgresReply
+from ..sql.responses import DatabaseUnavailable, PostgresReply
 from .read_only_session import ReadOnlySession, open_read_only, text_array
 
 QUERY_TIMEOUT = 5.0

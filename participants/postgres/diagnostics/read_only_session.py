@@ -15,7 +15,7 @@ from psycopg import BaseConnection
 
 from ..connection.factory import ConnectionFactory
 from ..connection.server_connection import ServerConnection
-from ..twophase.responses import DatabaseUnavailable, PostgresReply
+from ..sql.responses import DatabaseUnavailable, PostgresReply
 
 _T = TypeVar("_T")
 

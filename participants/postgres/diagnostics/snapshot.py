@@ -17,7 +17,7 @@ import psycopg
 
 from ..connection import capacity
 from ..connection.factory import ConnectionFactory
-from ..twophase.responses import DatabaseUnavailable
+from ..sql.responses import DatabaseUnavailable
 from .read_only_session import ReadOnlySession, open_read_only, text_array
 
 REQUIRED_FUNCTIONS = (

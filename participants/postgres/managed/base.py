@@ -46,8 +46,8 @@ from ..connection.first_exchange import BeginUnconfirmed, FirstExchange, UserSta
 from ..connection.psycopg_objects import copy_factories
 from ..connection.server_connection import ServerConnection
 from ..connection.statement_tracking import RunningStatement, StatementCache
-from ..twophase.responses import IN_FAILED_TRANSACTION, is_retryable
-from ..twophase.statements import has_written
+from ..sql.responses import IN_FAILED_TRANSACTION, is_retryable
+from ..sql.statements import has_written
 from .before_begin import InfoBeforeBegin, PGconnBeforeBegin
 
 logger = logging.getLogger("syncpoint.postgres")

@@ -30,14 +30,14 @@ from syncpoint.coordinator.runtime import log_setup
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..connection import psycopg_compat
+from ..connection.driver_detection import find_driver
+from ..connection.driver_session import DriverSession
 from ..connection.identity_cache import IdentityCache
 from ..connection.psycopg_objects import detach_session
 from ..connection.server_connection import ServerConnection
-from ..drivers.detection import find_driver
-from ..drivers.session import DriverSession
-from ..twophase import statements
+from ..sql import statements
+from ..sql.statements import PostgresServerInfo
 from ..twophase.opening import AnyManagedConnection
-from ..twophase.statements import PostgresServerInfo
 from .async_connection import ManagedAsyncConnection
 from .base import (
     FORBIDDEN_METHOD_HINTS,

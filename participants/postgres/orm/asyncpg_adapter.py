@@ -8,8 +8,8 @@ from typing import Any
 from sqlalchemy.pool import PoolProxiedConnection
 from sqlalchemy.util import greenlet_spawn
 
-from ..drivers.asyncpg_driver import AsyncpgDriver
-from ..drivers.base import ConnectionState
+from ..connection.asyncpg_driver import AsyncpgDriver
+from ..connection.driver import ConnectionState
 
 
 class AdaptedAsyncpgDriver(AsyncpgDriver):

@@ -24,7 +24,7 @@ from syncpoint.coordinator.errors import TransactionError, one_line
 from ..managed.async_connection import ManagedAsyncConnection
 from ..managed.base import reject_autocommit
 from ..managed.sync_connection import ManagedSyncConnection
-from ..twophase import statements
+from ..sql import statements
 from . import sqlalchemy_compat
 
 AnyManagedConnection = ManagedAsyncConnection[Any] | ManagedSyncConnection[Any]

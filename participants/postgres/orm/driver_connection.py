@@ -15,9 +15,9 @@ from sqlalchemy.exc import ArgumentError
 from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.transaction.decorator import is_retryable
 
-from ..drivers.base import Driver
-from ..drivers.detection import find_driver
-from ..drivers.session import DECLARE_GUARD, DriverSession
+from ..connection.driver import Driver
+from ..connection.driver_detection import find_driver
+from ..connection.driver_session import DECLARE_GUARD, DriverSession
 from ..managed.base import reject_autocommit
 from .dbapi import forbidden_method_error
 

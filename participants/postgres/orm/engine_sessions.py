@@ -15,7 +15,7 @@ from syncpoint.coordinator.passwords import mask_passwords
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ..drivers.session import explain_foreign_loop
+from ..connection.driver_session import explain_foreign_loop
 from .session import BranchAsyncSession
 
 _pool_processes: WeakKeyDictionary[Pool, int] = WeakKeyDictionary()

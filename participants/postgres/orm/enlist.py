@@ -25,8 +25,8 @@ from syncpoint.coordinator.model import Outcome
 from syncpoint.coordinator.transaction.adapter_view import lend_slot
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ..drivers.base import ConnectionState
-from ..drivers.session import DriverSession
+from ..connection.driver import ConnectionState
+from ..connection.driver_session import DriverSession
 from .dbapi import forbidden_method_error
 from .driver_connection import GuardedConnection, find_connection_driver
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects

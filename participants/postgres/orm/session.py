@@ -30,8 +30,8 @@ from syncpoint.coordinator.model import Outcome
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
+from ..connection.driver_detection import OTHER_DRIVERS
 from ..connection.server_connection import ServerConnection
-from ..drivers.detection import OTHER_DRIVERS
 from ..managed.async_connection import ManagedAsyncConnection
 from ..managed.await_tracking import track_methods
 from ..managed.sync_connection import ManagedSyncConnection

@@ -16,7 +16,7 @@ from sqlalchemy import Connection, Dialect
 from syncpoint.coordinator.runtime.frames import find_call_site
 from syncpoint.coordinator.transaction.unenlisted import report_unenlisted_write
 
-from ..drivers import session as driver_sessions
+from ..connection import driver_session as driver_sessions
 from .dbapi import BranchConnection
 from .unenlisted_databases import Candidate, fetch_value, find_candidates, match_connection
 

@@ -39,11 +39,8 @@ from syncpoint.coordinator.participant import SendRequest
 
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
-from . import statements, unprepared, votes
-from .completion import BranchCompleter
-from .lost_commits import confirm_commit, resolve_lost_commit
-from .opening import TRANSACTION_OVER, AnyManagedConnection, BranchOpener, SessionOwner, is_readable
-from .responses import (
+from ..sql import statements
+from ..sql.responses import (
     DatabaseUnavailable,
     PostgresReply,
     ResponseClass,
@@ -51,8 +48,12 @@ from .responses import (
     classify_prepare,
     is_foreign_rejection,
 )
+from ..sql.statements import InDoubtPrepare, PostgresServerInfo, PrecommitState, VolatileXid
+from . import unprepared, votes
+from .completion import BranchCompleter
+from .lost_commits import confirm_commit, resolve_lost_commit
+from .opening import TRANSACTION_OVER, AnyManagedConnection, BranchOpener, SessionOwner, is_readable
 from .slots import PreparedSlots
-from .statements import InDoubtPrepare, PostgresServerInfo, PrecommitState, VolatileXid
 from .votes import PrecommitChecker
 
 ROLLBACK_TIMEOUT = 1.0

@@ -16,8 +16,8 @@ import psycopg
 
 from syncpoint.coordinator.errors import ConfigurationError
 
-from .incarnations import IncarnationTracker
-from .responses import DatabaseUnavailable
+from ..sql.incarnations import IncarnationTracker
+from ..sql.responses import DatabaseUnavailable
 
 FetchIncarnation = Callable[[], Awaitable[int]]
 """Connects to a server and returns its incarnation; connection errors propagate."""

@@ -39,9 +39,9 @@ from syncpoint.coordinator.runtime.timers import get_deadline_timer
 
 from ..connection.pool import PostgresPool
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
-from . import promotion, replication, statements, votes
-from .incarnations import IncarnationTracker
-from .responses import (
+from ..sql import replication, statements
+from ..sql.incarnations import IncarnationTracker
+from ..sql.responses import (
     INSUFFICIENT_PRIVILEGE,
     XID_IN_FUTURE,
     DatabaseUnavailable,
@@ -53,7 +53,8 @@ from .responses import (
     is_login_rejected,
     parse_xact_status,
 )
-from .statements import InDoubtPrepare, PostgresBranchToken, PostgresServerInfo, VolatileXid
+from ..sql.statements import InDoubtPrepare, PostgresBranchToken, PostgresServerInfo, VolatileXid
+from . import promotion, votes
 
 logger = logging.getLogger("syncpoint.postgres")
 

@@ -21,11 +21,12 @@ from __future__ import annotations
 from syncpoint.coordinator.model import Verdict, Xid
 
 from ..connection.server_connection import ServerConnection
-from . import statements, votes
+from ..sql import statements
+from ..sql.replication import UNCONFIRMED
+from ..sql.responses import DatabaseUnavailable, XactStatus
+from ..sql.statements import PostgresServerInfo, PrecommitState, VolatileXid
+from . import votes
 from .completion import BranchCompleter
-from .replication import UNCONFIRMED
-from .responses import DatabaseUnavailable, XactStatus
-from .statements import PostgresServerInfo, PrecommitState, VolatileXid
 
 
 async def resolve_lost_commit(

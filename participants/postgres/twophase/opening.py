@@ -26,13 +26,8 @@ from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.async_connection import ManagedAsyncConnection
 from ..managed.base import BranchContext
 from ..managed.sync_connection import ManagedSyncConnection
-from . import statements
-from .responses import (
-    DatabaseUnavailable,
-    PostgresReply,
-    is_pooler_exhausted,
-    is_retryable,
-)
+from ..sql import statements
+from ..sql.responses import DatabaseUnavailable, PostgresReply, is_pooler_exhausted, is_retryable
 
 TRANSACTION_OVER = "its transaction is over"
 # A read-only branch idles until the decision, which may come after the deadline.

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from syncpoint.coordinator.model import Branch
 
 from ..connection.server_connection import ServerConnection
-from .responses import DatabaseUnavailable
-from .statements import PostgresBranchToken
+from ..sql.responses import DatabaseUnavailable
+from ..sql.statements import PostgresBranchToken
 
 _BATCH = 10_000
 _LOST = (

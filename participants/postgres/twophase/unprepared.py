@@ -28,10 +28,10 @@ from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.stores.postgresql.sql import INCARNATION, idle_timeout_sql
 
 from ..connection.server_connection import ServerConnection
-from . import statements
+from ..sql import statements
+from ..sql.responses import PostgresReply, is_retryable
+from ..sql.statements import PrecommitState
 from .completion import BranchCompleter
-from .responses import PostgresReply, is_retryable
-from .statements import PrecommitState
 from .votes import BranchRejected, logger
 
 RECOMMENDED_SLOTS = 100

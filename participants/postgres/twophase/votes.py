@@ -32,10 +32,10 @@ from syncpoint.coordinator.runtime.log_setup import log_branch
 
 from ..connection.server_connection import ServerConnection
 from ..managed.base import BranchContext
-from . import statements
-from .replication import UNCONFIRMED
-from .responses import DatabaseUnavailable, PostgresReply, is_retryable
-from .statements import PostgresBranchToken, PostgresServerInfo, PrecommitState
+from ..sql import statements
+from ..sql.replication import UNCONFIRMED
+from ..sql.responses import DatabaseUnavailable, PostgresReply, is_retryable
+from ..sql.statements import PostgresBranchToken, PostgresServerInfo, PrecommitState
 
 _ONE_PHASE_HINT = (
     "do that work in a short transaction without other participants or an idempotency key"

@@ -14,7 +14,7 @@ from syncpoint.coordinator.model import (
     Verdict,
     Xid,
 )
-from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
+from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 
 PARTICIPANTS = ("accounts", "ledger")
 

@@ -23,10 +23,10 @@ from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import Branch, BranchOutcome, TransactionId
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.participants.kafka.client import aiokafka_compat
+from syncpoint.participants.postgres.connection.driver import ConnectionState
+from syncpoint.participants.postgres.connection.driver_session import DriverSession
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
-from syncpoint.participants.postgres.drivers.base import ConnectionState
-from syncpoint.participants.postgres.drivers.session import DriverSession
-from syncpoint.participants.postgres.twophase.responses import PostgresReply
+from syncpoint.participants.postgres.sql.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from tests.faults.crash.clock import HeldClock
 

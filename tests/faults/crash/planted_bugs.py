@@ -18,9 +18,9 @@ from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, Vote, VoteKind, Xid
 from syncpoint.coordinator.protocol import RULES, Phase, TransactionStateMachine
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+from syncpoint.participants.postgres.sql.responses import ResponseClass, classify_prepare
 from syncpoint.participants.postgres.twophase import branch as work
 from syncpoint.participants.postgres.twophase.completion import BranchCompleter
-from syncpoint.participants.postgres.twophase.responses import ResponseClass, classify_prepare
 from syncpoint.postgres import PostgreSQL
 from tests.faults.crash.matrix import Case, Fault, Scenario
 

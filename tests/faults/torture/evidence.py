@@ -15,7 +15,7 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import DecisionRecord, UndecodableRecord, scan_all_records
 from syncpoint.coordinator.model import LogId, Xid, id_floor
-from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
+from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from tests.faults.timing import pace
 from tests.faults.torture.environment import TortureEnvironment
 from tests.faults.torture.history import read_histories

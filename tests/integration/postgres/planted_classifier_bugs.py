@@ -13,13 +13,9 @@ from typing import Any
 import msgspec
 
 from syncpoint.coordinator.model import Branch, LogId, Xid
-from syncpoint.participants.postgres.twophase import responses, statements
+from syncpoint.participants.postgres.sql import responses, statements
+from syncpoint.participants.postgres.sql.responses import PostgresReply, ResponseClass, XactStatus
 from syncpoint.participants.postgres.twophase.completion import BranchCompleter
-from syncpoint.participants.postgres.twophase.responses import (
-    PostgresReply,
-    ResponseClass,
-    XactStatus,
-)
 
 PREPARE = "syncpoint.participants.postgres.twophase.branch.classify_prepare"
 FINISH = "syncpoint.participants.postgres.twophase.completion.classify_completion"
@@ -237,7 +233,7 @@ CLASSIFIER_BUGS = {
         "the list of a standby, which is empty whatever is prepared: an outage",
     ),
     "list: a standby is connected to like any server": ClassifierBug(
-        "syncpoint.participants.postgres.twophase.statements.PostgresServerInfo.from_reply",
+        "syncpoint.participants.postgres.sql.statements.PostgresServerInfo.from_reply",
         lambda reply: msgspec.structs.replace(_parse_server_info(reply), in_recovery=False),
         "the list of a standby, which is empty whatever is prepared: an outage",
     ),

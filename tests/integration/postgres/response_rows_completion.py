@@ -17,7 +17,7 @@ import pytest
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind, VoteKind
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
+from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.participants.postgres.branches import (
     UPDATE,

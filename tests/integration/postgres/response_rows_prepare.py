@@ -18,8 +18,8 @@ import pytest
 
 from syncpoint.coordinator.errors import ProtocolError, TransactionAborted
 from syncpoint.coordinator.model import FINISHED, Branch, Verdict, VoteKind
+from syncpoint.participants.postgres.sql.responses import ResponseClass
 from syncpoint.participants.postgres.twophase import branch as work
-from syncpoint.participants.postgres.twophase.responses import ResponseClass
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.coordinator.log_records import recording
 from tests.support.participants.postgres.branches import (

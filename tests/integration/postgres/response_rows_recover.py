@@ -11,8 +11,8 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.participants.postgres.connection.pool import PostgresPool
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
+from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from syncpoint.participants.postgres.twophase.completion import BranchCompleter
-from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable
 from tests.support.participants.postgres.branches import UPDATE, retry_until_completed, vote_after
 from tests.support.participants.postgres.reply_harness import ReplyHarness, ReplyTable

@@ -9,7 +9,7 @@ from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.postgres.connection.factory import UrlConnectionFactory
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.diagnostics.check import check_database
-from syncpoint.participants.postgres.twophase.statements import BeginOptions
+from syncpoint.participants.postgres.sql.statements import BeginOptions
 from tests.support.participants.postgres.pooler import (
     pooled,
 )

@@ -26,9 +26,9 @@ from syncpoint.participants.postgres.diagnostics import check as inspection
 from syncpoint.participants.postgres.diagnostics import snapshot
 from syncpoint.participants.postgres.diagnostics.check import check_database
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.twophase import statements
+from syncpoint.participants.postgres.sql import statements
+from syncpoint.participants.postgres.sql.statements import BeginOptions
 from syncpoint.participants.postgres.twophase.slots import RESERVE_FRACTION
-from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.postgres.private_server import PrivateServer

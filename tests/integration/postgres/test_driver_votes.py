@@ -7,7 +7,7 @@ import secrets
 import pytest
 
 from syncpoint import TransactionAborted
-from syncpoint.participants.postgres.drivers.session import DriverSession
+from syncpoint.participants.postgres.connection.driver_session import DriverSession
 from tests.support.participants.postgres.bank import TAKE, Bank
 from tests.support.participants.postgres.driver_fixtures import (
     assert_aborted_cleanly,

@@ -22,8 +22,8 @@ from syncpoint.participants.postgres.managed.base import (
     BaseManagedConnection,
 )
 from syncpoint.participants.postgres.managed.sync_connection import ManagedSyncConnection
+from syncpoint.participants.postgres.sql.statements import BeginOptions
 from syncpoint.participants.postgres.twophase.slots import PreparedSlots
-from syncpoint.participants.postgres.twophase.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import is_sleeping

@@ -23,7 +23,7 @@ from syncpoint.participants.postgres.connection import server_connection
 from syncpoint.participants.postgres.connection.factory import UrlConnectionFactory
 from syncpoint.participants.postgres.diagnostics import snapshot
 from syncpoint.participants.postgres.diagnostics.check import check_database
-from syncpoint.participants.postgres.twophase.statements import BeginOptions
+from syncpoint.participants.postgres.sql.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.engines import OTHER_DRIVERS, DriverApplication

@@ -15,8 +15,8 @@ from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.managed.base import BaseManagedConnection
+from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from syncpoint.participants.postgres.twophase.slots import PreparedSlots
-from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.bank import BALANCES, GIVE, TAKE, Bank, blocking_bank
 from tests.support.participants.postgres.branches import (

@@ -16,7 +16,7 @@ from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind, Xid
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.twophase.statements import PostgresServerInfo
+from syncpoint.participants.postgres.sql.statements import PostgresServerInfo
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank, is_statement_running

@@ -17,8 +17,8 @@ import pytest
 from syncpoint import TransactionAborted
 from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId, VoteKind, Xid
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from syncpoint.participants.postgres.sql.responses import PostgresReply
 from syncpoint.participants.postgres.twophase import votes
-from syncpoint.participants.postgres.twophase.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import assert_atomic, crash_at
 from syncpoint.testing import coordinator as make_coordinator

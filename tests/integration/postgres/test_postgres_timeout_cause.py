@@ -25,7 +25,7 @@ from syncpoint import (
 from syncpoint.coordinator.transaction import timeout_cause
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.postgres.diagnostics.lock_waits import describe_wait
-from syncpoint.participants.postgres.twophase.responses import PostgresReply
+from syncpoint.participants.postgres.sql.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import is_sleeping

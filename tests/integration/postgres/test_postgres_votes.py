@@ -15,8 +15,8 @@ from syncpoint.coordinator.model import FINISHED, Branch, Verdict, VoteKind
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.twophase.responses import is_retryable
-from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
+from syncpoint.participants.postgres.sql.responses import is_retryable
+from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.branches import BALANCE, UPDATE, open_branch, vote_after
 from tests.support.servers.postgres import gids, new_database, query

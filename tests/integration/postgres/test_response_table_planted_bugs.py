@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.participants.postgres.twophase.responses import (
+from syncpoint.participants.postgres.sql.responses import (
     PostgresReply,
     ResponseClass,
     classify_commit,

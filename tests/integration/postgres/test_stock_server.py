@@ -22,7 +22,7 @@ from syncpoint.coordinator.model import ABORT
 from syncpoint.coordinator.participant import Level
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.twophase.responses import DatabaseUnavailable
+from syncpoint.participants.postgres.sql.responses import DatabaseUnavailable
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.http.services import Payments, Shop, open_shop, serving
 from tests.support.participants.postgres.drivers import KINDS, Client

@@ -11,7 +11,7 @@ import pytest
 from syncpoint.coordinator.barrier import OperationAlreadyFinished
 from syncpoint.coordinator.model import FINISHED, Verdict
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.twophase import replication
+from syncpoint.participants.postgres.sql import replication
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.participants.postgres.barriers import ROW, take
 from tests.support.participants.postgres.branches import (

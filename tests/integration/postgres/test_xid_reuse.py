@@ -15,7 +15,7 @@ from syncpoint import ConfigurationError
 from syncpoint.coordinator.model import FINISHED, BranchOutcomeKind, Verdict, VoteKind
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.twophase.statements import PostgresBranchToken
+from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
 from syncpoint.postgres import DatabaseUnavailable, PostgreSQL
 from tests.support.marks import long
 from tests.support.participants.postgres.branches import (

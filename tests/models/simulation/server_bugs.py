@@ -19,7 +19,7 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from syncpoint.coordinator.stores.postgresql.continuity import ContinuityChecker
-from syncpoint.participants.postgres.twophase.statements import PostgresServerInfo, VolatileXid
+from syncpoint.participants.postgres.sql.statements import PostgresServerInfo, VolatileXid
 from tests.models.simulation.bugs_outside_core import EverythingIsDue
 from tests.models.simulation.drivers import Driver
 from tests.models.simulation.keys import Caller

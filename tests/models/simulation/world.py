@@ -33,7 +33,7 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.protocol import Phase, TransactionStateMachine
 from syncpoint.coordinator.stores.postgresql.continuity import ContinuityChecker
-from syncpoint.participants.postgres.twophase.statements import VolatileXid
+from syncpoint.participants.postgres.sql.statements import VolatileXid
 from tests.models.simulation import clients, deadlocks, keys, services
 from tests.models.simulation.checkers import (
     COMMITTED,

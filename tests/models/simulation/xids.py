@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from syncpoint.participants.postgres.twophase.statements import PostgresServerInfo
+from syncpoint.participants.postgres.sql.statements import PostgresServerInfo
 
 if TYPE_CHECKING:
     from tests.models.simulation.resources import Slot

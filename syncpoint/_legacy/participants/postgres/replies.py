@@ -2,4 +2,4 @@
 
 from syncpoint.former import alias_module
 
-alias_module(__name__, "syncpoint.participants.postgres.twophase.responses")
+alias_module(__name__, "syncpoint.participants.postgres.sql.responses")

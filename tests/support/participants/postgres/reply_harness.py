@@ -12,7 +12,7 @@ from syncpoint.coordinator.model import Branch
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.embedded import EmbeddedServer
-from syncpoint.participants.postgres.twophase.responses import PostgresReply
+from syncpoint.participants.postgres.sql.responses import PostgresReply
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.postgres import SCHEMA, gids, new_database, query
 from tests.support.waiting import until

@@ -24,12 +24,12 @@ import msgspec
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError, one_line
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 
-from ..connection.identity_cache import IdentityCache
-from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
-from ..twophase import statements
-from ..twophase.responses import IN_FAILED_TRANSACTION, DatabaseUnavailable, PostgresReply
-from ..twophase.statements import PostgresServerInfo
-from .base import ConnectionState, Driver
+from ..sql import statements
+from ..sql.responses import IN_FAILED_TRANSACTION, DatabaseUnavailable, PostgresReply
+from ..sql.statements import PostgresServerInfo
+from .driver import ConnectionState, Driver
+from .identity_cache import IdentityCache
+from .server_connection import RESPONSE_TIMEOUT, ServerConnection
 
 DECLARE_GUARD = (
     "DECLARE syncpoint_guard CURSOR WITH HOLD FOR SELECT pg_catalog.current_setting("

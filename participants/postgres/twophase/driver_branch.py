@@ -16,21 +16,19 @@ from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.model import LogLocation, Vote, VoteKind
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from ..connection.driver import ConnectionState
+from ..connection.driver_session import CLOSE_GUARD, DECLARE_GUARD, DriverSession
 from ..connection.server_connection import ServerConnection
 from ..managed.async_connection import ManagedAsyncConnection
 from ..managed.base import BranchContext
-from ..twophase import statements, unprepared, votes
-from ..twophase.branch import (
-    ROLLBACK_TIMEOUT,
-    PostgresBranch,
-)
-from ..twophase.completion import BranchCompleter
-from ..twophase.opening import IDLE_GRACE_SECONDS, TRANSACTION_OVER
-from ..twophase.responses import is_retryable
-from ..twophase.slots import PreparedSlots
-from ..twophase.statements import PrecommitState
-from .base import ConnectionState
-from .session import CLOSE_GUARD, DECLARE_GUARD, DriverSession
+from ..sql import statements
+from ..sql.responses import is_retryable
+from ..sql.statements import PrecommitState
+from . import unprepared, votes
+from .branch import ROLLBACK_TIMEOUT, PostgresBranch
+from .completion import BranchCompleter
+from .opening import IDLE_GRACE_SECONDS, TRANSACTION_OVER
+from .slots import PreparedSlots
 
 _KEEP_CONNECTION = " (return a connection to its pool only after the transaction has ended)"
 

@@ -17,8 +17,8 @@ from psycopg2 import extensions
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.runtime.threads import run_in_thread
 
-from ..twophase.responses import PostgresReply
-from .base import ConnectionState, Driver, describe_error
+from ..sql.responses import PostgresReply
+from .driver import ConnectionState, Driver, describe_error
 
 _STATES = {
     extensions.TRANSACTION_STATUS_IDLE: ConnectionState.IDLE,

@@ -1,4 +1,11 @@
-"""The interface to a connection of a driver other than psycopg 3."""
+"""The interface to a connection of asyncpg or psycopg2, through their public APIs.
+
+Only the work and the vote run on such a connection. Phase two and recovery use psycopg 3.
+
+These drivers send their own BEGIN and ROLLBACK and cannot pipeline, so they need more round trips.
+On asyncpg without SQLAlchemy, a timeout error does not name the lock that a statement waited for.
+Supported are asyncpg from 0.30 and psycopg2 from 2.9.10.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +14,7 @@ from collections.abc import Hashable
 from enum import Enum, auto
 from typing import Any, ClassVar
 
-from ..twophase.responses import PostgresReply
+from ..sql.responses import PostgresReply
 
 
 class ConnectionState(Enum):

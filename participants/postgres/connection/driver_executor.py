@@ -9,7 +9,7 @@ from psycopg import sql
 
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from .session import DriverSession
+from .driver_session import DriverSession
 
 
 def inline_parameters(statement: str, parameters: Sequence[Any]) -> str:

@@ -12,9 +12,9 @@ import psycopg
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
 from syncpoint.coordinator.transaction.decorator import is_stale_plan_error
 
-from ...local.adapters import is_instance
-from ..managed.base import is_transient
-from ..twophase.responses import is_replication_warning, is_retryable
+from ..local.adapters import is_instance
+from .managed.base import is_transient
+from .sql.responses import is_replication_warning, is_retryable
 
 
 def is_transient_driver_error(error: BaseException) -> bool:
@@ -63,7 +63,7 @@ def collect_replication_warnings(raw: Any) -> Iterator[list[object]]:
             with suppress(Exception):  # its pool has taken a lost connection back
                 raw.remove_log_listener(on_asyncpg_notice)
     elif is_instance(raw, "psycopg2.extensions", "connection"):
-        from .psycopg2_driver import REPLICATION_WARNING
+        from .connection.psycopg2_driver import REPLICATION_WARNING
 
         notices: list[str] = []
         owners_notices, raw.notices = raw.notices, notices

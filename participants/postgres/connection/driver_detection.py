@@ -7,7 +7,7 @@ import sys
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.greenlets import is_gevent_active
 
-from .base import Driver
+from .driver import Driver
 
 OTHER_DRIVERS = ("asyncpg", "psycopg2")
 

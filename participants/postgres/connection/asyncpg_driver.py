@@ -12,8 +12,8 @@ import asyncpg
 
 from syncpoint.coordinator.errors import one_line
 
-from ..twophase.responses import PostgresReply, is_replication_warning
-from .base import ConnectionState, Driver, describe_error
+from ..sql.responses import PostgresReply, is_replication_warning
+from .driver import ConnectionState, Driver, describe_error
 
 _NULL = r"\N"
 

@@ -1,0 +1,1 @@
+"""SQL statements of the commit protocol and the interpretation of their responses. No I/O."""
