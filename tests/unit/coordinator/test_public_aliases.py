@@ -123,10 +123,17 @@ def test_renamed_exception_can_be_pickled(error: Exception) -> None:
         ("syncpoint.saga.model", "syncpoint", "State"),
         ("syncpoint.saga.compensation", "syncpoint", "Unknown"),
         ("syncpoint.participants.postgres.replies", "syncpoint.postgres", "DatabaseUnavailable"),
+        (
+            "syncpoint.participants.postgres.twophase.responses",
+            "syncpoint.postgres",
+            "DatabaseUnavailable",
+        ),
         ("syncpoint.participants.kafka.connections", "syncpoint.kafka", "KafkaUnavailable"),
     ],
 )
-def test_moved_class_loads_from_a_pickle_of_0_2_0(module: str, package: str, name: str) -> None:
+def test_moved_class_loads_from_a_pickle_of_an_earlier_release(
+    module: str, package: str, name: str
+) -> None:
     assert pickle.loads(f"c{module}\n{name}\n.".encode()) is getattr(import_module(package), name)
 
 
