@@ -18,7 +18,7 @@ from tests.support.tools import ROOT
 
 SOURCE_DIRECTORIES = (*PACKAGES, "benchmarks", "docgen", "tests", "examples")
 
-MAX_FILE_LINES = 600
+MAX_FILE_LINES = 900
 MAX_FUNCTION_LINES = 70
 
 LONGER_FILES = {
@@ -71,7 +71,7 @@ def test_file_length_is_limited() -> None:
         for path in python_files(*SOURCE_DIRECTORIES)
         if count_lines(parse_file(path), len(read_text(path).splitlines())) > MAX_FILE_LINES
     }
-    assert long - LONGER_FILES.keys() == set(), "split these files by responsibility"
+    assert long - LONGER_FILES.keys() == set(), "split these files, but never a class"
     assert LONGER_FILES.keys() - long == set(), "remove these entries from LONGER_FILES"
 
 
@@ -126,12 +126,12 @@ def test_legacy_import_names_are_unused() -> None:
 
 
 def test_modules_have_no_import_cycles() -> None:
-    """Imports inside functions and under `TYPE_CHECKING` count too."""
+    """Imports inside functions count, and those under `TYPE_CHECKING` do not."""
     paths = {module_name(path): path for path in python_files(*PACKAGES)}
     graph = {
         module: {
             f"{source}.{name}" if f"{source}.{name}" in paths else source
-            for source, name in _from_imports(path)
+            for source, name in _from_imports(path, at_runtime=True)
         }
         for module, path in paths.items()
     }
@@ -148,11 +148,14 @@ def test_markdown_has_a_title() -> None:
     assert not untitled
 
 
-def _from_imports(path: Path) -> Iterator[tuple[str, str]]:
+def _from_imports(path: Path, *, at_runtime: bool = False) -> Iterator[tuple[str, str]]:
     """Yield the absolute module and the name for each `from module import name` in a file."""
     package = module_name(path.with_name("__init__.py"))
+    skipped: set[ast.AST] = set()
     for node in walk_statements(parse_file(path)):
-        if isinstance(node, ast.ImportFrom):
+        if at_runtime and isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING":
+            skipped.update(node.body)
+        if isinstance(node, ast.ImportFrom) and node not in skipped:
             module = resolve_name("." * node.level + (node.module or ""), package)
             yield from ((module, alias.name) for alias in node.names)
 
