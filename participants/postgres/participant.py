@@ -65,6 +65,7 @@ from .managed.external import (
     is_sqlalchemy_object,
     unwrap_connection,
 )
+from .orm.database import PostgresDatabase
 from .preflight import connect_checked
 from .resource_manager import PostgresResourceManager
 from .schema import build_schema
@@ -136,6 +137,7 @@ class PostgreSQL:
         self._manager: PostgresResourceManager | None = None
         self.neighbours = ColocatedDatabases(self._pool_size)
         self.drivers = DriverBranches(name, self._factory.driver_engine, self._require_open)
+        self._database = PostgresDatabase(self, self.drivers, self._require_open)
         self.blocking = BlockingPostgreSQL(self)
         """The synchronous API."""
         self.barriers = PostgreSQLBarriers(name, self._factory, self._require_open)
@@ -816,6 +818,10 @@ class PostgreSQL:
             A script that creates a role with the privileges that this participant needs.
         """
         return role_sql(self._name, self._factory.dsn)
+
+    def _sql_database(self) -> PostgresDatabase:
+        self._require_open()
+        return self._database
 
     def _require_open(self) -> PostgresResourceManager:
         if self._manager is None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Any
 
-from sqlalchemy.pool import PoolProxiedConnection
 from sqlalchemy.util import greenlet_spawn
 
 from ..connection.asyncpg_driver import AsyncpgDriver
@@ -15,9 +14,9 @@ from ..connection.driver import ConnectionState
 class AdaptedAsyncpgDriver(AsyncpgDriver):
     """Adapter that begins and ends through SQLAlchemy's DBAPI layer, which tracks both."""
 
-    def __init__(self, proxy: PoolProxiedConnection) -> None:
-        super().__init__(proxy.driver_connection)
-        self._dbapi_connection: Any = proxy.dbapi_connection
+    def __init__(self, dbapi_connection: Any) -> None:
+        super().__init__(dbapi_connection.driver_connection)
+        self._dbapi_connection = dbapi_connection
 
     async def begin(self) -> None:
         await self.run_queued("SELECT 1")  # that layer begins only for a statement

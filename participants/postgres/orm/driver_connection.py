@@ -39,7 +39,7 @@ def find_connection_driver(connection: Connection) -> Driver | None:
     if connection.dialect.driver == "asyncpg":
         from .asyncpg_adapter import AdaptedAsyncpgDriver
 
-        return AdaptedAsyncpgDriver(connection.connection)
+        return AdaptedAsyncpgDriver(connection.connection.dbapi_connection)
     return find_driver(connection.connection.driver_connection)
 
 
