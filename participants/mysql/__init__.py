@@ -1,6 +1,6 @@
-"""The MySQL and MariaDB participant, based on XA. It imports only `syncpoint.adapter`.
+"""The MySQL and MariaDB participant, based on XA.
 
-The protocol is in five modules. Read them in this order:
+It imports only `syncpoint.adapter` and the ORM integrations. Read the protocol in this order:
 
 1. `participant`: the methods that applications and the coordinator call.
 2. `open_branches`: each transaction gets one branch, on a pooled or an enlisted connection.

@@ -75,6 +75,7 @@ class MySQLBranch:
         self.transaction, self.xid, self.name = transaction, xid, database.name
         self.lock = asyncio.Lock()
         self.session: ServerSession | None = None
+        self._last_session: ServerSession | None = None
         self.connection: Any = None
         """The object on which the application runs its statements."""
         self.orm_session: Any = None
@@ -104,7 +105,7 @@ class MySQLBranch:
                 await self._begin_enlisted(connection, fix)
         except DatabaseUnavailable as error:
             raise self._explain(error) from error
-        self._rollback_outcome = None
+        self._rollback_outcome, self._last_session = None, self.session
 
     async def _begin_pooled(self) -> None:
         pool = self._database.pool
@@ -177,6 +178,11 @@ class MySQLBranch:
         """True while the application may use the branch."""
         return self.session is not None and not self.transaction.is_over and self._database.is_open
 
+    @property
+    def is_lost(self) -> bool:
+        """True if the branch's connection has been closed."""
+        return self._last_session is None or self._last_session.is_closed
+
     def ensure_active(self) -> None:
         """Raise `TransactionError` unless `is_active`."""
         if not self.is_active:
@@ -191,15 +197,15 @@ class MySQLBranch:
 
         As in PostgreSQL, an error aborts the branch until it is rolled back to a savepoint.
         """
-        self.check_statement(statement)
+        self.before_statement(statement)
         try:
             yield
         except BaseException as error:
             self.note_error(error)
             raise
-        self.note_success(statement)
+        self.after_statement(statement)
 
-    def check_statement(self, statement: str | None) -> None:
+    def before_statement(self, statement: str | None) -> None:
         """Raise `TransactionError` unless the application may run the statement now."""
         failure = None if statement is None or self.transaction.is_over else self._failure
         if failure is not None and not (self.session and is_rollback_to_savepoint(statement or "")):
@@ -213,7 +219,7 @@ class MySQLBranch:
         if get_error_code(error) or not isinstance(error, Exception):
             self._failure = self._failure or error
 
-    def note_success(self, statement: str | None) -> None:
+    def after_statement(self, statement: str | None, rowcount: int = -1) -> None:
         """Forget a failure once the application has rolled back to a savepoint."""
         if self._failure is not None and statement and is_rollback_to_savepoint(statement):
             self._failure = None

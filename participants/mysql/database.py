@@ -30,6 +30,7 @@ from .url import MySQLURL
 CONTROL_SESSIONS = 4
 """The sessions for recovery and KILL. They are separate, since branches may hold all others."""
 _NO_GAP_LOCKS = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
+LOCATION = "@@hostname, @@port, @@datadir, database()"
 _IDENTITY = "SELECT identity FROM syncpoint_state"
 
 
@@ -42,6 +43,8 @@ class MySQLDatabase:
         self._control = SessionPool(CONTROL_SESSIONS, self._connect_control)
         self.markers = MarkerTable(url.database, self.query)
         self.identity = self.schema = self.user = ""
+        self.location: tuple[str, ...] = ()
+        """The values of `LOCATION` on the latest connection."""
         self.is_mariadb = self.loses_one_phase_commits = False
         self.non_transactional_tables: list[str] = []
         """The tables on which a rollback has no effect, as last seen."""
@@ -118,10 +121,10 @@ class MySQLDatabase:
             problem, fix = self.url.explain_error(error)
             raise DatabaseUnavailable(f"participant {self.name!r} {problem}. Fix: {fix}") from error
         try:
-            ((version, log_bin, read_only),) = await session.execute(
+            ((version, log_bin, read_only, *location),) = await session.execute(
                 "SET autocommit = 1",  # the drivers may misread the default
                 *setup,
-                "SELECT @@version, @@log_bin, @@read_only",
+                f"SELECT @@version, @@log_bin, @@read_only, {LOCATION}",
             )
             self.is_mariadb = "MariaDB" in version
             # After a crash it lists an acknowledged one as prepared, and recovery would abort it.
@@ -132,6 +135,7 @@ class MySQLDatabase:
             if self.identity and await session.execute(_IDENTITY) != [(self.identity,)]:
                 problem = f"now reaches another database at {self.url}"
                 raise self._refusal(problem, "restore the original one, or restart this process")
+            self.location = tuple(location)
         except BaseException:
             session.close()
             raise

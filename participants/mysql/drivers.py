@@ -6,7 +6,7 @@ import asyncio
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from contextlib import closing, suppress
 from socket import SHUT_RDWR, socket
 from typing import Any
 
@@ -70,14 +70,11 @@ class ServerSession(ABC):
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT):
                 rows = await self._execute(statements)
-            return [_to_text(row.values() if isinstance(row, Mapping) else row) for row in rows]
+            return list(map(_to_text, rows))
         except Exception as error:
-            if not is_connection_lost(error):
-                message = f"{self.name} reported the error {one_line(error)}"
-                raise ServerError(get_error_code(error), message) from error
-            self.close()
-            cause = one_line(error) or type(error).__name__
-            raise DatabaseUnavailable(f"the connection to {self.name} was lost: {cause}") from error
+            if is_connection_lost(error):
+                self.close()
+            raise _translate(self.name, error) from error
         except BaseException:
             self.close()
             raise
@@ -153,7 +150,25 @@ class BlockingServerSession(ServerSession):
             self.connection.close()
 
 
-def _to_text(row: Iterable[object]) -> tuple[str, ...]:
+def execute_on_dbapi(name: str, connection: Any, statement: str) -> Rows:
+    """Run a statement where an ORM runs its own. The errors are those of `ServerSession`."""
+    try:
+        with closing(connection.cursor()) as cursor:
+            cursor.execute(statement)
+            return list(map(_to_text, cursor.fetchall() if cursor.description else ()))
+    except Exception as error:
+        raise _translate(name, error) from error
+
+
+def _translate(name: str, error: Exception) -> TransactionError:
+    cause = one_line(error) or type(error).__name__
+    if is_connection_lost(error):
+        return DatabaseUnavailable(f"the connection to {name} was lost: {cause}")
+    return ServerError(get_error_code(error), f"{name} reported the error {cause}")
+
+
+def _to_text(row: Any) -> tuple[str, ...]:
+    row = row.values() if isinstance(row, Mapping) else row
     return tuple(
         value.decode(errors="replace") if isinstance(value, bytes) else str(value)
         for value in ("" if value is None else value for value in row)

@@ -32,7 +32,7 @@ class OpenBranches:
         self.database, self.recovery = database, BranchRecovery(database)
         self.by_id: dict[BranchId, MySQLBranch] = {}
         self._by_transaction: dict[Transaction, MySQLBranch] = {}
-        self._participant, self._joining = participant, asyncio.Lock()
+        self.participant, self._joining = participant, asyncio.Lock()
 
     async def join(self, transaction: Transaction) -> MySQLBranch:
         """Return the transaction's branch. A new one has no session yet."""
@@ -43,7 +43,7 @@ class OpenBranches:
                 one_phase = not (
                     self.database.non_transactional_tables or self.database.loses_one_phase_commits
                 )
-                xid = await transaction.enlist(self._participant, one_phase=one_phase)
+                xid = await transaction.enlist(self.participant, one_phase=one_phase)
                 branch = MySQLBranch(transaction, xid, self.database, self.recovery)
                 self._by_transaction[transaction] = self.by_id[xid.branch] = branch
             return self._by_transaction[transaction]

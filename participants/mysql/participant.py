@@ -34,10 +34,12 @@ from syncpoint.adapter import (
     requires_extra,
 )
 
+from ..orm.interface import SQLDatabase
 from .check import check_database, format_user_sql
 from .connection import BlockingMySQLConnection, MySQLConnection
 from .database import MySQLDatabase
 from .open_branches import OpenBranches, is_from_package
+from .orm import MySQLORMDatabase
 from .schema import MySQLSchema
 from .url import MySQLURL
 
@@ -152,7 +154,7 @@ class MySQL:
         with requires_extra("sqlalchemy"):
             from sqlalchemy.util import greenlet_spawn
 
-            from .orm import get_session
+            from .sqlalchemy_orm import get_session
 
         acquire = partial(greenlet_spawn, get_session, branches, transaction, self._engine)
         return create_handle(transaction, method, acquire)
@@ -183,7 +185,7 @@ class MySQL:
             if is_from_package(connection, "sqlalchemy"):
                 from sqlalchemy.util import greenlet_spawn
 
-                from . import orm
+                from . import sqlalchemy_orm as orm
 
                 await greenlet_spawn(orm.enlist, branches, transaction, connection)
             else:
@@ -202,6 +204,10 @@ class MySQL:
         transaction = require_transaction(method, blocking=blocking)
         return self._require_open(), transaction
 
+    def _sql_database(self) -> SQLDatabase:
+        self._require_open()
+        return self._orm_database
+
     # The coordinator's interface.
 
     async def open(self, binding: ParticipantBinding) -> str:
@@ -219,6 +225,7 @@ class MySQL:
             raise
         self._database, self._log = database, binding.log
         self._branches = OpenBranches(self, database)
+        self._orm_database = MySQLORMDatabase(self._branches)
         self._housekeeping = asyncio.create_task(self._run_housekeeping(database, binding))
         return f"mysql:{database.identity}/{database.schema}"
 
@@ -316,7 +323,7 @@ class BlockingMySQL:
         """Return the current transaction's SQLAlchemy `Session`; see `MySQL.session`."""
         branches, transaction = self._begin_call("session", lock)
         with requires_extra("sqlalchemy"):
-            from .orm import get_session
+            from .sqlalchemy_orm import get_session
 
         session: Session = get_session(branches, transaction, self._participant._engine)
         return session
@@ -331,7 +338,7 @@ class BlockingMySQL:
         """
         branches, transaction = self._begin_call("enlist", lock)
         if is_from_package(connection, "sqlalchemy"):
-            from . import orm
+            from . import sqlalchemy_orm as orm
 
             orm.enlist(branches, transaction, connection)
         elif is_from_package(connection, "django"):

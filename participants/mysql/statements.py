@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from hashlib import sha256
 
 from syncpoint.adapter import Xid
@@ -22,6 +23,16 @@ _STATELESS = re.compile(
     re.I | re.S,
 )
 _VARIABLE_OR_SECOND_STATEMENT = re.compile(r"(?<![\w@])@(?!@)|INTO@|;\s*\S", re.I)
+_LITERAL_OR_COMMENT = re.compile(
+    r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`|/\*(?!M?!).*?\*/|(?:#|--\s)[^\n]*""", re.S
+)
+_SAVEPOINT = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK\s+TO)\b[^;]*?([\w$]+)`?\s*", re.I)
+_READ = re.compile(
+    r"[\s(]*(?:SELECT|WITH(?!.*\b(?:UPDATE|DELETE)\b)|SHOW|DESCRIBE|DO|BEGIN\s*$"
+    r"|SET(?!\s+STATEMENT|.*(?:TRANSACTION|ISOLATION|\bSELECT\b)))\b[^;]*;?\s*",
+    re.I | re.S,
+)
+_LOCKS = re.compile(r"\bFOR\s+(?:UPDATE|SHARE)\b|\bLOCK\s+IN\s+SHARE\b", re.I)
 
 
 def quote_name(name: str) -> str:
@@ -67,3 +78,17 @@ def is_rollback_to_savepoint(statement: str) -> bool:
 def may_change_session(statement: str) -> bool:
     """Return True if the statement may leave a setting, variable or temporary object behind."""
     return not _STATELESS.match(statement) or bool(_VARIABLE_OR_SECOND_STATEMENT.search(statement))
+
+
+def find_effect(history: Sequence[tuple[str, object]] | None) -> str:
+    """Describe what a transaction's statements do besides reading without locks, or return ""."""
+    savepoints: set[str] = set()
+    for statement, _ in history or ():
+        code = _LITERAL_OR_COMMENT.sub(" ", statement)
+        if match := _SAVEPOINT.fullmatch(statement):  # an ORM is done with one after a rollback
+            (savepoints.add if match[1].upper() == "SAVEPOINT" else savepoints.discard)(match[2])
+        elif _LOCKS.search(code):
+            return "holds row locks"
+        elif not _READ.fullmatch(code):
+            return f"may have written, by {' '.join(code.split()[:1]).upper()}"
+    return "has a savepoint" if savepoints else "" if history else "has run unknown statements"

@@ -72,7 +72,10 @@ class SQLDatabase(Protocol):
         """Return True if a connection that is not enlisted leads to this database."""
 
     def has_written(self, connection: Any) -> bool | None:
-        """Return whether the connection's open transaction has written, or None if unknown."""
+        """Return whether the connection's open transaction has written, or None if unknown.
+
+        MySQL sees only the writes since the previous call, so ask before and after a statement.
+        """
 
 
 def run_coroutine(transaction: Transaction, coroutine: Coroutine[Any, Any, _T]) -> _T:
