@@ -49,7 +49,7 @@ class MySQLORMDatabase:
         return run_coroutine(transaction, self._branches.enlist(transaction, driver, _FIX))
 
     def end_read_transaction(
-        self, connection: Any, history: Sequence[Statement] | None
+        self, connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True
     ) -> Sequence[Statement]:
         """End a transaction that has only read. Settings belong to the session, so they remain."""
         effect = find_effect(history)
@@ -100,6 +100,11 @@ class MySQLORMDatabase:
             rows = execute_on_dbapi(self._name, connection, f"SELECT {LOCATION}")
             return rows == [self._database.location]
         return False
+
+    def is_named_by(self, url: Any) -> bool:
+        own = self._database.url
+        server = url.query.get("unix_socket") or f"{url.host or 'localhost'}:{url.port or 3306}"
+        return (server, url.database) == (own.server, own.database)
 
     def has_written(self, connection: Any) -> bool | None:
         """Compare the counters with those of the previous call in the same transaction."""

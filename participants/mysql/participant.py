@@ -34,6 +34,7 @@ from syncpoint.adapter import (
     requires_extra,
 )
 
+from ..orm import unenlisted
 from ..orm.interface import SQLDatabase
 from .check import check_database, format_user_sql
 from .connection import BlockingMySQLConnection, MySQLConnection
@@ -226,6 +227,7 @@ class MySQL:
         self._database, self._log = database, binding.log
         self._branches = OpenBranches(self, database)
         self._orm_database = MySQLORMDatabase(self._branches)
+        unenlisted.watch(self._orm_database, self._engine)
         self._housekeeping = asyncio.create_task(self._run_housekeeping(database, binding))
         return f"mysql:{database.identity}/{database.schema}"
 
@@ -234,6 +236,7 @@ class MySQL:
         database, self._database = self._database, None
         if database is None:
             return
+        unenlisted.unwatch(self._orm_database)
         if not database.is_open:
             _inherited_from_parent.append((self._branches, self._housekeeping))
             return

@@ -6,15 +6,23 @@ transaction, or in SQLAlchemy's greenlet. A `connection` is the DBAPI connection
 
 from __future__ import annotations
 
-from collections.abc import Collection, Coroutine, Sequence
+import re
+from collections.abc import Collection, Coroutine, Iterable, Iterator, Sequence
 from typing import Any, Protocol, TypeVar
 
-from syncpoint.adapter import Participant, Transaction
+from syncpoint.adapter import ConfigurationError, Participant, Transaction
 
 _T = TypeVar("_T")
 
 Statement = tuple[str, Any]
 """SQL and its parameters, as they are passed to a DBAPI cursor."""
+
+MAX_STATEMENTS = 1000
+MAX_CHARACTERS = 1_000_000
+_PARAMETER = re.compile(
+    r"(\bset_config\"?\s*\((?:\s|--[^\n]*|/\*.*?\*/)*+)?(?:%%|%\((\w+)\)s|\$(\d+)|(%s))",
+    re.IGNORECASE | re.DOTALL,
+)
 
 
 class ORMBranch(Protocol):
@@ -53,13 +61,14 @@ class SQLDatabase(Protocol):
         """
 
     def end_read_transaction(
-        self, connection: Any, history: Sequence[Statement] | None
+        self, connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True
     ) -> Sequence[Statement]:
         """End the server's open transaction, if any, provided that it has only read.
 
         Args:
             connection: The ORM's connection. The ORM's own transaction stays open.
-            history: The statements of that transaction, or None if they are not all known.
+            history: `StatementHistory.statements`, or None if the statements are not all known.
+            keeps_settings: False rejects a transaction that has local settings.
 
         Returns:
             The statements that restore the transaction's local settings.
@@ -68,8 +77,11 @@ class SQLDatabase(Protocol):
             ConfigurationError: The transaction has done more than read. It is still open.
         """
 
-    def is_target_of(self, connection: Any) -> bool:
-        """Return True if a connection that is not enlisted leads to this database."""
+    def is_target_of(self, connection: Any) -> bool | None:
+        """Return whether a connection that is not enlisted leads here, or None if unknown."""
+
+    def is_named_by(self, url: Any) -> bool:
+        """Return True if a SQLAlchemy URL has this database's address and name."""
 
     def has_written(self, connection: Any) -> bool | None:
         """Return whether the connection's open transaction has written, or None if unknown.
@@ -86,3 +98,71 @@ def run_coroutine(transaction: Transaction, coroutine: Coroutine[Any, Any, _T]) 
 
     wait = getattr(util, "await_", None) or util.await_only  # renamed in SQLAlchemy 2.1
     return wait(coroutine)
+
+
+def open_transaction_error(problem: str, fix: str) -> ConfigurationError:
+    """Return the error for a session or connection whose transaction a branch cannot take over."""
+    return ConfigurationError(f"the connection has an open transaction that {problem}. {fix}")
+
+
+class StatementHistory:
+    """The distinct statements of one local transaction, without the values that they bound.
+
+    The exception is the name of a setting: each one that is bound to `set_config` appears as the
+    only parameter of a copy of its statement.
+
+    Attributes:
+        problem: Why the statements are not all known. Nothing more is recorded once it is set.
+    """
+
+    def __init__(self, problem: str = "") -> None:
+        self.problem = problem
+        self._statements: dict[Statement, None] = {}
+        self._characters = 0
+
+    @property
+    def statements(self) -> list[Statement] | None:
+        """The statements in the order of their first execution, or None if there is a problem."""
+        return None if self.problem else list(self._statements)
+
+    def record(self, statement: object, rows: Iterable[Any]) -> None:
+        """Add a statement, with the parameters of each of its executions."""
+        if self.problem:
+            return
+        if not isinstance(statement, str):
+            self._discard("has run a statement that is not a string")
+            return
+        if (statement, None) not in self._statements:
+            self._statements[statement, None] = None
+            self._characters += len(statement)
+        if self._characters > MAX_CHARACTERS:
+            self._discard(f"has run more than {MAX_CHARACTERS} characters of SQL")
+            return
+        if "set_config" in statement.lower():
+            for name in _find_bound_names(statement, rows):
+                if not isinstance(name, str):
+                    self._discard("has changed a setting whose name is computed")
+                    return
+                self._statements[statement, (name,)] = None
+        if len(self._statements) > MAX_STATEMENTS:
+            self._discard(f"has run more than {MAX_STATEMENTS} different statements")
+
+    def _discard(self, problem: str) -> None:
+        self.problem = problem
+        self._statements.clear()
+
+
+def _find_bound_names(statement: str, rows: Iterable[Any]) -> Iterator[object]:
+    """Yield the parameters that are the first argument of `set_config`, and no other."""
+    keys: list[str | int] = []
+    position = 0
+    for call, name, number, positional in _PARAMETER.findall(statement):
+        if call and (name or number or positional):
+            keys.append(name or (int(number) - 1 if number else position))
+        position += bool(positional)
+    for row in rows:
+        for key in keys:
+            try:
+                yield row[key]
+            except (LookupError, TypeError):
+                yield None

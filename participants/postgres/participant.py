@@ -46,6 +46,7 @@ from syncpoint.coordinator.transaction.enlistment_handle import EnlistmentHandle
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.urls.sources import URLSource
 
+from ..orm import unenlisted
 from .barriers import PostgreSQLBarriers
 from .blocking import BlockingPostgreSQL
 from .connection.capacity import ColocatedDatabases
@@ -356,8 +357,8 @@ class PostgreSQL:
             self, binding, self._factory, self._begin_options, first
         )
         self.neighbours.register(self._manager.server_key)
-        if self._factory.watcher is not None:
-            self._factory.watcher.watch(self)
+        self._database.identity, self._database.location = self.identity, str(self._factory.dsn)
+        unenlisted.watch(self._database, self._factory.engine)
         return self.identity
 
     @property
@@ -392,8 +393,7 @@ class PostgreSQL:
         manager, self._manager = self._manager, None
         if manager is None:
             return
-        if self._factory.watcher is not None:
-            self._factory.watcher.unwatch(self)
+        unenlisted.unwatch(self._database)
         if manager.process == fork.number:
             manager.close()
             await manager.wait_closed()

@@ -19,7 +19,6 @@ from syncpoint.coordinator.urls.variables import mark_expanded
 from ..managed.base import is_transient
 from ..managed.external import is_sqlalchemy_object
 from ..sql.responses import DatabaseUnavailable
-from ..unenlisted import UnenlistedWorkWatcher
 from .driver_detection import OTHER_DRIVERS
 from .dsn import PostgresDSN
 from .server_connection import Configure, ServerConnection
@@ -37,7 +36,6 @@ class ConnectionFactory(Protocol):
     engine: Engine | AsyncEngine | None
     driver_engine: Engine | AsyncEngine | None
     """`engine` if it uses asyncpg or psycopg2, so that sessions come from its own pool."""
-    watcher: UnenlistedWorkWatcher
 
     async def connect(self) -> ServerConnection:
         """Open an autocommit connection outside any pool, and identify its server.
@@ -56,7 +54,6 @@ class UrlConnectionFactory:
         self.dsn = PostgresDSN(name, url)
         self.engine: Engine | AsyncEngine | None = None
         self.driver_engine: Engine | AsyncEngine | None = None
-        self.watcher = UnenlistedWorkWatcher(self.dsn)
         self._name = name
         self._configure = configure
         if configure is not None and not callable(configure):
@@ -115,7 +112,6 @@ class DriverEngineConnectionFactory(UrlConnectionFactory):
         dsn = PostgresDSN.from_parameters(name, self._parameters.from_url())
         super().__init__(name, mark_expanded(dsn.conninfo), configure)
         self.engine = self.driver_engine = engine
-        self.watcher = UnenlistedWorkWatcher(self.dsn, synchronous)
 
     async def connect(self) -> ServerConnection:
         await self._refresh_dsn()
@@ -159,7 +155,6 @@ class EngineConnectionFactory:
         event.listen(
             self._pool, "connect", _record_setup, insert=True
         )  # before the user's listeners
-        self.watcher = UnenlistedWorkWatcher(self.dsn, synchronous)
 
     async def connect(self) -> ServerConnection:
         return await ServerConnection.from_raw(await self.connect_raw())

@@ -19,6 +19,7 @@ from ..connection.driver_session import DECLARE_GUARD, DriverSession
 from ..driver_branches import DriverBranches
 from ..managed.external import ExternalConnection, enlist_error
 from ..resource_manager import PostgresResourceManager
+from .inspection import PostgresInspector
 
 _TAKES_NO_SNAPSHOT = re.compile(
     r"(?:\s|--[^\n]*+|/\*.*?\*/)*+(?:SET|SHOW|LOCK)\b[^;]*+;?\s*", re.IGNORECASE | re.DOTALL
@@ -27,7 +28,7 @@ _TAKES_NO_SNAPSHOT = re.compile(
 _CHANGES_ROWS = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 
 
-class PostgresDatabase:
+class PostgresDatabase(PostgresInspector):
     """The database of a `PostgreSQL` participant, as the ORM integrations see it."""
 
     dialects = ("postgresql",)

@@ -25,14 +25,15 @@ from syncpoint.coordinator.model import Outcome
 from syncpoint.coordinator.transaction.adapter_view import lend_slot
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from ...orm.handover import LocalSettings, SessionHandover, apply_settings, hand_over_connection
+from ..connection import driver_session
 from ..connection.driver import ConnectionState
 from ..connection.driver_session import DriverSession
-from .dbapi import forbidden_method_error
+from .dbapi import BranchConnection, forbidden_method_error
 from .driver_connection import GuardedConnection, find_connection_driver
 from .expiry import commit_without_expiry, expire_deferred, has_pydantic_objects
-from .handover import SessionHandover, hand_over_connection
+from .inspection import PostgresInspector
 from .local_commits import build_replacements
-from .read_transaction import LocalSettings, apply_settings
 from .session import find_dialect_problem, flush_for_commit, wrong_database_error
 
 OWNER = "SQLAlchemy"
@@ -169,7 +170,7 @@ class _EnlistedConnection:
         self._connection = connection
         self._target = target
         self._wants_close = False
-        self.pending_settings: LocalSettings = {}
+        self.pending_settings: LocalSettings = ()
         self._shadowed: list[str] = []
         self._shadow("close", self._close_later)
         self._shadow("invalidate", self._invalidate)
@@ -199,7 +200,7 @@ class _EnlistedConnection:
 
     def enter(self) -> None:
         """Repeat the session-level settings, because a pooler may have changed the backend."""
-        settings, self.pending_settings = self.pending_settings, {}
+        settings, self.pending_settings = self.pending_settings, ()
         apply_settings(self._connection, settings)
 
     def cancel(self) -> None:
@@ -252,7 +253,7 @@ class _EnlistedSession(_EnlistedConnection):
     def __init__(self, session: Session, transaction: GlobalTransaction) -> None:
         bind = _get_bind(session)
         self._session = session
-        self._handover = SessionHandover(session, bind)
+        self._handover = SessionHandover(session, bind, PostgresInspector)
         bind = self._handover.connection or bind
         self._owns_connection = isinstance(bind, Engine)
         connection = _connect(bind, transaction) if isinstance(bind, Engine) else bind
@@ -321,6 +322,15 @@ _enlisted: WeakKeyDictionary[Session | Connection, _EnlistedConnection] = WeakKe
 """The objects that are enlisted in an active transaction."""
 
 
+def is_enlisted(connection: Connection) -> bool:
+    """Return True if the connection belongs to a global transaction."""
+    if isinstance(connection, BranchConnection):
+        return True
+    driver = connection.connection.driver_connection
+    # `wait` is shadowed by `ExternalConnection.attach`.
+    return "wait" in getattr(driver, "__dict__", ()) or driver_session.is_enlisted(driver)
+
+
 def _find_enlisted(target: object, transaction: GlobalTransaction) -> _EnlistedConnection | None:
     enlisted = _enlisted.get(target) if isinstance(target, Session | Connection) else None
     if enlisted is not None and enlisted.transaction is not transaction:
@@ -337,7 +347,7 @@ def _create_enlisted(target: object, transaction: GlobalTransaction) -> _Enliste
         return _EnlistedSession(target, transaction)
     if isinstance(target, Connection):
         _check_engine(target.engine, target)
-        settings = hand_over_connection(target)
+        settings = hand_over_connection(target, PostgresInspector)
         enlisted = _EnlistedConnection(target, target, transaction)
         enlisted.pending_settings = settings
         return enlisted

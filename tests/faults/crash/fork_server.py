@@ -32,9 +32,7 @@ _LAZY_MODULES = (
     "coordinator.members.files",
     "coordinator.members.kv",
     "coordinator.stores.etcd.grpc",
-    "participants.postgres.orm.statement_history",
-    "participants.postgres.orm.unenlisted_databases",
-    "participants.postgres.orm.unenlisted_sessions",
+    "participants.orm.handover",
 )
 
 

@@ -11,7 +11,8 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
-from syncpoint.participants.postgres.orm.statement_history import MAX_CHARACTERS, get_history
+from syncpoint.participants.orm.handover import histories
+from syncpoint.participants.orm.interface import MAX_CHARACTERS
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.pgbouncer import Pgbouncer
@@ -115,21 +116,22 @@ def test_statement_history_is_bounded_and_keeps_no_values(database):
             connection.execute(select(func.set_config("app.jwt", "header.secret", True)))
             rows = [("v.secret", f"app.n{number}", "v.secret") for number in range(2)]
             connection.exec_driver_sql("SELECT %s, '%%s', set_config(%s, %s, true)", rows)
-            assert get_history(connection).bound_names == {"app.jwt", "app.n0", "app.n1"}
+            bound = [values for _, values in histories[connection].statements if values]
+            assert bound == [("app.jwt",), ("app.n0",), ("app.n1",)]
             connection.commit()
-            assert get_history(connection) is None
+            assert connection not in histories
             for statement, problem in (
                 (sql.SQL("SELECT {}").format(1), "not a string"),
                 (b"SELECT 1", "not a string"),
                 (f"SELECT length('{'x' * MAX_CHARACTERS}')", "characters of SQL"),
             ):
                 connection.exec_driver_sql(statement)
-                assert not get_history(connection).statements
+                assert not histories[connection].statements
                 with pytest.raises(ConfigurationError, match=problem):
                     coordinator.transactional(lambda: accounts.blocking.enlist(connection))()
                 connection.rollback()
         finally:
             coordinator.blocking.close()
         connection.execute(TENANT)
-        assert get_history(connection) is None
+        assert connection not in histories
     engine.dispose()

@@ -151,7 +151,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 from syncpoint import Coordinator
 from syncpoint.postgres import PostgreSQL
-from syncpoint.participants.postgres.orm import unenlisted_sessions
+from syncpoint.participants.orm import unenlisted
 from tests.support.participants.postgres.orm import Author
 
 engine = create_async_engine(sys.argv[1], poolclass=NullPool)
@@ -173,7 +173,7 @@ async def main():
     paused, closed = threading.Event(), threading.Event()
 
     def pause(frame, kind, argument):
-        if frame.f_code is unenlisted_sessions._on_attach.__code__:
+        if frame.f_code is unenlisted._on_attach.__code__:
             paused.set()
             closed.wait()
 

@@ -1,0 +1,277 @@
+"""Carry the state of a SQLAlchemy session or connection into a branch, and back on abort.
+
+The code that prepared the session, such as a framework's dependency, does not run again for a
+retry. A rollback would leave the retry without its local settings, and with expired objects, which
+an asynchronous session cannot load on access.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine, event, inspect
+from sqlalchemy.exc import DBAPIError, InvalidRequestError
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction
+from sqlalchemy.orm.attributes import set_committed_value
+
+from syncpoint.coordinator.errors import ConfigurationError
+
+from ..postgres.orm import sqlalchemy_compat
+from ..postgres.orm.expiry import defer_expiry
+from .interface import SQLDatabase, Statement, StatementHistory, open_transaction_error
+
+LocalSettings = Sequence[Statement]
+"""The statements that restore the settings of a local transaction."""
+
+histories: WeakKeyDictionary[Connection, StatementHistory] = WeakKeyDictionary()
+"""The open transactions that began while a participant was open; `unenlisted` records them."""
+
+
+class SessionHandover:
+    """The passage of one session into a branch.
+
+    A session that has only read keeps its SQLAlchemy transaction, its connection and its objects.
+    Only the server's transaction is replaced, so no session event fires and nothing expires.
+
+    Attributes:
+        connection: The connection on which the session has read, which the caller must close at the
+            end, or None if it has not begun.
+
+    Raises:
+        ConfigurationError: The session's transaction has done more than read. It is still open.
+    """
+
+    def __init__(self, session: Session, bind: Engine | Connection, database: SQLDatabase) -> None:
+        self._session = session
+        self._is_async = bind.dialect.is_async
+        self._has_entered = False
+        self._resume_block: Callable[[], None] = lambda: None
+        self.connection = _find_read_connection(session, bind)
+        self._checkpoint = SessionCheckpoint(session, has_read=self.connection is not None)
+        if self.connection is not None:
+            self._checkpoint.settings = _end_read(self.connection, database, keeps_settings=True)
+
+    def take_over(self) -> None:
+        """Keep the connection and the objects for the branch that has begun. Sends nothing."""
+        transaction = self._session.get_transaction()
+        if self.connection is not None and transaction is not None:
+            sqlalchemy_compat.set_autoclose(transaction, False)
+        self._resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
+        if self._is_async:
+            self._checkpoint.save_objects()
+
+    def enter(self) -> None:
+        """Apply the local settings in the branch, and reload the objects after an abort."""
+        if self._has_entered:
+            return
+        self._has_entered = True
+        checkpoint = self._checkpoint
+        if self.connection is not None:
+            apply_settings(self.connection, checkpoint.settings)
+        elif checkpoint.settings:
+            self._session.connection()  # applies the deferred settings
+        if checkpoint.reload_objects() and self._is_async:
+            checkpoint.save_objects()
+
+    def cancel(self) -> None:
+        """Let the session continue on its own, because the branch could not begin."""
+        connection = self.connection
+        if connection is None:
+            return
+        if not connection.invalidated:
+            with suppress(DBAPIError):  # must not hide the reason for the cancellation
+                apply_settings(connection, self._checkpoint.settings)
+                return
+        if self._is_async:
+            self._checkpoint.save_objects()
+        self._session.rollback()
+        self.leave(restore=True)
+
+    def leave(self, *, restore: bool) -> None:
+        """Finish after the session's transaction has ended; `restore` prepares it for a retry."""
+        self._resume_block()
+        if restore:
+            resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
+            try:
+                self._checkpoint.restore()
+            finally:
+                resume_block()
+
+
+def _find_read_connection(session: Session, bind: Engine | Connection) -> Connection | None:
+    if session.in_nested_transaction():
+        raise open_transaction_error("has a savepoint", "Enlist before begin_nested()")
+    transaction = session.get_transaction()
+    connections = [] if transaction is None else sqlalchemy_compat.list_connections(transaction)
+    if not connections:
+        return None
+    if not session.is_active or connections[0].invalidated:
+        raise open_transaction_error("has failed", "Call rollback() before enlist()")
+    if len(connections) > 1 or connections[0].engine.pool is not bind.engine.pool:
+        fix = "Call commit() before enlist(), with expire_on_commit=False"
+        raise open_transaction_error("has used another engine", fix)
+    return connections[0]
+
+
+def hand_over_connection(connection: Connection, database: SQLDatabase) -> LocalSettings:
+    """End the server's transaction of a connection that has only read; return its settings.
+
+    Raises:
+        ConfigurationError: The transaction has done more than read, or has local settings, which
+            a connection cannot restore for a retry.
+    """
+    if connection.closed or connection.invalidated or not connection.in_transaction():
+        return ()
+    if connection in histories and histories[connection].statements == []:
+        return ()  # only begin() was called, so the isolation level is no obstacle
+    return _end_read(connection, database, keeps_settings=False)
+
+
+def _end_read(connection: Connection, database: SQLDatabase, keeps_settings: bool) -> LocalSettings:
+    if connection.in_nested_transaction():
+        raise open_transaction_error("has a savepoint", "Enlist before begin_nested()")
+    history = histories.get(connection, StatementHistory("began before the coordinator was opened"))
+    if history.problem:
+        fix = "Call commit() before enlist(), or enlist before its first statement"
+        raise open_transaction_error(history.problem, fix)
+    with _use_driver(connection) as driver:
+        return database.end_read_transaction(
+            driver, history.statements, keeps_settings=keeps_settings
+        )
+
+
+def apply_settings(connection: Connection, settings: LocalSettings) -> None:
+    """Set each setting for the rest of the connection's transaction."""
+    for statement, parameters in settings:
+        if connection in histories:
+            histories[connection].record(statement, [parameters])
+        with _use_driver(connection) as driver, closing(driver.cursor()) as cursor:
+            cursor.execute(statement, parameters)
+
+
+@contextmanager
+def _use_driver(connection: Connection) -> Iterator[Any]:
+    """Yield the DBAPI connection, which fires no events, and report errors as SQLAlchemy does."""
+    dialect = connection.dialect
+    driver = connection.connection.dbapi_connection
+    try:
+        yield driver
+    except dialect.loaded_dbapi.Error as error:
+        if is_lost := dialect.is_disconnect(error, driver, None):
+            connection.invalidate(error)
+        base = dialect.loaded_dbapi.Error
+        raise DBAPIError.instance(None, None, error, base, False, is_lost, dialect) from error
+    except BaseException as error:
+        if not isinstance(error, Exception):  # cancelled in the middle of an exchange
+            connection.invalidate(error)
+        raise
+
+
+@dataclass
+class _Abort:
+    """The effects of an abort that the session's next `enlist` must consider."""
+
+    restored: dict[InstanceState[Any], list[str]]
+    has_read: bool
+    lost_changes: int
+
+
+_aborts: WeakKeyDictionary[Session, _Abort] = WeakKeyDictionary()
+
+
+class SessionCheckpoint:
+    """The local settings and the loaded attributes of a session that is being enlisted.
+
+    Raises:
+        ConfigurationError: An abort has discarded changes that preceded the previous `enlist`.
+    """
+
+    def __init__(self, session: Session, *, has_read: bool) -> None:
+        self.settings = _get_deferred_settings(session)
+        self._session = session
+        self._values: list[tuple[object, dict[str, Any]]] = []
+        self._changes = (
+            len(session.new) + len(session.deleted) + sum(map(session.is_modified, session.dirty))
+        )
+        abort = _aborts.get(session)
+        self._has_read = has_read or (abort is not None and abort.has_read)
+        if abort is not None and self._changes < abort.lost_changes:
+            abort.lost_changes = 0
+            raise ConfigurationError(
+                "the session had unflushed changes when it was last enlisted, and that "
+                "transaction's abort discarded them, so a retry would commit without them: add "
+                "and change objects inside the transactional function"
+            )
+
+    def reload_objects(self) -> bool:
+        """Refresh the objects that the last abort restored; return False if there was no abort."""
+        session = self._session
+        abort = _aborts.get(session)
+        for state, names in abort.restored.items() if abort else ():
+            instance = state.obj()
+            if instance is not None and state.session is session and not state.modified:
+                with suppress(InvalidRequestError):  # the row has been deleted since
+                    session.refresh(instance, names)
+        return _aborts.pop(session, None) is not None
+
+    def save_objects(self) -> None:
+        """Remember the loaded attributes of the session's objects."""
+        instances: list[Any] = list(self._session.identity_map.values())
+        self._values = [(instance, _copy_loaded(inspect(instance))) for instance in instances]
+
+    def restore(self) -> None:
+        """Restore the session after its rollback, without sending anything."""
+        session = self._session
+        previous = _aborts.get(session)  # remains if the attempt ended in `reload_objects`
+        restored = {} if previous is None else previous.restored
+        for instance, values in self._values:
+            state: Any = inspect(instance)
+            if values and state.session is session:
+                for name, value in values.items():
+                    set_committed_value(instance, name, value)
+                restored[state] = list(values)
+        _aborts[session] = _Abort(restored, self._has_read, self._changes if self._has_read else 0)
+        if restored and not self._has_read:
+            defer_expiry(session, list(restored))
+        if self.settings:
+            _defer_settings(session, self.settings)
+
+
+def _copy_loaded(state: InstanceState[Any]) -> dict[str, Any]:
+    """Return the loaded and unchanged columns and relationships of an object."""
+    loaded = state.unmodified_intersection(state.dict)
+    values = {name: state.dict[name] for name in loaded if name in state.mapper.column_attrs}
+    for relationship in state.mapper.relationships:
+        if relationship.key in loaded:
+            value = state.dict[relationship.key]
+            if relationship.uselist:
+                value = list(value.values() if isinstance(value, Mapping) else value)
+            values[relationship.key] = value
+    return values
+
+
+_deferred: WeakKeyDictionary[SessionTransaction, LocalSettings] = WeakKeyDictionary()
+"""The settings to apply when a session's transaction gets its connection."""
+
+
+def _defer_settings(session: Session, settings: LocalSettings) -> None:
+    """Begin a transaction on an idle session that applies the settings before its first statement.
+
+    They end with that transaction, as the originals would have.
+    """
+    if not event.contains(session, "after_begin", _apply_deferred):
+        event.listen(session, "after_begin", _apply_deferred)
+    _deferred[session.get_transaction() or Session.begin(session)] = settings
+
+
+def _get_deferred_settings(session: Session) -> LocalSettings:
+    transaction = session.get_transaction()
+    return () if transaction is None else _deferred.get(transaction, ())
+
+
+def _apply_deferred(_: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    apply_settings(connection, _deferred.get(transaction, ()))

@@ -1,0 +1,275 @@
+"""Observe the work of all SQLAlchemy engines and sessions while a SQL participant is open.
+
+Statements are recorded for a later `enlist`. Writes and unflushed changes that bypass the active
+transaction are reported. Importing this module does not import SQLAlchemy.
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import ReferenceType, WeakKeyDictionary, ref
+
+from syncpoint.coordinator.runtime.frames import find_call_site
+from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+from syncpoint.coordinator.transaction.unenlisted import (
+    active_transaction_for,
+    report_unenlisted_write,
+)
+
+from .interface import SQLDatabase, StatementHistory
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection, Dialect, Engine
+    from sqlalchemy.orm import Session
+
+LIBRARY_PACKAGES = frozenset(
+    ("sqlalchemy", "sqlmodel", "greenlet", "contextlib", "asyncio", "concurrent")
+)
+_START = r"(?:\s|--[^\n]*\n|/\*.*?\*/|\()*"
+_WRITES = re.compile(
+    rf"{_START}"
+    r"(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|COPY|CALL|DO|CREATE|ALTER|RENAME|DROP|TRUNCATE|GRANT"
+    r"|REVOKE|NOTIFY|LOAD\s+(?:DATA|XML))\b",
+    re.IGNORECASE | re.DOTALL,
+)
+"""Statements that are known to write, and so can be rejected before they run."""
+
+_WRITES_NOTHING = re.compile(
+    rf"{_START}(?:(?:SET|RESET|SHOW|LOCK|SAVEPOINT|RELEASE|ROLLBACK)\b[^;]*"
+    r"|SELECT\s+nextval\s*\([^();]*\)\s*);?\s*",
+    re.IGNORECASE | re.DOTALL,
+)
+"""Statements that need no check on the server. A query before SET TRANSACTION would make that fail,
+and `nextval` is never rolled back anyway.
+"""
+
+MAX_CACHED_READS = 1000
+_TARGETS_KEY = "syncpoint.targets"
+
+
+class _Watched(NamedTuple):
+    """An open participant. The references are weak, since a program may never close it."""
+
+    database: ReferenceType[SQLDatabase]
+    engine: ReferenceType[Engine] | None
+
+
+class _Candidate(NamedTuple):
+    """A participant of the active transaction's coordinator, to which a write may belong."""
+
+    transaction: GlobalTransaction
+    database: SQLDatabase
+    engine: Engine | None
+
+    def report(self, call_site: str = "") -> None:
+        call_site = call_site or find_call_site(LIBRARY_PACKAGES)
+        report_unenlisted_write(self.transaction, self.database.participant, call_site)
+
+
+_Targets = WeakKeyDictionary[SQLDatabase, bool | None]
+"""The responses of `is_target_of` for one connection."""
+
+_watched: tuple[_Watched, ...] = ()
+"""Replaced on every change, so that listeners read it without the lock."""
+_lock = threading.Lock()
+_last_targets: WeakKeyDictionary[Engine, _Targets] = WeakKeyDictionary()
+_reads: WeakKeyDictionary[Dialect, set[str]] = WeakKeyDictionary()
+"""Statements that were found not to write, by the dialect object that each engine has."""
+_pending_checks: WeakKeyDictionary[Any, _Candidate] = WeakKeyDictionary()
+"""Executions after which the server must be asked whether they wrote."""
+_scheduled_checks: WeakKeyDictionary[
+    Session, tuple[ReferenceType[GlobalTransaction], set[Engine]]
+] = WeakKeyDictionary()
+"""The transaction in which each session's pre-commit checks are scheduled, and their engines."""
+
+
+def watch(database: SQLDatabase, engine: Any = None) -> None:
+    """Register a participant that has opened, with its engine, if the program uses SQLAlchemy.
+
+    The participant must keep a reference to `database`.
+    """
+    global _watched, handover, sqlalchemy_compat, is_enlisted
+    if "sqlalchemy" not in sys.modules:
+        return
+    try:
+        from ..postgres.orm import sqlalchemy_compat
+        from ..postgres.orm.enlist import is_enlisted
+        from . import handover
+    except ImportError:  # a program that passes only URLs may use SQLAlchemy 1.x
+        return
+    engine = getattr(engine, "sync_engine", engine)
+    own = None if engine is None else ref(sqlalchemy_compat.original_engine(engine))
+    with _lock:
+        _add_listeners()
+        _watched = (*_without(database), _Watched(ref(database), own))
+
+
+def unwatch(database: SQLDatabase) -> None:
+    """Remove a participant that is closing."""
+    global _watched
+    with _lock:
+        _watched = _without(database)
+
+
+def _without(database: SQLDatabase) -> tuple[_Watched, ...]:
+    return tuple(other for other in _watched if other.database() not in (None, database))
+
+
+def _add_listeners() -> None:
+    """Listen once and for good: SQLAlchemy raises in a thread whose listeners change mid-event."""
+    from sqlalchemy import Engine, event
+    from sqlalchemy.orm import Session
+
+    if not event.contains(Session, "after_begin", _on_session_begin):
+        event.listen(Session, "after_begin", _on_session_begin)
+        event.listen(Session, "after_attach", _on_attach)
+        event.listen(Engine, "before_cursor_execute", _before_execute)
+        event.listen(Engine, "after_cursor_execute", _after_execute)
+        event.listen(Engine, "commit", _on_end)
+        event.listen(Engine, "rollback", _on_end)
+        event.listen(Engine, "begin", _on_begin, insert=True)
+
+
+def _on_begin(connection: Connection) -> None:
+    databases = (watched.database() for watched in _watched)
+    if any(database and connection.dialect.name in database.dialects for database in databases):
+        handover.histories[connection] = StatementHistory()
+
+
+def _on_end(connection: Connection) -> None:
+    handover.histories.pop(connection, None)
+
+
+def _before_execute(
+    connection: Connection, cursor: Any, statement: str, parameters: Any, execution: Any, many: bool
+) -> None:
+    """Record the statement, and report a certain write before it runs, so that it can fail."""
+    if (history := handover.histories.get(connection)) is not None:
+        # A batched INSERT ... RETURNING reports `many` with a single set of parameters.
+        is_list = many and isinstance(parameters, list)
+        history.record(statement, parameters if is_list else [parameters])
+    candidates = _find_candidates(connection.engine)
+    if not candidates or statement in _reads.get(connection.dialect, ()) or is_enlisted(connection):
+        return
+    if _WRITES_NOTHING.fullmatch(statement):
+        return
+    bypassed = _match(candidates, connection.engine, connection)
+    if bypassed is None:
+        return
+    if _WRITES.match(statement):
+        bypassed.report()
+    elif execution is not None and not _has_written(bypassed, connection):  # or it masks this write
+        _pending_checks[execution] = bypassed
+
+
+def _after_execute(
+    connection: Connection, cursor: Any, statement: str, parameters: Any, execution: Any, many: bool
+) -> None:
+    """Ask the server whether the statement wrote, as a SELECT of a function may."""
+    if not _pending_checks or execution is None:
+        return
+    bypassed = _pending_checks.pop(execution, None)
+    if bypassed is None:
+        return
+    has_written = _has_written(bypassed, connection)
+    if has_written:
+        bypassed.report()
+    elif has_written is not None:
+        reads = _reads.setdefault(connection.dialect, set())
+        if len(reads) >= MAX_CACHED_READS:  # bound the cache against one-off statements
+            reads.clear()
+        reads.add(statement)
+
+
+def _has_written(candidate: _Candidate, connection: Connection) -> bool | None:
+    with suppress(connection.dialect.loaded_dbapi.Error):  # the user's next statement fails too
+        return candidate.database.has_written(connection.connection.dbapi_connection)
+    return None
+
+
+def _find_candidates(engine: Engine) -> list[_Candidate]:
+    """Return the participants that work on this engine may bypass, without any I/O."""
+    if active_transaction() is None:
+        return []
+    return [
+        _Candidate(transaction, database, watched.engine() if watched.engine else None)
+        for watched in _watched
+        if (database := watched.database()) is not None
+        and engine.dialect.name in database.dialects
+        and (transaction := active_transaction_for(database.participant)) is not None
+    ]
+
+
+def _match(
+    candidates: Sequence[_Candidate], engine: Engine, connection: Connection | None = None
+) -> _Candidate | None:
+    """Return the candidate to whose database the engine leads. Only a connection is queried.
+
+    The URL decides if the server's response is unknown, or is the same for several clones.
+    """
+    engine = sqlalchemy_compat.original_engine(engine)
+    if owner := next((c for c in candidates if c.engine is engine), None):
+        return owner
+    targets = _last_targets.get(engine, _Targets())
+    if connection is not None:
+        targets = _last_targets[engine] = connection.info.setdefault(_TARGETS_KEY, _Targets())
+        with suppress(connection.dialect.loaded_dbapi.Error):  # the user's statement fails too
+            for database in (c.database for c in candidates if c.database not in targets):
+                targets[database] = database.is_target_of(connection.connection.dbapi_connection)
+    same = [c for c in candidates if targets.get(c.database)]
+    if len(same) == 1:
+        return same[0]
+    possible = same or [c for c in candidates if targets.get(c.database) is None]
+    by_url = (c for c in possible if c.database.is_named_by(engine.url))
+    return next(by_url, same[0] if same else None)
+
+
+def _on_session_begin(session: Session, _: Any, connection: Connection) -> None:
+    if active_transaction() is not None:
+        _schedule_check(session, connection)
+
+
+def _on_attach(session: Session, instance: object) -> None:
+    if active_transaction() is not None:
+        bind = None
+        with suppress(Exception):  # no bind yet, or a mapper is not enough to choose one
+            bind = session.get_bind(type(instance))
+        if bind is not None:
+            _schedule_check(session, bind)
+
+
+def _schedule_check(session: Session, bind: Engine | Connection) -> None:
+    candidates = _find_candidates(bind.engine)
+    if not candidates or (bind is not bind.engine and is_enlisted(bind)):
+        return
+    transaction = candidates[0].transaction
+    scheduled = _scheduled_checks.get(session)
+    if scheduled is None or scheduled[0]() is not transaction:
+        scheduled = _scheduled_checks[session] = ref(transaction), set()
+    if bind.engine not in scheduled[1]:
+        scheduled[1].add(bind.engine)
+        call_site = find_call_site(LIBRARY_PACKAGES)
+        transaction.before_commit(
+            partial(_check_session, session, bind.engine, candidates, call_site)
+        )
+
+
+def _check_session(
+    session: Session, engine: Engine, candidates: list[_Candidate], call_site: str
+) -> None:
+    is_enlisted_session = "commit" in vars(session)  # `enlist` shadows the method
+    if is_enlisted_session or not _has_pending_changes(session):
+        return
+    if bypassed := _match(candidates, engine):
+        bypassed.report(call_site)
+
+
+def _has_pending_changes(session: Session) -> bool:
+    return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
