@@ -24,8 +24,6 @@ import msgspec
 from ..sql.responses import PostgresReply
 from ..sql.statements import UNLOCK
 
-_UNLOCK = UNLOCK.encode()
-
 
 class _SessionStateKind(msgspec.Struct, frozen=True):
     """One kind of session state: the SQL that resets it, and a query that fingerprints it."""
@@ -138,8 +136,8 @@ class SessionResetPlan(msgspec.Struct, frozen=True):
     thorough: ResetStep
     """Also checks for statements left by SQL's PREPARE, which costs the server more."""
     brief: ResetStep | None
-    """For use after a PREPARE TRANSACTION that released the advisory locks. PREPARE itself rejects
-    temporary tables, WITH HOLD cursors and LISTEN. None if some state must be verified.
+    """For use after PREPARE TRANSACTION, which itself rejects temporary tables, WITH HOLD cursors
+    and LISTEN. None if some state must be verified.
     """
     set_role: bytes
     """The SQL that restores the session's initial role; empty if that is the login role."""
@@ -161,11 +159,12 @@ class SessionResetPlan(msgspec.Struct, frozen=True):
 
         def rest(queries: Sequence[str], expected: Sequence[str | None]) -> ResetStep:
             columns = ", ".join(("pg_my_temp_schema()", *queries, *filter(None, [settings])))
-            return ResetStep.from_statements((*resets, *roles, f"SELECT {columns}"), role, expected)
+            steps = (*resets, set_role or "RESET ROLE", f"SELECT {columns}")
+            return ResetStep.from_statements(steps, role, expected)
 
         is_plain = settings is None and len(queries) == 2 and locks is None
         after_prepare = [sql for sql in resets if sql in _AFTER_PREPARE]
-        brief = ResetStep.from_statements(after_prepare + roles, role)
+        brief = ResetStep.from_statements([*after_prepare, *roles, f"SELECT {UNLOCK}"], role)
         set_role_sql = (set_role or "").encode()
         thorough = rest([*queries, _STATEMENTS], [*expected, statements])
         if statements is not None:  # psycopg's DEALLOCATE ALL may drop them in any transaction
@@ -174,6 +173,6 @@ class SessionResetPlan(msgspec.Struct, frozen=True):
 
     def step_after(self, statement: bytes, *, has_new_texts: bool) -> ResetStep:
         """Return the reset to append to a statement that ends the transaction."""
-        if self.brief is not None and _UNLOCK in statement:
+        if self.brief is not None and not has_new_texts and b"PREPARE TRANSACTION" in statement:
             return self.brief
         return self.thorough if has_new_texts else self.usual

@@ -414,12 +414,6 @@ class ServerConnection:
             self.statement_cache.forget(self.raw)
         return results[:end]
 
-    def can_reset_briefly(self) -> bool:
-        """Return True if the next PREPARE needs only the brief reset, given that it unlocks."""
-        if not self.needs_reset or self.reset_plan is None or self.reset_plan.brief is None:
-            return False
-        return not self.statement_cache.needs_thorough_reset
-
     @property
     def is_unresponsive(self) -> bool:
         """True if a response is outstanding, for example after a timeout."""

@@ -190,6 +190,12 @@ def is_foreign_rejection(reply: PostgresReply) -> bool:
     return reply.raised_in.startswith("pgfdw_") and not lost
 
 
+def is_deferred_rejection(reply: PostgresReply) -> bool:
+    """Return True if a deferred constraint or trigger failed, which precedes foreign commits."""
+    checks = ("exec_stmt_", "ri_Report", "_bt_check_unique", "check_exclusion", "ExecConstraints")
+    return reply.raised_in.startswith(checks)
+
+
 class XactStatus(StrEnum):
     """The status of an xid, as `pg_xact_status` reports it.
 

@@ -31,7 +31,7 @@ SELECT pg_is_in_recovery(),
        pg_backend_pid(),
        (SELECT (extract(epoch FROM backend_start) * 1000000)::bigint
           FROM pg_stat_get_activity(pg_backend_pid())),
-       {life}, {checkpoint}, {stats_reset}
+       {life}, {checkpoint}, {stats_reset}, current_setting('server_version_num')
 """
 _TIMELINE = """CASE WHEN pg_is_in_recovery() THEN '00000000'
             ELSE substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END"""
@@ -124,15 +124,21 @@ END $$
 # costs the server a fifth of `set_config`, and a SELECT as much as ten SETs.
 _REPLICATE_AND_WARN = f"SET LOCAL synchronous_commit = on; {SHOW_WARNINGS}"
 
-# The check for a branch that is known to have written, sent in one message with PREPARE. Deferred
-# constraints run before the role is reset, since they may depend on it (row security).
-_WRITER_CHECK = (
-    "SET CONSTRAINTS ALL IMMEDIATE; "
-    "SELECT current_setting('syncpoint.branch', true), pg_current_xact_id()"
-)
+# The check for a branch that is known to have written, sent in one message with PREPARE.
+_WRITER_CHECK = "SELECT current_setting('syncpoint.branch', true), pg_current_xact_id()"
 
-# Deferred constraints must run before the role is reset; they may depend on it (row security).
-CHECK_CONSTRAINTS = b"SET CONSTRAINTS ALL IMMEDIATE; "
+# SET CONSTRAINTS is no substitute for the commit: the triggers that a deferred trigger queues then
+# fire within it. Before version 18, it is the only way to run them as the role that is being left.
+_LEAVE_ROLE = b"""DO $$ DECLARE own text := current_setting('role'); who name := current_user; BEGIN
+    %b; IF current_user <> who THEN
+        PERFORM set_config('role', own, true); SET CONSTRAINTS ALL IMMEDIATE; %b;
+    END IF; END $$"""
+
+CHECK_BUILT_IN_CONSTRAINTS = b"""DO $$ BEGIN
+    IF NOT EXISTS (SELECT FROM pg_catalog.pg_constraint WHERE contype = 't' AND condeferrable) THEN
+        SET CONSTRAINTS ALL IMMEDIATE;
+    END IF; END $$; """
+"""Checks deferred constraints early, unless a user's trigger could notice the difference."""
 
 COMMIT = b"COMMIT"
 COMMIT_ONE_PHASE = f"{SHOW_WARNINGS}; COMMIT".encode()
@@ -175,6 +181,7 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
     """
     is_startup_checkpoint: bool = False
     """No checkpoint has followed the start, so `next_xid` is the first xid assigned since."""
+    version: int = 0
 
     @property
     def identity(self) -> str:
@@ -185,7 +192,7 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
         recovery, system, timeline, synchronous, slots, database, process, backend_start, *rest = (
             reply.rows[0]
         )
-        incarnation, checkpoint, stats_reset = rest or (None, None, None)
+        incarnation, checkpoint, stats_reset, version = rest or (None,) * 4
         epoch, xid, at_startup = (checkpoint or "0:0:false").split(":")
         return cls(
             in_recovery=recovery == "t",
@@ -200,6 +207,7 @@ class PostgresServerInfo(msgspec.Struct, frozen=True):
             next_xid=(int(epoch) << 32) + int(xid),
             stats_reset_us=int(stats_reset or 0),
             is_startup_checkpoint=at_startup == "true",
+            version=int(version or 0),
         )
 
 
@@ -347,15 +355,15 @@ def prepare(xid: Xid) -> bytes:
     )
 
 
-def check_and_prepare(xid: Xid, login_role: bytes, *, unlock: bool) -> bytes:
-    """Build the check and the PREPARE, in one message, of a branch known to have written.
+def leave_role(login_role: bytes, server_info: PostgresServerInfo) -> bytes:
+    """Extend the SQL `login_role`, so that deferred triggers still run as the user's role."""
+    return login_role if server_info.version >= 180000 else _LEAVE_ROLE % (login_role, login_role)
 
-    The reply's row starts with the marker and the xid. With `unlock`, session-level advisory locks
-    are released too.
-    """
-    check = f"{_WRITER_CHECK}, {UNLOCK}" if unlock else _WRITER_CHECK
+
+def check_and_prepare(xid: Xid, login_role: bytes) -> bytes:
+    """Build the check and PREPARE of a known writer. The reply has the marker and the xid."""
     return (
-        f"{check}; {_REPLICATE_AND_WARN}; {login_role.decode()}; "
+        f"{_WRITER_CHECK}; {login_role.decode()}; {_REPLICATE_AND_WARN}; "
         f"PREPARE TRANSACTION '{format_gid(xid)}'"
     ).encode()
 
@@ -378,11 +386,18 @@ def can_record_decision(may_write: str) -> bytes:
     ).encode()
 
 
-def commit_with_decision(xid: Xid, login_role: bytes, write: Callable[[str], str]) -> bytes:
-    """Build the message that records the decision and commits, or fails as a whole."""
+def commit_with_decision(
+    xid: Xid, login_role: bytes, write: Callable[[str], str], *, is_enlisted: bool
+) -> bytes:
+    """Build the message that records the decision and commits, or fails as a whole.
+
+    COMMIT runs the cursor after the deferred triggers, so that an abort never waits for those. The
+    reset closes it, except on an enlisted session, where an error may thus follow the commit.
+    """
+    close = "COMMIT AND CHAIN; CLOSE syncpoint_decision; " if is_enlisted else ""
     return (
-        f"SET CONSTRAINTS ALL IMMEDIATE; {login_role.decode()}; {_REPLICATE_AND_WARN}; "
-        f"SELECT {write(has_marker(xid))}; COMMIT"
+        f"{login_role.decode()}; {_REPLICATE_AND_WARN}; DECLARE syncpoint_decision NO SCROLL "
+        f"CURSOR WITH HOLD FOR SELECT {write(has_marker(xid))}; {close}COMMIT"
     ).encode()
 
 

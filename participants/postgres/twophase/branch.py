@@ -46,6 +46,7 @@ from ..sql.responses import (
     ResponseClass,
     classify_commit,
     classify_prepare,
+    is_deferred_rejection,
     is_foreign_rejection,
 )
 from ..sql.statements import InDoubtPrepare, PostgresServerInfo, PrecommitState, VolatileXid
@@ -282,14 +283,14 @@ class PostgresBranch(BranchOpener):
         session = self._take_session()
         if session is None:
             return Vote(VoteKind.ABORTED, reason=f"the connection to {self._name} was lost")
-        role = self.owner.login_role
+        role = self._leave_role(session)
         try:
             if self._needs_staged_write or write.compares_locks:
                 statement = await unprepared.stage_decision(
                     self._name, session, completer, write, role, self._commit_timeout
                 )
             else:
-                statement = statements.commit_with_decision(self.xid, role, write)
+                statement = self._decision_sql(session, write)
             # A pooler's backend may soon serve another client, so it must not be terminated.
             self.in_doubt = None if session.is_pooled else session.server_info
             reply = await session.execute(statement, self._commit_timeout)
@@ -317,7 +318,7 @@ class PostgresBranch(BranchOpener):
             or not session.is_connected
         ):
             return None
-        statement = statements.commit_with_decision(self.xid, self.owner.login_role, write)
+        statement = self._decision_sql(session, write)
 
         def deliver(callback: Callable[[object], None], reply: PostgresReply) -> None:
             result: BranchOutcome | Vote | Exception
@@ -335,6 +336,13 @@ class PostgresBranch(BranchOpener):
 
         return send
 
+    def _leave_role(self, session: ServerConnection) -> bytes:
+        return statements.leave_role(self.owner.login_role, session.server_info)
+
+    def _decision_sql(self, session: ServerConnection, write: DecisionWrite) -> bytes:
+        role, is_enlisted = self._leave_role(session), session.reset_plan is None
+        return statements.commit_with_decision(self.xid, role, write, is_enlisted=is_enlisted)
+
     def _parse_decision_reply(
         self, session: ServerConnection, reply: PostgresReply
     ) -> BranchOutcome | Vote:
@@ -350,7 +358,9 @@ class PostgresBranch(BranchOpener):
                     reason=votes.decision_rejected_reason(self._name),
                     retryable=True,
                 )
-            return votes.no_vote(self._name, self.xid, reply)
+            # On an enlisted session, a cancellation or a failing server may follow the commit.
+            if session.reset_plan is not None or not reply.sqlstate.startswith(("5", "XX")):
+                return votes.no_vote(self._name, self.xid, reply)
         raise DatabaseUnavailable(f"{self._name} was lost at the commit ({reply})")
 
     def prepare_nowait(
@@ -389,8 +399,7 @@ class PostgresBranch(BranchOpener):
 
         def send(on_vote: VoteCallback) -> None:
             self.in_doubt = session.server_info
-            role, unlock = self.owner.login_role, session.can_reset_briefly()
-            statement = statements.check_and_prepare(self.xid, role, unlock=unlock)
+            statement = statements.check_and_prepare(self.xid, self._leave_role(session))
             on_reply = partial(self._on_prepare_reply, session, partial(deliver, on_vote))
             session.send(statement, on_reply, self._commit_timeout)
 
@@ -484,7 +493,7 @@ class PostgresBranch(BranchOpener):
             if self._is_unused:
                 self._release_session()
                 return Verdict.COMMIT, "", False
-            state = await self._run_precommit_check(session)
+            state = await self._run_precommit_check(session, keeps_role=True)
         except votes.BranchRejected as rejection:
             votes.log_rejection(self._name, self.xid, rejection.log_reason)
             return Verdict.ABORT, rejection.vote.reason, rejection.vote.retryable
@@ -506,7 +515,9 @@ class PostgresBranch(BranchOpener):
                 )
         vote = votes.no_vote(self._name, self.xid, reply)
         rejected_by_only_server = state.foreign_servers == 1 and is_foreign_rejection(reply)
-        if state.has_foreign_writes and not rejected_by_only_server:
+        if state.has_foreign_writes and not (
+            rejected_by_only_server or is_deferred_rejection(reply)
+        ):
             raise DatabaseUnavailable(f"{vote.reason}, and {votes.FOREIGN_WRITES_WARNING}")
         return Verdict.ABORT, vote.reason, vote.retryable
 
@@ -562,7 +573,12 @@ class PostgresBranch(BranchOpener):
         return session
 
     async def _run_precommit_check(
-        self, session: ServerConnection, first: bytes = b"", *, expects_prepare: bool = False
+        self,
+        session: ServerConnection,
+        first: bytes = b"",
+        *,
+        expects_prepare: bool = False,
+        keeps_role: bool = False,
     ) -> PrecommitState:
         """Run the SQL `first`, then check that the branch can commit and make it ready.
 
@@ -573,7 +589,7 @@ class PostgresBranch(BranchOpener):
             state = await self._checker.check(
                 session,
                 self._terms,
-                self.owner.login_role,
+                b"" if keeps_role else self._leave_role(session),
                 is_called=self._is_called,
                 timeout=self._commit_timeout,
                 first=first,

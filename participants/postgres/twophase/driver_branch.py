@@ -155,12 +155,10 @@ class DriverBranch(PostgresBranch):
             raise votes.BranchRejected(self._describe_early_end(session), votes.RAW_COMMIT)
 
     async def _run_precommit_check(
-        self, session: ServerConnection, first: bytes = b"", *, expects_prepare: bool = False
+        self, session: ServerConnection, first: bytes = b"", **options: bool
     ) -> PrecommitState:
         try:
-            return await super()._run_precommit_check(
-                session, first, expects_prepare=expects_prepare
-            )
+            return await super()._run_precommit_check(session, first, **options)
         except votes.BranchRejected as rejection:
             if self._driver_session.is_aborted:
                 reason = f"a statement on {self._name} failed and the error was swallowed"

@@ -121,8 +121,9 @@ async def stage_decision(
     Raises:
         BranchRejected: Nothing was committed. The caller must roll the branch back.
     """
-    # Deferred triggers run first, since they may be slow and other processes wait for the locks.
-    setup = statements.CHECK_CONSTRAINTS + idle_timeout_sql(VERIFY_SECONDS).encode() + login_role
+    # Constraints come first, since they may be slow and other processes wait for the locks.
+    idle_timeout = idle_timeout_sql(VERIFY_SECONDS).encode()
+    setup = statements.CHECK_BUILT_IN_CONSTRAINTS + idle_timeout + login_role
     for statement in (setup, write.lock_sql().encode()):  # not all drivers return a script's rows
         reply = await session.execute(statement, timeout)
         if not reply.succeeded:

@@ -220,8 +220,8 @@ class PrecommitChecker:
     ) -> PrecommitState:
         """Run the SQL `first`, then return the state of the session's open branch.
 
-        Afterwards the login role is the current role, and the commit will wait for synchronous
-        standbys. `timeout` limits deferred work such as constraint triggers, in seconds.
+        Afterwards the commit will wait for synchronous standbys. The SQL `login_role`, if given,
+        restores the login role. `timeout` limits deferred work such as triggers, in seconds.
 
         With `expects_prepare`, the state of a branch that has an xid may omit foreign tables and
         cursors, so it must not be used for a one-phase commit.
@@ -234,9 +234,8 @@ class PrecommitChecker:
         )
         if state.marker != str(terms.xid):
             raise BranchRejected(raw_commit_reason(self._name), RAW_COMMIT)
-        # Deferred constraints must fail here before foreign servers commit.
-        if not state.login_role or state.has_foreign_writes:
-            await self._execute(session, statements.CHECK_CONSTRAINTS + login_role, timeout)
+        if login_role and not state.login_role:
+            await self._execute(session, login_role, timeout)
         if not state.is_same_server:
             try:
                 await self._identify(session)
