@@ -35,7 +35,12 @@ from .diagnostics.read_only_session import open_read_only
 from .driver_reports import is_transient_driver_error
 from .resource_manager import PostgresResourceManager
 from .sql.replication import UNCONFIRMED
-from .sql.responses import DatabaseUnavailable, PostgresReply, is_configuration_error
+from .sql.responses import (
+    DatabaseUnavailable,
+    PostgresReply,
+    abort_if_unavailable,
+    is_configuration_error,
+)
 
 CLOSE_TIMEOUT = 1.0
 """Seconds for which `close` waits for a running operation before it raises."""
@@ -63,7 +68,8 @@ class PostgreSQLBarriers:
         self, row: BarrierRow, *, timeout: float
     ) -> Callable[[Any], BarrierTransaction]:
         """Return a factory of barrier transactions on the step's own connection or session."""
-        table = await self._get_table()
+        with abort_if_unavailable():
+            table = await self._get_table()
         return partial(BarrierTransaction, self._name, table, row, time.monotonic() + timeout)
 
     async def close(self, row: BarrierRow) -> bytes | None:

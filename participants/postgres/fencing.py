@@ -44,7 +44,12 @@ from . import fence_table
 from .enlistment import Enlistment
 from .fence_table import TABLE, FenceTables
 from .managed.base import is_transient
-from .sql.responses import DatabaseUnavailable, is_configuration_error, is_retryable
+from .sql.responses import (
+    DatabaseUnavailable,
+    abort_if_unavailable,
+    is_configuration_error,
+    is_retryable,
+)
 from .twophase.completion import BranchCompleter
 
 TABLES_CACHE_SECONDS = 5.0
@@ -213,7 +218,8 @@ class PostgresFences:
             or cached[0] is not manager
             or now > self._cached_at + TABLES_CACHE_SECONDS
         ):
-            tables = await self._find_tables()
+            with abort_if_unavailable():
+                tables = await self._find_tables()
             if not tables.usable:
                 raise ConfigurationError(self._missing_table_message())
             self._cached_tables, self._cached_at = (manager, tables), now

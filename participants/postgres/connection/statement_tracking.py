@@ -1,11 +1,15 @@
-"""Track the statements that users run on a session, for its reset and for timeout messages."""
+"""Track the statements that users run on a session, for its reset and for timeout messages.
+
+Statements that would end the transaction are found here too, before they are sent.
+"""
 
 from __future__ import annotations
 
 import re
 import weakref
 from collections import deque
-from collections.abc import Mapping, ValuesView
+from collections.abc import Iterator, Mapping, ValuesView
+from itertools import pairwise
 from typing import Any
 
 import msgspec
@@ -22,6 +26,65 @@ PREPARE_RETRY_INTERVAL = 1000
 _CHANGES_SESSION = re.compile(r"\bprepare\b|search_path", re.IGNORECASE)
 _PLAIN_VALUES = (tuple, list, ValuesView)
 _TRANSACTION_SCOPED = re.compile(r"\b(?:local|true)\b", re.IGNORECASE)
+# These match lowercase text. The first two only select the texts that need a closer look.
+_MAY_END = re.compile(r"[;/\n\r][ \t\f\v]*+(?:commit|end|prepare|rollback|abort)\b")
+_MAY_SET_MODES = re.compile(r"isolation|read(?:\s+only|\s*[/-][*-])|transaction_read_only")
+_LETTER = r"a-z_\x80-\U0010ffff"
+_ESCAPE_STRING = r"(?:'(?:[^'\\]|\\.)*+'(?:\s|--[^\n\r]*+)*+)++"
+_TOKEN = re.compile(
+    rf"""--[^\n\r]*+|/\*|[eE]{_ESCAPE_STRING}|'[^']*+'|"[^"]*+"|[;(]"""
+    rf"|(\$(?:[A-Z{_LETTER}][A-Z0-9{_LETTER}]*+)?\$).*?\1|[A-Z{_LETTER}][A-Z0-9${_LETTER}]*+",
+    re.DOTALL,
+)
+_LEGACY_TOKEN = re.compile(f"{_ESCAPE_STRING}|{_TOKEN.pattern}", re.DOTALL)
+_COMMENT_DELIMITER = re.compile(r"/\*|\*/")
+
+
+def _split_statements(text: str, *, standard_strings: bool) -> Iterator[list[str]]:
+    """Yield the lowercase tokens of each statement; of the last one, only the first three."""
+    pattern, last_start = _TOKEN if standard_strings else _LEGACY_TOKEN, text.rfind(";")
+    tokens: list[str] = []
+    position = 0
+    while (position <= last_start or len(tokens) < 3) and (match := pattern.search(text, position)):
+        token, position = match[0], match.end()
+        if token == "/*":
+            depth = 1
+            while depth and (delimiter := _COMMENT_DELIMITER.search(text, position)):
+                depth, position = depth + (1 if delimiter[0] == "/*" else -1), delimiter.end()
+        elif token == ";":
+            yield tokens
+            tokens = []
+        elif not token.startswith("--"):
+            tokens.append(token.lower())
+    yield tokens
+
+
+def find_transaction_end(query: object, *, standard_strings: bool) -> str:
+    """Return "COMMIT" if the query would commit, "ROLLBACK" if it would only roll back, or ""."""
+    found, is_in_body = "", False
+    for tokens in _split_statements(_without_values(query), standard_strings=standard_strings):
+        match tokens:
+            case [] | ["prepare", "transaction", "as" | "(", *_]:
+                pass
+            case _ if found:  # it follows a ROLLBACK, and so would commit on its own
+                return "COMMIT"
+            case ["end", *_] if is_in_body:
+                is_in_body = False
+            case ["commit" | "end", *_] | ["prepare", "transaction", *_]:
+                return "COMMIT"
+            case ["rollback" | "abort", *rest] if "to" not in rest:
+                found = "ROLLBACK"
+            case ["create", *rest] if "function" in rest[:3] or "procedure" in rest[:3]:
+                is_in_body = ("begin", "atomic") in pairwise(rest) and rest[-2:] != [
+                    "atomic",
+                    "end",
+                ]
+    return found
+
+
+def may_set_modes(query: object) -> bool:
+    """Return True if the query may choose an isolation level or make the transaction read-only."""
+    return _MAY_SET_MODES.search(_without_values(query).lower()) is not None
 
 
 class StatementCache:
@@ -49,7 +112,8 @@ class StatementCache:
         self.has_changed_threshold = self.was_resized = False
         self._first_counts: dict[int, int] = {}
         """Number of branches that began with a statement, by hash of text and parameter types."""
-        self._known_texts: set[int] = set()
+        self._known_texts: dict[int, bool] = {}
+        """The result of `record`, by hash of a text that needs no thorough reset."""
         self._has_changed_search_path = False
         self._migrations_seen = StatementCache._migrations
 
@@ -108,20 +172,22 @@ class StatementCache:
             or (count - threshold) % PREPARE_RETRY_INTERVAL > 0
         )
 
-    def record(self, query: object, parameters: object) -> None:
-        """Record a statement that is about to run."""
+    def record(self, query: object, parameters: object) -> bool:
+        """Record a statement before it runs; return True if it may control the transaction."""
         if parameters is not None:
             self._record_parameters(query, parameters)
         key = hash(query if isinstance(query, str | bytes) else repr(query))
-        if key in self._known_texts:
-            return
+        if (may_control := self._known_texts.get(key)) is not None:
+            return may_control
         self.needs_thorough_reset = True
         text = _searchable_text(query)
-        if _CHANGES_SESSION.search(text) and self._record_change(text):
-            return
-        if len(self._known_texts) >= MAX_KNOWN_TEXTS:
-            self._known_texts.clear()
-        self._known_texts.add(key)
+        lowered = f";{text.lower()}"
+        may_control = bool(_MAY_END.search(lowered) or _MAY_SET_MODES.search(lowered))
+        if not (_CHANGES_SESSION.search(text) and self._record_change(text)):
+            if len(self._known_texts) >= MAX_KNOWN_TEXTS:
+                self._known_texts.clear()
+            self._known_texts[key] = may_control
+        return may_control
 
     def forget_texts(self) -> None:
         """Treat every text as new again: one that failed has not shown what it leaves behind."""

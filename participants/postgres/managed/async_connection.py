@@ -11,14 +11,20 @@ from typing import Any, NoReturn, TypeVar
 import psycopg
 from psycopg import AsyncConnection, AsyncCursor, AsyncTransaction
 from psycopg.abc import Params, PQGen, Query
-from psycopg.pq import Format, PipelineStatus, TransactionStatus
+from psycopg.pq import Format, TransactionStatus
 from psycopg.rows import Row
 
 from ..connection.channel import FOREIGN_LOOP
 from ..connection.exchanges import ExchangeTimeout
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
 from .await_tracking import track_methods, tracked_cursor_class
-from .base import CANCEL_TIMEOUT, DEADLINE_PASSED, BaseManagedConnection, reject_method
+from .base import (
+    CANCEL_TIMEOUT,
+    DEADLINE_PASSED,
+    BaseManagedConnection,
+    empty_exchange,
+    reject_method,
+)
 
 _T = TypeVar("_T")
 
@@ -93,13 +99,18 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
             self._end_first_exchange(first, arguments)
         return gen if statement is None else statement.restart()
 
+    async def _wait_for_begin(self) -> None:
+        if not self.has_begun:
+            async with self.lock:
+                await self.wait(empty_exchange())
+
     @asynccontextmanager
     async def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
     ) -> AsyncIterator[AsyncTransaction]:
         """Run the block in a savepoint, which is rolled back if the block raises."""
         savepoint = _AsyncSavepoint(self, savepoint_name, force_rollback)
-        if self.pgconn.pipeline_status != PipelineStatus.OFF:
+        if self.is_in_pipeline:
             async with self.pipeline(), savepoint, self.pipeline():
                 yield savepoint
         else:

@@ -7,12 +7,18 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable
+from contextlib import aclosing
 from functools import lru_cache, partial, wraps
 from operator import attrgetter
 from typing import Any
 
+from psycopg import AsyncServerCursor
+
 from syncpoint.coordinator.transaction.unawaited import format_call
 
+from .base import derive_class
+
+_TRACKER = "connection.terms.handed_out"
 CURSOR_METHODS = (
     *("execute", "executemany", "stream", "copy", "results", "set_result"),
     *("fetchone", "fetchmany", "fetchall", "scroll"),
@@ -63,6 +69,23 @@ def _instruction_offset(generator: Any) -> int | None:
 @lru_cache(maxsize=100)
 def tracked_cursor_class(cls: type) -> type:
     """Return a subclass of the cursor class whose asynchronous methods are tracked."""
-    methods = track_methods(cls, CURSOR_METHODS, "connection.terms.handed_out")
-    names = {"__slots__": (), "__module__": cls.__module__, "__qualname__": cls.__qualname__}
-    return type(cls.__name__, (cls,), {**names, **methods})
+    original: Any = cls
+
+    @wraps(original.stream)
+    async def stream(self: Any, *args: Any, **options: Any) -> Any:
+        await self.connection._wait_for_begin()
+        async with aclosing(original.stream(self, *args, **options)) as rows:
+            async for row in rows:
+                yield row
+
+    @wraps(original.execute)
+    async def execute(self: Any, *args: Any, **options: Any) -> Any:
+        await self.connection._wait_for_begin()
+        return await original.execute(self, *args, **options)
+
+    methods = track_methods(cls, CURSOR_METHODS, _TRACKER)
+    # These two reject a pipeline before they take the lock, so they could meet that of BEGIN.
+    methods["stream"] = _track_method(stream, _TRACKER)
+    if issubclass(cls, AsyncServerCursor):
+        methods["execute"] = _track_method(execute, _TRACKER)
+    return derive_class(cls, methods)

@@ -33,7 +33,7 @@ from psycopg.pq.abc import PGcancelConn
 from psycopg.rows import Row
 
 from syncpoint.coordinator.engine.limiter import ConcurrencySlot
-from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.model import Xid
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_branch
@@ -45,7 +45,12 @@ from ..connection.exchanges import ExchangeTimeout, run_blocking, send_cancel_re
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange, UserStatement
 from ..connection.psycopg_objects import copy_factories
 from ..connection.server_connection import ServerConnection
-from ..connection.statement_tracking import RunningStatement, StatementCache
+from ..connection.statement_tracking import (
+    RunningStatement,
+    StatementCache,
+    find_transaction_end,
+    may_set_modes,
+)
 from ..sql.responses import IN_FAILED_TRANSACTION, is_retryable
 from ..sql.statements import has_written
 from .before_begin import InfoBeforeBegin, PGconnBeforeBegin
@@ -55,6 +60,8 @@ logger = logging.getLogger("syncpoint.postgres")
 CANCEL_TIMEOUT = 5.0
 DEADLINE_PASSED = "the transaction's deadline has passed"
 NOT_CANCELLED = "the running statement on %s was not cancelled: %s"
+RAW_COMMIT = "a COMMIT, ROLLBACK or RESET ALL was sent as text"
+RAW_COMMIT_FIX = "leave the end to the transactional function, and use savepoints inside it"
 _CLIENT_CURSORS = (psycopg.ClientCursor, psycopg.AsyncClientCursor)
 _BUSY_OR_LOST = (TransactionStatus.ACTIVE, TransactionStatus.UNKNOWN)
 _cancel_tasks: set[asyncio.Task[None]] = set()
@@ -120,8 +127,10 @@ class BaseManagedConnection(BaseConnection[Row]):
         self.failure_is_retryable = False
         self.rollback_reason = ""
         """Why the branch must not commit even if the server would allow it; empty otherwise."""
+        self.has_raw_end = False
+        """True once the user has ended the branch, or tried to. Further statements are rejected."""
         self.has_changed_modes = False
-        """True if a SET may have changed the transaction's modes."""
+        """True if a statement may have changed the transaction's modes."""
         self.has_written = False
         """True if the branch is known to have an xid. False proves nothing."""
         self.deferred_begin: DeferredBegin | None = None
@@ -206,6 +215,11 @@ class BaseManagedConnection(BaseConnection[Row]):
         )
 
     @property
+    def is_in_pipeline(self) -> bool:
+        """True in a pipeline of the user's, as opposed to the one that sends BEGIN."""
+        return self.has_begun and self._session.pgconn.pipeline_status != PipelineStatus.OFF
+
+    @property
     def closed(self) -> bool:
         """True once the transaction is over, though the session may serve others."""
         return bool(self._end_reason) or super().closed
@@ -240,6 +254,8 @@ class BaseManagedConnection(BaseConnection[Row]):
                 or self.pgconn.transaction_status in _BUSY_OR_LOST
             )
             if not self._end_reason:
+                if self.has_begun and self.pgconn.transaction_status == TransactionStatus.IDLE:
+                    self.report_early_end()
                 self._end_reason = reason
                 self._on_end()
         return was_idle
@@ -303,19 +319,53 @@ class BaseManagedConnection(BaseConnection[Row]):
         with self._guard:
             now = self._exchange_started_at = self.terms.loop.time()
             usable = self._is_usable_at(now)
-            if usable:
-                if query is not None:
-                    self._session.statement_cache.record(query, parameters)
+            is_rejected = usable and not self._admit(query, parameters)
+            if usable and not is_rejected:
                 in_pipeline = self.pgconn.pipeline_status != PipelineStatus.OFF
                 display_text = "COPY" if is_copy and parameters else query
                 self._running.record(cursor, display_text, in_pipeline=in_pipeline)
                 self._waiting += 1
-        if not usable:
+            elif is_rejected and not self.has_begun and not self._waiting:
+                del self.pgconn  # BEGIN is still deferred
+        if is_rejected or not usable:
             gen.close()
             self._check_usable()
+            raise TransactionAborted(self.rollback_reason)
         if self.terms.admission is not None:
             self.terms.admission.busy(now)
         return arguments
+
+    def _admit(self, query: object, parameters: object) -> bool:
+        """Record a statement, if any. Return False, and vote no, if it could commit something."""
+        if self.has_begun and self.pgconn.transaction_status == TransactionStatus.IDLE:
+            self.report_early_end()
+        if query is None:
+            return True
+        if self.has_raw_end:
+            return False
+        if not self._session.statement_cache.record(query, parameters):
+            return True
+        self.has_changed_modes |= may_set_modes(query)
+        is_standard = self.pgconn.parameter_status(b"standard_conforming_strings") != b"off"
+        end = find_transaction_end(query, standard_strings=is_standard)
+        if end:
+            self.has_raw_end = True
+            effect = "ended its work" if end == "ROLLBACK" else "that text was not run"
+            self.mark_rollback_only(
+                f"a COMMIT or ROLLBACK was sent as text to {self.terms.participant}, and {effect}: "
+                f"{RAW_COMMIT_FIX}"
+            )
+        return end != "COMMIT"
+
+    def report_early_end(self) -> None:
+        """Vote no and warn: the branch was ended in a way that `_admit` cannot see, as by libpq."""
+        if not self.has_raw_end:
+            self.has_raw_end, name = True, self.terms.participant
+            reason = raw_commit_reason(name)
+            self.mark_rollback_only(reason)
+            log_branch(
+                logger, logging.WARNING, name, self.terms.xid, "raw-commit", "%s: %s", reason=reason
+            )
 
     def begin_blocking(self) -> None:
         """Send a deferred BEGIN from this thread. If that fails, vote no and raise."""
@@ -448,6 +498,25 @@ class BaseManagedConnection(BaseConnection[Row]):
             f"{self._end_reason}. "
             "Ask for a new one, with `participant.connection()`, inside a running transaction"
         )
+
+
+def raw_commit_reason(name: str) -> str:
+    """Explain that the session has left its branch, or that the branch's marker has disappeared."""
+    return (
+        f"{RAW_COMMIT} to {name}, so that part of the work may no longer be in the transaction: "
+        f"{RAW_COMMIT_FIX}; reset settings one by one"
+    )
+
+
+def derive_class(cls: type, methods: Mapping[str, Any]) -> type:
+    """Return a subclass of the same name and layout, to which an instance can be switched."""
+    names = {"__slots__": (), "__module__": cls.__module__, "__qualname__": cls.__qualname__}
+    return type(cls.__name__, (cls,), {**names, **methods})
+
+
+def empty_exchange() -> PQGen[None]:
+    """Send nothing, other than a deferred BEGIN."""
+    yield from ()
 
 
 def is_transient(error: psycopg.Error) -> bool:

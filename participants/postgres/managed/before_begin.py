@@ -12,7 +12,7 @@ import sys
 from typing import TYPE_CHECKING, Any
 
 from psycopg import ConnectionInfo
-from psycopg.pq import TransactionStatus
+from psycopg.pq import PipelineStatus, TransactionStatus
 
 
 def _is_read_by_user() -> bool:
@@ -46,6 +46,10 @@ class InfoBeforeBegin(ConnectionInfo):
             if _is_read_by_user():
                 self._managed.begin_blocking()
             return self._managed.pgconn
+
+    @property
+    def pipeline_status(self) -> PipelineStatus:
+        return super().pipeline_status if self._managed.has_begun else PipelineStatus.OFF
 
     @property
     def transaction_status(self) -> TransactionStatus:

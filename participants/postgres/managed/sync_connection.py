@@ -11,13 +11,14 @@ import socket
 import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from functools import lru_cache
 from types import TracebackType
 from typing import Any, NoReturn, TypeVar
 
 import psycopg
-from psycopg import Connection, Transaction
+from psycopg import Connection, ServerCursor, Transaction
 from psycopg.abc import PQGen
-from psycopg.pq import PipelineStatus, TransactionStatus
+from psycopg.pq import TransactionStatus
 from psycopg.rows import Row
 
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
@@ -30,6 +31,8 @@ from .base import (
     DEADLINE_PASSED,
     BaseManagedConnection,
     BranchContext,
+    derive_class,
+    empty_exchange,
     reject_method,
 )
 
@@ -75,8 +78,10 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
         except psycopg.Error as error:
             self._record_failure(error)
             raise
-        except BaseException:  # Ctrl-C, or another exception from a signal handler
-            self._interrupt(gen)
+        except BaseException as error:
+            # Ctrl-C or a signal handler interrupts an exchange. Its own errors have finished it.
+            if not isinstance(error, Exception) or getattr(gen, "gi_frame", gen) is not None:
+                self._interrupt(gen)
             raise
         finally:
             self._end_exchange()
@@ -116,13 +121,18 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
         with self._begin_lock:
             super().begin_blocking()
 
+    def _wait_for_begin(self) -> None:
+        if not self.has_begun:
+            with self.lock:
+                self.wait(empty_exchange())
+
     @contextmanager
     def transaction(
         self, savepoint_name: str | None = None, force_rollback: bool = False
     ) -> Iterator[Transaction]:
         """Run the block in a savepoint, which is rolled back if the block raises."""
         savepoint = _SyncSavepoint(self, savepoint_name, force_rollback)
-        if self.pgconn.pipeline_status != PipelineStatus.OFF:
+        if self.is_in_pipeline:
             with self.pipeline(), savepoint, self.pipeline():
                 yield savepoint
         else:
@@ -132,7 +142,11 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
     def cursor(self, *args: Any, **options: Any) -> Any:
         """Create a cursor, unless the connection is no longer usable."""
         self._check_usable()
-        return self._track_cursor(super().cursor(*args, **options))
+        cursor = super().cursor(*args, **options)
+        if not self.has_begun:
+            cursor_class: Any = type(cursor)
+            cursor.__class__ = _cursor_class_before_begin(cursor_class)
+        return self._track_cursor(cursor)
 
     def __enter__(self) -> ManagedSyncConnection[Row]:
         return self
@@ -205,6 +219,22 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
             self.abandon("a statement was interrupted and did not end in time")
             if not isinstance(error, Exception):
                 raise
+
+
+@lru_cache(maxsize=100)
+def _cursor_class_before_begin(cls: Any) -> type:
+    """Make the methods that reject a pipeline wait until that of BEGIN has ended."""
+
+    def stream(self: Any, *args: Any, **options: Any) -> Iterator[Any]:
+        self.connection._wait_for_begin()
+        yield from cls.stream(self, *args, **options)
+
+    def execute(self: Any, *args: Any, **options: Any) -> Any:
+        self.connection._wait_for_begin()
+        return cls.execute(self, *args, **options)
+
+    declares = {"execute": execute} if issubclass(cls, ServerCursor) else {}
+    return derive_class(cls, {"stream": stream, **declares})
 
 
 class _SyncSavepoint(Transaction):

@@ -7,11 +7,13 @@ connection was lost, is in doubt whatever it says.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import StrEnum
 
 import msgspec
 
-from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 
 
 class DatabaseUnavailable(TransactionError):
@@ -23,6 +25,15 @@ class DatabaseUnavailable(TransactionError):
 
 class ServerUnresponsive(DatabaseUnavailable):
     """The server accepts connections but does not respond, like an exhausted pooler."""
+
+
+@contextmanager
+def abort_if_unavailable() -> Iterator[None]:
+    """Turn an outage during an application's call into a retryable `TransactionAborted`."""
+    try:
+        yield
+    except DatabaseUnavailable as error:
+        raise TransactionAborted(str(error), retryable=True) from error
 
 
 class PostgresReply(msgspec.Struct, frozen=True):

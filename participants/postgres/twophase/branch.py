@@ -556,8 +556,9 @@ class PostgresBranch(BranchOpener):
         status = session.pgconn.transaction_status
         rejection = None
         if managed.rollback_reason:
+            log_reason = votes.RAW_COMMIT if managed.has_raw_end else votes.STATEMENT_FAILED
             rejection = votes.BranchRejected(
-                managed.rollback_reason, retryable=managed.failure_is_retryable
+                managed.rollback_reason, log_reason, retryable=managed.failure_is_retryable
             )
         elif status == TransactionStatus.INERROR:
             rejection = votes.BranchRejected(
@@ -565,8 +566,6 @@ class PostgresBranch(BranchOpener):
                 f"{managed.failure}",
                 retryable=managed.failure_is_retryable,
             )
-        elif status == TransactionStatus.IDLE and managed.has_begun:
-            rejection = votes.BranchRejected(votes.raw_commit_reason(self._name), votes.RAW_COMMIT)
         if rejection is not None:
             await self._reset_and_release(session)
             raise rejection
@@ -631,7 +630,11 @@ class PostgresBranch(BranchOpener):
             if session.is_connected and status != TransactionStatus.IDLE:
                 session.statement_cache.forget(session.raw)
                 end = statements.COMMIT if session.is_pinned else statements.ROLLBACK
-                await session.execute(end, ROLLBACK_TIMEOUT)
+                if status == TransactionStatus.INTRANS and not session.is_pinned:
+                    end = statements.CHECK_AND_ROLLBACK
+                reply = await session.execute(end, ROLLBACK_TIMEOUT)
+                if reply.rows == (("",),) and self.managed is not None:  # the marker is gone
+                    self.managed.report_early_end()
                 if session.reset_plan is None and session.is_clean:
                     await session.deallocate_for_owner(ROLLBACK_TIMEOUT)
             elif session.is_connected and session.needs_reset:  # the server has already rolled back

@@ -313,9 +313,13 @@ class BranchCompleter:
         return [Branch(xid, self._name) for xid in xids if xid is not None and xid.log == log]
 
     async def execute(self, statement: bytes) -> PostgresReply:
-        """Run a statement in its own transaction, outside any branch."""
-        async with self._checkout() as connection:
-            return await connection.execute(statement)
+        """Run an idempotent statement in its own transaction, outside any branch."""
+        for _ in range(3):  # a dead connection empties its pool, and there are two pools
+            async with self._checkout() as connection:
+                reply = await connection.execute(statement)
+                if not connection.found_dead:
+                    break
+        return reply
 
     async def _resolve_missing_on_commit(
         self, connection: ServerConnection, branch: Branch, token: PostgresBranchToken | None

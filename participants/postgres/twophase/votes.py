@@ -31,7 +31,9 @@ from syncpoint.coordinator.model import BranchOutcome, BranchOutcomeKind, Vote, 
 from syncpoint.coordinator.runtime.log_setup import log_branch
 
 from ..connection.server_connection import ServerConnection
+from ..managed.base import RAW_COMMIT as RAW_COMMIT
 from ..managed.base import BranchContext
+from ..managed.base import raw_commit_reason as raw_commit_reason
 from ..sql import statements
 from ..sql.replication import UNCONFIRMED
 from ..sql.responses import DatabaseUnavailable, PostgresReply, is_retryable
@@ -97,7 +99,6 @@ STATEMENT_FAILED = "a statement failed, or the connection was lost"
 FOREIGN_WRITES_WARNING = (
     "its writes through foreign tables may have been committed: check those databases"
 )
-RAW_COMMIT = "a COMMIT, ROLLBACK or RESET ALL was sent as text"
 
 
 class BranchRejected(Exception):
@@ -120,15 +121,6 @@ def reject_failed_check(name: str, reply: PostgresReply) -> BranchRejected:
     """Build the rejection of a branch whose query before the vote has failed."""
     retryable = not reply.connected or is_retryable(reply.sqlstate)
     return BranchRejected(f"{name} was lost before it prepared: {reply}", retryable=retryable)
-
-
-def raw_commit_reason(name: str) -> str:
-    """Explain a no vote of a branch whose marker setting has disappeared."""
-    return (
-        f"{RAW_COMMIT} to {name}, so that part of the work may no longer be in the transaction: "
-        "leave the end to the transactional function, use `async with connection.transaction()` "
-        "for a savepoint, and reset settings one by one"
-    )
 
 
 def decision_rejected_reason(name: str) -> str:
