@@ -14,8 +14,8 @@ from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.runtime.mutex import Mutex
 
 from .connection.driver_session import DriverSession
+from .managed.external import AnyManagedConnection
 from .twophase.branch import PostgresBranch
-from .twophase.opening import AnyManagedConnection
 
 
 class Enlistment(msgspec.Struct, eq=False, dict=True):

@@ -9,11 +9,9 @@ from syncpoint.coordinator.model import TransactionId
 
 from .connection import capacity
 from .connection.pool import PostgresPool
-from .connection.server_connection import ServerConnection
 from .diagnostics.lock_waits import describe_wait
 from .twophase.branch import PostgresBranch
 from .twophase.completion import BranchCompleter
-from .twophase.driver_branch import DriverBranch
 
 
 async def describe_waits(
@@ -25,23 +23,20 @@ async def describe_waits(
 ) -> Sequence[str]:
     """Describe the wait of each statement that the transaction is running in participant `name`."""
     transactions_by_pid = {str(branch.process_id): branch.xid.transaction for branch in branches}
-
-    async def describe(session: ServerConnection, statement: str) -> str:
-        process_id = None if session.is_pooled else session.server_info.process_id
-        return await describe_wait(
-            name, statement, process_id, completer.execute, seconds, transactions_by_pid
+    waits = [
+        describe_wait(
+            name, text, branch.process_id or None, completer.execute, seconds, transactions_by_pid
         )
-
-    running = [
-        branch.running_statement for branch in branches if branch.xid.transaction == transaction
+        for branch in branches
+        if branch.xid.transaction == transaction and (text := branch.running_statement)
     ]
-    return await asyncio.gather(*(describe(*statement) for statement in running if statement))
+    return await asyncio.gather(*waits)
 
 
 def count_connected(branches: Collection[PostgresBranch], pool: PostgresPool) -> int:
     """Count the branches that hold a connection of `pool` or of another driver."""
     return sum(
-        isinstance(branch, DriverBranch) or (branch.owner is pool and branch.managed is not None)
+        branch.is_on_driver or (branch.owner is pool and branch.managed is not None)
         for branch in branches
     )
 

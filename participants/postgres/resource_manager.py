@@ -29,7 +29,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from . import open_branches
 from .connection import capacity
 from .connection.backend_limit import BackendLimit
-from .connection.driver_session import DriverSession
+from .connection.driver_session import AnySession, DriverSession
 from .connection.engine_limits import PoolLimits
 from .connection.factory import ConnectionFactory
 from .connection.identity_cache import IdentityCache
@@ -40,7 +40,13 @@ from .enlistment import Enlistment
 from .fencing import PostgresFences
 from .managed.async_connection import ManagedAsyncConnection
 from .managed.base import BranchContext
-from .managed.external import ExternalConnection, check_role, check_server, managed_class_for
+from .managed.external import (
+    AnyManagedConnection,
+    ExternalConnection,
+    check_role,
+    check_server,
+    managed_class_for,
+)
 from .managed.sync_connection import ManagedSyncConnection
 from .sql import statements
 from .sql.incarnations import IncarnationTracker
@@ -49,8 +55,7 @@ from .sql.statements import BeginOptions, InDoubtPrepare, PostgresServerInfo
 from .twophase import clones, votes
 from .twophase.branch import PostgresBranch
 from .twophase.completion import BranchCompleter
-from .twophase.driver_branch import DriverBranch
-from .twophase.opening import AnyManagedConnection, SessionOwner
+from .twophase.connections import SessionOwner
 from .twophase.slots import PreparedSlots
 from .twophase.votes import PrecommitChecker
 
@@ -277,22 +282,18 @@ class PostgresResourceManager:
             await self._reject_clone(session.server_info)
             self._identities.add(session.driver.identity_key, session.server_info)
             terms = await self._enlist_branch(transaction, entry)
-            branch = DriverBranch(session, transaction, terms, self._checker, self.completer)
+            managed_class = (
+                ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
+            )
+            branch = PostgresBranch(self.pool, terms.xid, terms, managed_class, self._checker)
             entry.driver = session
             self._register(transaction, entry, branch)
             try:
-                await branch.start(self._options_for(transaction))
+                options = self._options_for(transaction)
+                await branch.begin_on_driver(session, options, transaction, self.completer)
             except TransactionAborted:
                 if session.found_dead:  # the branch can still begin on another connection
                     entry.driver = None
-                    managed_class = (
-                        ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
-                    )
-                    unbegun = PostgresBranch(
-                        session, terms.xid, terms, managed_class, self._checker
-                    )
-                    self._register(transaction, entry, unbegun)
-                    session.release(session)
                 raise
 
         entry = await self._open_once(transaction, open_branch)
@@ -563,7 +564,7 @@ class PostgresResourceManager:
         self._accept_server(session)
         return session
 
-    def _accept_server(self, session: ServerConnection) -> None:
+    def _accept_server(self, session: AnySession) -> None:
         """Record the session's server, or close the session and raise if it is the wrong one."""
         info = session.server_info
         if info.system_identifier != self.server_info.system_identifier:

@@ -29,7 +29,7 @@ from ..sql.responses import IN_FAILED_TRANSACTION, DatabaseUnavailable, Postgres
 from ..sql.statements import PostgresServerInfo
 from .driver import ConnectionState, Driver
 from .identity_cache import IdentityCache
-from .server_connection import RESPONSE_TIMEOUT, ServerConnection
+from .server_connection import RESPONSE_TIMEOUT, ServerConnection, parse_server_info
 
 DECLARE_GUARD = (
     "DECLARE syncpoint_guard CURSOR WITH HOLD FOR SELECT pg_catalog.current_setting("
@@ -61,21 +61,19 @@ def explain_foreign_loop(error: Exception) -> str:
     return ""
 
 
-class DriverSession(ServerConnection):
-    """The server session of a caller-owned connection, and its own `SessionOwner`.
+class DriverSession:
+    """The server session of a caller-owned connection; the counterpart of `ServerConnection`.
 
-    It replaces the libpq-based I/O of its base class, and has only the attributes that the vote and
-    the commit of a branch use. With `defers_guard`, the caller declares the guard before the first
-    query, so that SET TRANSACTION still works.
+    With `defers_guard`, the caller declares the guard before the first query, so that SET
+    TRANSACTION still works.
     """
 
-    login_role = b"SET LOCAL ROLE NONE"
+    server_info: PostgresServerInfo
 
     def __init__(self, driver: Driver, *, defers_guard: bool = False) -> None:
         self.driver = driver
         self.defers_guard = defers_guard
-        self.reset_plan = self.verified_log = None
-        self.is_pinned = self._interrupted = self.found_dead = False
+        self.found_dead = False
         self.participant = ""
         self.user = ""
         self.has_guard = False
@@ -104,10 +102,6 @@ class DriverSession(ServerConnection):
     @property
     def closed(self) -> bool:
         return self._is_lost or self.driver.state is ConnectionState.CLOSED
-
-    @property
-    def is_connected(self) -> bool:
-        return not self.closed
 
     def claim(self) -> bool:
         """Mark the connection as enlisted; return False if it already is."""
@@ -169,6 +163,11 @@ class DriverSession(ServerConnection):
         self._read_only_default = "on" if read_only == "on" else "off"
         self.server_info = msgspec.structs.replace(info, may_change=self.is_pooled)
 
+    async def refresh_server_info(self) -> None:
+        """As in `ServerConnection`."""
+        reply = await self.execute(self._server_info_query)
+        self.server_info = parse_server_info(reply, self.server_info)
+
     def acquire(self) -> str:
         """Give the session to the protocol; return the SQL that begins the branch.
 
@@ -182,18 +181,23 @@ class DriverSession(ServerConnection):
             text += "; SET TRANSACTION READ WRITE"
         return text
 
-    def release(self, session: ServerConnection, /) -> None:
+    def release(self) -> None:
         """Take the session back from the protocol."""
         self._released.set()
 
-    async def replace(self, session: ServerConnection, /) -> ServerConnection:
-        raise TransactionAborted(
-            "the enlisted connection was found dead when its branch began", retryable=True
-        )
+    def with_guard(self, message: bytes) -> bytes:
+        """Append the declaration of the guard to a message, unless that is deferred."""
+        if self.defers_guard:
+            return message
+        self.has_guard = True
+        return message + f"; {DECLARE_GUARD}".encode()
 
-    async def execute(
-        self, statement: bytes, seconds: float = RESPONSE_TIMEOUT, *, pin: bool = False
-    ) -> PostgresReply:
+    def without_guard(self, message: bytes) -> bytes:
+        """Prefix a message with the statement that closes the guard, if that is open."""
+        had_guard, self.has_guard = self.has_guard, False
+        return CLOSE_GUARD + message if had_guard else message
+
+    async def execute(self, statement: bytes, seconds: float = RESPONSE_TIMEOUT) -> PostgresReply:
         """Send a protocol statement. A timeout or a cancellation closes the connection."""
         if self.closed or self._is_restored:
             return PostgresReply(message="the connection is closed", connected=False)
@@ -201,8 +205,7 @@ class DriverSession(ServerConnection):
         self._is_committing = ends and statement != statements.ROLLBACK
         if self._is_committing:
             self.statement = "PREPARE TRANSACTION" if b"PREPARE TRANS" in statement else "COMMIT"
-            if self.has_guard:
-                statement, self.has_guard = CLOSE_GUARD + statement, False
+            statement = self.without_guard(statement)
         reply = PostgresReply(message=f"no answer within {seconds:.3g} s", connected=False)
         try:
             with suppress(TimeoutError):
@@ -309,6 +312,9 @@ class DriverSession(ServerConnection):
             return False
         await self.driver.end()
         return self.driver.state is ConnectionState.IDLE
+
+
+AnySession = ServerConnection | DriverSession
 
 
 async def restore_sessions(sessions: Sequence[DriverSession], _: object = None) -> None:

@@ -231,7 +231,7 @@ class ServerConnection:
             reply = await self._execute_or_raise(query)
             if not reply.connected or not reply.sqlstate:
                 break
-        self._server_info_query, self.server_info = query, _parse_server_info(reply)
+        self._server_info_query, self.server_info = query, parse_server_info(reply)
         self.is_pooled = self.server_info.process_id != self.pgconn.backend_pid
         if self.is_pooled:
             self.server_info = msgspec.structs.replace(self.server_info, may_change=True)
@@ -242,11 +242,8 @@ class ServerConnection:
         Raises:
             DatabaseUnavailable: The server did not identify itself.
         """
-        self.server_info = msgspec.structs.replace(
-            _parse_server_info(await self._execute_or_raise(self._server_info_query)),
-            synchronous_commit=self.server_info.synchronous_commit,  # not the transaction's
-            may_change=True,
-        )
+        reply = await self._execute_or_raise(self._server_info_query)
+        self.server_info = parse_server_info(reply, self.server_info)
 
     @property
     def set_role(self) -> bytes:
@@ -452,10 +449,19 @@ class ServerConnection:
         self.pgconn.finish()
 
 
-def _parse_server_info(reply: PostgresReply) -> PostgresServerInfo:
+def parse_server_info(
+    reply: PostgresReply, earlier: PostgresServerInfo | None = None
+) -> PostgresServerInfo:
+    """Read the identity of a server; `earlier` is the one that a pooler had led to before."""
     if not reply.succeeded or not reply.rows:
         raise DatabaseUnavailable(f"the server did not report its identity: {reply}")
-    return PostgresServerInfo.from_reply(reply)
+    info = PostgresServerInfo.from_reply(reply)
+    if earlier is None:
+        return info
+    # The reply may have come from a transaction, which has its own `synchronous_commit`.
+    return msgspec.structs.replace(
+        info, synchronous_commit=earlier.synchronous_commit, may_change=True
+    )
 
 
 def _until_transaction_end(results: list[PGresult]) -> list[PGresult]:

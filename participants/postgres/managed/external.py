@@ -37,7 +37,6 @@ from ..connection.psycopg_objects import detach_session
 from ..connection.server_connection import ServerConnection
 from ..sql import statements
 from ..sql.statements import PostgresServerInfo
-from ..twophase.opening import AnyManagedConnection
 from .async_connection import ManagedAsyncConnection
 from .base import (
     FORBIDDEN_METHOD_HINTS,
@@ -57,6 +56,7 @@ BLOCK_ORDER_HINT = (
 )
 
 PsycopgConnection = AsyncConnection[Any] | Connection[Any]
+AnyManagedConnection = ManagedAsyncConnection[Any] | ManagedSyncConnection[Any]
 
 
 def _as_coroutine_function(call: Callable[..., None]) -> Callable[..., Any]:

@@ -61,6 +61,11 @@ class PostgresReply(msgspec.Struct, frozen=True):
     def succeeded(self) -> bool:
         return self.connected and not self.sqlstate
 
+    @property
+    def is_transient(self) -> bool:
+        """True if a retry of the transaction may succeed after this failure."""
+        return not self.connected or is_retryable(self.sqlstate)
+
     def __str__(self) -> str:
         if self.sqlstate:
             return f"{self.message} (SQLSTATE {self.sqlstate})"

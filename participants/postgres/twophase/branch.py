@@ -22,9 +22,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
-from psycopg.pq import TransactionStatus
-
-from syncpoint.coordinator.errors import ProtocolError, TransactionError
+from syncpoint.coordinator.errors import ProtocolError, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import (
     FINISHED,
     BranchOutcome,
@@ -36,9 +34,13 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.coordinator.participant import SendRequest
+from syncpoint.coordinator.runtime.mutex import Mutex
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from ..connection.driver_session import AnySession, DriverSession
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
+from ..managed.external import AnyManagedConnection
 from ..sql import statements
 from ..sql.responses import (
     DatabaseUnavailable,
@@ -52,22 +54,20 @@ from ..sql.responses import (
 from ..sql.statements import InDoubtPrepare, PostgresServerInfo, PrecommitState, VolatileXid
 from . import unprepared, votes
 from .completion import BranchCompleter
+from .connections import BranchConnection, DriverConnection, LibpqConnection, SessionOwner
 from .lost_commits import confirm_commit, resolve_lost_commit
-from .opening import TRANSACTION_OVER, AnyManagedConnection, BranchOpener, SessionOwner, is_readable
 from .slots import PreparedSlots
 from .votes import PrecommitChecker
-
-ROLLBACK_TIMEOUT = 1.0
-
 
 VoteCallback = Callable[[Vote | Exception], None]
 _T = TypeVar("_T")
 
 
-class PostgresBranch(BranchOpener):
+class PostgresBranch:
     """An open branch, bound to one event loop. `lock` serializes its state changes.
 
-    The user receives the session wrapped in a `connection_class`, which is limited by `terms`.
+    The protocol needs only `_connection`. The fast path and the other savings use `_libpq`, which
+    is the same object on psycopg and has no session on other drivers.
     """
 
     def __init__(
@@ -78,7 +78,8 @@ class PostgresBranch(BranchOpener):
         connection_class: type[AnyManagedConnection],
         checker: PrecommitChecker,
     ) -> None:
-        super().__init__(owner, xid, terms, connection_class)
+        self.xid = xid
+        self.lock = Mutex()
         self.is_read_only = False
         self.in_doubt: InDoubtPrepare | None = None
         """Set while a PREPARE has no response; identifies what may still prepare the branch."""
@@ -86,36 +87,100 @@ class PostgresBranch(BranchOpener):
         """A pooler connection reserved for completing the prepared branch, if one is needed. It
         must be returned to `owner` afterwards.
         """
+        self._libpq = LibpqConnection(owner, terms, connection_class)
+        self._connection: BranchConnection = self._libpq
+        self._name = terms.participant
+        self._terms = terms
         self._checker = checker
+        self._is_called = False
         self._log_table = ""
         self._needs_staged_write = False
         self._has_cursors = False
         """True if WITH HOLD cursors are open; they may call writing functions at COMMIT."""
         self._release_task: asyncio.Task[None] | None = None
 
+    async def begin(
+        self,
+        session: ServerConnection,
+        options: statements.BeginOptions,
+        unreachable_error: Callable[[Exception], TransactionAborted] | None = None,
+        *,
+        pooler_deadline: float | None = None,
+    ) -> AnyManagedConnection:
+        """Return the user's connection, after BEGIN unless that can be deferred.
+
+        A dead session is replaced once. BEGIN is deferred only with `unreachable_error`, which
+        explains a later failure to do that.
+
+        Takes ownership of the session, even on failure. Connection errors propagate.
+
+        Raises:
+            TransactionAborted: The server rejected BEGIN.
+            TransactionError: The branch was ended in the meantime.
+            TimeoutError: A pooler had no server connection before `pooler_deadline`.
+        """
+        self._is_called = options.is_called
+        return await self._libpq.begin(
+            self.lock, session, options, unreachable_error, pooler_deadline
+        )
+
+    async def begin_on_driver(
+        self,
+        session: DriverSession,
+        options: statements.BeginOptions,
+        transaction: GlobalTransaction,
+        completer: BranchCompleter,
+    ) -> None:
+        """Like `begin`, in the transaction that asyncpg or psycopg2 has opened.
+
+        If the session is found dead, the branch can still begin on another connection.
+        """
+        self._is_called = options.is_called
+        self._connection = connection = DriverConnection(session, transaction, completer)
+        try:
+            await connection.begin(self.lock, self._terms, options)
+        finally:
+            if session.found_dead:
+                self._connection = self._libpq
+
     @property
-    def backend(self) -> statements.PostgresServerInfo | None:
+    def managed(self) -> AnyManagedConnection | None:
+        """The user's connection, once the branch has begun on psycopg."""
+        return self._libpq.managed
+
+    @property
+    def owner(self) -> SessionOwner:
+        """The owner of the session that is passed to `begin`."""
+        return self._libpq.owner
+
+    @owner.setter
+    def owner(self, owner: SessionOwner) -> None:
+        self._libpq.owner = owner
+
+    @property
+    def is_on_driver(self) -> bool:
+        """True if the branch runs on asyncpg or psycopg2."""
+        return self._connection is not self._libpq
+
+    @property
+    def backend(self) -> PostgresServerInfo | None:
         """The backend that runs the branch, or None if it has no session."""
-        return None if self._session is None else self._session.server_info
+        session = self._connection.session
+        return None if session is None else session.server_info
 
     @property
     def process_id(self) -> int:
         """The backend's process id, or 0 if there is no session or a pooler hides it."""
-        session = self._session
+        session = self._connection.session
         return 0 if session is None or session.is_pooled else session.server_info.process_id
 
     @property
-    def running_statement(self) -> tuple[ServerConnection, str] | None:
-        """The session and the text of the statement that the server is running, if any."""
-        session, managed = self._session, self.managed
-        if session is None or session.pgconn.transaction_status != TransactionStatus.ACTIVE:
-            return None
-        if is_readable(session):  # the response has arrived but is still unread
-            return None
-        fallback_text = "COMMIT" if self._ended else "a statement"
-        if self.in_doubt is not None:
-            fallback_text = "COMMIT" if self._log_table else "PREPARE TRANSACTION"
-        return session, (managed.statement if managed is not None else "") or fallback_text
+    def running_statement(self) -> str | None:
+        """The text of the statement that the server is running, if any."""
+        text = self._connection.running_statement
+        if text != "":
+            return text
+        return "COMMIT" if self.in_doubt is None or self._log_table else "PREPARE TRANSACTION"
 
     async def prepare(self, slots: PreparedSlots, log_location: LogLocation | None = None) -> Vote:
         """Prepare the branch and return its vote.
@@ -128,105 +193,101 @@ class PostgresBranch(BranchOpener):
             DatabaseUnavailable: The response was lost; see `in_doubt`.
         """
         try:
-            session = await self._take_committable_session()
-            if self._is_unused:
-                self.is_read_only = True
-                self._release_session()
-                return Vote(VoteKind.READ_ONLY, votes.encode_token(0, session.server_info))
-            can_prepare = session.server_info.max_prepared_transactions > 0
-            asks_first = can_prepare and self._may_record_unchecked
-            if (
-                log_location is not None
-                and asks_first
-                and await self._can_record_decision(session, log_location, is_checked=False)
-            ):  # its commit makes the remaining checks, in the same message
-                return self._vote_ready(session, log_location)
-            expects_prepare = can_prepare and self._has_probably_written
-            state = await self._run_precommit_check(session, expects_prepare=expects_prepare)
-            if state.xid8 is None and state.has_cursors and session.reset_plan is not None:
-                # Only the owner of an enlisted session could still read these cursors later.
-                state = await self._run_precommit_check(session, first=statements.DRAIN_CURSORS)
-            if state.xid8 is not None and not can_prepare:
-                return await self._vote_without_prepare(session, state, log_location)
-        except votes.BranchRejected as rejection:
-            votes.log_rejection(self._name, self.xid, rejection.log_reason)
-            return rejection.vote
-        if asks_first and state.login_role:  # the check has changed nothing about the answer
-            log_location = None
-        if log_location is not None and await self._can_record_decision(session, log_location):
-            return self._vote_ready(session, log_location)
-        if state.xid8 is None:
-            self.is_read_only, self._has_cursors = True, state.has_cursors
-            return Vote(VoteKind.READ_ONLY, votes.encode_token(0, session.server_info))
-        try:
-            await slots.acquire(self.xid.branch, self._terms.wait_deadline)
-        except TimeoutError as error:
-            await self._reset_and_release(session)
-            votes.log_rejection(self._name, self.xid, str(error))
-            return Vote(VoteKind.ABORTED, reason=f"{self._name}: {error}", retryable=True)
-        except BaseException:
-            await self._reset_and_release(session)
-            raise
-        self.in_doubt = VolatileXid.from_server(state.xid8, session.server_info)
+            session = self._connection.end_for_commit()
+            checked = await self._check_before_vote(session, log_location)
+            if isinstance(checked, Vote):
+                return checked
+            try:
+                await slots.acquire(self.xid.branch, self._terms.wait_deadline)
+            except TimeoutError as error:
+                reason = f"{self._name}: {error}"
+                raise votes.BranchRejected(reason, str(error), retryable=True) from None
+        except BaseException as error:
+            return await self._vote_no_or_raise(error)
+        # Set before PREPARE is sent, so that a rollback never trusts a missing branch too early.
+        self.in_doubt = VolatileXid.from_server(checked.xid8 or 0, session.server_info)
         # Transactions that wait for this branch's locks may hold all other pooler connections.
-        pin = session.is_pooled and session.reset_plan is not None and not self._is_called
-        vote = None
+        pins = session.is_pooled and not _is_enlisted(session) and not self._is_called
+        to_pin = self._libpq.session if pins else None
+        execute = session.execute if to_pin is None else partial(to_pin.execute, pin=True)
         try:
-            reply = await session.execute(
-                statements.prepare(self.xid), self._commit_timeout, pin=pin
-            )
-            vote = self._parse_vote(reply, state, session.server_info)
+            reply = await execute(statements.prepare(self.xid), self._commit_timeout)
+            vote = self._parse_vote(reply, checked, session.server_info)
+            if to_pin is not None and to_pin.is_pinned and vote.kind is VoteKind.PREPARED:
+                self.pinned_session, self._libpq.session = to_pin, None
             return vote
         finally:
-            if session.is_pinned and vote is not None and vote.kind is VoteKind.PREPARED:
-                self.pinned_session, self._session = session, None
-            else:
-                await self._reset_and_release(session)
+            await self._connection.release()
 
-    async def _vote_without_prepare(
-        self, session: ServerConnection, state: PrecommitState, location: LogLocation | None
-    ) -> Vote:
-        """Vote READY for a writer that cannot prepare, or roll it back and raise."""
-        try:
+    async def _check_before_vote(
+        self, session: AnySession, location: LogLocation | None
+    ) -> Vote | PrecommitState:
+        """Return the vote of a branch that needs no PREPARE, or else its state.
+
+        Raises:
+            BranchRejected: The branch cannot commit. The caller must roll it back.
+        """
+        connection = self._connection
+        if self._libpq.is_unused:
+            self._libpq.release_nowait()
+            return self._vote_read_only(session)
+        can_prepare = session.server_info.max_prepared_transactions > 0
+        asks_first = can_prepare and connection.may_record_unchecked
+        if (
+            location is not None
+            and asks_first
+            and await self._can_record_decision(session, location, is_checked=False)
+        ):  # its commit makes the remaining checks, in the same message
+            return self._vote_ready(session, location)
+        expects_prepare = can_prepare and connection.has_probably_written
+        state = await self._run_precommit_check(session, expects_prepare=expects_prepare)
+        if state.xid8 is None and state.has_cursors and not _is_enlisted(session):
+            # Only the owner of an enlisted session could still read these cursors later.
+            state = await self._run_precommit_check(session, first=statements.DRAIN_CURSORS)
+        if state.xid8 is not None and not can_prepare:
             if location is None:
                 raise unprepared.reject_writer(self._name, is_called=self._is_called)
             self._needs_staged_write = await unprepared.needs_staged_write(
                 self._name, session, state, location
             )
-        except BaseException:
-            await self._reset_and_release(session)
-            raise
-        return self._vote_ready(session, location)
+            return self._vote_ready(session, location)
+        if asks_first and state.login_role:  # the check has changed nothing about the answer
+            location = None
+        if location is not None and await self._can_record_decision(session, location):
+            return self._vote_ready(session, location)
+        if state.xid8 is not None:
+            return state
+        # Before the vote, because a late write would commit unprepared after the decision.
+        await connection.reject_late_writes(has_cursors=state.has_cursors)
+        self._has_cursors = state.has_cursors
+        return self._vote_read_only(session)
 
-    @property
-    def _has_probably_written(self) -> bool:
-        return self.managed is not None and self.managed.has_written
+    def _vote_read_only(self, session: AnySession) -> Vote:
+        self.is_read_only = True
+        return Vote(VoteKind.READ_ONLY, votes.encode_token(0, session.server_info))
 
-    @property
-    def _may_record_unchecked(self) -> bool:
-        """True if the branch can probably record the decision, which needs no pre-commit check."""
-        managed = self.managed
-        if managed is None or managed.has_changed_modes:
-            return False
-        return managed.has_written and self._has_default_modes
-
-    def _vote_ready(self, session: ServerConnection, location: LogLocation) -> Vote:
+    def _vote_ready(self, session: AnySession, location: LogLocation) -> Vote:
         self._log_table = location.table
         return Vote(VoteKind.READY, votes.encode_token(0, session.server_info))
+
+    async def _vote_no_or_raise(self, error: BaseException) -> Vote:
+        """Roll back after a failure before PREPARE or COMMIT; raise unless it is a rejection."""
+        await self._connection.release()  # before the vote, after which the branch is forgotten
+        if not isinstance(error, votes.BranchRejected):
+            raise error
+        votes.log_rejection(self._name, self.xid, error.log_reason)
+        return error.vote
 
     async def has_xid(self) -> bool:
         """Invalidate the user's connection, and ask the server whether the branch has written."""
         async with self.lock:
-            session = self._take_session()
-            if self._is_unused:
-                return False
-            if session is None or not session.is_connected or self.running_statement:
-                return False  # the vote reports the failure
+            if not self._connection.end() or (session := self._connection.session) is None:
+                return False  # it is unused, or the vote reports the failure
             reply = await session.execute(unprepared.HAS_XID)
             return reply.succeeded and reply.rows[0][0] == "t"
 
     async def _can_record_decision(
-        self, session: ServerConnection, log_location: LogLocation, *, is_checked: bool = True
+        self, session: AnySession, log_location: LogLocation, *, is_checked: bool = True
     ) -> bool:
         """Ask the server; `is_checked` tells whether the pre-commit check has run."""
         server_info = session.server_info
@@ -244,43 +305,32 @@ class PostgresBranch(BranchOpener):
             )
         reply = await session.execute(statements.can_record_decision(conditions))
         if not reply.connected and not is_checked:
-            await self._reset_and_release(session)
             raise votes.reject_failed_check(self._name, reply)
         can_record = reply.succeeded and set(reply.rows[0]) == {"t"}
-        managed = self.managed
-        if (
-            can_record
-            and self._has_default_modes
-            and managed is not None
-            and not managed.has_changed_modes
-        ):
-            session.verified_log = log_location
+        if can_record and self._libpq.session is not None and self._libpq.has_default_modes:
+            self._libpq.session.verified_log = log_location
         return can_record
 
     def defer_prepare_nowait(self, home: LogLocation) -> Vote | None:
         """Vote READY without a round trip if the branch is idle and its session was checked."""
-        session, managed = self._session, self.managed
+        session = self._libpq.session
         if (
             session is None
-            or managed is None
             or session.verified_log != home
             or not session.server_info.max_prepared_transactions  # a rejection has no fallback
-            or not self._has_default_modes
-            or managed.has_changed_modes
-            or managed.rollback_reason
+            or not self._libpq.has_default_modes
             or self.lock.is_locked
-            or session.pgconn.transaction_status != TransactionStatus.INTRANS
-            or not managed.end(TRANSACTION_OVER)
+            or not self._libpq.end_if_committable()
         ):
             return None
-        self._ended, self._log_table = True, home.table
-        return Vote(VoteKind.READY, votes.encode_token(0, session.server_info))
+        return self._vote_ready(session, home)
 
     async def commit_with_decision(
         self, write: DecisionWrite, completer: BranchCompleter
     ) -> BranchOutcome | Vote:
         """Commit and record the decision atomically; raise if the outcome is unknown."""
-        session = self._take_session()
+        self._connection.end()
+        session = self._connection.session
         if session is None:
             return Vote(VoteKind.ABORTED, reason=f"the connection to {self._name} was lost")
         role = self._leave_role(session)
@@ -297,7 +347,7 @@ class PostgresBranch(BranchOpener):
         except votes.BranchRejected as rejection:
             return rejection.vote
         finally:
-            await self._reset_and_release(session)
+            await self._connection.release()
         return self._parse_decision_reply(session, reply)
 
     def commit_with_decision_nowait(
@@ -307,7 +357,7 @@ class PostgresBranch(BranchOpener):
 
         `on_end` is called with the branch just before the result is delivered.
         """
-        session = self._session
+        session = self._libpq.session
         if (
             session is None
             or self.managed is None
@@ -336,22 +386,24 @@ class PostgresBranch(BranchOpener):
 
         return send
 
-    def _leave_role(self, session: ServerConnection) -> bytes:
-        return statements.leave_role(self.owner.login_role, session.server_info)
+    def _leave_role(self, session: AnySession) -> bytes:
+        return statements.leave_role(self._connection.login_role, session.server_info)
 
-    def _decision_sql(self, session: ServerConnection, write: DecisionWrite) -> bytes:
-        role, is_enlisted = self._leave_role(session), session.reset_plan is None
+    def _decision_sql(self, session: AnySession, write: DecisionWrite) -> bytes:
+        role, is_enlisted = self._leave_role(session), _is_enlisted(session)
         return statements.commit_with_decision(self.xid, role, write, is_enlisted=is_enlisted)
 
     def _parse_decision_reply(
-        self, session: ServerConnection, reply: PostgresReply
+        self, session: AnySession, reply: PostgresReply
     ) -> BranchOutcome | Vote:
         response = classify_commit(reply)
         if response is ResponseClass.DONE and not reply.replication_unconfirmed:
             self.in_doubt = None
             return FINISHED
         if response is ResponseClass.REJECTED:
-            self.in_doubt, session.verified_log = None, None
+            self.in_doubt = None
+            if isinstance(session, ServerConnection):
+                session.verified_log = None
             if reply.table == self._log_table:
                 return Vote(
                     VoteKind.ABORTED,
@@ -359,7 +411,7 @@ class PostgresBranch(BranchOpener):
                     retryable=True,
                 )
             # On an enlisted session, a cancellation or a failing server may follow the commit.
-            if session.reset_plan is not None or not reply.sqlstate.startswith(("5", "XX")):
+            if not _is_enlisted(session) or not reply.sqlstate.startswith(("5", "XX")):
                 return votes.no_vote(self._name, self.xid, reply)
         raise DatabaseUnavailable(f"{self._name} was lost at the commit ({reply})")
 
@@ -374,22 +426,19 @@ class PostgresBranch(BranchOpener):
 
         `on_end` is called with the branch just before the vote is delivered.
         """
-        session, managed = self._session, self.managed
+        libpq = self._libpq
+        session = libpq.session
         if (
             session is None
-            or managed is None
             or self.lock.is_locked
-            or not managed.has_written
-            or managed.rollback_reason
+            or not libpq.has_probably_written
             or session.is_pooled
             or not session.server_info.backend_start_us
             or not session.server_info.max_prepared_transactions
-            or session.pgconn.transaction_status != TransactionStatus.INTRANS
-            or not managed.end(TRANSACTION_OVER)
-            or not slots.try_acquire(self.xid.branch)
+            or not libpq.end_if_committable()
+            or not slots.try_acquire(self.xid.branch)  # last, since nothing here would release it
         ):
             return None
-        self._ended = True
 
         def deliver(on_vote: VoteCallback, result: Vote | Exception) -> None:
             on_end(self)
@@ -424,14 +473,13 @@ class PostgresBranch(BranchOpener):
     ) -> None:
         """Release the session, in a task if it needs a reset, and then deliver `result`."""
         if session.is_clean or not session.is_connected:
-            self._release_session()
+            self._libpq.release_nowait()
             callback(result)
             return
 
         async def leave() -> None:
             try:
-                if self._session is session:  # otherwise a rollback has abandoned it
-                    await self._reset_and_release(session)
+                await self._libpq.release()
             finally:
                 callback(result)
 
@@ -464,18 +512,15 @@ class PostgresBranch(BranchOpener):
 
     async def commit(self) -> BranchOutcome:
         """Commit a read-only branch after the decision, which sends its notifications."""
-        if self._is_unused:
+        if self._libpq.is_unused:
             return FINISHED
-        session = self._take_session()
-        if session is None:
-            reply = PostgresReply(connected=False)
-            return votes.failed_read_only_outcome(
-                self._name, self.xid, reply, has_cursors=self._has_cursors
-            )
-        try:
-            reply = await session.execute(statements.COMMIT)
-        finally:
-            await self._reset_and_release(session)
+        self._connection.end()
+        reply = PostgresReply(connected=False)
+        if (session := self._connection.session) is not None:
+            try:
+                reply = await session.execute(statements.COMMIT)
+            finally:
+                await self._connection.release()
         if classify_commit(reply) is ResponseClass.DONE:
             return FINISHED
         return votes.failed_read_only_outcome(
@@ -489,19 +534,20 @@ class PostgresBranch(BranchOpener):
             DatabaseUnavailable: The outcome cannot be determined.
         """
         try:
-            session = await self._take_committable_session()
-            if self._is_unused:
-                self._release_session()
+            session = self._connection.end_for_commit()
+            if self._libpq.is_unused:
+                self._libpq.release_nowait()
                 return Verdict.COMMIT, "", False
             state = await self._run_precommit_check(session, keeps_role=True)
-        except votes.BranchRejected as rejection:
-            votes.log_rejection(self._name, self.xid, rejection.log_reason)
-            return Verdict.ABORT, rejection.vote.reason, rejection.vote.retryable
+        except BaseException as error:
+            vote = await self._vote_no_or_raise(error)
+            return Verdict.ABORT, vote.reason, vote.retryable
+        # Read before the release, after which another transaction may change them.
         pooled, server_info = session.is_pooled, session.server_info
         try:
             reply = await session.execute(statements.COMMIT_ONE_PHASE, self._commit_timeout)
         finally:
-            await self._reset_and_release(session)
+            await self._connection.release()
         match classify_commit(reply):
             case ResponseClass.DONE:
                 if reply.replication_unconfirmed:
@@ -523,69 +569,29 @@ class PostgresBranch(BranchOpener):
 
     async def roll_back(self) -> None:
         """Send ROLLBACK if the session is idle; otherwise close it, which also rolls back."""
-        session = self._take_session()
-        if session is not None:
-            await self._reset_and_release(session)
+        self._connection.end()  # first, so that no statement of the user can follow the ROLLBACK
+        await self._connection.release()
 
     def abandon(self, reason: str) -> None:
         """Close the session immediately; the server rolls back unprepared work."""
-        self._ended = True
-        if self.managed is not None:
-            self.managed.abandon(reason)
-        self._release_session()
+        self._connection.abandon(reason)
 
     @property
     def _commit_timeout(self) -> float:
         """Seconds to wait for COMMIT or PREPARE. The deadline itself is enforced elsewhere."""
         return max(self._terms.deadline - self._terms.loop.time() + 1.0, RESPONSE_TIMEOUT)
 
-    async def _take_committable_session(self) -> ServerConnection:
-        """Invalidate the user's connection and return its session.
-
-        Raises:
-            BranchRejected: The branch cannot commit and has been rolled back.
-        """
-        managed = self.managed
-        session = self._take_session()
-        if session is None or managed is None:
-            failure = managed.failure if managed is not None else self._begin_error
-            raise votes.BranchRejected(
-                failure or f"the connection to {self._name} was lost",
-                retryable=not failure or managed is None or managed.failure_is_retryable,
-            )
-        status = session.pgconn.transaction_status
-        rejection = None
-        if managed.rollback_reason:
-            log_reason = votes.RAW_COMMIT if managed.has_raw_end else votes.STATEMENT_FAILED
-            rejection = votes.BranchRejected(
-                managed.rollback_reason, log_reason, retryable=managed.failure_is_retryable
-            )
-        elif status == TransactionStatus.INERROR:
-            rejection = votes.BranchRejected(
-                f"a statement on {self._name} failed and the error was swallowed: "
-                f"{managed.failure}",
-                retryable=managed.failure_is_retryable,
-            )
-        if rejection is not None:
-            await self._reset_and_release(session)
-            raise rejection
-        return session
-
     async def _run_precommit_check(
         self,
-        session: ServerConnection,
+        session: AnySession,
         first: bytes = b"",
         *,
         expects_prepare: bool = False,
         keeps_role: bool = False,
     ) -> PrecommitState:
-        """Run the SQL `first`, then check that the branch can commit and make it ready.
-
-        Raises:
-            BranchRejected: The branch cannot commit and has been rolled back.
-        """
+        """Run the SQL `first`, then make the branch ready to commit, or raise `BranchRejected`."""
         try:
-            state = await self._checker.check(
+            return await self._checker.check(
                 session,
                 self._terms,
                 b"" if keeps_role else self._leave_role(session),
@@ -594,50 +600,9 @@ class PostgresBranch(BranchOpener):
                 first=first,
                 expects_prepare=expects_prepare,
             )
-            self._session = session
-        except BaseException:
-            await self._reset_and_release(session)
-            raise
-        return state
+        except votes.BranchRejected as rejection:
+            raise self._connection.explain(rejection) from None
 
-    def _take_session(self) -> ServerConnection | None:
-        """Invalidate the user's connection and return its session, or None if it is unusable.
 
-        A session that is busy or lost is closed.
-        """
-        self._ended = True
-        session, managed = self._session, self.managed
-        if session is None or managed is None:
-            return None
-        if managed.end(TRANSACTION_OVER):
-            return session
-        if managed.is_lost:
-            managed.abandon("the connection was lost")
-        else:
-            managed.failure = (
-                f"a statement was still running on {self._name} when its transaction ended: wait "
-                "for every task and thread that uses the connection before the function returns"
-            )
-            managed.abandon("a statement was still running on it when its transaction ended")
-        self._release_session()
-        return None
-
-    async def _reset_and_release(self, session: ServerConnection) -> None:
-        """End any transaction, reset the session and release it. It is closed if that fails."""
-        self._session = session
-        status = session.pgconn.transaction_status
-        try:
-            if session.is_connected and status != TransactionStatus.IDLE:
-                session.statement_cache.forget(session.raw)
-                end = statements.COMMIT if session.is_pinned else statements.ROLLBACK
-                if status == TransactionStatus.INTRANS and not session.is_pinned:
-                    end = statements.CHECK_AND_ROLLBACK
-                reply = await session.execute(end, ROLLBACK_TIMEOUT)
-                if reply.rows == (("",),) and self.managed is not None:  # the marker is gone
-                    self.managed.report_early_end()
-                if session.reset_plan is None and session.is_clean:
-                    await session.deallocate_for_owner(ROLLBACK_TIMEOUT)
-            elif session.is_connected and session.needs_reset:  # the server has already rolled back
-                await session.execute(statements.EMPTY_TRANSACTION, ROLLBACK_TIMEOUT)
-        finally:
-            self._release_session()
+def _is_enlisted(session: AnySession) -> bool:
+    return isinstance(session, DriverSession) or session.reset_plan is None

@@ -37,6 +37,7 @@ from syncpoint.coordinator.runtime.backoff import Backoff
 from syncpoint.coordinator.runtime.log_setup import log_branch, retry_level
 from syncpoint.coordinator.runtime.timers import get_deadline_timer
 
+from ..connection.driver_session import AnySession
 from ..connection.pool import PostgresPool
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..sql import replication, statements
@@ -89,7 +90,7 @@ class BranchCompleter:
         own_pool: PostgresPool,
         system_identifier: int,
         on_complete: Callable[[BranchId], None],
-        accept_server: Callable[[ServerConnection], None] = lambda connection: None,
+        accept_server: Callable[[AnySession], None] = lambda connection: None,
     ) -> None:
         self._name = name
         self._user_pool = user_pool
@@ -175,7 +176,7 @@ class BranchCompleter:
                 break
         return reply
 
-    async def identify(self, connection: ServerConnection) -> None:
+    async def identify(self, connection: AnySession) -> None:
         """Refresh the server info of a pooled connection, whose server can change at any time."""
         if connection.is_pooled:
             await connection.refresh_server_info()

@@ -27,12 +27,11 @@ from syncpoint.coordinator.model import DecisionWrite, LogLocation
 from syncpoint.coordinator.runtime.log_setup import log_event
 from syncpoint.coordinator.stores.postgresql.sql import INCARNATION, idle_timeout_sql
 
-from ..connection.server_connection import ServerConnection
+from ..connection.driver_session import AnySession
 from ..sql import statements
-from ..sql.responses import PostgresReply, is_retryable
 from ..sql.statements import PrecommitState
 from .completion import BranchCompleter
-from .votes import BranchRejected, logger
+from .votes import BranchRejected, logger, reject_reply
 
 RECOMMENDED_SLOTS = 100
 """Equal to PostgreSQL's default `max_connections`, so that no connection waits for a slot."""
@@ -77,7 +76,7 @@ def reject_writer(name: str, *, is_called: bool) -> BranchRejected:
 
 
 async def needs_staged_write(
-    name: str, session: ServerConnection, state: PrecommitState, location: LogLocation
+    name: str, session: AnySession, state: PrecommitState, location: LogLocation
 ) -> bool:
     """Check that a writer can record the decision; return True if it needs the staged form.
 
@@ -90,7 +89,7 @@ async def needs_staged_write(
     query = statements.can_record_decision(location.may_write)
     reply = await session.execute(query + f", {INCARNATION} = {location.life:d}".encode())
     if not reply.succeeded:
-        raise _reject_failure(name, reply)
+        raise reject_reply(name, reply)
     read_committed, writable, no_foreign_tables, may_write, is_log_server = (
         value == "t" for value in reply.rows[0]
     )
@@ -110,7 +109,7 @@ async def needs_staged_write(
 
 async def stage_decision(
     name: str,
-    session: ServerConnection,
+    session: AnySession,
     completer: BranchCompleter,
     write: DecisionWrite,
     login_role: bytes,
@@ -127,19 +126,14 @@ async def stage_decision(
     for statement in (setup, write.lock_sql().encode()):  # not all drivers return a script's rows
         reply = await session.execute(statement, timeout)
         if not reply.succeeded:
-            raise _reject_failure(name, reply)
+            raise reject_reply(name, reply)
     try:
         # Not on the log's connections, which may all be waiting for the locks just taken.
         verified = await completer.execute(write.verify_sql().encode())
     except TransactionError as error:
         raise BranchRejected(f"{name} could not read the log: {error}", retryable=True) from error
     if not verified.succeeded:
-        raise _reject_failure(name, verified)
+        raise reject_reply(name, verified)
     if reply.rows[0][0] != "t" or verified.rows[0][0] != "t":
         raise BranchRejected(f"the log in {name} did not accept the decision", retryable=True)
     return statements.commit_with_insert(write.insert_sql())
-
-
-def _reject_failure(name: str, reply: PostgresReply) -> BranchRejected:
-    retryable = not reply.connected or is_retryable(reply.sqlstate)
-    return BranchRejected(f"{name}: {reply}", retryable=retryable)

@@ -30,7 +30,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import BranchOutcome, BranchOutcomeKind, Vote, VoteKind, Xid
 from syncpoint.coordinator.runtime.log_setup import log_branch
 
-from ..connection.server_connection import ServerConnection
+from ..connection.driver_session import AnySession
 from ..managed.base import RAW_COMMIT as RAW_COMMIT
 from ..managed.base import BranchContext
 from ..managed.base import raw_commit_reason as raw_commit_reason
@@ -119,8 +119,13 @@ class BranchRejected(Exception):
 
 def reject_failed_check(name: str, reply: PostgresReply) -> BranchRejected:
     """Build the rejection of a branch whose query before the vote has failed."""
-    retryable = not reply.connected or is_retryable(reply.sqlstate)
-    return BranchRejected(f"{name} was lost before it prepared: {reply}", retryable=retryable)
+    reason = f"{name} was lost before it prepared: {reply}"
+    return BranchRejected(reason, retryable=reply.is_transient)
+
+
+def reject_reply(name: str, reply: PostgresReply) -> BranchRejected:
+    """Build the rejection of a branch in which a protocol statement has failed."""
+    return BranchRejected(f"{name}: {reply}", retryable=reply.is_transient)
 
 
 def decision_rejected_reason(name: str) -> str:
@@ -191,9 +196,7 @@ class PrecommitChecker:
     `identify` is `BranchCompleter.identify`.
     """
 
-    def __init__(
-        self, participant: str, identify: Callable[[ServerConnection], Awaitable[None]]
-    ) -> None:
+    def __init__(self, participant: str, identify: Callable[[AnySession], Awaitable[None]]) -> None:
         self._name = participant
         self._identify = identify
         self._has_foreign_tables = False
@@ -201,7 +204,7 @@ class PrecommitChecker:
 
     async def check(
         self,
-        session: ServerConnection,
+        session: AnySession,
         terms: BranchContext,
         login_role: bytes,
         *,
@@ -238,16 +241,13 @@ class PrecommitChecker:
             await session.execute(statements.REPLICATE)
         return state
 
-    async def _execute(self, session: ServerConnection, statement: bytes, timeout: float) -> None:
+    async def _execute(self, session: AnySession, statement: bytes, timeout: float) -> None:
         reply = await session.execute(statement, timeout)
         if not reply.succeeded:
-            raise BranchRejected(
-                f"{self._name}: {reply}",
-                retryable=not reply.connected or is_retryable(reply.sqlstate),
-            )
+            raise reject_reply(self._name, reply)
 
     async def _read_state(
-        self, session: ServerConnection, seconds: float, *, is_called: bool, expects_prepare: bool
+        self, session: AnySession, seconds: float, *, is_called: bool, expects_prepare: bool
     ) -> PrecommitState:
         """Run the cheapest query that may suffice, and then the next one until one does."""
         if not is_called and not self._has_foreign_tables:
@@ -262,7 +262,7 @@ class PrecommitChecker:
         return await self._query_state(session, statements.PRECOMMIT_CHECK_WITH_LOCKS, seconds)
 
     async def _query_state(
-        self, session: ServerConnection, query: bytes, seconds: float
+        self, session: AnySession, query: bytes, seconds: float
     ) -> PrecommitState:
         statement = statements.precommit_check(query, session.server_info)
         reply = await session.execute(statement, seconds)

@@ -25,7 +25,8 @@ from psycopg.types.string import TextLoader
 from syncpoint import Coordinator, TransactionAborted, TransactionError
 from syncpoint.participants.postgres.connection.first_exchange import UserStatement, is_pipelinable
 from syncpoint.participants.postgres.managed import base
-from syncpoint.participants.postgres.twophase import opening
+from syncpoint.participants.postgres.twophase import connections
+from syncpoint.participants.postgres.twophase.connections import LibpqConnection
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import SLOW, TAKE, is_sleeping, is_statement_running
@@ -372,7 +373,7 @@ async def test_exception_while_first_statement_is_built_is_not_retried(client):
 
 async def test_statement_does_not_run_if_begin_fails(client, database, monkeypatch):
     query(database, "CREATE SEQUENCE runs")
-    monkeypatch.setattr(opening, "IDLE_GRACE_SECONDS", -1000)  # the server rejects this SET
+    monkeypatch.setattr(connections, "IDLE_GRACE_SECONDS", -1000)  # the server rejects this SET
 
     async def body(connection):
         with pytest.raises(TransactionAborted, match="accounts did not begin"):
@@ -432,11 +433,11 @@ async def test_silent_session_is_replaced_but_slow_statement_is_not(
         process = connection.info.backend_pid
         return process, (await fetch(connection, "SELECT pg_backend_pid(), pg_sleep(0.6)"))[0]
 
-    send_begin = opening.BranchOpener._send_begin  # used on the new session, which may be slow
+    send_begin = LibpqConnection._send_begin  # used on the new session, which may be slow
     monkeypatch.setattr(
-        opening.BranchOpener, "_send_begin", lambda self, session, _: send_begin(self, session, 30)
+        LibpqConnection, "_send_begin", lambda self, session, _: send_begin(self, session, 30)
     )
-    monkeypatch.setattr(opening.BranchOpener, "begin_timeout", 0.5)
+    monkeypatch.setattr(LibpqConnection, "begin_timeout", 0.5)
     with clock_held(until=lambda: is_sleeping(database)):
         before, after = await client.run(sleep)
     assert before == after
