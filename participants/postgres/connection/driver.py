@@ -62,9 +62,10 @@ class Driver(ABC):
         """Like `begin`, on a connection that is known not to lead through a pooler."""
         await self.begin()
 
-    def needs_read_write(self, *, is_default_read_only: bool) -> bool:
-        """Return True if `begin` made the transaction read-only although its owner did not."""
-        return False
+    @property
+    def restart_sql(self) -> str:
+        """SQL that replaces the transaction of `begin` by one that has its owner's modes."""
+        return "COMMIT AND CHAIN"
 
     @abstractmethod
     async def end(self) -> None:

@@ -40,6 +40,19 @@ RELEASE_TIMEOUT = 0.5
 """Seconds that the owner waits for the protocol to release its connection."""
 RESTORE_TIMEOUT = 5.0
 
+# A setting that the owner has not SET must follow the server's reloads afterwards, so its source is
+# saved too. This form of `pg_settings` stops at the wanted row, and costs a fraction as much.
+_SET_READ_ONLY = """SELECT pg_catalog.set_config('syncpoint.read_only',
+    CASE (own).source WHEN 'session' THEN (own).setting ELSE 'default' END, false)
+FROM (SELECT pg_catalog.pg_show_all_settings() AS own) AS settings
+WHERE (own).name = 'default_transaction_read_only' LIMIT 1;
+SET default_transaction_read_only = on; COMMIT AND CHAIN"""
+# NULL resets the setting. A DEFERRABLE transaction would wait for a snapshot.
+_RESTORE_READ_ONLY = """SET TRANSACTION NOT DEFERRABLE;
+SELECT pg_catalog.set_config('default_transaction_read_only', nullif(saved, 'default'), false)
+FROM pg_catalog.current_setting('syncpoint.read_only', true) AS saved WHERE saved <> '';
+RESET syncpoint.read_only; COMMIT AND CHAIN"""
+
 _QUERY = re.compile(r"(?P<settings>(?:\s*SET [^;]*;)*)(?P<select>\s*SELECT\b.*)", re.DOTALL)
 
 _enlisted: dict[int, DriverSession] = {}
@@ -94,7 +107,6 @@ class DriverSession:
         self.orm_session: object = None
         """The SQLAlchemy session that was enlisted, if any."""
         self.is_pooled = self._is_lost = self._is_committing = self._is_restored = False
-        self._read_only_default = ""
         self._run_lock = asyncio.Lock()
         self._released = asyncio.Event()
         self._released.set()
@@ -122,8 +134,11 @@ class DriverSession:
                 if not self.closed:
                     info = identities.get(driver.identity_key, driver.backend_pid)
                 await (driver.begin() if info is None else driver.begin_direct())
-                if info is None or not self._load_identity(info):
-                    await self.identify()
+                user = driver.get_parameter("session_authorization")
+                if info is None or user is None:
+                    await self._identify()
+                else:
+                    self.server_info, self.user = info, user
         except BaseException as error:
             self.found_dead = not isinstance(error, TimeoutError) and self.closed
             self.close()
@@ -135,32 +150,18 @@ class DriverSession:
                 f"{participant} did not begin: {cause}", retryable=True
             ) from error
 
-    def _load_identity(self, info: PostgresServerInfo) -> bool:
-        """Do the work of `identify` without a query; return False if that is not possible."""
-        driver = self.driver
-        user = driver.get_parameter("session_authorization")
-        read_only = driver.get_parameter("default_transaction_read_only")  # since PostgreSQL 14
-        if user is None or read_only is None:
-            return False
-        self.server_info, self.user, self._read_only_default = info, user, read_only
-        return True
-
-    async def identify(self) -> None:
+    async def _identify(self) -> None:
         for query in statements.SERVER_INFO_QUERIES:
-            reply = await self.execute(
-                b"SELECT session_user, current_setting('default_transaction_read_only'), * "
-                b"FROM (%b) AS server" % query
-            )
+            reply = await self.execute(b"SELECT session_user, * FROM (%b) AS server" % query)
             if reply.succeeded or not reply.connected:
                 break
             await self.execute(b"ROLLBACK AND CHAIN")
         if not reply.succeeded:
             raise DatabaseUnavailable(f"the server did not report its identity: {reply}")
-        user, read_only, *row = reply.rows[0]
+        user, *row = reply.rows[0]
         info = PostgresServerInfo.from_reply(PostgresReply(rows=(tuple(row),)))
         self.is_pooled = info.process_id != self.driver.backend_pid
         self._server_info_query, self.user = query, user or ""
-        self._read_only_default = "on" if read_only == "on" else "off"
         self.server_info = msgspec.structs.replace(info, may_change=self.is_pooled)
 
     async def refresh_server_info(self) -> None:
@@ -171,15 +172,12 @@ class DriverSession:
     def acquire(self) -> str:
         """Give the session to the protocol; return the SQL that begins the branch.
 
-        The chained transaction has the modes that the driver chose, and no snapshot yet.
+        Its transaction has the owner's modes, and no snapshot yet.
         """
         self._released.clear()
-        text = "COMMIT AND CHAIN"
-        if not self.is_pooled:
-            text = f"SET default_transaction_read_only = on; {text}"
-        if self.driver.needs_read_write(is_default_read_only=self._read_only_default == "on"):
-            text += "; SET TRANSACTION READ WRITE"
-        return text
+        # The restart comes first, since it must not take its modes from the new default.
+        restart = self.driver.restart_sql
+        return restart if self.is_pooled else f"{restart}; {_SET_READ_ONLY}"
 
     def release(self) -> None:
         """Take the session back from the protocol."""
@@ -306,8 +304,7 @@ class DriverSession:
             return False
         text = "BEGIN" if self.driver.state is ConnectionState.IDLE else "ROLLBACK AND CHAIN"
         if not self.is_pooled:
-            text += f"; SET default_transaction_read_only = {self._read_only_default}"
-            text += "; COMMIT AND CHAIN"
+            text += f"; {_RESTORE_READ_ONLY}"
         if not (await self.execute(text.encode())).succeeded:
             return False
         await self.driver.end()

@@ -26,6 +26,12 @@ _STATES = {
     extensions.TRANSACTION_STATUS_INTRANS: ConnectionState.IN_TRANSACTION,
     extensions.TRANSACTION_STATUS_INERROR: ConnectionState.IN_TRANSACTION,
 }
+_ISOLATION_LEVELS = {
+    extensions.ISOLATION_LEVEL_READ_UNCOMMITTED: "ISOLATION LEVEL READ UNCOMMITTED",
+    extensions.ISOLATION_LEVEL_READ_COMMITTED: "ISOLATION LEVEL READ COMMITTED",
+    extensions.ISOLATION_LEVEL_REPEATABLE_READ: "ISOLATION LEVEL REPEATABLE READ",
+    extensions.ISOLATION_LEVEL_SERIALIZABLE: "ISOLATION LEVEL SERIALIZABLE",
+}
 # psycopg2 provides only the translated text of a notice, so the warning about a cancelled wait for
 # synchronous replication is recognized by these two words in the server's languages.
 REPLICATION_WARNING = re.compile(
@@ -79,8 +85,15 @@ class Psycopg2Driver(Driver):
             await run_in_thread(partial(setattr, self.raw, "autocommit", False))
         self.raw.readonly = True
 
-    def needs_read_write(self, *, is_default_read_only: bool) -> bool:
-        return not (is_default_read_only if self._was_read_only is None else self._was_read_only)
+    @property
+    def restart_sql(self) -> str:
+        """Name only the modes that the owner has set, so that the server chooses the others."""
+        modes = (
+            _ISOLATION_LEVELS.get(self.raw.isolation_level),
+            {True: "READ ONLY", False: "READ WRITE"}.get(self._was_read_only),
+            {True: "DEFERRABLE", False: "NOT DEFERRABLE"}.get(self.raw.deferrable),
+        )
+        return " ".join(filter(None, ("COMMIT; BEGIN", *modes)))
 
     async def end(self) -> None:
         def end() -> None:

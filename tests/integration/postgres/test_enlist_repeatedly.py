@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from contextlib import AsyncExitStack
 
 import psycopg
 import pytest
@@ -14,6 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
 from tests.support.participants.postgres.driver_fixtures import assert_aborted_cleanly, bank, client
+from tests.support.participants.postgres.drivers import Client
 from tests.support.participants.postgres.orm import sqlalchemy_url
 from tests.support.servers.postgres import query
 
@@ -33,6 +35,46 @@ async def test_driver_connection_keeps_a_read_only_default_set_between_transacti
     with pytest.raises(Exception, match="read-only transaction"):
         await client.run_alone(TAKE)
     assert bank.balances() == (99, 102)
+
+
+SETTINGS = (
+    "SELECT name, setting, source FROM pg_settings WHERE name NOT LIKE 'transaction_%' ORDER BY 1"
+)
+
+
+async def fetch_settings(client):
+    """Return the settings of the client's only connection, with their sources."""
+    async with client.checkout() as target:
+        if client.is_async:
+            return (await client.execute(target, SETTINGS)).all()
+        with target, target.cursor() as cursor:
+            cursor.execute(SETTINGS)
+            return cursor.fetchall()
+
+
+@keeping_session_state
+@pytest.mark.parametrize("setting", [None, "off", "on"])
+async def test_driver_connection_keeps_each_setting_and_its_source(bank, client, setting):
+    if setting:
+        await client.run_alone(f"SET default_transaction_read_only = {setting}")
+    before = await fetch_settings(client)
+    await client.transfer(bank, "SELECT 1")
+    assert await fetch_settings(client) == before
+    with pytest.raises(Exception, match="division by zero"):
+        await client.transfer(bank, "SELECT 1 / 0")
+    assert await fetch_settings(client) == before
+
+
+async def test_psycopg2_connection_keeps_a_read_only_option(database, second_database):
+    client = Client("psycopg2", f"{database}?options=-cdefault_transaction_read_only%3Don")
+    bank = Bank((database, second_database))
+    async with bank.coordinator, AsyncExitStack() as stack:
+        stack.push_async_callback(client.close)
+        before = await fetch_settings(client)
+        assert ("default_transaction_read_only", "on", "client") in before
+        with pytest.raises(Exception, match="read-only transaction"):
+            await client.transfer(bank, TAKE)
+        assert await fetch_settings(client) == before
 
 
 @keeping_session_state
