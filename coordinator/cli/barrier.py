@@ -52,7 +52,7 @@ def create(
     participant = get_postgres_participant(
         load_coordinator(config, application), name, "has no barriers"
     )
-    from syncpoint.participants.postgres import barrier_table
+    from syncpoint.participants.postgres.sql import barrier_table
 
     async def run(database: PostgreSQL) -> bool:
         (schema,) = database.schemas()

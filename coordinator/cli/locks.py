@@ -79,7 +79,7 @@ def create(
     participant = get_postgres_participant(
         load_coordinator(config, application), name, "does not check fencing tokens"
     )
-    from syncpoint.participants.postgres import fence_table
+    from syncpoint.participants.postgres.sql import fence_table
 
     async def run(database: PostgreSQL) -> bool:
         return await database.fences.create()

@@ -24,8 +24,13 @@ from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .connection.driver import ConnectionState
-from .connection.driver_executor import BlockingDriverExecutor, DriverExecutor
-from .connection.driver_session import DriverSession, restore_sessions, restore_sessions_blocking
+from .connection.driver_session import (
+    BlockingDriverExecutor,
+    DriverExecutor,
+    DriverSession,
+    restore_sessions,
+    restore_sessions_blocking,
+)
 from .enlistment import Enlistment
 from .managed.external import enlist_error, unwrap_connection, unwrap_sync_connection
 from .resource_manager import PostgresResourceManager

@@ -40,10 +40,10 @@ from syncpoint.coordinator.transaction.scope import (
 )
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from . import fence_table
 from .enlistment import Enlistment
-from .fence_table import TABLE, FenceTables
 from .managed.base import is_transient
+from .sql import fence_table
+from .sql.fence_table import TABLE, FenceTables
 from .sql.responses import (
     DatabaseUnavailable,
     abort_if_unavailable,

@@ -54,8 +54,9 @@ from .connection.driver_session import DriverSession
 from .connection.engine_limits import DEFAULT_POOL_SIZE, derive_pool_limits
 from .connection.factory import create_factory
 from .connection.pool import DEFAULT_IDLE_TIMEOUT
+from .connection.preflight import connect_checked
 from .connection.server_connection import Configure
-from .diagnostics.check import check_database, role_sql
+from .diagnostics.check import build_schema, check_database, role_sql
 from .diagnostics.lock_waits import find_blocked_by_running, find_blocked_sessions
 from .driver_branches import DriverBranches
 from .fencing import PostgresFences, fenced
@@ -67,13 +68,11 @@ from .managed.external import (
     unwrap_connection,
 )
 from .orm.database import PostgresDatabase
-from .preflight import connect_checked
 from .resource_manager import PostgresResourceManager
-from .schema import build_schema
+from .sql.incarnations import are_different_servers
 from .sql.responses import DatabaseUnavailable
 from .sql.statements import BeginOptions, PostgresBranchToken
 from .twophase import unprepared
-from .twophase.clones import are_different_servers
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine

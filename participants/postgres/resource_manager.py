@@ -28,12 +28,10 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from . import open_branches
 from .connection import capacity
-from .connection.backend_limit import BackendLimit
 from .connection.driver_session import AnySession, DriverSession
 from .connection.engine_limits import PoolLimits
 from .connection.factory import ConnectionFactory
-from .connection.identity_cache import IdentityCache
-from .connection.pool import PostgresPool
+from .connection.pool import BackendLimit, PostgresPool
 from .connection.psycopg_objects import convert_connection
 from .connection.server_connection import ServerConnection
 from .enlistment import Enlistment
@@ -49,12 +47,12 @@ from .managed.external import (
 )
 from .managed.sync_connection import ManagedSyncConnection
 from .sql import statements
-from .sql.incarnations import IncarnationTracker
+from .sql.incarnations import IdentityCache, IncarnationTracker, find_clone
 from .sql.responses import DatabaseUnavailable
 from .sql.statements import BeginOptions, InDoubtPrepare, PostgresServerInfo
-from .twophase import clones, votes
+from .twophase import votes
 from .twophase.branch import PostgresBranch
-from .twophase.completion import BranchCompleter
+from .twophase.completion import COMPLETION_CONNECTIONS, BranchCompleter
 from .twophase.connections import SessionOwner
 from .twophase.slots import PreparedSlots
 from .twophase.votes import PrecommitChecker
@@ -67,7 +65,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("syncpoint.postgres")
 
-COMPLETION_CONNECTIONS = 4
 MAX_IN_DOUBT = 10_000
 POOLER_WAIT_RANGE = (1.0, 2.0)
 
@@ -574,7 +571,7 @@ class PostgresResourceManager:
                 f"opened (system identifier {info.system_identifier}, not "
                 f"{self.server_info.system_identifier}): point its url back, or restart"
             )
-        if other := clones.find_clone(info.incarnation, self.clones):
+        if other := find_clone(info.incarnation, self.clones):
             session.close()
             raise ConfigurationError(
                 f"{self._name} now leads to the server of {other!r}, which is a clone of its own "

@@ -16,19 +16,29 @@ from __future__ import annotations
 
 import asyncio
 import re
+import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
 import msgspec
+from psycopg.sql import Literal
 
-from syncpoint.coordinator.errors import TransactionAborted, TransactionError, one_line
+from syncpoint.coordinator.errors import (
+    ConfigurationError,
+    TransactionAborted,
+    TransactionError,
+    one_line,
+)
+from syncpoint.coordinator.runtime.greenlets import is_gevent_active
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..sql import statements
+from ..sql.incarnations import IdentityCache
 from ..sql.responses import IN_FAILED_TRANSACTION, DatabaseUnavailable, PostgresReply
 from ..sql.statements import PostgresServerInfo
 from .driver import ConnectionState, Driver
-from .identity_cache import IdentityCache
 from .server_connection import RESPONSE_TIMEOUT, ServerConnection, parse_server_info
 
 DECLARE_GUARD = (
@@ -340,3 +350,58 @@ def restore_sessions_blocking(
             session._finish(is_clean=False)
             if session._is_lost:
                 session.driver.close()
+
+
+def inline_parameters(statement: str, parameters: Sequence[Any]) -> str:
+    """Replace each `%s` by a literal, which no codec or adapter of the user's can change."""
+    first, *parts = statement.split("%s")
+    literals = (Literal(value).as_string(None) for value in parameters)
+    return first + "".join(f"({text}){part}" for text, part in zip(literals, parts, strict=True))
+
+
+class DriverExecutor:
+    """The `execute` of a psycopg connection, without results. Driver errors propagate."""
+
+    def __init__(self, session: DriverSession) -> None:
+        self._session = session
+
+    async def execute(self, statement: str, parameters: Sequence[Any]) -> None:
+        await self._session.run_statement(inline_parameters(statement, parameters), statement)
+
+
+class BlockingDriverExecutor:
+    """Like `DriverExecutor`, for the threads of a synchronous transaction."""
+
+    def __init__(self, session: DriverSession, transaction: GlobalTransaction) -> None:
+        self._executor = DriverExecutor(session)
+        self._transaction = transaction
+
+    def execute(self, statement: str, parameters: Sequence[Any]) -> None:
+        self._transaction.run(self._executor.execute(statement, parameters))
+
+
+OTHER_DRIVERS = ("asyncpg", "psycopg2")
+
+
+def find_driver(candidate: object) -> Driver | None:
+    """Return the adapter for a connection of asyncpg or psycopg2, or None for anything else.
+
+    Raises `ConfigurationError` for a psycopg2 connection that would block a gevent worker.
+    """
+    asyncpg = sys.modules.get("asyncpg")
+    if asyncpg is not None and isinstance(candidate, asyncpg.Connection):  # or its pool proxy
+        from .asyncpg_driver import AsyncpgDriver
+
+        return AsyncpgDriver(candidate)
+    extensions = sys.modules.get("psycopg2.extensions")
+    if extensions is not None and isinstance(candidate, extensions.connection):
+        from .psycopg2_driver import Psycopg2Driver
+
+        if is_gevent_active() and extensions.get_wait_callback() is None:
+            raise ConfigurationError(
+                "psycopg2 has no wait callback in this gevent process, so a statement that waits "
+                "for a row would block all greenlets, including the one that holds the row: call "
+                "psycopg2.extensions.set_wait_callback(psycopg2.extras.wait_select) at startup"
+            )
+        return Psycopg2Driver(candidate)
+    return None

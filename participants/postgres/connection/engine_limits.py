@@ -10,7 +10,7 @@ import msgspec
 
 from syncpoint.coordinator.runtime.log_setup import log_event
 
-from .driver_detection import OTHER_DRIVERS
+from .driver_session import OTHER_DRIVERS
 
 logger = logging.getLogger("syncpoint.postgres")
 

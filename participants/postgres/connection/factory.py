@@ -19,10 +19,10 @@ from syncpoint.coordinator.urls.variables import mark_expanded
 from ..managed.base import is_transient
 from ..managed.external import is_sqlalchemy_object
 from ..sql.responses import DatabaseUnavailable
-from .driver_detection import OTHER_DRIVERS
+from .driver_session import OTHER_DRIVERS
 from .dsn import PostgresDSN
+from .reset import start_recording
 from .server_connection import Configure, ServerConnection
-from .setup_recording import start_recording
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine

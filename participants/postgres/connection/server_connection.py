@@ -34,8 +34,7 @@ from . import capacity, psycopg_compat
 from . import reset as tidying
 from .channel import SocketChannel
 from .exchanges import ExchangeTimeout
-from .reset import ResetStep, SessionResetPlan
-from .setup_recording import start_recording, stop_recording
+from .reset import ResetStep, SessionResetPlan, start_recording, stop_recording
 from .statement_tracking import StatementCache
 
 _T = TypeVar("_T")

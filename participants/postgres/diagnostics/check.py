@@ -1,30 +1,48 @@
-"""`syncpoint check` for a PostgreSQL database.
+"""The reports of `syncpoint check` and `syncpoint schema` on a PostgreSQL database.
 
-`snapshot` reads the server's configuration, and `findings` evaluates it.
+`snapshot` reads the server's configuration, and `evaluate_server` judges it without I/O.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from datetime import timedelta
 
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
+from psycopg.sql import Identifier
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.model import LogId
+from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Finding, Level
+from syncpoint.coordinator.schema.postgresql import ApplicationSession, PostgresSchema
 
+from ... import lra_table
 from ..connection import capacity
 from ..connection.dsn import PostgresDSN
 from ..connection.factory import ConnectionFactory
-from ..preflight import explain_connect_error
+from ..connection.preflight import (
+    CONNECTION_LIMIT_HINT,
+    explain_connect_error,
+    find_incompatibility,
+)
+from ..sql import barrier_table, fence_table
+from ..sql.replication import REPLICATED
 from ..sql.responses import DatabaseUnavailable
 from ..sql.statements import BeginOptions
-from .findings import evaluate_server, max_connections_used, quote_identifier
-from .read_only_session import QueryFailed
-from .snapshot import REQUIRED_FUNCTIONS, read_snapshot
+from ..twophase.completion import COMPLETION_CONNECTIONS
+from ..twophase.slots import RESERVE_FRACTION
+from ..twophase.unprepared import ENABLE_PREPARE, RECOMMENDED_SLOTS
+from .read_only_session import QueryFailed, open_read_only
+from .snapshot import (
+    REQUIRED_FUNCTIONS,
+    RESTORE_DETECTION_FUNCTIONS,
+    PostgresSnapshot,
+    PreparedTransactionRow,
+    read_snapshot,
+)
 
 INSPECTION_TIMEOUT = 20.0
 _FIXES = {
@@ -102,3 +120,462 @@ GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO {role};
 GRANT SELECT ON pg_catalog.pg_prepared_xacts, pg_catalog.pg_stat_activity TO {role};
 {functions}
 """
+
+
+MAX_CLOCK_SKEW = 2.0
+OLDEST_MAINTAINED_MAJOR = 14
+
+
+def evaluate_server(
+    server: PostgresSnapshot,
+    location: str,
+    pools: Sequence[int],
+    begin: BeginOptions,
+    log: LogId | None,
+    settings: Settings,
+) -> Iterator[Finding]:
+    """Yield all findings in display order.
+
+    `location` is for display. `pools` holds one process's pool sizes on the server, starting with
+    this database's.
+    """
+    yield Finding(
+        "connection",
+        Level.OK,
+        f"PostgreSQL {_format_version(server.version)} at {location}, as role {server.role}",
+    )
+    problem = find_incompatibility(server.version, server.in_recovery)
+    if problem is not None:
+        yield _must_change(*problem)
+    elif server.version < OLDEST_MAINTAINED_MAJOR * 10000:
+        message = f"PostgreSQL {server.version // 10000} no longer receives fixes"
+        yield Finding("version", Level.NOTE, message, "upgrade to a supported version")
+    yield from _check_role(server)
+    if problem is None and not server.int_setting("max_prepared_transactions"):
+        message = "max_prepared_transactions is 0: not every transaction can write here"
+        yield Finding("slots", Level.NOTE, message, f"only if they must: {ENABLE_PREPARE}")
+    elif problem is None:
+        yield from _check_slots(server, pools)
+        if server.prepared is not None:
+            yield from _check_branches(server, server.prepared, log, settings)
+    yield from _check_connections(server, pools)
+    yield from _check_pooler(server)
+    yield from _check_pooler_size(server, pools[0])
+    yield from _check_durability(server)
+    if not server.in_recovery:
+        yield from _check_standbys(server)
+    yield from _check_timeouts(server, begin, settings)
+    yield from _check_clock(server)
+
+
+def _check_role(server: PostgresSnapshot) -> Iterator[Finding]:
+    role = server.role
+    if server.forbidden or not server.sees_prepared:
+        missing = [f"EXECUTE ON FUNCTION pg_catalog.{name}" for name in server.forbidden]
+        if not server.sees_prepared:
+            missing.append("SELECT ON pg_catalog.pg_prepared_xacts")
+        grants = "; ".join(
+            f"GRANT {privilege} TO {quote_identifier(role)}" for privilege in missing
+        )
+        message = f"role {role} lacks the right to {', '.join(missing)}"
+        fix = f"as a superuser, in database {server.database}: {grants}"
+        if server.sees_prepared and RESTORE_DETECTION_FUNCTIONS.issuperset(server.forbidden):
+            message += ": an older copy of the server in its place would not be noticed"
+            message += ", or a COMMIT whose response is lost would have an unknown outcome"
+            yield Finding("role", Level.NOTE, message, fix)
+        else:
+            yield _must_change("role", message, fix)
+    elif server.is_superuser:
+        yield Finding(
+            "role",
+            Level.NOTE,
+            f"role {role} is a superuser, which is far more than is needed",
+            "create a dedicated role for the service: `syncpoint check --role-sql` prints the SQL",
+        )
+    else:
+        yield Finding(
+            "role",
+            Level.OK,
+            f"role {role} may see prepared branches, may end those that it prepared itself, and "
+            "may end its own sessions",
+        )
+    if server.other_roles and not server.is_superuser:
+        yield Finding(
+            "other roles",
+            Level.NOTE,
+            f"other processes work here with the adapter as {', '.join(server.other_roles)}: a "
+            f"branch can be ended by the role that prepared it and by a superuser, not by {role}",
+            "let all processes that share a decision log connect as one role",
+        )
+    if server.text_setting("default_transaction_read_only") == "on":
+        yield _must_change(
+            "read only",
+            "default_transaction_read_only is "
+            f"on{_describe_source(server, 'default_transaction_read_only')}",
+            _reset_hint(server, "default_transaction_read_only", "off"),
+        )
+
+
+def _check_slots(server: PostgresSnapshot, pools: Sequence[int]) -> Iterator[Finding]:
+    slots = server.int_setting("max_prepared_transactions")
+    usable = slots - max(1, round(slots * RESERVE_FRACTION))
+    by_slots, by_connections = (
+        usable // sum(pools),
+        _connection_limit(server) // _total_connections(pools),
+    )
+    recommended = max(RECOMMENDED_SLOTS, server.int_setting("max_connections"))
+    fix = (
+        f"ALTER SYSTEM SET max_prepared_transactions = {recommended}; then restart the server, its "
+        "standbys first; or lower pool_size"
+    )
+    message = (
+        f"max_prepared_transactions is {slots}, of which {usable} are usable after the reserve"
+    )
+    if by_slots == 0:
+        demand = f"the {sum(pools)} of {'one pool' if len(pools) == 1 else 'its pools'}"
+        yield _must_change(
+            "slots", f"{message}: less than {demand}{_format_database_count(pools)}", fix
+        )
+    elif by_slots < by_connections:
+        yield Finding(
+            "slots",
+            Level.NOTE,
+            f"{message}: enough for {_format_processes(by_slots)} of "
+            f"{_format_pool_sizes(pools)} at full load; "
+            f"max_connections has room for {by_connections}. Further ones wait for slots",
+            fix,
+        )
+    else:
+        yield Finding(
+            "slots",
+            Level.OK,
+            f"{message}: enough for {_format_processes(by_slots)} of {_format_pool_sizes(pools)}",
+        )
+
+
+def _check_branches(
+    server: PostgresSnapshot,
+    prepared: Sequence[PreparedTransactionRow],
+    log: LogId | None,
+    settings: Settings,
+) -> Iterator[Finding]:
+    """Report the prepared branches by decision log, age and owner."""
+    slots = server.int_setting("max_prepared_transactions")
+    in_log = [branch for branch in prepared if log and branch.gid.startswith(Xid.prefix(log))]
+    in_other_logs = [
+        branch for branch in prepared if Xid.parse(branch.gid) and branch not in in_log
+    ]
+    ours = [branch for branch in in_log if branch.here]
+    counts = {
+        "ours": len(ours),
+        "ours in other databases of this server": len(in_log) - len(ours),
+        "of other decision logs" if log else "of decision logs": len(in_other_logs),
+        "of others": len(prepared) - len(in_log) - len(in_other_logs),
+    }
+    message = f"{len(prepared)} of {slots} slots are in use"
+    if prepared:
+        message += ": " + ", ".join(
+            f"{count} {category}" for category, count in counts.items() if count
+        )
+        message += f"; the oldest for {_format_age(prepared[0].age)}"
+    if len(prepared) >= slots:
+        fix = (
+            "run `syncpoint recover`; the programs that prepared the others must end those; or "
+            "raise the setting"
+        )
+        yield _must_change("branches", message, fix)
+    else:
+        yield Finding("branches", Level.OK, message)
+    limit = settings.max_timeout
+    if old := [branch for branch in ours if branch.age > limit]:
+        yield Finding(
+            "old branches",
+            Level.NOTE,
+            f"{len(old)} of ours are prepared for longer than the longest deadline ({limit:g} s), "
+            f"the oldest for {_format_age(old[0].age)}: they hold their locks and hold back vacuum",
+            "run `syncpoint recover`, which reports the reason if it cannot resolve them",
+        )
+    if old := [branch for branch in prepared if branch not in in_log and branch.age > limit]:
+        yield Finding(
+            "foreign branches",
+            Level.NOTE,
+            f"{len(old)} that are not ours are prepared for longer than {limit:g} s, the oldest, "
+            f"{old[0].gid!r}, for {_format_age(old[0].age)} by {_describe_owner(old[0])}: "
+            "they hold their locks "
+            "and a slot each, and hold back vacuum",
+            "find the program that prepared them: only it knows whether to COMMIT PREPARED or "
+            "ROLLBACK PREPARED",
+        )
+    if server.is_superuser:
+        return
+    if owners := sorted({branch.owner for branch in ours if branch.owner} - {server.role}):
+        yield _must_change(
+            "owners",
+            f"branches of ours were prepared by {', '.join(owners)}, and role {server.role} may "
+            "not end them",
+            f"connect as {owners[0]} in every process that shares the decision log",
+        )
+    if orphaned := [branch for branch in ours if branch.owner is None]:
+        yield _must_change(
+            "dropped role",
+            f"{len(orphaned)} of ours were prepared by {_describe_owner(orphaned[0])}: only a "
+            "superuser may end "
+            "them",
+            "run `syncpoint recover` once with the url of a superuser",
+        )
+
+
+def _describe_owner(branch: PreparedTransactionRow) -> str:
+    return "a role that was dropped since" if branch.owner is None else f"role {branch.owner}"
+
+
+def _check_connections(server: PostgresSnapshot, pools: Sequence[int]) -> Iterator[Finding]:
+    limit, needed = _connection_limit(server), _total_connections(pools)
+    message = (
+        f"{limit} connections are open to role {server.role}, {server.sessions} of the "
+        "server's are "
+        f"in use now; one process takes up to {needed} ({_format_pool_sizes(pools)} and "
+        f"{COMPLETION_CONNECTIONS} to end branches{', each' if len(pools) > 1 else ''})"
+    )
+    if limit < needed:
+        yield _must_change("connections", message, CONNECTION_LIMIT_HINT)
+    else:
+        yield Finding(
+            "connections",
+            Level.OK,
+            f"{message}: room for {_format_processes(limit // needed)} at full load",
+        )
+
+
+def _check_pooler(server: PostgresSnapshot) -> Iterator[Finding]:
+    if server.shared:
+        yield _must_change(
+            "pooler",
+            "a pooler such as pgbouncer sits between and shares sessions (pool_mode = "
+            "transaction): a prepared branch of an enlisted connection or a called service keeps "
+            "no server connection, so transactions that wait for its rows can take them all and "
+            "block its COMMIT PREPARED until one of them times out",
+            "connect to the server itself; or set pool_mode = session for this database",
+        )
+    elif server.has_pooler:
+        yield Finding(
+            "pooler",
+            Level.NOTE,
+            "a pooler such as pgbouncer sits between: no shared session was observed",
+            "make sure that it has pool_mode = session for this database; better, connect to the "
+            "server itself, since the adapter has a pool of its own",
+        )
+
+
+def _check_pooler_size(server: PostgresSnapshot, pool_size: int) -> Iterator[Finding]:
+    needed, available = max_connections_used(pool_size), server.lent_at_once
+    if not server.has_pooler:
+        return
+    if available < needed:
+        yield Finding(
+            "pooler size",
+            Level.NOTE,
+            f"the pooler gives {available} connections at a time just now, which all "
+            "processes share; "
+            f"one process takes up to {needed} (pool_size {pool_size} and "
+            f"{COMPLETION_CONNECTIONS} to "
+            "end branches). The transactions of others wait meanwhile",
+            f"set default_pool_size of the pooler to {needed} for each process, or lower pool_size",
+        )
+    else:
+        yield Finding(
+            "pooler size",
+            Level.OK,
+            f"the pooler gives the {needed} connections that one process takes at most",
+        )
+
+
+def _check_durability(server: PostgresSnapshot) -> Iterator[Finding]:
+    risks = {
+        "fsync": "a prepared branch does not survive a power cut",
+        "full_page_writes": "a power cut can damage pages, and with them prepared branches",
+    }
+    off = [name for name in risks if server.text_setting(name) == "off"]
+    for name in off:
+        yield _must_change(
+            name,
+            f"{name} is off: {risks[name]}",
+            f"ALTER SYSTEM SET {name} = on; SELECT pg_reload_conf()",
+        )
+    if not off:
+        yield Finding("durability", Level.OK, "fsync and full_page_writes are on")
+    synchronous = server.text_setting("synchronous_commit")
+    if synchronous not in REPLICATED:
+        yield Finding(
+            "synchronous_commit",
+            Level.OK,
+            f"it is {synchronous} by "
+            f"default{_describe_source(server, 'synchronous_commit')}; the adapter "
+            "sets it on for its own transactions",
+        )
+
+
+def _check_standbys(server: PostgresSnapshot) -> Iterator[Finding]:
+    names = server.text_setting("synchronous_standby_names")
+    if names:
+        yield Finding("standbys", Level.OK, f"synchronous_standby_names is {names!r}")
+        return
+    attached = f"{server.standbys} attached" if server.standbys else "none is attached just now"
+    yield Finding(
+        "standbys",
+        Level.NOTE,
+        f"no standby is synchronous ({attached}): where one is promoted, branches whose vote was "
+        "given may be gone, and committed ones may be prepared again or gone",
+        "set synchronous_standby_names if a standby may ever be promoted; without standbys there "
+        "is nothing to do",
+    )
+
+
+def _check_timeouts(
+    server: PostgresSnapshot, begin: BeginOptions, settings: Settings
+) -> Iterator[Finding]:
+    limits = ["transaction_timeout", "idle_in_transaction_session_timeout"]
+    if begin.statement_timeout_ms is None:
+        limits.append("statement_timeout")
+    if begin.lock_timeout_ms is None:
+        limits.append("lock_timeout")
+    shorter = [name for name in limits if 0 < server.int_setting(name) < settings.timeout * 1000]
+    for name in shorter:
+        message = (
+            f"{name} is {server.int_setting(name) / 1000:g} "
+            f"s{_describe_source(server, name)}, shorter than the "
+            f"deadline of a transaction ({settings.timeout:g} s)"
+        )
+        if name == "transaction_timeout":
+            message += ": the server ends the session in the middle of the transaction"
+            yield _must_change(
+                name, message, f"{_reset_hint(server, name, '0')}; or lower the setting timeout"
+            )
+        elif name == "idle_in_transaction_session_timeout":
+            message += "; every branch sets its own from its deadline, so this one has no effect"
+            yield Finding(name, Level.OK, message)
+        else:
+            message += ": a statement that takes longer fails, and its transaction is rolled back"
+            fix = f"if that is not intended: {_reset_hint(server, name, '0')}"
+            yield Finding(name, Level.NOTE, message, fix)
+    if not shorter:
+        yield Finding("timeouts", Level.OK, f"none is below the deadline ({settings.timeout:g} s)")
+    if idle := server.int_setting("idle_session_timeout"):
+        yield Finding(
+            "idle_session_timeout",
+            Level.OK,
+            f"the server closes pooled connections that are idle for {idle / 1000:g} s; the "
+            "adapter replaces them",
+        )
+
+
+def _check_clock(server: PostgresSnapshot) -> Iterator[Finding]:
+    skew = abs(server.ahead)
+    if skew - server.unsure <= MAX_CLOCK_SKEW:
+        yield Finding("clock", Level.OK, f"{skew:.1f} s from this machine's")
+        return
+    yield Finding(
+        "clock",
+        Level.NOTE,
+        f"the server's is {skew:.1f} s {'ahead of' if server.ahead > 0 else 'behind'} this "
+        "machine's: ages are shown wrong by as much, outcomes do not depend on it",
+        "let both machines follow a time server (NTP)",
+    )
+
+
+def quote_identifier(name: str) -> str:
+    """Quote a role or database name for SQL."""
+    return Identifier(name).as_string()
+
+
+def _must_change(subject: str, message: str, fix: str) -> Finding:
+    return Finding(subject, Level.MUST_CHANGE, message, fix)
+
+
+def _connection_limit(server: PostgresSnapshot) -> int:
+    """Return the role's maximum number of connections, including those in use."""
+    limit = server.int_setting("max_connections")
+    if server.is_superuser:
+        return limit
+    limit -= server.int_setting("superuser_reserved_connections") + server.int_setting(
+        "reserved_connections"
+    )
+    limits = [value for value in (server.role_limit, server.database_limit) if value >= 0]
+    return min(limit, *limits) if limits else limit
+
+
+def max_connections_used(pool_size: int) -> int:
+    """Return the maximum number of connections that one participant opens."""
+    return pool_size + COMPLETION_CONNECTIONS
+
+
+def _total_connections(pools: Sequence[int]) -> int:
+    return sum(max_connections_used(size) for size in pools)
+
+
+def _format_pool_sizes(pools: Sequence[int]) -> str:
+    """Describe one process's pool sizes."""
+    return (
+        f"pool_size {' and '.join(map(str, dict.fromkeys(pools)))}{_format_database_count(pools)}"
+    )
+
+
+def _format_database_count(pools: Sequence[int]) -> str:
+    return f" in {len(pools)} databases of this server" if len(pools) > 1 else ""
+
+
+def _describe_source(server: PostgresSnapshot, setting: str) -> str:
+    """Describe where a setting comes from; empty for the server's own configuration."""
+    return {
+        "user": f" by ALTER ROLE {quote_identifier(server.role)}",
+        "database": f" by ALTER DATABASE {quote_identifier(server.database)}",
+        "database user": f" by ALTER ROLE {quote_identifier(server.role)} IN DATABASE",
+        "client": " by the url or PGOPTIONS",
+        "session": " by what sets its connections up",
+    }.get(server.values[setting].source, "")
+
+
+def _reset_hint(server: PostgresSnapshot, setting: str, value: str) -> str:
+    """Return the SQL or the instruction that undoes a setting for this role at its source."""
+    role, database = quote_identifier(server.role), quote_identifier(server.database)
+    return {
+        "user": f"ALTER ROLE {role} RESET {setting}",
+        "database": f"ALTER DATABASE {database} RESET {setting}",
+        "database user": f"ALTER ROLE {role} IN DATABASE {database} RESET {setting}",
+        "client": f"take {setting} out of the url and of PGOPTIONS",
+        "session": f"take {setting} out of `configure`, or of the listeners of the engine",
+    }.get(server.values[setting].source, f"ALTER ROLE {role} SET {setting} = {value}")
+
+
+def _format_processes(count: int) -> str:
+    return f"{count} process{'' if count == 1 else 'es'}"
+
+
+def _format_age(seconds: float) -> str:
+    return str(timedelta(seconds=round(seconds)))
+
+
+def _format_version(number: int) -> str:
+    return f"{number // 10000}.{number % 10000}"
+
+
+_SESSION = (
+    "SELECT current_database() AS database, current_user AS role, "
+    "current_setting('search_path') AS search_path"
+)
+
+
+def build_schema(name: str, factory: ConnectionFactory) -> PostgresSchema:
+    """Return all the tables, since a configuration does not say which features the code uses."""
+
+    async def inspect_session() -> ApplicationSession:
+        try:
+            async with asyncio.timeout(INSPECTION_TIMEOUT), open_read_only(factory) as reader:
+                (session,) = await reader.fetch(_SESSION, ApplicationSession)
+        except (psycopg.Error, DatabaseUnavailable, TimeoutError) as error:
+            problem, fix = explain_connect_error(factory.dsn, str(error) or "timeout expired")
+            raise ConfigurationError(f"participant {name!r}: {problem}. Fix: {fix}") from None
+        return session
+
+    groups = (fence_table.DEFINITION, barrier_table.DEFINITION, lra_table.DEFINITION)
+    return PostgresSchema((name,), groups, lambda: factory.dsn.conninfo, inspect_session)

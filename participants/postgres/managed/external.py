@@ -30,12 +30,11 @@ from syncpoint.coordinator.runtime import log_setup
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..connection import psycopg_compat
-from ..connection.driver_detection import find_driver
-from ..connection.driver_session import DriverSession
-from ..connection.identity_cache import IdentityCache
+from ..connection.driver_session import DriverSession, find_driver
 from ..connection.psycopg_objects import detach_session
 from ..connection.server_connection import ServerConnection
 from ..sql import statements
+from ..sql.incarnations import IdentityCache
 from ..sql.statements import PostgresServerInfo
 from .async_connection import ManagedAsyncConnection
 from .base import (

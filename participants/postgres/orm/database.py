@@ -14,8 +14,7 @@ from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ...orm.interface import ORMBranch, run_coroutine
-from ..connection.driver_detection import find_driver
-from ..connection.driver_session import DECLARE_GUARD, DriverSession
+from ..connection.driver_session import DECLARE_GUARD, DriverSession, find_driver
 from ..driver_branches import DriverBranches
 from ..managed.external import ExternalConnection, enlist_error
 from ..resource_manager import PostgresResourceManager

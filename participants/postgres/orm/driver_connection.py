@@ -16,8 +16,7 @@ from syncpoint.coordinator.errors import one_line
 from syncpoint.coordinator.transaction.decorator import is_retryable
 
 from ..connection.driver import Driver
-from ..connection.driver_detection import find_driver
-from ..connection.driver_session import DECLARE_GUARD, DriverSession
+from ..connection.driver_session import DECLARE_GUARD, DriverSession, find_driver
 from ..managed.base import reject_autocommit
 from .dbapi import forbidden_method_error
 

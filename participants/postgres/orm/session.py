@@ -30,7 +30,7 @@ from syncpoint.coordinator.model import Outcome
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
-from ..connection.driver_detection import OTHER_DRIVERS
+from ..connection.driver_session import OTHER_DRIVERS
 from ..connection.server_connection import ServerConnection
 from ..managed.async_connection import ManagedAsyncConnection
 from ..managed.await_tracking import track_methods

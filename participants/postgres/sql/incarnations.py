@@ -1,4 +1,4 @@
-"""Detect that a server was restored from a backup or snapshot.
+"""Tell the runs of a server apart, to detect restores from a backup or snapshot, and clones.
 
 A backup or disk snapshot that is started without archive recovery keeps the system identifier and
 timeline of the original and assigns the same xids again. A committed xid there says nothing about
@@ -15,8 +15,14 @@ even after an ordinary restart.
 
 from __future__ import annotations
 
-import msgspec
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 
+import msgspec
+import psycopg
+
+from syncpoint.coordinator.errors import ConfigurationError
+
+from .responses import DatabaseUnavailable
 from .statements import PostgresBranchToken, PostgresServerInfo
 
 MAX_STORED_INCARNATIONS = 64
@@ -156,3 +162,88 @@ def _decode_history(known: str) -> IncarnationHistory:
         return msgspec.json.decode(known or "{}", type=IncarnationHistory)
     except msgspec.MsgspecError:
         return IncarnationHistory()
+
+
+FetchIncarnation = Callable[[], Awaitable[int]]
+"""Connects to a server and returns its incarnation; connection errors propagate."""
+
+
+async def are_different_servers(
+    names: str, fetch_one: FetchIncarnation, fetch_other: FetchIncarnation
+) -> bool:
+    """Return True if two participants with the same identity are on different servers.
+
+    Clones share the system identifier, timeline and database names. Only their start times differ,
+    and those change with each restart. So two servers are compared while both are up; afterwards
+    each participant rejects a connection to the other's server.
+
+    A branch that was in doubt in the backup is prepared on every clone, and one decision completes
+    it on each.
+
+    `names` describes both participants in error messages.
+
+    Raises:
+        ConfigurationError: A server was lost or does not reveal its start time.
+    """
+    unknown = f"{names} are one database, or on two servers that were made from one backup"
+    try:
+        one, before = await fetch_one(), -1
+        while one != before:  # repeat if the first server restarted during the comparison
+            other, before = await fetch_other(), one
+            one = await fetch_one()
+            if one == other and one:
+                return False
+    except (psycopg.Error, DatabaseUnavailable) as error:
+        raise ConfigurationError(
+            f"{unknown}: one was lost while they were compared. Fix: try again"
+        ) from error
+    if not one or not other:
+        raise ConfigurationError(
+            f"{unknown}: a role may not see when its server was started. Fix: name it once if it "
+            "is one; else run what `syncpoint check --role-sql` prints"
+        )
+    return True
+
+
+def find_clone(incarnation: int, clones: Mapping[str, IncarnationTracker]) -> str:
+    """Return the name of the participant whose server has this incarnation, or ""."""
+    return next(
+        (
+            name
+            for name, tracker in clones.items()
+            if incarnation and tracker.current == incarnation
+        ),
+        "",
+    )
+
+
+MAX_CONNECTIONS = 1024
+
+
+class IdentityCache:
+    """The identities of the connections that one participant has accepted most recently.
+
+    A direct connection keeps its backend and ends with its server, so its identity never changes.
+    A key must belong to one connection only, and must not keep it open.
+    """
+
+    def __init__(self, incarnations: IncarnationTracker) -> None:
+        self._incarnations = incarnations
+        self._identities: dict[Hashable, PostgresServerInfo] = {}
+
+    def get(self, key: Hashable, backend_pid: int) -> PostgresServerInfo | None:
+        """Return a connection's identity, or None if the server must be asked."""
+        info = self._identities.get(key)
+        if info is None or info.process_id != backend_pid:
+            return None
+        # After a restart the connection is dead, but it would be mistaken for one to a clone.
+        return info if info.incarnation in (0, self._incarnations.current) else None
+
+    def add(self, key: Hashable, info: PostgresServerInfo) -> None:
+        """Remember the identity of a connection that leads to the participant's primary."""
+        self._identities.pop(key, None)
+        # BEGIN overrides any other `synchronous_commit`, which the owner may have changed since.
+        if not info.may_change and info.synchronous_commit == "on":
+            self._identities[key] = info
+        if len(self._identities) > MAX_CONNECTIONS:
+            del self._identities[next(iter(self._identities))]

@@ -53,9 +53,8 @@ from ..sql.responses import (
 )
 from ..sql.statements import InDoubtPrepare, PostgresServerInfo, PrecommitState, VolatileXid
 from . import unprepared, votes
-from .completion import BranchCompleter
+from .completion import BranchCompleter, confirm_commit, resolve_lost_commit
 from .connections import BranchConnection, DriverConnection, LibpqConnection, SessionOwner
-from .lost_commits import confirm_commit, resolve_lost_commit
 from .slots import PreparedSlots
 from .votes import PrecommitChecker
 

@@ -15,7 +15,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from syncpoint import Coordinator
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.postgres import fence_table
+from syncpoint.participants.postgres.sql import fence_table
 from syncpoint.postgres import PostgreSQL
 from tests.integration.howto import page
 from tests.support.servers.kafka import read_committed

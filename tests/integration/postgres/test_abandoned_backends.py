@@ -20,7 +20,6 @@ from syncpoint.coordinator.stores.postgresql.sql import CONFIRM
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres import resource_manager
-from syncpoint.participants.postgres.connection import backend_limit
 from syncpoint.postgres import DatabaseUnavailable
 from syncpoint.postgres import PostgreSQL as PostgreSQLParticipant
 from tests.integration.conformance.log_suite import LogHarness
@@ -174,7 +173,7 @@ async def test_participant_counts_abandoned_backends_against_its_connections(
 ):
     url, routed = urls
     monkeypatch.setattr(resource_manager, "COMPLETION_CONNECTIONS", 2)
-    monkeypatch.setattr(backend_limit, "POLL_SECONDS", 0.01)
+    monkeypatch.setattr("syncpoint.participants.postgres.connection.pool.POLL_SECONDS", 0.01)
     participant = PostgreSQLParticipant("accounts", routed)
     await participant.open(binding())
     completer = participant._manager.completer

@@ -18,7 +18,7 @@ from syncpoint.coordinator.stores.paxos import sql as paxos_sql
 from syncpoint.coordinator.stores.postgresql import sql
 from syncpoint.participants import lra_table
 from syncpoint.participants.kafka import outbox_table
-from syncpoint.participants.postgres import barrier_table, fence_table
+from syncpoint.participants.postgres.sql import barrier_table, fence_table
 from tests.support.coordinator.restricted_role import list_tables
 from tests.support.servers.postgres import query
 

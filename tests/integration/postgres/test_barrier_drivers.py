@@ -14,7 +14,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from syncpoint.coordinator.barrier import BarrierRow, OperationAlreadyFinished
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.participants.postgres.barrier_table import TABLE
+from syncpoint.participants.postgres.sql.barrier_table import TABLE
 from tests.support.marks import long_except
 from tests.support.participants.postgres.bank import TAKE
 from tests.support.participants.postgres.barriers import ROW, SECONDS, UNDO, accounts, balance

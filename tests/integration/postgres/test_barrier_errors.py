@@ -21,8 +21,8 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.stores.postgresql.ddl import WITHOUT_CREATE_FIX
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.barrier_table import TABLE
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+from syncpoint.participants.postgres.sql.barrier_table import TABLE
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.postgres.barriers import (

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session
 
 from syncpoint.coordinator.barrier import BarrierProvider, BarrierRow, OperationAlreadyFinished
 from syncpoint.coordinator.errors import TransactionError
-from syncpoint.participants.postgres.barrier_table import TABLE, BarrierTable
+from syncpoint.participants.postgres.sql.barrier_table import TABLE, BarrierTable
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.barriers import (
     EARLIER,

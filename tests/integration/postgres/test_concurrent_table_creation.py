@@ -10,7 +10,7 @@ import pytest
 
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.kafka import outbox_table
-from syncpoint.participants.postgres import barrier_table, fence_table
+from syncpoint.participants.postgres.sql import barrier_table, fence_table
 from tests.support.participants.kafka.outbox import Shop
 from tests.support.servers.postgres import query
 from tests.support.waiting import until

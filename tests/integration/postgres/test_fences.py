@@ -25,7 +25,8 @@ from syncpoint import (
 )
 from syncpoint.coordinator.log.base import KeyState, scan_all_records
 from syncpoint.coordinator.model import Claim, HeldLock
-from syncpoint.participants.postgres import fence_table, fencing
+from syncpoint.participants.postgres import fencing
+from syncpoint.participants.postgres.sql import fence_table
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.branches import BALANCE
 from tests.support.participants.postgres.fences import SET, read

@@ -16,7 +16,8 @@ from sqlalchemy import text
 from syncpoint import Coordinator, LockLost, LogUnavailable, TransactionAborted
 from syncpoint.coordinator.admin.locks import force_release, list_held_locks
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
-from syncpoint.participants.postgres import fence_table, fencing
+from syncpoint.participants.postgres import fencing
+from syncpoint.participants.postgres.sql import fence_table
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.branches import BALANCE
 from tests.support.participants.postgres.fences import SET, read

@@ -15,7 +15,7 @@ from syncpoint import (
     Sagas,
     TransactionAborted,
 )
-from syncpoint.participants.postgres import barrier_table
+from syncpoint.participants.postgres.sql import barrier_table
 from syncpoint.postgres import PostgreSQL
 from syncpoint.testing import (
     FAST_SETTINGS,

@@ -13,7 +13,7 @@ from syncpoint.coordinator.barrier import BarrierRow
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
-from syncpoint.participants.postgres.barrier_table import TABLE
+from syncpoint.participants.postgres.sql.barrier_table import TABLE
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.journal.retention import PURGE_BATCH_SIZE, SagaPurgeResult, purge_sagas
 from tests.support.servers.postgres import query

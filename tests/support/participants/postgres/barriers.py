@@ -13,7 +13,7 @@ from sqlalchemy import text
 from syncpoint.coordinator.barrier import BarrierRow, OperationAlreadyFinished
 from syncpoint.coordinator.model import RunId
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.postgres.barrier_table import TABLE
+from syncpoint.participants.postgres.sql.barrier_table import TABLE
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.postgres import query
 

@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.postgres.sql.incarnations import IncarnationTracker
+from syncpoint.participants.postgres.sql.incarnations import (
+    FetchIncarnation,
+    IncarnationTracker,
+    are_different_servers,
+)
 from syncpoint.participants.postgres.sql.statements import PostgresBranchToken, PostgresServerInfo
-from syncpoint.participants.postgres.twophase.clones import FetchIncarnation, are_different_servers
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock

@@ -10,10 +10,10 @@ import psycopg
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime.posix import require_posix
 
-from .connection import capacity
-from .connection.dsn import PostgresDSN
-from .connection.server_connection import ServerConnection
-from .sql.responses import DatabaseUnavailable, is_connection_limit, is_pooler_exhausted
+from ..sql.responses import DatabaseUnavailable, is_connection_limit, is_pooler_exhausted
+from . import capacity
+from .dsn import PostgresDSN
+from .server_connection import ServerConnection
 
 MIN_VERSION = 130000
 
