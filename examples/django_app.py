@@ -11,7 +11,7 @@ from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.exceptions import BadRequest
 from django.core.wsgi import get_wsgi_application
-from django.db import connection, models, transaction
+from django.db import models, transaction
 from django.http import Http404, HttpRequest, JsonResponse
 from django.urls import path
 from django.utils.deprecation import MiddlewareMixin
@@ -25,6 +25,7 @@ from syncpoint import (
     OutcomeUnknown,
     TransactionAborted,
 )
+from syncpoint.django import participant
 from syncpoint.postgres import PostgreSQL
 
 url = conninfo_to_dict(os.environ["ACCOUNTS_URL"])
@@ -40,7 +41,7 @@ settings.configure(
     },
     DATABASES={
         "default": {
-            "ENGINE": "django.db.backends.postgresql",  # on psycopg 3
+            "ENGINE": "django.db.backends.postgresql",
             "NAME": url["dbname"],
             "USER": url["user"],
             "PASSWORD": url["password"],
@@ -53,7 +54,7 @@ settings.configure(
 )
 django.setup()
 
-accounts = PostgreSQL("accounts", os.environ["ACCOUNTS_URL"])
+accounts = participant("default", name="accounts")  # an alias in DATABASES
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(
     os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),
@@ -82,9 +83,10 @@ def post_transfer(request: HttpRequest) -> JsonResponse:
     return JsonResponse({"balance": transfer(get_key(request), **json.loads(request.body))})
 
 
-@coordinator.transactional(timeout=5, idempotency_key=lambda key, **_: key, record_result=True)
+@coordinator.transactional(
+    timeout=5, attempts=3, idempotency_key=lambda key, **_: key, record_result=True
+)
 def transfer(key: str, source: str, target: str, amount: int) -> int:
-    accounts.blocking.enlist(connection.connection)  # Django's own, before its first statement
     account = Account.objects.select_for_update().filter(id=source).first()
     if account is None:
         raise Http404(f"there is no account {source}")  # any exception rolls both back

@@ -53,8 +53,9 @@ settings.register_profile(
 )
 settings.load_profile("repeatable")
 
-# Some tests run pytest on other projects, where this plugin would take over a second to load.
-os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} -p no:schemathesis"
+# Some tests run pytest on other projects, which must not load these slow or intrusive plugins.
+_BLOCKED_PLUGINS = "-p no:schemathesis -p no:django"
+os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} {_BLOCKED_PLUGINS}"
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # The shell started the suite in the background, but subprocesses must still receive Ctrl-C.

@@ -128,13 +128,17 @@ def _with_state_directory(
     return coordinator, msgspec.structs.replace(serve, folder=str(directory))
 
 
-def _import_application(application: str, module_name: str) -> object:
+def _import_application(application: str, module_name: str, sets_up_django: bool = False) -> object:
     cwd = str(Path.cwd())
     if cwd not in sys.path:
         sys.path.insert(0, cwd)
     try:
+        if sets_up_django:  # as manage.py does, for a module that imports models
+            importlib.import_module("django").setup()
         return importlib.import_module(module_name)
     except Exception as error:
+        if type(error).__name__ == "AppRegistryNotReady" and not sets_up_django:
+            return _import_application(application, module_name, sets_up_django=True)
         missing = error.name if isinstance(error, ModuleNotFoundError) else None
         if missing is not None and f"{module_name}.".startswith(f"{missing}."):
             raise ConfigurationError(

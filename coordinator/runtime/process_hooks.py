@@ -47,6 +47,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Collection
+from typing import Any
 from weakref import WeakKeyDictionary
 
 
@@ -107,6 +108,11 @@ def unregister(coordinator: object) -> None:
     with registry.lock:
         registry.enabled.pop(coordinator, None)
         _uninstall_unused(registry)
+
+
+def list_coordinators() -> list[Any]:
+    """Return the coordinators that are open in this process."""
+    return list(_current_registry().enabled)
 
 
 def _uninstall_unused(registry: _Registry) -> None:

@@ -24,6 +24,8 @@ from .transaction import GlobalTransaction
 _current: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_transaction", default=None)
 _decorated: WeakSet[CodeType] = WeakSet()
 _suspended: ContextVar[GlobalTransaction | None] = ContextVar("syncpoint_suspended", default=None)
+begin_listeners: list[Callable[[GlobalTransaction], None]] = []
+"""Called in the thread of each synchronous transaction, before its body. They must not raise."""
 
 
 def current() -> GlobalTransaction | None:
@@ -75,6 +77,13 @@ def suspend_transaction() -> Iterator[None]:
 
 set_current = _current.set
 """Set or clear the current transaction of the calling task or thread."""
+
+
+def enter_blocking(transaction: GlobalTransaction) -> Token[GlobalTransaction | None]:
+    """Make a new synchronous transaction the current one of the calling thread."""
+    for listener in begin_listeners:
+        listener(transaction)
+    return set_current(transaction)
 
 
 def reset_current(token: Token[GlobalTransaction | None]) -> None:

@@ -29,6 +29,7 @@ from . import idempotency
 from .context import (
     active_transaction,
     ensure_no_running_loop,
+    enter_blocking,
     reset_current,
     set_current,
     suspended_transaction,
@@ -240,7 +241,7 @@ class BlockingTransactionScope:
             lambda begun: begun.conclude(TransactionAborted("the caller was interrupted")),
         )
         transaction._thread_id = threading.get_ident()
-        self._token = set_current(transaction)
+        self._token = enter_blocking(transaction)
         return transaction
 
     async def _begin(self, outer: GlobalTransaction | None) -> GlobalTransaction:

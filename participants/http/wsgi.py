@@ -10,7 +10,7 @@ from typing import Any
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.transaction.context import reset_current, set_current
+from syncpoint.coordinator.transaction.context import enter_blocking, reset_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
 from .fencing import FENCE_HEADER
@@ -77,7 +77,7 @@ class WSGITransactionMiddleware:
         start_response: StartResponse,
     ) -> Iterable[bytes]:
         response = _BufferedWSGIResponse()
-        token = set_current(transaction)
+        token = enter_blocking(transaction)
         try:
             body = response.collect(self._app(environ, response.start))
             if not (transaction.is_doomed or transaction.is_over):

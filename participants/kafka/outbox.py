@@ -230,6 +230,8 @@ class Outbox:
         partition: int | None,
         records: list[KafkaRecord],
     ) -> None:
+        if alias := getattr(self.database, "_django", None):
+            alias.join()  # so that the branch is on Django's connection
         connection = self.database.drivers.blocking_executor()
         for chunk in _chunks(records):
             with _doom_on_error(transaction), self.translate_errors():

@@ -9,7 +9,7 @@ It imports only `syncpoint.adapter` and the ORM integrations. Read the protocol 
 5. `recovery`: any process can list and finish the branches whose sessions are lost.
 
 The others provide connections (`database`, `pool`, `drivers`, `url`, `statements`), the objects
-that applications use (`connection`, `orm`, `django_orm`) and two commands (`check`, `schema`).
+that applications use (`connection`, `orm`) and two commands (`check`, `schema`).
 """
 
 from __future__ import annotations

@@ -144,7 +144,7 @@ class MySQLBranch:
         kind = BlockingServerSession if self.transaction.blocking else AsyncServerSession
         session = self.session = kind(self.name, connection)  # the caller may leave at XA START
         session.is_enlisted = True
-        self.transaction.after_end(lambda _: self._give_back(session))
+        self.transaction.after_end(lambda _: self._give_back(session), first=True)
         try:
             await session.execute(self._start[0])
         except ServerError as error:

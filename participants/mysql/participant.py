@@ -34,7 +34,7 @@ from syncpoint.adapter import (
     requires_extra,
 )
 
-from ..orm import unenlisted
+from ..orm import enlist_django, unenlisted
 from ..orm.interface import SQLDatabase
 from .check import check_database, format_user_sql
 from .connection import BlockingMySQLConnection, MySQLConnection
@@ -91,6 +91,8 @@ class MySQL:
         self._url = MySQLURL.parse(name, getattr(self._engine, "url", url))
         self._pool_size = check_pool_size(name, pool_size)
         self._database: MySQLDatabase | None = None
+        self._django: Any = None
+        """The `DjangoAlias`, if `syncpoint.django` created the participant."""
         self.blocking = BlockingMySQL(self)
         """The synchronous API."""
 
@@ -218,6 +220,8 @@ class MySQL:
                 f"participant {self._name!r} is already open: give each coordinator its own"
             )
         await self.close()
+        if self._django is not None:
+            self._url = MySQLURL.parse(self._name, self._django.read_url())
         database = MySQLDatabase(self._name, self._url, self._pool_size)
         try:
             await database.open(may_create=not binding.is_check)
@@ -319,7 +323,10 @@ class BlockingMySQL:
     def connection(self, *, lock: None = None) -> BlockingMySQLConnection:
         """Return the current transaction's PyMySQL connection; see `MySQL.connection`."""
         branches, transaction = self._begin_call("connection", lock)
-        connection: BlockingMySQLConnection = transaction.run(branches.connect(transaction))
+        django = self._participant._django
+        connection: BlockingMySQLConnection = (
+            django.join() if django else transaction.run(branches.connect(transaction))
+        )
         return connection
 
     def session(self, *, lock: None = None) -> Session:
@@ -344,11 +351,7 @@ class BlockingMySQL:
             from . import sqlalchemy_orm as orm
 
             orm.enlist(branches, transaction, connection)
-        elif is_from_package(connection, "django"):
-            from . import django_orm
-
-            django_orm.enlist(branches, transaction, connection)
-        else:
+        elif not enlist_django(self._participant, transaction, connection):
             transaction.run(branches.enlist(transaction, connection))
 
     def _begin_call(self, name: str, lock: object) -> tuple[OpenBranches, Transaction]:

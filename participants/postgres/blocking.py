@@ -7,13 +7,14 @@ the user's thread.
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, cast
 
 import psycopg
 
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from ..orm import enlist_django
 from .connection.driver_session import DriverSession
 from .driver_branches import DriverBranches
 from .fencing import fenced_blocking
@@ -36,6 +37,7 @@ class AsyncPostgreSQL(Protocol):
     """The part of `PostgreSQL` that its synchronous API wraps."""
 
     drivers: DriverBranches
+    _django: Any
 
     @property
     def name(self) -> str: ...
@@ -72,6 +74,8 @@ class BlockingPostgreSQL:
             LockLost: The database has seen a later holder of `lock`.
         """
         transaction = required(f"{self._participant.name}.blocking.connection()", blocking=True)
+        if (django := self._participant._django) is not None:
+            return cast("psycopg.Connection[Any]", django.join(lock))
         return self._participant._require_open().get_sync_connection(transaction, lock)
 
     def fenced(self, lock: LockHandle) -> AbstractContextManager[psycopg.Connection[Any]]:
@@ -107,7 +111,8 @@ class BlockingPostgreSQL:
 
         Args:
             made_elsewhere: A synchronous connection of psycopg or psycopg2 with no open
-                transaction, or a SQLAlchemy connection or session that has only read.
+                transaction, `django.db.connection`, or a SQLAlchemy connection or session that has
+                only read.
             lock: A lock whose fencing token the database checks first.
             flush_on_commit: Make `commit()` on the SQLAlchemy object only flush, and `rollback()`
                 abort the global transaction. By default both raise `TransactionError`.
@@ -121,6 +126,8 @@ class BlockingPostgreSQL:
         drivers = self._participant.drivers
         self._participant._require_open()
         check_flush_option(made_elsewhere, flush_on_commit)
+        if enlist_django(self._participant, transaction, made_elsewhere, lock):
+            return
         with unwrap_sync_connection(made_elsewhere, transaction) as (raw, owner):
             if isinstance(raw, DriverSession):
                 entry = transaction.run(drivers.enlist(transaction, raw))

@@ -51,6 +51,7 @@ from .barriers import PostgreSQLBarriers
 from .blocking import BlockingPostgreSQL
 from .connection.capacity import ColocatedDatabases
 from .connection.driver_session import DriverSession
+from .connection.dsn import PostgresDSN
 from .connection.engine_limits import DEFAULT_POOL_SIZE, derive_pool_limits
 from .connection.factory import create_factory
 from .connection.pool import DEFAULT_IDLE_TIMEOUT
@@ -138,6 +139,8 @@ class PostgreSQL:
         self.neighbours = ColocatedDatabases(self._pool_size)
         self.drivers = DriverBranches(name, self._factory.driver_engine, self._require_open)
         self._database = PostgresDatabase(self, self.drivers, self._require_open)
+        self._django: Any = None
+        """The `DjangoAlias`, if `syncpoint.django` created the participant."""
         self.blocking = BlockingPostgreSQL(self)
         """The synchronous API."""
         self.barriers = PostgreSQLBarriers(name, self._factory, self._require_open)
@@ -351,6 +354,8 @@ class PostgreSQL:
                 f"participant {self._name!r} is already open for cluster "
                 f"{self._manager.binding.cluster!r}: give each coordinator its own participant"
             )
+        if self._django is not None:
+            self._factory.dsn = PostgresDSN(self._name, self._django.read_url())
         first = await connect_checked(self._name, self._factory.dsn, self._factory.connect)
         self._manager = PostgresResourceManager(
             self, binding, self._factory, self._begin_options, first

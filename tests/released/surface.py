@@ -28,6 +28,7 @@ PUBLIC = (
     "syncpoint",
     "syncpoint.adapter",
     "syncpoint.alembic",
+    "syncpoint.django",
     "syncpoint.http",
     "syncpoint.kafka",
     "syncpoint.lra",

@@ -1,8 +1,4 @@
-"""The Django service of the guides: WSGI under gunicorn, ASGI under uvicorn, Django's connection.
-
-What Django's own transactions do around and inside a global one is tried in a process of its own,
-because Django is configured once in a process.
-"""
+"""The Django service of the guides: WSGI under gunicorn, and ASGI under uvicorn."""
 
 from __future__ import annotations
 
@@ -52,13 +48,3 @@ def test_django_asgi_fails_to_start_without_database(shop: Shop) -> None:
         check=False,
     )  # fmt: skip
     assert done.returncode != 0 and "ledger" in done.stderr, done.stderr
-
-
-def test_django_atomic_blocks_around_and_inside_transaction(shop: Shop) -> None:
-    done = subprocess.run(
-        [sys.executable, "-W", "error", "-m", "tests.integration.howto.django_cases"],
-        cwd=EXAMPLES, env=example_environment(shop), capture_output=True, text=True, timeout=60,
-        check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert len(done.stdout.splitlines()) == 11

@@ -145,7 +145,7 @@ def case_on_commit_runs_only_after_commit() -> None:
 
 
 def case_query_before_enlist_gets_the_fix() -> None:
-    with pytest.raises(ConfigurationError, match="before its first query"), transaction.atomic():
+    with pytest.raises(ConfigurationError, match="before its first statement"), transaction.atomic():
         Account.objects.count()
         run()
     assert_aborted_and_reusable()
@@ -204,7 +204,7 @@ def main() -> None:
         with block():  # as ATOMIC_REQUESTS does
             case()
         assert balances() == MOVED
-        assert connection.get_autocommit() and not connection.execute_wrappers
+        assert connection.get_autocommit() and not connection.in_atomic_block
         print(case.__name__)
     assert announced == [MOVED, MOVED]
     connection.close()

@@ -13,20 +13,10 @@ from tests.support.servers.postgres import query
 
 MODELS = """
 import asyncio, os
-import django, pymysql
-from django.conf import settings
-from django.db import connection, models, transaction
-from django.db.models import F
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 engine = create_engine(os.environ["STOCK_URL"].replace("://", "+pymysql://"))
-url = engine.url
-pymysql.install_as_MySQLdb()
-address = {"HOST": url.host, "PORT": url.port, "USER": url.username, "PASSWORD": url.password}
-default = {"ENGINE": "django.db.backends.mysql", "NAME": url.database, **address}
-settings.configure(DATABASES={"default": default})
-django.setup()
 
 class Base(DeclarativeBase): ...
 
@@ -34,12 +24,6 @@ class Item(Base):
     __tablename__ = "item"
     sku: Mapped[str] = mapped_column(primary_key=True)
     quantity: Mapped[int]
-
-class Product(models.Model):
-    sku = models.CharField(primary_key=True, max_length=20)
-    quantity = models.IntegerField()
-    class Meta:
-        app_label, db_table = "shop", "item"
 """
 
 CALLS = """
@@ -51,7 +35,6 @@ async def main():
 asyncio.run(main())
 with Session(engine) as session:
     restock(session, "lamp")
-reserve("lamp")
 """
 
 
@@ -69,6 +52,6 @@ def test_mysql_page_snippets_run(
         [sys.executable, "-c", "\n".join([MODELS, *snippets, CALLS])],
         env=os.environ | urls, capture_output=True, text=True, timeout=120, check=False,
     )  # fmt: skip
-    assert (done.returncode, done.stdout) == (0, "reserved lamp\n"), done.stderr
-    assert mysql_database.query("SELECT * FROM item") == [("lamp", 18)]
+    assert (done.returncode, done.stdout) == (0, ""), done.stderr
+    assert mysql_database.query("SELECT * FROM item") == [("lamp", 19)]
     assert query(database, "SELECT note FROM entry") == [("lamp",)]

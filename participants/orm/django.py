@@ -1,0 +1,371 @@
+"""Django's connections in global transactions, on any SQL database. Imported on demand.
+
+A global transaction is an outermost `atomic()` block that only the coordinator ends. Django keeps
+the state of its blocks in attributes of the connection, so `_Block` exchanges those for its
+duration. That needs no server: the connection opens, and the branch begins, at the first use.
+
+A surrounding block, as with ATOMIC_REQUESTS, loses its server transaction to the branch if it has
+only read, and continues in a new one afterwards. In a `TestCase` the work is only a savepoint.
+"""
+
+from __future__ import annotations
+
+import gc
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from django.conf import settings
+from django.db import Error, connections
+from django.db.backends.base.base import NO_DB_ALIAS
+from django.db.backends.signals import connection_created
+from django.db.transaction import atomic
+
+from syncpoint.adapter import Outcome, TransactionAborted, TransactionError, one_line
+from syncpoint.coordinator.runtime import process_hooks
+from syncpoint.coordinator.transaction import context
+from syncpoint.coordinator.transaction.remote import CalleeTransaction
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from .interface import ORMBranch, Statement, StatementHistory
+
+_OWN_SAVEPOINT = re.compile(r"[A-Z ]*SAVEPOINT .s\d+_x\d+.")
+"""A statement of `atomic()`. `_Block` creates its savepoint again after the branch."""
+_COMMITTED: set[str] = set()
+"""In place of its savepoints, marks a callback whose global transaction has committed."""
+_aliases: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+"""The alias of each participant that was created for one, or has enlisted its connection."""
+
+
+class DjangoAlias:
+    """Makes a participant the database of an alias. `read_url` returns its current address."""
+
+    def __init__(self, participant: Any, alias: str, read_url: Callable[[], str]) -> None:
+        self.alias, self.read_url = alias, read_url
+        _aliases[participant] = alias
+        backend = type(connections[alias])
+        for referrer in gc.get_referrers(backend):  # Django does not list other threads' ones
+            if type(referrer) is backend and getattr(referrer, "alias", None) == alias:
+                _get_hooks(referrer)
+
+    def join(self, lock: Any = None) -> Any:
+        """Begin the current transaction's branch, and return the driver's connection."""
+        block = _get_hooks(connections[self.alias]).find_block()
+        if block is None:
+            raise TransactionError(f"the transaction on {self.alias!r} is over: begin another")
+        block.join(lock)
+        return block.connection.connection
+
+
+def enlist(participant: Any, transaction: Any, given: Any, lock: Any = None) -> bool:
+    """Enlist one of this thread's connections; see `enlist_django`."""
+    for connection in connections.all(initialized_only=True) if settings.configured else ():
+        # `django.db.connection` is a proxy that compares equal.
+        if given is not None and (given == connection or given is connection.connection):
+            hooks = _get_hooks(connection)
+            block = hooks.find_block() or _Block(hooks, transaction, participant, is_explicit=True)
+            block.enlist(participant, lock)
+            _aliases[participant] = connection.alias
+            return True
+    return False
+
+
+def _find_participants(transaction: object) -> dict[str, Any]:
+    """Return the participants of a transaction's coordinator that were created for an alias."""
+    if not isinstance(transaction, GlobalTransaction):
+        return {}
+    participants: Any = transaction._engine.participants.values()
+    return {each._django.alias: each for each in participants if getattr(each, "_django", None)}
+
+
+def _begin_blocks(transaction: GlobalTransaction) -> None:
+    for alias, participant in _find_participants(transaction).items():
+        _Block(_get_hooks(connections[alias]), transaction, participant, is_explicit=False)
+
+
+def _on_connect(connection: Any, **_: object) -> None:
+    if connection.alias == NO_DB_ALIAS:
+        connection.execute_wrappers.append(_close_before_drop)
+    elif connection.alias in list(_aliases.values()):
+        hooks = _get_hooks(connection)
+        hooks.history = StatementHistory()
+        try:
+            hooks.find_block()
+        except TransactionError:
+            connection.close()  # the remaining receivers have not prepared it
+            raise
+
+
+def _close_before_drop(execute: Callable[..., Any], statement: str, *args: Any) -> Any:
+    """Close the coordinators whose connections would keep the test runner from its cleanup."""
+    for coordinator in process_hooks.list_coordinators():
+        for alias in filter(None, map(_aliases.get, coordinator.participants)):
+            name = connections[alias].ops.quote_name(connections[alias].settings_dict["NAME"] or "")
+            if statement == f"DROP DATABASE {name}":
+                coordinator.blocking.close()
+    return execute(statement, *args)
+
+
+context.begin_listeners.append(_begin_blocks)
+connection_created.connect(_on_connect)
+
+
+def _get_hooks(connection: Any) -> _ConnectionHooks:
+    hooks: _ConnectionHooks | None = getattr(connection, "syncpoint_hooks", None)
+    return hooks or _ConnectionHooks(connection)
+
+
+class _ConnectionHooks:
+    """Sees the statements and transactions of one connection object, for as long as it exists."""
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+        self.blocks: list[_Block] = []
+        """More than one under `requires_new`."""
+        self.is_paused = False
+        is_idle = connection.autocommit or connection.connection is None
+        self.history = StatementHistory("" if is_idle else "began before its participant existed")
+        """The statements of Django's own open transaction."""
+        connection.syncpoint_hooks = self
+        connection.ensure_connection = self._ensure_connection
+        connection.commit, connection.rollback = self._commit, self._rollback
+        connection.execute_wrappers.insert(0, self._execute)  # a wrapper's block pops the last one
+
+    def find_block(self) -> _Block | None:
+        """Return the current transaction's block. Raises if work would end up in another place."""
+        if self.is_paused:
+            return None
+        transaction, alias = context.active_transaction(), self.connection.alias
+        if len(self.blocks) == 1 and self.blocks[0].transaction is transaction:
+            return self.blocks[0]
+        if self.blocks:
+            raise TransactionError(
+                f"Django's connection {alias!r} belongs to a suspended transaction: under "
+                "requires_new or not_supported, use an alias that is not a participant"
+            )
+        if alias in _find_participants(transaction):
+            raise TransactionError(
+                f"Django's connection {alias!r} cannot join a transaction of another thread or of "
+                "an event loop: use the ORM in the thread of a synchronous transactional function. "
+                "Asynchronous code calls that function with sync_to_async"
+            )
+        return None
+
+    def _ensure_connection(self) -> None:
+        """Join before Django creates a cursor, since not all of its methods reach `_execute`."""
+        if block := self.find_block():
+            block.join()
+        type(self.connection).ensure_connection(self.connection)
+
+    def _execute(
+        self, execute: Callable[..., Any], statement: Any, params: Any, many: bool, call: Any
+    ) -> Any:
+        if block := self.find_block():
+            block.join()
+        elif not (self.connection.autocommit or _OWN_SAVEPOINT.fullmatch(str(statement))):
+            self.history.record(statement, [None if many else params])
+        if block is None or block.branch is None:
+            return execute(statement, params, many, call)
+        self.connection.validate_no_broken_transaction()
+        with self.connection.wrap_database_errors:
+            block.branch.before_statement(str(statement))
+        try:
+            result = execute(statement, params, many, call)
+        except BaseException as error:
+            block.branch.note_error((isinstance(error, Error) and error.__cause__) or error)
+            raise
+        block.branch.after_statement(str(statement), call["cursor"].rowcount)
+        return result
+
+    def _commit(self) -> None:
+        type(self.connection).commit(self.connection)
+        self.history = StatementHistory()
+
+    def _rollback(self) -> None:
+        connection = self.connection
+        kept = [entry for entry in connection.run_on_commit if entry[0] is _COMMITTED]
+        type(connection).rollback(connection)
+        self.history = StatementHistory()
+        if kept:
+            connection.run_on_commit, connection.run_commit_hooks_on_set_autocommit_on = kept, True
+
+
+def _create_state(blocks: list[Any]) -> dict[str, Any]:
+    """Return the attributes of a connection inside `atomic()` blocks that have no savepoints."""
+    return {
+        "autocommit": not blocks,
+        "in_atomic_block": bool(blocks),
+        "atomic_blocks": blocks,
+        "savepoint_ids": [None] * len(blocks),
+        "commit_on_exit": True,
+        "needs_rollback": False,
+        "rollback_exc": None,
+        "run_on_commit": [],
+        "health_check_enabled": False,
+    }
+
+
+class _Block:
+    """A global transaction on one connection, from its start or from an explicit `enlist`.
+
+    As in earlier releases, an explicit one needs an idle connection, and leaves its callbacks to
+    the end of a surrounding block.
+    """
+
+    def __init__(
+        self, hooks: _ConnectionHooks, transaction: Any, participant: Any, *, is_explicit: bool
+    ) -> None:
+        connection = self.connection = hooks.connection
+        self.transaction: GlobalTransaction = transaction
+        self.branch: ORMBranch | None = None
+        self._hooks, self._participant, self._is_explicit = hooks, participant, is_explicit
+        self._is_test = any(block._from_testcase for block in connection.atomic_blocks)
+        self._test_savepoint: str | None = None
+        self._settings: Sequence[Statement] = ()
+        self._is_taken = False
+        """True once the surrounding code is known to have no work on the server's session."""
+        self._is_lost = self._is_request_over = False
+        # The surrounding blocks stay, because one that began before `enlist` may end before this.
+        state = _create_state([*connection.atomic_blocks, atomic(connection.alias)])
+        state["temporary_connection"] = connection.cursor  # would close what it has opened
+        state["close"] = self._close_later
+        state["close_if_unusable_or_obsolete"] = partial(setattr, self, "_is_request_over", True)
+        self._outer = self._swap(state)
+        hooks.blocks.append(self)
+        transaction.before_commit(self._check_before_commit)
+        transaction.after_end(self._end)
+
+    def _swap(self, state: dict[str, Any]) -> dict[str, Any]:
+        previous = {name: getattr(self.connection, name) for name in state}
+        vars(self.connection).update(state)
+        return previous
+
+    @contextmanager
+    def _in_outer_state(self) -> Iterator[None]:
+        inner, self._hooks.is_paused = self._swap(self._outer), True
+        try:
+            yield
+        finally:
+            self._outer, self._hooks.is_paused = self._swap(inner), False
+
+    def _close_later(self) -> None:
+        """Abort, but keep the connection from Django's pool while a branch may run on it."""
+        if self.connection.connection is not None:
+            self._is_lost = True
+            self.transaction.abort(f"Django's connection {self.connection.alias!r} was closed")
+
+    def enlist(self, participant: Any, lock: Any) -> None:
+        """Join for a call of `enlist`, which may name the wrong participant."""
+        if self._is_explicit and self.branch is None:
+            self._participant = participant
+        self.join(lock)
+        if participant is not self._participant:
+            raise TransactionError(
+                f"Django's connection {self.connection.alias!r} belongs to "
+                f"{self._participant.name}: do not enlist it with {participant.name}"
+            )
+
+    def join(self, lock: Any = None) -> None:
+        """Begin the branch unless it has begun, and check the fencing token of `lock`."""
+        if self._test_savepoint or (self.branch is not None and lock is None):
+            return
+        connection, database = self.connection, self._participant._sql_database()
+        with self._in_outer_state():
+            connection.validate_no_broken_transaction()
+            if self._is_test:
+                self._test_savepoint = connection.savepoint()
+                return
+            connection.close_if_health_check_failed()
+            connection.ensure_connection()
+            try:
+                if not self._is_taken:
+                    self._take_session(database)
+                branch = database.begin(self.transaction, connection.connection, lock)
+            except TransactionAborted:
+                self._is_lost |= self._is_taken and self.branch is None
+                raise
+            if self.branch is None:
+                self._run(self._settings)
+            self.branch, self._is_taken = branch, True
+
+    def _take_session(self, database: Any) -> None:
+        connection, history = self.connection, self._hooks.history.statements
+        try:
+            if connection.autocommit:
+                self._is_taken = True
+                connection.set_autocommit(False)  # otherwise `iterator()` declares WITH HOLD
+                connection.autocommit = True  # the state to return to
+            elif not self._is_explicit:
+                with connection.wrap_database_errors:
+                    self._settings = database.end_read_transaction(connection.connection, history)
+                self._is_taken, self._hooks.history = True, StatementHistory()
+        except Error as error:
+            reason = f"{self._participant.name} did not begin: {one_line(error)}"
+            raise TransactionAborted(reason, retryable=self._is_taken) from error
+
+    def _run(self, statements: Sequence[Statement]) -> None:
+        for statement in statements:
+            with self.connection.cursor() as cursor:
+                cursor.execute(*statement)
+
+    def _check_before_commit(self) -> None:
+        connection = self.connection
+        if connection.needs_rollback or (self._test_savepoint and not connection.is_usable()):
+            raise TransactionAborted(
+                f"Django's connection {connection.alias!r} is marked for rollback, by "
+                "set_rollback() or a caught error: catch errors outside an atomic() block",
+                transaction_id=self.transaction.id_in_logs,
+            ) from connection.rollback_exc
+        if connection.run_on_commit and isinstance(self.transaction, CalleeTransaction):
+            raise TransactionError(
+                "on_commit() cannot be used in a called service, which responds before its "
+                "caller commits: register the callback in the service that began the transaction"
+            )
+
+    def _end(self, outcome: Outcome) -> None:
+        """Leave the block, and schedule the callbacks for when all aliases have left theirs."""
+        connection, after_end = self.connection, self.transaction.after_end
+        inner = self._swap(self._outer)
+        self._hooks.blocks.remove(self)
+        is_committed = outcome is Outcome.COMMITTED
+        callbacks = inner["run_on_commit"] if is_committed else []
+        if self._is_test or (self._is_explicit and connection.in_atomic_block):
+            savepoints = set(connection.savepoint_ids) if self._is_test else _COMMITTED
+            connection.run_on_commit += [(savepoints, *entry[1:]) for entry in callbacks]
+        else:
+            for _, callback, _ in callbacks:
+                after_end(partial(lambda call, _: call(), callback))
+        outer = self._swap(_create_state([])) if self._is_taken else None
+        exited = len(self._outer["atomic_blocks"]) + 1 - len(inner["atomic_blocks"])
+        after_end(lambda _: after_end(lambda _: self._resume(outer, exited, is_committed)))
+        if self._test_savepoint:
+            if not is_committed:
+                connection.savepoint_rollback(self._test_savepoint)
+            connection.savepoint_commit(self._test_savepoint)
+        elif self._is_lost or (self.branch is not None and self.branch.is_lost):
+            with suppress(Error):  # the driver's connection is closed already
+                connection.close()
+        elif self._is_taken:
+            connection.set_autocommit(True)
+
+    def _resume(self, outer: dict[str, Any] | None, exited: int, is_committed: bool) -> None:
+        """Continue the surrounding blocks, and end those that the function has already left."""
+        connection = self.connection
+        if outer is not None and not outer["autocommit"]:
+            try:
+                connection.set_autocommit(False)  # replaces a lost connection
+                create = connection.ops.savepoint_create_sql
+                self._run(self._settings)
+                self._run([(create(name), None) for name in outer["savepoint_ids"] if name])
+            except Error:
+                outer["needs_rollback"] = True
+                connection.closed_in_transaction = connection.connection is None
+        self._swap(outer or {})
+        for _ in range(exited):
+            error = None if is_committed else TransactionAborted
+            connection.atomic_blocks[-1].__exit__(error, None, None)
+        if self._is_request_over and not connection.in_atomic_block:
+            connection.close_if_unusable_or_obsolete()

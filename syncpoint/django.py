@@ -1,0 +1,89 @@
+"""Participants for the databases of a Django project. See `docs/guides/django.md`."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from typing import Any
+from urllib.parse import quote, urlencode
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+from django.utils.connection import ConnectionDoesNotExist
+
+from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.coordinator.urls.postgresql import libpq_options
+from syncpoint.participants.orm.django import DjangoAlias
+
+__all__ = ["participant"]
+
+_MYSQL_OPTIONS = (
+    *("user", "password", "host", "port", "socket", "unix_socket", "database", "connect_timeout"),
+    *("ssl", "ssl_mode", "ssl_ca", "ssl_cert", "ssl_key", "ssl_check_hostname", "ssl_disabled"),
+    *("ssl_verify_cert", "ssl_verify_identity", "charset"),
+)
+
+
+def participant(alias: str = "default", *, name: str | None = None, **options: Any) -> Any:
+    """Create the participant for an alias in `DATABASES`, on PostgreSQL or MySQL.
+
+    In a synchronous transaction, Django's connection joins at its first use, and
+    `blocking.connection()` returns its driver's connection. This call makes no connection. The
+    address and the login are read each time the coordinator opens.
+
+    Args:
+        alias: The key in `DATABASES`.
+        name: The participant's name in log records and messages. Default: the alias. Services
+            that share a log need different names for different databases.
+        **options: Keyword arguments of `PostgreSQL` or `MySQL`, such as `pool_size`.
+
+    Returns:
+        A `syncpoint.postgres.PostgreSQL` or a `syncpoint.mysql.MySQL`.
+
+    Raises:
+        ConfigurationError: Django has no settings or no such alias, or it is another database.
+    """
+    url = _read_url(alias)
+    database: Any
+    if url.startswith("mysql"):
+        from syncpoint.mysql import MySQL
+
+        database = MySQL(alias if name is None else name, url, **options)
+    else:
+        from syncpoint.postgres import PostgreSQL
+
+        database = PostgreSQL(alias if name is None else name, url, **options)
+    database._django = DjangoAlias(database, alias, partial(_read_url, alias))
+    return database
+
+
+def _read_url(alias: str) -> str:
+    try:
+        connection = connections[alias]
+        if connection.vendor not in ("postgresql", "mysql"):
+            raise ImproperlyConfigured(f"its ENGINE is {connection.settings_dict['ENGINE']}")
+        given = connection.get_connection_params()
+    except (ConnectionDoesNotExist, ImproperlyConfigured) as error:
+        raise ConfigurationError(
+            f"Django's database {alias!r} cannot be a participant: {str(error).rstrip('.')}. Fix: "
+            "name a PostgreSQL or MySQL database in DATABASES"
+        ) from error
+    is_mysql = connection.vendor == "mysql"
+    given = _flatten_mysql_options(given) if is_mysql else given
+    known = _MYSQL_OPTIONS if is_mysql else libpq_options()
+    options = {key: value for key, value in given.items() if key in known and value is not None}
+    return f"{connection.vendor}://?{urlencode(options, quote_via=quote)}"
+
+
+def _flatten_mysql_options(given: dict[str, Any]) -> dict[str, Any]:
+    """Resolve the drivers' option file and `ssl` argument into options of a URL."""
+    from pymysql.optionfile import Parser
+
+    file, group = Parser(), given.get("read_default_group", "client")
+    file.read(os.path.expanduser(given.get("read_default_file", "")))
+    keys = file.options(group) if file.has_section(group) else ()
+    options = {key.replace("-", "_"): file.get(group, key) for key in keys}
+    tls = given.pop("ssl", None)
+    if isinstance(tls, dict):
+        options |= {f"ssl_{key}": value for key, value in tls.items()}
+    return options | given | ({"ssl": "true"} if tls else {})

@@ -1,0 +1,446 @@
+"""The project's tests, which both Django's runner and pytest-django run in a subprocess."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, nullcontext, suppress
+from contextvars import copy_context
+from wsgiref.simple_server import make_server
+
+import httpx
+import pytest
+from asgiref.sync import async_to_sync, sync_to_async
+from django.contrib.auth.models import User
+from django.core.handlers.wsgi import WSGIHandler
+from django.db import DatabaseError, IntegrityError, connection, connections, transaction
+from django.db.models.signals import post_delete
+from django.test import TestCase, TransactionTestCase
+
+from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
+from syncpoint.coordinator.transaction.context import active_transaction
+from syncpoint.http import Services, WSGITransactionMiddleware
+from syncpoint.testing import rolled_back_blocking, vote_no
+from tests.support.deadlines import expire
+from tests.support.django_project.models import Entry, Order
+from tests.support.django_project.shop import coordinator, ledger, orders, place
+from tests.support.waiting import until_blocking
+
+IS_MYSQL = connection.vendor == "mysql"
+NOTHING, LAMP = ([], []), (["lamp"], ["lamp"])
+
+
+def run(*steps, **options):
+    """Call the steps in one transactional function."""
+    return coordinator.transactional(**options)(lambda: [step() for step in steps])()
+
+
+def fail():
+    raise KeyError("mine")
+
+
+def names():
+    return tuple(sorted(model.objects.values_list("name", flat=True)) for model in (Order, Entry))
+
+
+def in_thread(function):
+    """Call a function on new connections."""
+
+    def call():
+        try:
+            return function()
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1) as threads:
+        return threads.submit(call).result()
+
+
+def committed():
+    return in_thread(names)
+
+
+def execute(statement, parameters=None):
+    with connection.cursor() as cursor:
+        cursor.execute(statement, parameters)
+        return cursor.fetchone()[0] if cursor.description else None
+
+
+def kill_connection():
+    session = execute("SELECT connection_id()" if IS_MYSQL else "SELECT pg_backend_pid()")
+    kill = "KILL %s" if IS_MYSQL else "SELECT pg_terminate_backend(%s, 60000)"
+    in_thread(lambda: execute(kill, [session]))
+
+
+class Common:
+    """The behavior that is the same in a real transaction and in that of a `TestCase`."""
+
+    databases = frozenset({"default", "ledger"})
+
+    def test_return_commits_and_exception_rolls_back(self):
+        with pytest.raises(KeyError, match="mine"):
+            run(place, fail)
+        assert names() == NOTHING
+        run(place)
+        assert names() == LAMP
+
+    def test_first_atomic_is_savepoint(self):
+        def undo():
+            with suppress(KeyError), transaction.atomic():
+                Order.objects.create(name="undone")
+                fail()
+
+        with pytest.raises(KeyError, match="mine"):
+            run(transaction.atomic(place), fail)
+        run(undo, place)
+        assert names() == LAMP
+
+    def test_durable_block_is_rejected(self):
+        with pytest.raises(RuntimeError, match="durable"):
+            run(transaction.atomic(durable=True)(place))
+
+    def test_methods_that_need_a_transaction_work(self):
+        def work():
+            assert not list(Order.objects.select_for_update().iterator())
+            assert Order.objects.get_or_create(name="lamp")[1]
+            with pytest.raises(IntegrityError, match="lamp"), transaction.atomic():
+                Order.objects.create(name="lamp")
+            assert Entry.objects.update_or_create(name="lamp")[1]
+
+        run(work)
+        assert names() == LAMP
+
+    def test_rollback_flag_aborts(self):
+        def veto(**_):
+            fail()
+
+        def delete():
+            with suppress(KeyError):
+                Order.objects.get().delete()
+
+        def write_ledger():
+            Entry.objects.create(name="lost")
+
+        def mark():
+            transaction.set_rollback(True)
+
+        run(place)
+        post_delete.connect(veto, Order)
+        self.addCleanup(post_delete.disconnect, veto, Order)
+        for steps in [(mark, write_ledger), (lambda: place("lost"), mark), (write_ledger, delete)]:
+            with pytest.raises(TransactionAborted, match="marked for rollback"):
+                run(*steps)
+        assert names() == LAMP
+
+    def test_swallowed_error_aborts(self):
+        def swallow():
+            with suppress(DatabaseError), connections["ledger"].cursor() as cursor:
+                cursor.execute("SELECT 1 / 0")
+
+        with pytest.raises(TransactionAborted, match=r"ledger"):
+            run(place, swallow)
+        assert names() == NOTHING
+
+    def test_participant_connection_is_same_branch(self):
+        def insert():
+            with closing(orders.blocking.connection().cursor()) as cursor:
+                cursor.execute(f"INSERT INTO {Order._meta.db_table} (name) VALUES ('raw')")
+            orders.blocking.enlist(connection)
+            assert Order.objects.get().name == "raw"
+
+        with pytest.raises(KeyError, match="mine"):
+            run(insert, fail)
+        assert names() == NOTHING
+
+    def test_suspended_transaction_is_not_joined(self):
+        for propagation in ("requires_new", "not_supported"):
+            for first in (names, int):
+                with pytest.raises(TransactionError, match="belongs to a suspended transaction"):
+                    run(first, coordinator.transactional(propagation=propagation)(place))
+        run(coordinator.transactional(propagation="requires_new")(lambda: None), place)
+        assert names() == LAMP
+
+    def test_rolled_back_discards_work(self):
+        with rolled_back_blocking(coordinator):
+            run(place)
+            assert names() == LAMP
+        assert names() == NOTHING
+
+
+class InTestTransaction(Common, TestCase):
+    @classmethod
+    def setUpTestData(cls):
+        cls.user = User.objects.create(username="ada")
+
+    def test_view_sees_test_data_and_commits_nothing(self):
+        self.client.force_login(self.user)
+        self.client.get("/", work=lambda: run(User.objects.get, place))
+        assert (names(), committed()) == (LAMP, NOTHING)
+
+    def test_callbacks_are_captured(self):
+        seen = []
+        with self.captureOnCommitCallbacks(execute=True):
+            with suppress(KeyError):
+                run(place, lambda: transaction.on_commit(lambda: seen.append("aborted")), fail)
+            run(lambda: transaction.on_commit(lambda: seen.append("committed")), place)
+            assert seen == []
+        assert seen == ["committed"]
+
+
+class Committing(Common, TransactionTestCase):
+    def request(self, work):
+        self.client.force_login(User.objects.get_or_create(username="ada")[0])
+        assert self.client.get("/", work=work).status_code == 200
+
+    def test_no_vote_rolls_back_both(self):
+        with vote_no(ledger), pytest.raises(TransactionAborted, match="refused by the test"):
+            run(place)
+        assert committed() == NOTHING
+
+    def test_new_thread_connects_only_to_the_alias_that_it_uses(self):
+        def work():
+            run(lambda: Order.objects.get_or_create(name="lamp"))
+            assert connections["ledger"].connection is None and connection.get_autocommit()
+
+        in_thread(work)
+        assert committed() == (["lamp"], [])
+
+    def test_callbacks_run_once_after_the_commit(self):
+        seen, attempts = [], []
+
+        def work():
+            transaction.on_commit(fail)
+            transaction.on_commit(lambda: seen.append((names(), committed())), robust=True)
+            with suppress(KeyError), transaction.atomic():
+                transaction.on_commit(lambda: seen.append("undone"))
+                fail()
+            place()
+            attempts.append(None)
+            if len(attempts) == 1:
+                raise TransactionAborted("again", retryable=True)
+
+        with self.assertLogs("syncpoint.transactional", "ERROR"):
+            in_thread(lambda: run(work, attempts=2))
+        assert seen == [(LAMP, LAMP)]
+
+    def test_callback_runs_if_only_another_alias_wrote(self):
+        seen = []
+
+        def work():
+            transaction.on_commit(lambda: seen.append(committed()))
+            Entry.objects.create(name="lamp")
+
+        self.request(lambda: (run(work), seen.append("returned")))
+        assert seen == [([], ["lamp"]), "returned"]
+
+    def test_view_continues_after_the_commit(self):
+        seen = []
+
+        def work():
+            transaction.on_commit(lambda: seen.append("view"))
+            Entry.objects.count()
+            run(place)
+            assert committed() == LAMP
+            with transaction.atomic():  # its savepoint must outlast the branch
+                with suppress(KeyError):
+                    run(lambda: place("lost"), fail)
+                place("desk")
+            assert committed() == LAMP and not seen
+
+        self.request(work)
+        assert (committed(), seen) == ((["desk", "lamp"],) * 2, ["view"])
+
+    def test_failing_view_keeps_the_commit_and_the_work_of_its_callbacks(self):
+        def announce():
+            transaction.on_commit(lambda: place("sent"))
+
+        with pytest.raises(KeyError, match="mine"), self.assertLogs("django.request"):
+            self.request(lambda: (run(place, announce), place("lost"), fail()))
+        assert committed() == (["lamp", "sent"],) * 2
+
+    def test_view_that_has_written_is_rejected(self):
+        def work():
+            Order.objects.create(name="early")
+            with pytest.raises(ConfigurationError, match=r"transaction that"):
+                run(place)
+
+        self.request(work)
+        assert committed() == (["early"], [])
+
+    def test_local_setting_of_the_view_is_kept(self):
+        def read():
+            return execute("SELECT @tenant" if IS_MYSQL else "SELECT current_setting('app.tenant')")
+
+        def work():
+            execute("SET @tenant = 'a'" if IS_MYSQL else "SET LOCAL app.tenant = 'a'")
+            assert [*run(read), *run(read), read()] == ["a"] * 3
+
+        self.request(work)
+
+    def test_attempts_replace_a_lost_connection(self):
+        def work(name):
+            attempts = []
+
+            def lose_once():
+                attempts.append(None)
+                if len(attempts) == 1:
+                    kill_connection()
+
+            run(lambda: place(name), lose_once, attempts=2)
+            Order.objects.create(name=f"{name} again")
+
+        work("command")
+        self.request(lambda: work("view"))
+        kill_connection()
+        run(place, attempts=2)
+        expected = ["command", "command again", "lamp", "view", "view again"]
+        assert committed() == (expected, ["command", "lamp", "view"])
+
+    def test_work_after_the_deadline_does_not_commit(self):
+        def outlast():
+            expire(current := active_transaction())
+            until_blocking(lambda: current.has_ended)
+            place("late")
+
+        for first in (place, int):
+            with pytest.raises(TransactionAborted, match="deadline"):
+                run(first, outlast)
+        run(place)
+        assert committed() == LAMP
+
+    def test_close_aborts(self):
+        with pytest.raises(TransactionAborted, match="was closed"):
+            run(place, lambda: connection.close())
+        run(place)
+        assert committed() == LAMP
+
+    def test_other_thread_is_rejected(self):
+        def work():
+            context = copy_context()
+            in_thread(lambda: context.run(place))
+
+        with pytest.raises(TransactionError, match="another thread"):
+            run(work)
+        assert committed() == NOTHING
+
+    def test_asynchronous_function_is_rejected_but_can_call_a_synchronous_one(self):
+        @coordinator.transactional
+        async def call(step):
+            await step()
+
+        async def main():
+            async with coordinator:
+                early = sync_to_async(lambda: transaction.on_commit(fail))
+                for step in (Order.objects.acreate, early):
+                    with pytest.raises(TransactionError, match="sync_to_async"):
+                        await call(step)
+                await sync_to_async(run)(place)
+
+        coordinator.blocking.close()
+        self.addCleanup(coordinator.blocking.open)
+        async_to_sync(main)()
+        assert committed() == LAMP
+
+    def test_called_service_commits_with_its_caller(self):
+        secret, steps = "s" * 32, []
+        app = WSGITransactionMiddleware(
+            lambda environ, start: WSGIHandler()(environ | {"work": steps.pop()}, start),
+            coordinator=coordinator,
+            secret=secret,
+        )
+        server = self.enterContext(make_server("127.0.0.1", 0, app))
+        threads = self.enterContext(ThreadPoolExecutor(1))
+        threads.submit(lambda: (server.serve_forever(0.01), connections.close_all()))
+        self.addCleanup(server.shutdown)
+        url = f"http://127.0.0.1:{server.server_port}"
+        services = Services("services", url, secret=secret)
+        caller = Coordinator(coordinator.log_url, cluster="shop", participants=[services])
+        self.client.force_login(User.objects.create(username="ada"))
+        cookie = self.client.cookies["sessionid"].OutputString([])
+
+        def call(step):
+            steps.append(step)
+            with caller.blocking.transaction():
+                client.get(url, headers={"Cookie": cookie}).raise_for_status()
+                assert committed() == NOTHING
+
+        transport = services.blocking.transport()
+        with caller.blocking, httpx.Client(transport=transport) as client:
+            with pytest.raises(httpx.HTTPStatusError, match="500"):
+                call(lambda: transaction.on_commit(fail))
+            call(place)
+        assert committed() == LAMP
+
+
+class ExplicitEnlistment(TransactionTestCase):
+    """A participant with a URL, which is given Django's connection or that of its driver."""
+
+    databases = Common.databases
+
+    @contextmanager
+    def open(self):
+        """Yield a function like `run`. Its first step enlists in both ways."""
+        plain = type(orders)("plain", orders._django.read_url())
+        other = Coordinator("memory:", cluster="shop", participants=[plain])
+
+        def call(*steps):
+            with other.blocking.transaction():
+                connection.ensure_connection()
+                plain.blocking.enlist(connection.connection)
+                plain.blocking.enlist(connection)
+                for step in steps:
+                    step()
+
+        with other.blocking:
+            yield call
+
+    def test_savepoints_and_rollback_flag(self):
+        def create():
+            with suppress(KeyError), transaction.atomic():
+                Order.objects.create(name="undone")
+                fail()
+            Order.objects.get_or_create(name="lamp")
+
+        with self.open() as call:
+            for block in (nullcontext, transaction.atomic):
+                with block():
+                    with pytest.raises(TransactionAborted, match="marked for rollback"):
+                        call(create, lambda: transaction.set_rollback(True))
+                    assert committed() == NOTHING
+                    call(create)
+                    assert committed() == (["lamp"], [])
+                Order.objects.get().delete()
+
+    def test_callbacks_follow_the_global_outcome(self):
+        seen = []
+
+        def work():
+            Order.objects.get_or_create(name="lamp")
+            transaction.on_commit(lambda: seen.append(committed()[0]))
+
+        with self.open() as call:
+            for block in (nullcontext, transaction.atomic):
+                with block(), suppress(KeyError):
+                    call(work, fail)
+                assert seen == []
+            call(work)
+            for ending in (int, fail):
+                with suppress(KeyError), transaction.atomic():
+                    count = len(seen)
+                    call(work)
+                    assert len(seen) == count
+                    ending()
+        assert seen == [["lamp"]] * 3
+
+    def test_query_before_enlist_is_rejected(self):
+        with self.open() as call, transaction.atomic():
+            Order.objects.create(name="early")
+            with pytest.raises(TransactionError, match="before its first statement"):
+                call(place)
+        assert committed() == (["early"], [])
+
+
+@pytest.mark.django_db(databases="__all__")
+def test_db_fixture_keeps_the_work_uncommitted(django_capture_on_commit_callbacks):
+    with django_capture_on_commit_callbacks() as callbacks:
+        run(place, lambda: transaction.on_commit(fail))
+    assert (names(), committed(), callbacks) == (LAMP, NOTHING, [fail])

@@ -1,0 +1,30 @@
+"""The project's coordinator, and a view that runs a test's function after reading the user."""
+
+from __future__ import annotations
+
+import os
+
+from django.contrib.auth.decorators import login_required
+from django.http import HttpResponse
+from django.urls import path
+
+from syncpoint import Coordinator
+from syncpoint.django import participant
+from tests.support.django_project.models import Entry, Order
+
+orders, ledger = participant(name="orders"), participant("ledger")
+coordinator = Coordinator(os.environ["LOG_URL"], cluster="shop", participants=[orders, ledger])
+
+
+def place(name: str = "lamp") -> None:
+    Order.objects.create(name=name)
+    Entry.objects.create(name=name)
+
+
+@login_required
+def view(request):
+    request.META["work"]()
+    return HttpResponse()
+
+
+urlpatterns = [path("", view)]
