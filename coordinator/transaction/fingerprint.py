@@ -22,6 +22,7 @@ from time import time as time_now
 from types import SimpleNamespace
 from typing import Any, get_type_hints
 from uuid import UUID
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -70,6 +71,8 @@ _STRINGIFIED_TYPES = (
     complex,
 )
 _encode = msgspec.json.Encoder(order="deterministic", decimal_format="number").encode
+_last_keys: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
+"""The key under which each unsaved SQLAlchemy object was last passed, by its state."""
 
 
 class CallFingerprinter:
@@ -101,7 +104,8 @@ class CallFingerprinter:
         """Return the fingerprint of a call. An argument that cannot be compared has empty text."""
         given = self._bind_arguments((*self._args, *args), {**self._kwargs, **kwargs})
         arguments, compared, normalized_key = {}, self._compared_parameters, _normalize_key(key)
-        nulls = {}
+        nulls, unsaved = {}, {}
+        mapped: dict[str, list[Any]] = {}
         for name, value in given.items():
             if name in compared:
                 is_key = (
@@ -109,13 +113,20 @@ class CallFingerprinter:
                     and isinstance(value, str)
                     and _normalize_key(value) == normalized_key
                 )
-                text = KEY_PLACEHOLDER if is_key else _format_argument(name, value)
+                found = mapped[name] = []
+                text = KEY_PLACEHOLDER if is_key else _format_argument(name, value, found.append)
                 if not text or text != compared[name]:
                     arguments[name] = text
                 if text and (models := list(_explicit_nulls(value))):
                     paths = sorted(path for model in models for path in model)
                     nulls[name] = blake2b(_encode(paths), digest_size=6).hexdigest()
-        return CallFingerprint(self._name, arguments, nulls)
+        states = {name: _find_unsaved(found) for name, found in mapped.items() if found}
+        for name, own in states.items():
+            # An earlier call under this key may have changed the objects that it was given.
+            if own and all(_last_keys.get(state) != key for state in own):
+                unsaved[name] = _format_unsaved(name, given[name], own)
+        _last_keys.update({state: key for own in states.values() for state in own})
+        return CallFingerprint(self._name, arguments, nulls, unsaved)
 
     def ensure_same_request(self, decided: AlreadyDecided, current: CallFingerprint) -> None:
         """Raise `IdempotencyKeyConflict` if the key was used for a different request.
@@ -151,6 +162,14 @@ class CallFingerprinter:
             name
             for name, digest in current.nulls.items()
             if previous.nulls.get(name, digest) != digest and name not in differing
+        ]
+        differing += [
+            name
+            for name, text in current.unsaved.items()
+            if text and previous.unsaved.get(name) and name not in differing
+            if not _equal_except_send_time(
+                _parse_argument(previous.unsaved[name]), _parse_argument(text), times
+            )
         ]
         if differing:
             differ = f"{', '.join(differing)} {'differs' if len(differing) == 1 else 'differ'}"
@@ -262,10 +281,12 @@ def _normalize_key(text: str) -> str:
     return _NON_ALPHANUMERIC.sub("", text[:MAX_KEY_LENGTH]).casefold()
 
 
-def _format_argument(name: str, value: object) -> str:
+def _format_argument(
+    name: str, value: object, convert_mapped: Callable[[Any], object] = lambda _: None
+) -> str:
     """Return a short canonical text for an argument, or empty if it cannot be compared."""
     try:
-        plain = _canonicalizer.canonicalize(value)
+        plain = _ArgumentCanonicalizer(convert_mapped).canonicalize(value)
         if plain is None and value is not None:
             return ""
         if _is_secret(name):
@@ -357,16 +378,57 @@ def _is_mapped_by_sqlalchemy(cls: type) -> bool:
     return find is not None and any(find(base, raiseerr=False) is not None for base in bases)
 
 
+def _get_unsaved_state(instance: object) -> Any:
+    state = sys.modules["sqlalchemy"].inspect(instance, raiseerr=False)
+    return None if getattr(state, "has_identity", True) else state
+
+
+def _find_unsaved(instances: list[Any]) -> dict[Any, bool]:
+    """Return the states of the unsaved objects, and with True of those that are saved with them."""
+    found = dict.fromkeys(filter(None, map(_get_unsaved_state, instances)), False)
+    for root in list(found):
+        for _, _, state, _ in root.mapper.cascade_iterator(
+            "save-update", root, halt_on=lambda other: other.has_identity or other in found
+        ):
+            found[state] = True
+    return found
+
+
+def _format_unsaved(name: str, value: object, states: dict[Any, bool]) -> str:
+    """Return the text of an argument including its unsaved objects, and those related to them."""
+    related = sorted(_format_argument("", s.obj(), _read_columns) for s in states if states[s])
+    return _format_argument(name, [value, *related] if related else value, _read_columns)
+
+
+def _read_columns(instance: Any) -> dict[str, Any] | None:
+    """Return the columns that an unsaved object was given, except defaults, or None if saved."""
+    if (state := _get_unsaved_state(instance)) is None:
+        return None
+    columns = {name: item for name, item in state.dict.items() if name in state.mapper.column_attrs}
+    layout = get_record_layout(state.class_) or RecordLayout((), (), ())
+    if (given := getattr(instance, "model_fields_set", None)) is not None:
+        columns = {n: "null" if item is None else item for n, item in columns.items() if n in given}
+    else:
+        for name, factory in layout.default_factories:
+            if name in columns and (_generates_values(factory) or columns[name] == factory()):
+                del columns[name]
+    defaults = dict(layout.constant_defaults)
+    return {n: item for n, item in columns.items() if n not in defaults or item != defaults[n]}
+
+
 class _ArgumentCanonicalizer(Canonicalizer):
     """Canonicalizes call arguments. Values that cannot be compared become None."""
 
     plain_types = frozenset({bool, type(None)})
 
+    def __init__(self, convert_mapped: Callable[[Any], object]) -> None:
+        self._convert_mapped = convert_mapped
+
     def canonicalize(self, value: Any) -> Any:
         if type(value) in _SCALAR_TYPES:
             return self.convert_scalar(value)
         if _is_mapped_by_sqlalchemy(type(value)):
-            return None  # reading its attributes may query the database
+            return self.canonicalize(self._convert_mapped(value))  # its attributes may query
         if type(value).__name__ == "ConsumerRecord":  # a resent Kafka message has a new offset
             return [self.canonicalize(value.key), self.canonicalize(value.value)]
         return super().canonicalize(value)
@@ -442,9 +504,6 @@ class _ArgumentCanonicalizer(Canonicalizer):
         return (
             None if "<" in text else self.canonicalize(text)
         )  # "<...>" usually holds a memory address
-
-
-_canonicalizer = _ArgumentCanonicalizer()
 
 
 def _normalize_number(value: float | Decimal) -> object:

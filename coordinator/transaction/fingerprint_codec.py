@@ -29,17 +29,19 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
 
     An empty text marks an argument that cannot be compared, and is not stored. For each argument
     with pydantic models, `nulls` has a digest of the fields that were set to None; 0.2.0 ignores
-    it.
+    it. `unsaved` has a second text for each argument with unsaved SQLAlchemy objects, which
+    includes them; 0.3.0 ignores it.
     """
 
     function: str
     arguments: dict[str, str] = {}
     nulls: dict[str, str] = {}
+    unsaved: dict[str, str] = {}
 
     def __str__(self) -> str:
         visible = (
             (name, text)
-            for name, text in self.arguments.items()
+            for name, text in (self.arguments | self.unsaved).items()
             if text not in ("", KEY_PLACEHOLDER)
         )
         formatted = (f"{name}={text}" for name, text in visible)
@@ -57,9 +59,7 @@ def function_marker(function: str) -> bytes:
 def encode_fingerprint(fingerprint: CallFingerprint) -> bytes:
     """Return the suffix to append to an attachment, or nothing if it would be too long."""
     comparable = {name: text for name, text in fingerprint.arguments.items() if text}
-    data = msgspec.msgpack.encode(
-        CallFingerprint(fingerprint.function, comparable, fingerprint.nulls)
-    )
+    data = msgspec.msgpack.encode(msgspec.structs.replace(fingerprint, arguments=comparable))
     if len(data) > MAX_FINGERPRINT_BYTES:
         return b""
     return (

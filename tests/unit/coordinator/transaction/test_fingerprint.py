@@ -19,11 +19,13 @@ from uuid import UUID, uuid4
 import httpx
 import msgspec
 import pytest
+import sqlmodel
 import uuid_utils
 from aiokafka.structs import ConsumerRecord
 from fastapi import Depends, FastAPI, Header, Query, Request
 from google.protobuf.wrappers_pb2 import StringValue
 from pydantic import BaseModel, Field, SecretStr
+from sqlalchemy import ForeignKey, orm
 from sqlalchemy.orm import DeclarativeBase, Mapped, MappedAsDataclass, mapped_column
 from structlog.stdlib import get_logger
 
@@ -83,6 +85,26 @@ class Base(MappedAsDataclass, DeclarativeBase):
 class User(Base):
     __tablename__ = "person"
     id: Mapped[int] = mapped_column(primary_key=True)
+    notes: Mapped[list[Note]] = orm.relationship(backref="user", default_factory=list)
+
+
+class Note(Base):
+    __tablename__ = "note"
+    number: Mapped[int] = mapped_column(primary_key=True)
+    user_id: Mapped[int] = mapped_column(ForeignKey("person.id"), init=False)
+    drawn: Mapped[UUID] = mapped_column(default_factory=uuid4)
+
+
+class Invoice(sqlmodel.SQLModel, table=True):
+    id: UUID = sqlmodel.Field(default_factory=uuid4, primary_key=True)
+    amount: int
+    currency: str | None = "EUR"
+    card: str = ""
+
+
+def saved(row: User) -> User:
+    orm.make_transient_to_detached(row)
+    return row
 
 
 def by_key(key: str, *_: object, **__: object) -> str:
@@ -166,7 +188,10 @@ EQUAL_ARGUMENTS = {
     "clients": (Client(), Client()),
     "clients inside": ([1, Client()], [1, Client()]),
     "callables": (lambda: 1, lambda: 2),
-    "rows": (User(id=1), User(id=2)),
+    "saved rows": (saved(User(id=1)), saved(User(id=2))),
+    "a saved and an unsaved row": (saved(User(id=1)), User(id=2)),
+    "unsaved rows": (User(id=1, notes=[Note(1)]), User(id=1, notes=[Note(1)])),
+    "SQLModel rows": (Invoice(amount=5), Invoice(amount=5, currency="EUR")),
     "messages of Kafka": (record(offset=1, timestamp=1), record(offset=2, timestamp=2)),
     "messages of a queue": (
         {"MessageId": "1", "Body": "{}", "ReceiptHandle": "a"},
@@ -196,6 +221,12 @@ DIFFERENT_ARGUMENTS = {
         Order(account="ann", amount=Decimal(5), currency=Currency.USD),
     ),
     "dataclasses": (Transfer(5), Transfer(5, notes=["x"])),
+    "unsaved rows": ({"users": [User(id=1)]}, {"users": [User(id=2)]}),
+    "related rows": (User(id=1, notes=[Note(1)]), User(id=1, notes=[Note(2)])),
+    "SQLModel rows": (Invoice(amount=5), Invoice(amount=500)),
+    "ids that were sent": (Invoice(amount=5, id=UUID(int=1)), Invoice(amount=5, id=UUID(int=2))),
+    "nulls that were sent": (Invoice(amount=5), Invoice(amount=5, currency=None)),
+    "secrets in rows": (Invoice(amount=5, card="hunter2"), Invoice(amount=5, card="hunter3")),
     "secrets": ({"password": "hunter2"}, {"password": "hunter3"}),
     "headers": ({"Authorization": "Bearer hunter2"}, {"Authorization": "Bearer hunter3"}),
     "passwords in addresses": ("http://ann:hunter2@a/1", "http://ann:hunter2@a/2"),
@@ -224,6 +255,18 @@ async def test_different_arguments_are_conflict(shop: Coordinator, name: str) ->
         with pytest.raises(IdempotencyKeyConflict, match="here value differs") as refused:
             await works(key, value)
         assert "hunter" not in str(refused.value)
+
+
+async def test_unsaved_row_that_the_function_changes_is_duplicate(shop: Coordinator) -> None:
+    async def work(key: str, invoice: Invoice) -> int:
+        invoice.amount += 1
+        return invoice.amount
+
+    works, invoice = keyed(shop, work), Invoice(amount=5)
+    for value in invoice, invoice, Invoice(amount=5):
+        assert await works("a", value) == 6
+    with pytest.raises(IdempotencyKeyConflict, match='"amount":5.*"amount":6'):
+        await works("a", Invoice(amount=6))
 
 
 async def test_fingerprint_survives_function_changes(shop: Coordinator) -> None:
