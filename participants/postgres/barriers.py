@@ -14,15 +14,12 @@ import time
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import (
-    AbstractAsyncContextManager,
     AbstractContextManager,
     ExitStack,
     asynccontextmanager,
     contextmanager,
-    suppress,
 )
 from functools import partial
-from types import TracebackType
 from typing import Any
 
 import psycopg
@@ -61,6 +58,7 @@ from .sql import barrier_table
 from .sql.barrier_table import ENDED_INSIDE_BLOCK, TABLE, BarrierStatus, BarrierTable
 from .sql.replication import AWAIT_STANDBYS, UNCONFIRMED
 from .sql.responses import (
+    UNDEFINED_OBJECT,
     DatabaseUnavailable,
     PostgresReply,
     abort_if_unavailable,
@@ -147,9 +145,7 @@ class PostgreSQLBarriers:
         try:
             await self._execute(barrier_table.CREATE)
         except DatabaseUnavailable:
-            if (
-                await self._find_table_name()
-            ):  # IF NOT EXISTS fails when it races with another CREATE
+            if await self._find_table_name():  # IF NOT EXISTS fails if it races with a CREATE
                 return False
             raise
         return True
@@ -166,11 +162,7 @@ class PostgreSQLBarriers:
         distinguishes the two.
         """
         manager = self._get_manager()
-        if (
-            self._cached_table is not None
-            and self._cached_table[0] is manager
-            and not manager.clones
-        ):
+        if self._cached_table and self._cached_table[0] is manager and not manager.clones:
             return self._cached_table[1]
         name = await self._find_table_name()
         if name is None:
@@ -202,7 +194,6 @@ class PostgreSQLBarriers:
 
 _SETUP_SQLSTATES = ("42P01", "42501")
 """undefined_table and insufficient_privilege, which an operator must fix."""
-_UNDEFINED_OBJECT = "42704"
 
 _marker_numbers = itertools.count()
 """A marker ends with its transaction, so it only has to be unique within this process."""
@@ -236,8 +227,6 @@ class BarrierTransaction:
         """The name of the cursor that makes the server reject a commit in the block, if needed."""
         self._marker = f"{next(_marker_numbers):016x}"
         self._result = b""
-        self._context: AbstractAsyncContextManager[None] | None = None
-        self._sync_context: AbstractContextManager[None] | None = None
 
     def result(self, value: bytes) -> None:
         """Set the result that is stored with the step's effect."""
@@ -248,28 +237,16 @@ class BarrierTransaction:
         await self._context.__aenter__()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        assert self._context is not None
-        await self._context.__aexit__(kind, error, traceback)
+    async def __aexit__(self, *details: Any) -> None:
+        await self._context.__aexit__(*details)
 
     def __enter__(self) -> BarrierTransaction:
         self._sync_context = self._transaction_blocking()
         self._sync_context.__enter__()
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        assert self._sync_context is not None
-        self._sync_context.__exit__(kind, error, traceback)
+    def __exit__(self, *details: Any) -> None:
+        self._sync_context.__exit__(*details)
 
     @asynccontextmanager
     async def _transaction(self) -> AsyncIterator[None]:
@@ -279,18 +256,12 @@ class BarrierTransaction:
         with ExitStack() as after_commit:
             async with local.transaction() as raw:
                 warnings = after_commit.enter_context(collect_replication_warnings(raw))
-                try:
+                with self._explain_setup_error():
                     is_admitted = await local.finds_row(self._enter_sql(local))
-                except Exception as error:
-                    self._check_setup_error(error)
-                    raise
                 if is_admitted:
-                    try:
+                    with self._explain_early_end():
                         yield
                         await local.execute(self._finish_sql())
-                    except Exception as error:
-                        self._check_block_error(error)
-                        raise
                 else:
                     status = await local.fetch_row(self._table.status_sql(self._row))
                     already_done = self._parse_status(status)
@@ -304,18 +275,12 @@ class BarrierTransaction:
         already_done = None
         with ExitStack() as after_commit, local.transaction() as raw:
             warnings = after_commit.enter_context(collect_replication_warnings(raw))
-            try:
+            with self._explain_setup_error():
                 is_admitted = local.finds_row(self._enter_sql(local))
-            except Exception as error:
-                self._check_setup_error(error)
-                raise
             if is_admitted:
-                try:
+                with self._explain_early_end():
                     yield
                     local.execute(self._finish_sql())
-                except Exception as error:
-                    self._check_block_error(error)
-                    raise
             else:
                 status = local.fetch_row(self._table.status_sql(self._row))
                 already_done = self._parse_status(status)
@@ -384,9 +349,14 @@ class BarrierTransaction:
             "recovery would not find the step: connect it to that database"
         )
 
-    def _check_setup_error(self, error: Exception) -> None:
-        """Raise `ConfigurationError` if an operator must fix the cause of `error`."""
-        if get_sqlstate(error) in _SETUP_SQLSTATES:
+    @contextmanager
+    def _explain_setup_error(self) -> Iterator[None]:
+        """Raise `ConfigurationError` if an operator must fix the cause of the block's error."""
+        try:
+            yield
+        except Exception as error:
+            if get_sqlstate(error) not in _SETUP_SQLSTATES:
+                raise
             raise ConfigurationError(
                 f"the barrier of {self._participant} cannot use table {TABLE} on this connection: "
                 f"{one_line(error)}. Fix: connect it to the database of {self._participant}, and "
@@ -394,14 +364,19 @@ class BarrierTransaction:
                 f"{self._participant} --print` prints"
             ) from error
 
-    def _check_block_error(self, error: Exception) -> None:
+    @contextmanager
+    def _explain_early_end(self) -> Iterator[None]:
         """Raise `TransactionError` if the block has ended its transaction, or asks to."""
-        if isinstance(error, psycopg.Rollback):
+        try:
+            yield
+        except psycopg.Rollback as error:
             raise TransactionError(
                 f"psycopg.Rollback was raised in the barrier of {self._participant}: the step had "
                 "no effect; raise your own exception to give the reason"
             ) from error
-        if get_sqlstate(error) == _UNDEFINED_OBJECT and ENDED_INSIDE_BLOCK in str(error):
+        except Exception as error:
+            if get_sqlstate(error) != UNDEFINED_OBJECT or ENDED_INSIDE_BLOCK not in str(error):
+                raise
             barrier = f"the barrier transaction of {self._participant}"
             raise ended_inside_block_error(barrier) from None
 
@@ -442,43 +417,29 @@ def is_transient_driver_error(error: BaseException) -> bool:
     )
 
 
-@contextmanager
-def collect_replication_warnings(raw: Any) -> Iterator[list[object]]:
+def collect_replication_warnings(raw: Any) -> AbstractContextManager[list[object]]:
     """Yield a list that, after the block, has the warnings about cancelled waits for standbys."""
+    if is_instance(raw, "asyncpg", "Connection"):
+        from .connection import asyncpg_driver
+
+        return asyncpg_driver.collect_replication_warnings(raw)
+    if is_instance(raw, "psycopg2.extensions", "connection"):
+        from .connection import psycopg2_driver
+
+        return psycopg2_driver.collect_replication_warnings(raw)
+    return _collect_psycopg_warnings(raw)
+
+
+@contextmanager
+def _collect_psycopg_warnings(raw: Any) -> Iterator[list[object]]:
     warnings: list[object] = []
 
-    def on_notice(notice: object, sqlstate: str | None, source_file: str | None) -> None:
-        if is_replication_warning(sqlstate or "", source_file or ""):
+    def on_notice(notice: psycopg.errors.Diagnostic) -> None:
+        if is_replication_warning(notice.sqlstate or "", notice.source_file or ""):
             warnings.append(notice)
 
-    def on_asyncpg_notice(_: object, notice: Any) -> None:
-        on_notice(notice, notice.sqlstate, notice.server_source_filename)
-
-    def on_psycopg_notice(notice: psycopg.errors.Diagnostic) -> None:
-        on_notice(notice, notice.sqlstate, notice.source_file)
-
-    if is_instance(raw, "asyncpg", "Connection"):
-        raw.add_log_listener(on_asyncpg_notice)
-        try:
-            yield warnings
-        finally:
-            with suppress(Exception):  # its pool has taken a lost connection back
-                raw.remove_log_listener(on_asyncpg_notice)
-    elif is_instance(raw, "psycopg2.extensions", "connection"):
-        from .connection.psycopg2_driver import REPLICATION_WARNING
-
-        notices: list[str] = []
-        owners_notices, raw.notices = raw.notices, notices
-        try:
-            yield warnings
-        finally:
-            raw.notices = owners_notices
-            for notice in notices:
-                owners_notices.append(notice)
-            warnings += [notice for notice in notices if REPLICATION_WARNING.match(notice)]
-    else:
-        raw.add_notice_handler(on_psycopg_notice)
-        try:
-            yield warnings
-        finally:
-            raw.remove_notice_handler(on_psycopg_notice)
+    raw.add_notice_handler(on_notice)
+    try:
+        yield warnings
+    finally:
+        raw.remove_notice_handler(on_notice)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import csv
 import io
-from collections.abc import Hashable
-from contextlib import suppress
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import asyncpg
@@ -13,7 +13,7 @@ import asyncpg
 from syncpoint.coordinator.errors import one_line
 
 from ..sql.responses import PostgresReply, is_replication_warning
-from .driver import ConnectionState, Driver, describe_error
+from .driver import ConnectionState, Driver
 
 _NULL = r"\N"
 
@@ -75,20 +75,9 @@ class AsyncpgDriver(Driver):
             return PostgresReply(message=one_line(error), connected=False)
 
     async def _send(self, statement: str, timeout: float) -> PostgresReply:
-        unconfirmed = False
-
-        def on_notice(_: object, notice: Any) -> None:
-            nonlocal unconfirmed
-            source_file = notice.server_source_filename or ""
-            unconfirmed |= is_replication_warning(notice.sqlstate or "", source_file)
-
-        self.raw.add_log_listener(on_notice)
-        try:
+        with collect_replication_warnings(self.raw) as warnings:
             tag = await self.raw.execute(statement, timeout=timeout)
-        finally:
-            with suppress(asyncpg.InterfaceError):
-                self.raw.remove_log_listener(on_notice)
-        return PostgresReply(tag=tag, replication_unconfirmed=unconfirmed)
+        return PostgresReply(tag=tag, replication_unconfirmed=bool(warnings))
 
     async def _fetch(self, query: str, timeout: float) -> PostgresReply:
         """Read rows by COPY, which needs neither the user's codecs nor a prepared statement."""
@@ -106,7 +95,7 @@ class AsyncpgDriver(Driver):
 
     def _build_error_reply(self, fields: dict[str, str], error: Exception) -> PostgresReply:
         is_from_server = "severity" in fields  # asyncpg raises one itself for a lost connection
-        message = describe_error(*map(fields.get, ("message", "detail", "hint")))
+        message = "; ".join(filter(None, map(fields.get, ("message", "detail", "hint"))))
         return PostgresReply(
             sqlstate=fields.get("sqlstate", "") if is_from_server else "",
             message=message or one_line(error),
@@ -119,5 +108,19 @@ class AsyncpgDriver(Driver):
         with suppress(asyncpg.InterfaceError, RuntimeError):  # its event loop may be closed
             self.raw.terminate()
 
-    def close(self) -> None:
-        """Do nothing: `disconnect` has freed it."""
+
+@contextmanager
+def collect_replication_warnings(raw: Any) -> Iterator[list[object]]:
+    """Yield a list that receives the warnings about cancelled waits for standbys."""
+    warnings: list[object] = []
+
+    def on_notice(_: object, notice: Any) -> None:
+        if is_replication_warning(notice.sqlstate or "", notice.server_source_filename or ""):
+            warnings.append(notice)
+
+    raw.add_log_listener(on_notice)
+    try:
+        yield warnings
+    finally:
+        with suppress(asyncpg.InterfaceError):  # its pool has taken a lost connection back
+            raw.remove_log_listener(on_notice)

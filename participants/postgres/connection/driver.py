@@ -91,11 +91,5 @@ class Driver(ABC):
     def disconnect(self) -> None:
         """Break the connection without waiting, which fails any statement that is running."""
 
-    @abstractmethod
-    def close(self) -> None:
-        """Free a disconnected connection; called in its owner's task or thread."""
-
-
-def describe_error(*parts: str | None) -> str:
-    """Join a server error's message, detail and hint."""
-    return "; ".join(filter(None, parts))
+    def close(self) -> None:  # noqa: B027
+        """Free a disconnected connection, if necessary; called in its owner's task or thread."""

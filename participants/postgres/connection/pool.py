@@ -346,9 +346,7 @@ class BackendLimit:
         """
         if self._has_capacity(self._opening):
             return await self._connect_and_check()
-        async with (
-            self._check_lock
-        ):  # the check needs a backend too: exceed the size by one at most
+        async with self._check_lock:  # the check needs a backend: exceed the size by one at most
             return await self._connect_and_check()
 
     def track(self, connection: ServerConnection) -> None:

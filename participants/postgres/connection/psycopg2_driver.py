@@ -6,8 +6,8 @@ import os
 import re
 import socket
 import weakref
-from collections.abc import Hashable
-from contextlib import suppress
+from collections.abc import Hashable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
@@ -18,7 +18,7 @@ from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.runtime.threads import run_in_thread
 
 from ..sql.responses import PostgresReply
-from .driver import ConnectionState, Driver, describe_error
+from .driver import ConnectionState, Driver
 
 _STATES = {
     extensions.TRANSACTION_STATUS_IDLE: ConnectionState.IDLE,
@@ -117,30 +117,24 @@ class Psycopg2Driver(Driver):
         return await run_in_thread(partial(self._execute, statement, rows))
 
     def _execute(self, statement: str, wants_rows: bool) -> PostgresReply:
-        notices: list[str] = []
-        owners_notices, self.raw.notices = self.raw.notices, notices
         try:
-            with extensions.cursor(self.raw) as cursor:  # not the user's cursor_factory
+            with (
+                collect_replication_warnings(self.raw) as warnings,
+                extensions.cursor(self.raw) as cursor,  # not the user's cursor_factory
+            ):
                 cursor.execute(statement)
-                rows = cursor.fetchall() if wants_rows else ()
-                return PostgresReply(
-                    tag=cursor.statusmessage or "",
-                    rows=tuple(tuple(map(_to_text, row)) for row in rows),
-                    replication_unconfirmed=any(map(REPLICATION_WARNING.match, notices)),
-                )
+                tag, rows = cursor.statusmessage or "", cursor.fetchall() if wants_rows else ()
         except psycopg2.Error as error:
             return self._build_error_reply(error)
-        finally:
-            self.raw.notices = owners_notices
-            for notice in notices:
-                owners_notices.append(notice)
+        texts = tuple(tuple(map(_to_text, row)) for row in rows)
+        return PostgresReply(tag, texts, replication_unconfirmed=bool(warnings))
 
     def _build_error_reply(self, error: psycopg2.Error) -> PostgresReply:
         diag = error.diag
-        message = describe_error(diag.message_primary, diag.message_detail, diag.message_hint)
+        parts = (diag.message_primary, diag.message_detail, diag.message_hint)
         return PostgresReply(
             sqlstate=error.pgcode or "",
-            message=message or one_line(error),
+            message="; ".join(filter(None, parts)) or one_line(error),
             connected=bool(error.pgcode) and self.state is not ConnectionState.CLOSED,
             raised_in=diag.source_function or "",
             table=f"{diag.schema_name or ''}.{diag.table_name or ''}",
@@ -157,6 +151,21 @@ class Psycopg2Driver(Driver):
 
     def close(self) -> None:
         self.raw.close()
+
+
+@contextmanager
+def collect_replication_warnings(raw: Any) -> Iterator[list[object]]:
+    """Yield a list that, after the block, has the warnings about cancelled waits for standbys."""
+    warnings: list[object] = []
+    notices: list[str] = []
+    owners_notices, raw.notices = raw.notices, notices
+    try:
+        yield warnings
+    finally:
+        raw.notices = owners_notices
+        for notice in notices:
+            owners_notices.append(notice)
+        warnings += filter(REPLICATION_WARNING.match, notices)
 
 
 def _to_text(value: object) -> str | None:

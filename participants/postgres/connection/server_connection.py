@@ -31,10 +31,9 @@ from ..sql.responses import (
 )
 from ..sql.statements import PostgresServerInfo
 from . import capacity, psycopg_compat
-from . import reset as tidying
 from .channel import SocketChannel
 from .exchanges import ExchangeTimeout
-from .reset import ResetStep, SessionResetPlan, start_recording, stop_recording
+from .reset import ResetStep, SessionResetPlan, baseline_query, start_recording, stop_recording
 from .statement_tracking import StatementCache
 
 _T = TypeVar("_T")
@@ -170,7 +169,7 @@ class ServerConnection:
             if reply.rows:
                 session.reports_cancelled_wait = replication.reports_cancelled_wait(*reply.rows[0])
             reply = await session._execute_or_raise(
-                tidying.baseline_query(setup_statements, session.is_pooled)
+                baseline_query(setup_statements, session.is_pooled)
             )
             if not reply.succeeded:
                 raise DatabaseUnavailable(f"could not read the state of the new session: {reply}")

@@ -15,8 +15,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import TypeVar
 
@@ -71,6 +71,13 @@ MAX_BACKOFF = 2.0
 PIN_TIMEOUT = 10.0
 """Seconds after which a branch that still has no decision releases its pinned connection."""
 _T = TypeVar("_T")
+_hazard = partial(BranchOutcome, BranchOutcomeKind.HEURISTIC_HAZARD)
+_LOST_BATCH = 10_000
+_LOST = (
+    "SELECT x FROM unnest('{{{}}}'::xid8[]) AS x WHERE CASE "
+    "WHEN x >= pg_snapshot_xmax(pg_current_snapshot()) THEN true "
+    "ELSE pg_xact_status(x) = 'aborted' END"
+)
 RESTORED_EVIDENCE = (
     "the branch is not in the database any more: since it voted the server was replaced by an "
     "older copy of itself, such as a backup or a disk snapshot, which had not yet assigned xid "
@@ -298,10 +305,31 @@ class BranchCompleter:
             await asyncio.sleep(backoff.advance())
 
     async def find_lost(self, branches: Sequence[Branch]) -> Sequence[Branch]:
-        """Return the committed branches that the server's current timeline lacks."""
+        """Return the committed branches of earlier timelines whose xid is unassigned or aborted.
+
+        A lost xid that another transaction has reused and committed is not found.
+        """
         async with self._checkout() as connection:
             await self.identify(connection)
-            return await _find_lost(connection, branches)
+            server = connection.server_info
+            by_xid = {
+                token.xid8: branch
+                for branch in branches
+                if (token := PostgresBranchToken.decode(branch.token)) is not None
+                and token.xid8
+                and token.system_identifier == server.system_identifier
+                and token.timeline < server.timeline
+            }
+            xids, lost = sorted(by_xid), []
+            for start in range(0, len(xids), _LOST_BATCH):
+                batch = ",".join(map(str, xids[start : start + _LOST_BATCH]))
+                reply = await connection.execute(_LOST.format(batch).encode())
+                if not reply.succeeded:
+                    raise DatabaseUnavailable(
+                        f"could not look up transactions after a promotion: {reply}"
+                    )
+                lost += [by_xid[int(xid)] for (xid,) in reply.rows if xid]
+            return lost
 
     async def recover(self, log: LogId) -> Collection[Branch]:
         """List a decision log's prepared branches in this database."""
@@ -334,31 +362,22 @@ class BranchCompleter:
         self, connection: ServerConnection, branch: Branch, token: PostgresBranchToken | None
     ) -> BranchOutcome:
         if token is None:
-            return BranchOutcome(
-                BranchOutcomeKind.HEURISTIC_HAZARD,
+            return _hazard(
                 "the branch is gone and its xid was never recorded: another client may have "
                 "committed it or rolled it back",
             )
         status = await self.fetch_xact_status(connection, token)
-        evidence = f"pg_xact_status('{token.xid8}') is {status}"
-        if connection.server_info.timeline != token.timeline:
-            return BranchOutcome(
-                BranchOutcomeKind.HEURISTIC_HAZARD,
+        evidence, server = f"pg_xact_status('{token.xid8}') is {status}", connection.server_info
+        if server.timeline != token.timeline:
+            return _hazard(
                 f"the branch is gone; {evidence}, which proves nothing: the server was "
-                "promoted from "
-                f"timeline {token.timeline} to {connection.server_info.timeline} since it voted",
+                f"promoted from timeline {token.timeline} to {server.timeline} since it voted"
             )
         match status:
             case XactStatus.LOST:
-                return BranchOutcome(
-                    BranchOutcomeKind.HEURISTIC_HAZARD, RESTORED_EVIDENCE.format(token.xid8)
-                )
-            case XactStatus.COMMITTED if self.incarnations.may_have_lost(
-                token, connection.server_info
-            ):
-                return BranchOutcome(
-                    BranchOutcomeKind.HEURISTIC_HAZARD, UNPROVEN_EVIDENCE.format(token.xid8)
-                )
+                return _hazard(RESTORED_EVIDENCE.format(token.xid8))
+            case XactStatus.COMMITTED if self.incarnations.may_have_lost(token, server):
+                return _hazard(UNPROVEN_EVIDENCE.format(token.xid8))
             case XactStatus.COMMITTED:
                 await self.confirm_replication(connection)
                 return FINISHED
@@ -369,9 +388,8 @@ class BranchCompleter:
                 )
             case XactStatus.IN_PROGRESS:
                 raise DatabaseUnavailable(f"{self._name}: {evidence}, though its branch is gone")
-        return BranchOutcome(
-            BranchOutcomeKind.HEURISTIC_HAZARD,
-            f"the branch is gone and {evidence}: the server no longer knows how it ended",
+        return _hazard(
+            f"the branch is gone and {evidence}: the server no longer knows how it ended"
         )
 
     async def _resolve_missing_on_rollback(
@@ -469,51 +487,28 @@ class BranchCompleter:
                 f"one that holds the branch ({token.system_identifier}): point its url there"
             )
 
-    def _checkout(self, branch: BranchId | None = None) -> _ConnectionCheckout:
+    @asynccontextmanager
+    async def _checkout(self, branch: BranchId | None = None) -> AsyncIterator[ServerConnection]:
         """Check out the branch's pinned connection, an idle one, or one from the own pool."""
-        pinned = self._pinned.pop(branch, None) if branch is not None else None
-        if pinned is not None:
-            get_deadline_timer(asyncio.get_running_loop()).clear(pinned)
-        return _ConnectionCheckout(self._name, self._user_pool, self._own_pool, pinned)
-
-
-class _ConnectionCheckout:
-    """Async context manager that checks out a connection for completion."""
-
-    __slots__ = ("_connection", "_name", "_pool", "_user_pool")
-
-    def __init__(
-        self,
-        name: str,
-        user_pool: PostgresPool,
-        own_pool: PostgresPool,
-        pinned: ServerConnection | None,
-    ) -> None:
-        self._name = name
-        self._user_pool = user_pool
-        self._pool = own_pool if pinned is None else user_pool
-        self._connection = pinned
-
-    async def __aenter__(self) -> ServerConnection:
-        if self._connection is None:
-            pools = [self._user_pool, self._pool]
-            if self._user_pool.is_behind_pooler:
-                pools.reverse()  # keeps one own connection in use, so that it stays open
-            for pool in pools:
-                if (idle := pool.acquire_idle()) is not None:
-                    self._pool, self._connection = pool, idle
-                    return idle
-            self._connection = await self._acquire()
-        return self._connection
-
-    async def __aexit__(self, *_: object) -> None:
-        if self._connection is not None:
-            self._pool.release(self._connection)
-
-    async def _acquire(self) -> ServerConnection:
-        deadline = asyncio.get_running_loop().time() + RESPONSE_TIMEOUT
+        pool, connection = await self._acquire(branch)
         try:
-            return await self._pool.acquire(deadline)
+            yield connection
+        finally:
+            pool.release(connection)
+
+    async def _acquire(self, branch: BranchId | None) -> tuple[PostgresPool, ServerConnection]:
+        loop = asyncio.get_running_loop()
+        if branch is not None and (pinned := self._pinned.pop(branch, None)) is not None:
+            get_deadline_timer(loop).clear(pinned)
+            return self._user_pool, pinned
+        pools = [self._user_pool, self._own_pool]
+        if self._user_pool.is_behind_pooler:
+            pools.reverse()  # keeps one own connection in use, so that it stays open
+        for pool in pools:
+            if (idle := pool.acquire_idle()) is not None:
+                return pool, idle
+        try:
+            return self._own_pool, await self._own_pool.acquire(loop.time() + RESPONSE_TIMEOUT)
         except TimeoutError as error:
             raise DatabaseUnavailable(f"{self._name} does not respond") from error
         except psycopg.Error as error:
@@ -650,38 +645,3 @@ async def _had_no_effect(
         return reply.rows == ((str(state.snapshot_xmax),),) if reply.succeeded else None
 
     return await completer.query_until_known(token, xid, ask)
-
-
-_BATCH = 10_000
-_LOST = (
-    "SELECT x FROM unnest('{{{}}}'::xid8[]) AS x WHERE CASE "
-    "WHEN x >= pg_snapshot_xmax(pg_current_snapshot()) THEN true "
-    "ELSE pg_xact_status(x) = 'aborted' END"
-)
-
-
-async def _find_lost(connection: ServerConnection, branches: Sequence[Branch]) -> list[Branch]:
-    """Return the committed branches of earlier timelines whose xid is unassigned or aborted.
-
-    A lost xid that another transaction has reused and committed is not found.
-
-    Raises:
-        DatabaseUnavailable: The server did not respond.
-    """
-    server = connection.server_info
-    by_xid = {
-        token.xid8: branch
-        for branch in branches
-        if (token := PostgresBranchToken.decode(branch.token)) is not None
-        and token.xid8
-        and token.system_identifier == server.system_identifier
-        and token.timeline < server.timeline
-    }
-    xids, lost = sorted(by_xid), []
-    for start in range(0, len(xids), _BATCH):
-        batch = ",".join(map(str, xids[start : start + _BATCH]))
-        reply = await connection.execute(_LOST.format(batch).encode())
-        if not reply.succeeded:
-            raise DatabaseUnavailable(f"could not look up transactions after a promotion: {reply}")
-        lost += [by_xid[int(xid)] for (xid,) in reply.rows if xid]
-    return lost
