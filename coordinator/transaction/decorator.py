@@ -40,6 +40,7 @@ from .context import (
 )
 from .fingerprint import CallFingerprinter
 from .fingerprint_codec import CallFingerprint
+from .hooks import RetryCallbacks
 from .idempotency import check_key
 from .labels import Labels, check_labels, format_function_name
 from .propagation import Propagation, PropagationAction, resolve_propagation
@@ -209,7 +210,11 @@ def _wrap_async(
     locking = body.config.locking
 
     async def run_once(
-        action: PropagationAction, options: TransactionOptions, args: Any, kwargs: Any
+        action: PropagationAction,
+        options: TransactionOptions,
+        args: Any,
+        kwargs: Any,
+        carried: RetryCallbacks,
     ) -> Any:
         scope = TransactionScope(engine, options, action)
         try:
@@ -217,6 +222,8 @@ def _wrap_async(
         except AlreadyDecided as decided:
             return body.get_recorded_result(decided, options.fingerprint)
         try:
+            if action is PropagationAction.BEGIN:
+                await transaction.hooks.begin_attempt(carried)
             result = await function(*args, **kwargs)
             if options.key is not None and body.results is not None:
                 transaction.attach(body.results.encode(result))
@@ -227,14 +234,18 @@ def _wrap_async(
         return result
 
     async def run_with_locks(
-        action: PropagationAction, options: TransactionOptions, args: Any, kwargs: Any
+        action: PropagationAction,
+        options: TransactionOptions,
+        args: Any,
+        kwargs: Any,
+        carried: RetryCallbacks,
     ) -> Any:
         assert locking is not None
         if action is PropagationAction.JOIN:
             locking.ensure_held_by_outer(body.name, args, kwargs)
-            return await run_once(action, options, args, kwargs)
+            return await run_once(action, options, args, kwargs, carried)
         async with locking.hold(options.timeout, args, kwargs):
-            return await run_once(action, options, args, kwargs)
+            return await run_once(action, options, args, kwargs, carried)
 
     run = run_once if locking is None else run_with_locks
 
@@ -249,14 +260,15 @@ def _wrap_async(
         if attempts == 1 and locking is None and options.key is None:
             async with TransactionScope(engine, options, action):
                 return await function(*args, **kwargs)
+        carried: RetryCallbacks = []
         for attempt in range(1, attempts):
             try:
-                return await run(action, options, args, kwargs)
+                return await run(action, options, args, kwargs, carried)
             except Exception as error:
                 if not is_retryable(error):
                     raise
             await asyncio.sleep(backoff_delay(attempt))
-        return await run(action, options, args, kwargs)
+        return await run(action, options, args, kwargs, carried)
 
     return wrapper  # type: ignore[return-value]
 

@@ -22,6 +22,7 @@ logger = logging.getLogger("syncpoint.transactional")
 
 BeforeCommitCallback = Callable[[], Awaitable[None] | None]
 AfterCompletionCallback = Callable[[Outcome], Awaitable[None] | None]
+RetryCallbacks = list[Callable[[], Awaitable[None]]]
 JoinExit = Callable[[BaseException | None], None]
 
 
@@ -60,6 +61,8 @@ class TransactionHooks:
     """The transaction's id, for log records."""
     join_observer: JoinObserver | None = None
     """Set by the test kit. Without it, a block with an idempotency key cannot join."""
+    before_retry: RetryCallbacks | None = None
+    """Awaited at the start of an asynchronous function's next attempt, in its transaction."""
 
     def __init__(self) -> None:
         self.before_commit: list[BeforeCommitCallback] = []
@@ -79,6 +82,12 @@ class TransactionHooks:
         checks, self.outside_work_checks = self.outside_work_checks, []
         await asyncio.gather(*(check() for check in checks))
         return next(iter(self.unknown_outcomes.values()), None)
+
+    async def begin_attempt(self, callbacks: RetryCallbacks) -> None:
+        """Run the callbacks of the previous attempt, and collect the next one's in their list."""
+        self.before_retry = callbacks
+        for _ in range(len(callbacks)):
+            await callbacks.pop(0)()
 
     async def run_before_commit(self) -> None:
         """Run each callback once, including those that callbacks register. Exceptions propagate."""

@@ -265,7 +265,7 @@ async def test_unsaved_row_that_the_function_changes_is_duplicate(shop: Coordina
     works, invoice = keyed(shop, work), Invoice(amount=5)
     for value in invoice, invoice, Invoice(amount=5):
         assert await works("a", value) == 6
-    with pytest.raises(IdempotencyKeyConflict, match='"amount":5.*"amount":6'):
+    with pytest.raises(IdempotencyKeyConflict, match=r'"amount":5.*"amount":6'):
         await works("a", Invoice(amount=6))
 
 
