@@ -27,7 +27,7 @@ from .interface import SQLDatabase, StatementHistory
 
 if TYPE_CHECKING:
     from sqlalchemy import Connection, Dialect, Engine
-    from sqlalchemy.orm import Session
+    from sqlalchemy.orm import InstanceState, Session
 
 LIBRARY_PACKAGES = frozenset(
     ("sqlalchemy", "sqlmodel", "greenlet", "contextlib", "asyncio", "concurrent")
@@ -84,10 +84,9 @@ _reads: WeakKeyDictionary[Dialect, set[str]] = WeakKeyDictionary()
 """Statements that were found not to write, by the dialect object that each engine has."""
 _pending_checks: WeakKeyDictionary[Any, _Candidate] = WeakKeyDictionary()
 """Executions after which the server must be asked whether they wrote."""
-_scheduled_checks: WeakKeyDictionary[
-    Session, tuple[ReferenceType[GlobalTransaction], set[Engine]]
-] = WeakKeyDictionary()
-"""The transaction in which each session's pre-commit checks are scheduled, and their engines."""
+_scheduled_checks: WeakKeyDictionary[Session, ReferenceType[GlobalTransaction]]
+_scheduled_checks = WeakKeyDictionary()
+"""The transaction before whose commit each session is checked."""
 
 
 def watch(database: SQLDatabase, engine: Any = None) -> None:
@@ -125,11 +124,15 @@ def _without(database: SQLDatabase) -> tuple[_Watched, ...]:
 def _add_listeners() -> None:
     """Listen once and for good: SQLAlchemy raises in a thread whose listeners change mid-event."""
     from sqlalchemy import Engine, event
-    from sqlalchemy.orm import Session
+    from sqlalchemy.orm import InstrumentedAttribute, Session
 
     if not event.contains(Session, "after_begin", _on_session_begin):
         event.listen(Session, "after_begin", _on_session_begin)
-        event.listen(Session, "after_attach", _on_attach)
+        event.listen(Session, "after_attach", _note_use)
+        # One listener on the base class covers all attributes, and leaves their own lists alone.
+        options = {"raw": True, "retval": True, "include_key": True}
+        for name in ("set", "append", "remove", "bulk_replace", "modified"):
+            event.listen(InstrumentedAttribute, name, _on_change, **options)
         event.listen(Engine, "before_cursor_execute", _before_execute)
         event.listen(Engine, "after_cursor_execute", _after_execute)
         event.listen(Engine, "commit", _on_end)
@@ -155,7 +158,7 @@ def _before_execute(
         # A batched INSERT ... RETURNING reports `many` with a single set of parameters.
         is_list = many and isinstance(parameters, list)
         history.record(statement, parameters if is_list else [parameters])
-    candidates = _find_candidates(connection.engine)
+    candidates = _find_candidates()
     if not candidates or statement in _reads.get(connection.dialect, ()) or is_enlisted(connection):
         return
     if _WRITES_NOTHING.fullmatch(statement):
@@ -194,15 +197,14 @@ def _has_written(candidate: _Candidate, connection: Connection) -> bool | None:
     return None
 
 
-def _find_candidates(engine: Engine) -> list[_Candidate]:
-    """Return the participants that work on this engine may bypass, without any I/O."""
+def _find_candidates() -> list[_Candidate]:
+    """Return the participants that work in this context may bypass, without any I/O."""
     if active_transaction() is None:
         return []
     return [
         _Candidate(transaction, database, watched.engine() if watched.engine else None)
         for watched in _watched
         if (database := watched.database()) is not None
-        and engine.dialect.name in database.dialects
         and (transaction := active_transaction_for(database.participant)) is not None
     ]
 
@@ -215,6 +217,7 @@ def _match(
     The URL decides if the server's response is unknown, or is the same for several clones.
     """
     engine = sqlalchemy_compat.original_engine(engine)
+    candidates = [c for c in candidates if engine.dialect.name in c.database.dialects]
     if owner := next((c for c in candidates if c.engine is engine), None):
         return owner
     targets = _last_targets.get(engine, _Targets())
@@ -231,45 +234,51 @@ def _match(
     return next(by_url, same[0] if same else None)
 
 
-def _on_session_begin(session: Session, _: Any, connection: Connection) -> None:
+def _on_session_begin(session: Session, *_: object) -> None:
+    """Observe the deletion of a loaded object too, for which SQLAlchemy has no event."""
+    reference = ref(session)  # a strong one would delay the checkin of an abandoned session
+
+    def delete(name: str, *args: Any, **options: Any) -> Any:
+        session = reference()
+        _note_use(session)
+        return getattr(type(session), name)(session, *args, **options)
+
+    for name in ("delete", "delete_all"):
+        if _watched and hasattr(session, name):
+            vars(session).setdefault(name, partial(delete, name))
+    _note_use(session)
+
+
+def _on_change(state: InstanceState[Any], value: Any = None, *_: object, **__: object) -> Any:
+    """Attribute the change of an object to the transaction in whose context it is made."""
     if active_transaction() is not None:
-        _schedule_check(session, connection)
+        _note_use(state.session)
+    return value
 
 
-def _on_attach(session: Session, instance: object) -> None:
-    if active_transaction() is not None:
-        bind = None
-        with suppress(Exception):  # no bind yet, or a mapper is not enough to choose one
-            bind = session.get_bind(type(instance))
-        if bind is not None:
-            _schedule_check(session, bind)
-
-
-def _schedule_check(session: Session, bind: Engine | Connection) -> None:
-    candidates = _find_candidates(bind.engine)
-    if not candidates or (bind is not bind.engine and is_enlisted(bind)):
+def _note_use(session: Session | None, *_: object) -> None:
+    """Check a session before the commit: a framework may flush and commit it separately later."""
+    transaction = active_transaction()
+    if transaction is None or session is None or "commit" in vars(session):
         return
-    transaction = candidates[0].transaction
     scheduled = _scheduled_checks.get(session)
-    if scheduled is None or scheduled[0]() is not transaction:
-        scheduled = _scheduled_checks[session] = ref(transaction), set()
-    if bind.engine not in scheduled[1]:
-        scheduled[1].add(bind.engine)
+    if (scheduled is None or scheduled() is not transaction) and (candidates := _find_candidates()):
+        _scheduled_checks[session] = ref(transaction)
         call_site = find_call_site(LIBRARY_PACKAGES)
-        transaction.before_commit(
-            partial(_check_session, session, bind.engine, candidates, call_site)
-        )
+        transaction.before_commit(partial(_check_session, session, candidates, call_site))
 
 
-def _check_session(
-    session: Session, engine: Engine, candidates: list[_Candidate], call_site: str
-) -> None:
-    is_enlisted_session = "commit" in vars(session)  # `enlist` shadows the method
-    if is_enlisted_session or not _has_pending_changes(session):
+def _check_session(session: Session, candidates: list[_Candidate], call_site: str) -> None:
+    if "commit" in vars(session):
         return
-    if bypassed := _match(candidates, engine):
-        bypassed.report(call_site)
-
-
-def _has_pending_changes(session: Session) -> bool:
-    return bool(session.new or session.deleted) or any(map(session.is_modified, session.dirty))
+    changed = (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
+    for cls in set(map(type, changed)):
+        try:
+            binds = [session.get_bind(cls)]
+        except Exception:  # no bind yet, or a class is not enough to choose one
+            root = session.get_transaction()
+            binds = [] if root is None else [*sqlalchemy_compat.list_connections(root)]
+        for bind in binds:
+            is_covered = bind is not bind.engine and is_enlisted(bind)
+            if not is_covered and (bypassed := _match(candidates, bind.engine)):
+                bypassed.report(call_site)
