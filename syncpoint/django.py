@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from functools import partial
+from importlib import import_module
 from typing import Any
 from urllib.parse import quote, urlencode
 
@@ -16,12 +17,6 @@ from syncpoint.coordinator.urls.postgresql import libpq_options
 from syncpoint.participants.orm.django import DjangoAlias
 
 __all__ = ["participant"]
-
-_MYSQL_OPTIONS = (
-    *("user", "password", "host", "port", "socket", "unix_socket", "database", "connect_timeout"),
-    *("ssl", "ssl_mode", "ssl_ca", "ssl_cert", "ssl_key", "ssl_check_hostname", "ssl_disabled"),
-    *("ssl_verify_cert", "ssl_verify_identity", "charset"),
-)
 
 
 def participant(alias: str = "default", *, name: str | None = None, **options: Any) -> Any:
@@ -44,15 +39,9 @@ def participant(alias: str = "default", *, name: str | None = None, **options: A
         ConfigurationError: Django has no settings or no such alias, or it is another database.
     """
     url = _read_url(alias)
-    database: Any
-    if url.startswith("mysql"):
-        from syncpoint.mysql import MySQL
-
-        database = MySQL(alias if name is None else name, url, **options)
-    else:
-        from syncpoint.postgres import PostgreSQL
-
-        database = PostgreSQL(alias if name is None else name, url, **options)
+    module, kind = ("mysql", "MySQL") if url.startswith("mysql") else ("postgres", "PostgreSQL")
+    adapter = getattr(import_module(f"syncpoint.{module}"), kind)  # the other may lack its extra
+    database = adapter(alias if name is None else name, url, **options)
     database._django = DjangoAlias(database, alias, partial(_read_url, alias))
     return database
 
@@ -69,15 +58,17 @@ def _read_url(alias: str) -> str:
             "name a PostgreSQL or MySQL database in DATABASES"
         ) from error
     is_mysql = connection.vendor == "mysql"
-    given = _flatten_mysql_options(given) if is_mysql else given
-    known = _MYSQL_OPTIONS if is_mysql else libpq_options()
+    given = _translate_mysql_options(given) if is_mysql else given
+    known = given if is_mysql else libpq_options()
     options = {key: value for key, value in given.items() if key in known and value is not None}
     return f"{connection.vendor}://?{urlencode(options, quote_via=quote)}"
 
 
-def _flatten_mysql_options(given: dict[str, Any]) -> dict[str, Any]:
-    """Resolve the drivers' option file and `ssl` argument into options of a URL."""
+def _translate_mysql_options(given: dict[str, Any]) -> dict[str, Any]:
+    """Return the options of a URL for a driver's arguments, option file and `ssl` argument."""
     from pymysql.optionfile import Parser
+
+    from syncpoint.participants.mysql.url import OPTION_NAMES
 
     file, group = Parser(), given.get("read_default_group", "client")
     file.read(os.path.expanduser(given.get("read_default_file", "")))
@@ -86,4 +77,5 @@ def _flatten_mysql_options(given: dict[str, Any]) -> dict[str, Any]:
     tls = given.pop("ssl", None)
     if isinstance(tls, dict):
         options |= {f"ssl_{key}": value for key, value in tls.items()}
-    return options | given | ({"ssl": "true"} if tls else {})
+    options |= given | ({"ssl": "true"} if tls else {})
+    return {key: value for key, value in options.items() if key in OPTION_NAMES}

@@ -46,6 +46,7 @@ _OPTIONS = {
     "ssl_mode": ("|".join(_TLS_MODES), f"one of {', '.join(_TLS_MODES)}"),
 }
 """The pattern and the description of the valid values, by option."""
+OPTION_NAMES = {*_OPTIONS, *_SYNONYMS}
 _ESCAPES = "in a password write @ as %40, & as %26 and % as %25"
 _LOGIN_FIXES = {
     1040: "raise max_connections, or lower pool_size",

@@ -12,17 +12,18 @@ from __future__ import annotations
 
 import gc
 import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from django.conf import settings
 from django.db import Error, connections
-from django.db.backends.base.base import NO_DB_ALIAS
+from django.db.backends.base.base import NO_DB_ALIAS, BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 from django.db.transaction import atomic
+from django.utils.connection import ConnectionProxy
 
 from syncpoint.adapter import Outcome, TransactionAborted, TransactionError, one_line
 from syncpoint.coordinator.runtime import process_hooks
@@ -53,8 +54,7 @@ class DjangoAlias:
 
     def join(self, lock: Any = None) -> Any:
         """Begin the current transaction's branch, and return the driver's connection."""
-        block = _get_hooks(connections[self.alias]).find_block()
-        if block is None:
+        if (block := _get_hooks(connections[self.alias]).find_block()) is None:
             raise TransactionError(f"the transaction on {self.alias!r} is over: begin another")
         block.join(lock)
         return block.connection.connection
@@ -63,21 +63,21 @@ class DjangoAlias:
 def enlist(participant: Any, transaction: Any, given: Any, lock: Any = None) -> bool:
     """Enlist one of this thread's connections; see `enlist_django`."""
     for connection in connections.all(initialized_only=True) if settings.configured else ():
-        # `django.db.connection` is a proxy that compares equal.
-        if given is not None and (given == connection or given is connection.connection):
-            hooks = _get_hooks(connection)
-            block = hooks.find_block() or _Block(hooks, transaction, participant, is_explicit=True)
-            block.enlist(participant, lock)
-            _aliases[participant] = connection.alias
-            return True
-    return False
+        if given is not None and given is connection.connection:
+            given = connection
+    if not isinstance(given, BaseDatabaseWrapper | ConnectionProxy):
+        return False
+    _aliases.setdefault(participant, given.alias)
+    hooks = _get_hooks(connections[given.alias])
+    block = hooks.find_block() or _Block(hooks, transaction, participant, is_explicit=True)
+    block.join(lock, participant)
+    return True
 
 
-def _find_participants(transaction: object) -> dict[str, Any]:
+def _find_participants(transaction: Any) -> dict[str, Any]:
     """Return the participants of a transaction's coordinator that were created for an alias."""
-    if not isinstance(transaction, GlobalTransaction):
-        return {}
-    participants: Any = transaction._engine.participants.values()
+    is_real = isinstance(transaction, GlobalTransaction)  # not None, or a conformance trial
+    participants = transaction._engine.participants.values() if is_real else ()
     return {each._django.alias: each for each in participants if getattr(each, "_django", None)}
 
 
@@ -114,8 +114,7 @@ connection_created.connect(_on_connect)
 
 
 def _get_hooks(connection: Any) -> _ConnectionHooks:
-    hooks: _ConnectionHooks | None = getattr(connection, "syncpoint_hooks", None)
-    return hooks or _ConnectionHooks(connection)
+    return getattr(connection, "syncpoint_hooks", None) or _ConnectionHooks(connection)
 
 
 class _ConnectionHooks:
@@ -123,15 +122,14 @@ class _ConnectionHooks:
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
-        self.blocks: list[_Block] = []
-        """More than one under `requires_new`."""
+        self.blocks: list[_Block] = []  # more than one under `requires_new`
         self.is_paused = False
         is_idle = connection.autocommit or connection.connection is None
         self.history = StatementHistory("" if is_idle else "began before its participant existed")
-        """The statements of Django's own open transaction."""
         connection.syncpoint_hooks = self
         connection.ensure_connection = self._ensure_connection
-        connection.commit, connection.rollback = self._commit, self._rollback
+        for method in ("commit", "rollback"):
+            setattr(connection, method, partial(self._end_transaction, method))
         connection.execute_wrappers.insert(0, self._execute)  # a wrapper's block pops the last one
 
     def find_block(self) -> _Block | None:
@@ -180,39 +178,28 @@ class _ConnectionHooks:
         block.branch.after_statement(str(statement), call["cursor"].rowcount)
         return result
 
-    def _commit(self) -> None:
-        type(self.connection).commit(self.connection)
-        self.history = StatementHistory()
-
-    def _rollback(self) -> None:
+    def _end_transaction(self, method: str) -> None:
         connection = self.connection
         kept = [entry for entry in connection.run_on_commit if entry[0] is _COMMITTED]
-        type(connection).rollback(connection)
+        getattr(type(connection), method)(connection)
         self.history = StatementHistory()
-        if kept:
+        if kept and method == "rollback":
             connection.run_on_commit, connection.run_commit_hooks_on_set_autocommit_on = kept, True
 
 
 def _create_state(blocks: list[Any]) -> dict[str, Any]:
     """Return the attributes of a connection inside `atomic()` blocks that have no savepoints."""
-    return {
-        "autocommit": not blocks,
-        "in_atomic_block": bool(blocks),
-        "atomic_blocks": blocks,
-        "savepoint_ids": [None] * len(blocks),
-        "commit_on_exit": True,
-        "needs_rollback": False,
-        "rollback_exc": None,
-        "run_on_commit": [],
-        "health_check_enabled": False,
-    }
+    return (
+        {"autocommit": not blocks, "in_atomic_block": bool(blocks), "commit_on_exit": True}
+        | {"atomic_blocks": blocks, "savepoint_ids": [None] * len(blocks), "run_on_commit": []}
+        | {"needs_rollback": False, "rollback_exc": None, "health_check_enabled": False}
+    )
 
 
 class _Block:
     """A global transaction on one connection, from its start or from an explicit `enlist`.
 
-    As in earlier releases, an explicit one needs an idle connection, and leaves its callbacks to
-    the end of a surrounding block.
+    An explicit one needs an idle connection, and a surrounding block delays its callbacks.
     """
 
     def __init__(
@@ -243,53 +230,36 @@ class _Block:
         vars(self.connection).update(state)
         return previous
 
-    @contextmanager
-    def _in_outer_state(self) -> Iterator[None]:
-        inner, self._hooks.is_paused = self._swap(self._outer), True
-        try:
-            yield
-        finally:
-            self._outer, self._hooks.is_paused = self._swap(inner), False
-
     def _close_later(self) -> None:
         """Abort, but keep the connection from Django's pool while a branch may run on it."""
         if self.connection.connection is not None:
             self._is_lost = True
             self.transaction.abort(f"Django's connection {self.connection.alias!r} was closed")
 
-    def enlist(self, participant: Any, lock: Any) -> None:
-        """Join for a call of `enlist`, which may name the wrong participant."""
-        if self._is_explicit and self.branch is None:
-            self._participant = participant
-        self.join(lock)
-        if participant is not self._participant:
-            raise TransactionError(
-                f"Django's connection {self.connection.alias!r} belongs to "
-                f"{self._participant.name}: do not enlist it with {participant.name}"
-            )
-
-    def join(self, lock: Any = None) -> None:
-        """Begin the branch unless it has begun, and check the fencing token of `lock`."""
-        if self._test_savepoint or (self.branch is not None and lock is None):
+    def join(self, lock: Any = None, participant: Any = None) -> None:
+        """Begin the branch unless it has begun. The adapter checks a lock or named participant."""
+        if self._test_savepoint or (self.branch and lock is None and participant is None):
             return
-        connection, database = self.connection, self._participant._sql_database()
-        with self._in_outer_state():
+        connection, database = self.connection, (participant or self._participant)._sql_database()
+        inner, self._hooks.is_paused = self._swap(self._outer), True
+        try:
             connection.validate_no_broken_transaction()
             if self._is_test:
                 self._test_savepoint = connection.savepoint()
                 return
             connection.close_if_health_check_failed()
             connection.ensure_connection()
-            try:
-                if not self._is_taken:
-                    self._take_session(database)
-                branch = database.begin(self.transaction, connection.connection, lock)
-            except TransactionAborted:
-                self._is_lost |= self._is_taken and self.branch is None
-                raise
-            if self.branch is None:
-                self._run(self._settings)
+            if not self._is_taken:
+                self._take_session(database)
+            branch = database.begin(self.transaction, connection.connection, lock)
+            for statement in () if self.branch else self._settings:
+                connection.cursor().execute(*statement)
             self.branch, self._is_taken = branch, True
+        except TransactionAborted:  # as for a dead connection, which Django has not noticed
+            self._is_lost |= self._is_taken and self.branch is None
+            raise
+        finally:
+            self._outer, self._hooks.is_paused = self._swap(inner), False
 
     def _take_session(self, database: Any) -> None:
         connection, history = self.connection, self._hooks.history.statements
@@ -305,11 +275,6 @@ class _Block:
         except Error as error:
             reason = f"{self._participant.name} did not begin: {one_line(error)}"
             raise TransactionAborted(reason, retryable=self._is_taken) from error
-
-    def _run(self, statements: Sequence[Statement]) -> None:
-        for statement in statements:
-            with self.connection.cursor() as cursor:
-                cursor.execute(*statement)
 
     def _check_before_commit(self) -> None:
         connection = self.connection
@@ -357,15 +322,15 @@ class _Block:
         if outer is not None and not outer["autocommit"]:
             try:
                 connection.set_autocommit(False)  # replaces a lost connection
-                create = connection.ops.savepoint_create_sql
-                self._run(self._settings)
-                self._run([(create(name), None) for name in outer["savepoint_ids"] if name])
+                for statement in self._settings:
+                    connection.cursor().execute(*statement)
+                for name in filter(None, outer["savepoint_ids"]):
+                    connection.cursor().execute(connection.ops.savepoint_create_sql(name))
             except Error:
                 outer["needs_rollback"] = True
                 connection.closed_in_transaction = connection.connection is None
         self._swap(outer or {})
         for _ in range(exited):
-            error = None if is_committed else TransactionAborted
-            connection.atomic_blocks[-1].__exit__(error, None, None)
+            connection.atomic_blocks[-1].__exit__(None if is_committed else Error, None, None)
         if self._is_request_over and not connection.in_atomic_block:
             connection.close_if_unusable_or_obsolete()

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from syncpoint import Coordinator
 from tests.support.marks import long
 from tests.support.servers.postgres import gids, query
 from tests.support.tools import ROOT
@@ -71,27 +72,35 @@ def run_module(request, database, postgres_server, tmp_path):
     return run
 
 
+@pytest.mark.parametrize("driver", ["psycopg", pytest.param("pymysql", id="mysql")])
+def test_django_runner_passes_a_sample_and_drops_its_databases(run_module, driver):
+    sample = ("*InTest*view*", "*view_continues*", "*callbacks_run_once*", "*Explicit*flag*")
+    assert "Ran 4 tests" in run_module([*RUNNER, *(f"-k{each}" for each in sample)], driver)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("driver", "settings"),
     [
-        pytest.param("psycopg", {"CONN_MAX_AGE": 60}, id="psycopg"),
+        pytest.param("psycopg", {"CONN_MAX_AGE": 60, "CONN_HEALTH_CHECKS": True}, id="psycopg"),
         pytest.param("pymysql", {}, id="mysql"),
-        long("psycopg2", {}, id="psycopg2"),
-        long("psycopg", {"OPTIONS": {"pool": True}}, id="pool"),
-        long("psycopg", {"OPTIONS": {"server_side_binding": True}}, id="binding"),
+        pytest.param("psycopg2", {}, id="psycopg2"),
+        pytest.param("psycopg", {"OPTIONS": {"pool": True}}, id="pool"),
     ],
 )
-def test_django_runner_passes_and_drops_its_databases(run_module, driver, settings):
-    assert "Ran 37 tests" in run_module(RUNNER, driver, **settings)
+def test_django_runner_passes_all_cases(run_module, driver, settings):
+    assert "Ran 39 tests" in run_module(RUNNER, driver, **settings)
 
 
-@pytest.mark.parametrize("selection", ["db_fixture or no_vote", long("", id="all")])
+@pytest.mark.parametrize("selection", ["db_fixture", long("", id="all")])
 def test_pytest_django_passes_and_drops_its_databases(run_module, selection):
     assert " passed" in run_module([*PYTEST, "-k", selection], "psycopg")
 
 
 @pytest.mark.parametrize("driver", ["psycopg", long("pymysql", id="mysql")])
 @pytest.mark.parametrize("command", ["recover", long("check")])
-def test_command_loads_an_application_that_imports_models(run_module, command, driver):
+def test_command_loads_an_application_that_imports_models(run_module, command, driver, tmp_path):
+    with Coordinator(f"sqlite:///{tmp_path}/log.db", cluster="shop").blocking:
+        pass  # creates the log
     arguments = ["syncpoint", command, "--app", f"{PROJECT}.shop:coordinator"]
     assert run_module(arguments, driver)

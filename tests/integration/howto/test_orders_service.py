@@ -102,7 +102,7 @@ def run(service, command):
     done = subprocess.run(
         [Path(sys.executable).with_name(program), *arguments],
         cwd=SERVICE,
-        env=example_environment(service, {"PYTEST_ADDOPTS": "-p no:cacheprovider"}),
+        env=example_environment(service, {"PYTEST_ADDOPTS": "-p no:cacheprovider -p no:django"}),
         capture_output=True,
         text=True,
         timeout=TIMEOUT,

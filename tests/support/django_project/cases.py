@@ -13,12 +13,14 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.contrib.auth.models import User
 from django.core.handlers.wsgi import WSGIHandler
 from django.db import DatabaseError, IntegrityError, connection, connections, transaction
+from django.db.backends.postgresql.psycopg_any import IsolationLevel
 from django.db.models.signals import post_delete
 from django.test import TestCase, TransactionTestCase
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.http import Services, WSGITransactionMiddleware
+from syncpoint.schema import schema_statements
 from syncpoint.testing import rolled_back_blocking, vote_no
 from tests.support.deadlines import expire
 from tests.support.django_project.models import Entry, Order
@@ -306,6 +308,26 @@ class Committing(Common, TransactionTestCase):
                 run(first, outlast)
         run(place)
         assert committed() == LAMP
+
+    def test_isolation_level_of_the_alias_applies(self):
+        show = "SELECT @@tx_isolation" if IS_MYSQL else "SHOW transaction_isolation"
+        if IS_MYSQL and not connection.mysql_is_mariadb:
+            show = "SELECT @@transaction_isolation"
+        level = "serializable" if IS_MYSQL else IsolationLevel.SERIALIZABLE
+        connection.settings_dict["OPTIONS"]["isolation_level"] = level
+        self.addCleanup(connection.settings_dict["OPTIONS"].pop, "isolation_level")
+        assert in_thread(lambda: run(lambda: execute(show).lower())) == ["serializable"]
+
+    def test_fencing_token_is_checked_on_the_same_branch(self):
+        with connections["ledger"].cursor() as cursor:
+            for statement in schema_statements(coordinator, participants=["ledger"]):
+                cursor.execute(statement)
+        with coordinator.blocking.lock("lamp") as lock:
+            run(lambda: ledger.blocking.connection(lock=lock), place)
+        assert committed() == LAMP
+        with connections["ledger"].cursor() as cursor:
+            cursor.execute("SELECT count(*) FROM syncpoint_fence")
+            assert cursor.fetchone() == (1,)
 
     def test_close_aborts(self):
         with pytest.raises(TransactionAborted, match="was closed"):
