@@ -49,10 +49,13 @@ POLL_SECONDS = 0.2
 IDLE_GRACE_SECONDS = 60
 """How long after the deadline the server ends the session of a process that has stalled."""
 _WRITES = ("Handler_write", "Handler_update", "Handler_delete")
-_COMMANDS = ("Com_rollback_to_savepoint", "Com_set_option", "Com_show_status", "Com_create_table")
+_COMMANDS = ("Com_set_option", "Com_show_status", "Com_create_table")
+_RECOVERIES = ("Com_rollback_to_savepoint", "Com_call_procedure", "Com_compound_sql")
+"""The statements that can recover from an error. A stored program does so with a handler."""
 _COUNTERS = (*_WRITES, "Handler_rollback", *_COMMANDS)
-_READ_COUNTERS = (  # needs no privilege; only MariaDB counts temporary tables separately
-    f"SHOW SESSION STATUS WHERE Variable_name IN {(*_COUNTERS, 'Com_create_temporary_table')}"
+_READ_COUNTERS = (  # needs no privilege; only MariaDB has some of these
+    "SHOW SESSION STATUS WHERE Variable_name IN "
+    f"{(*_COUNTERS, *_RECOVERIES, 'Com_create_temporary_table')}"
 )
 _CONFLICTS = (ER.LOCK_DEADLOCK, ER.CHECKREAD)
 _ROLLED_BACK_BY_SERVER = (*_CONFLICTS, ER.XAER_RMFAIL, ER.XA_RBROLLBACK, 1613, 1614)
@@ -103,7 +106,7 @@ class MySQLBranch:
                 await self._begin_pooled()
             else:
                 await self._begin_enlisted(connection, fix)
-        except DatabaseUnavailable as error:
+        except (DatabaseUnavailable, ServerError) as error:
             raise self._explain(error) from error
         self._rollback_outcome, self._last_session = None, self.session
 
@@ -249,7 +252,8 @@ class MySQLBranch:
         """Send XA END, and return True if the branch has written. It then has its marker."""
         session = self.session
         if session is None:
-            raise self._failure or TransactionAborted(f"{self.name} could not start its branch")
+            unstarted = TransactionAborted(f"{self.name} could not start its branch")
+            raise self._explain(self._failure or unstarted)
         changed: set[str] = set()
         # Reading the counters is slow, but it also waits for a statement that is still running.
         if not self.has_written or session.lock.locked():
@@ -264,7 +268,7 @@ class MySQLBranch:
         await session.execute(*marker, f"XA END {self._xa_id}")
         self._state = XAState.IDLE
         # The statements of an enlisted connection are not visible here, but the server counts them.
-        is_swallowed = "Handler_rollback" in changed and "Com_rollback_to_savepoint" not in changed
+        is_swallowed = "Handler_rollback" in changed and changed.isdisjoint(_RECOVERIES)
         if is_swallowed and not self._is_pooled:
             raise TransactionAborted(self._describe_swallowed("failed"))
         return self.has_written

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator, Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -13,29 +14,24 @@ import pymysql
 from syncpoint.adapter import TransactionAborted, TransactionError, require_await
 
 from .branch import MySQLBranch
+from .statements import count_found_rows
 
-_CONNECTION_ATTRIBUTES = (
-    *("affected_rows", "insert_id", "thread_id", "get_autocommit", "get_server_info"),
-    *("character_set_name", "charset", "encoding", "escape", "server_version"),
-)
-_CURSOR_ATTRIBUTES = (
-    *("description", "lastrowid", "rowcount", "rownumber", "arraysize", "mogrify"),
-    *("setinputsizes", "setoutputsizes"),
+_LOCAL_METHODS = re.compile(  # these send nothing to the server
+    r"get_\w+|escape\w*|set\w+putsizes|literal|mogrify|affected_rows|\w+_id|character_set_name"
 )
 _FETCH_METHODS = ("fetchone", "fetchmany", "fetchall", "scroll")
 _UNBUFFERED = (aiomysql.SSCursor, pymysql.cursors.SSCursor)
 
 
 class _ConnectionProxy:
-    def __init__(self, branch: MySQLBranch) -> None:
+    def __init__(self, branch: MySQLBranch, *, found_rows: bool = False) -> None:
         assert branch.session is not None
-        self._branch, self._session = branch, branch.session
+        self._branch, self._session, self._found_rows = branch, branch.session, found_rows
 
     def __getattr__(self, name: str) -> Any:
-        if name not in _CONNECTION_ATTRIBUTES:
-            raise AttributeError(f"a connection in a transaction has no {name!r}: use cursor()")
+        value = _get_local_attribute(self._session.connection, name)
         self._branch.ensure_active()
-        return getattr(self._session.connection, name)
+        return value
 
     def commit(self) -> NoReturn:
         """Raise `TransactionError`, because only the coordinator commits."""
@@ -60,20 +56,30 @@ class _CursorProxy:
         vars(self).update(connection=connection, _cursor=cursor)
 
     def __getattr__(self, name: str) -> Any:
-        is_local = name in _FETCH_METHODS and not isinstance(self._cursor, _UNBUFFERED)
-        if is_local or name in _CURSOR_ATTRIBUTES:
+        if name in _FETCH_METHODS and not isinstance(self._cursor, _UNBUFFERED):
             return getattr(self._cursor, name)
         if name in (*_FETCH_METHODS, "nextset"):
             return partial(self._call, name, None)
-        raise AttributeError(f"a cursor in a transaction has no {name!r}")
+        return _get_local_attribute(self._cursor, name)
 
     def __setattr__(self, name: str, value: object) -> None:
         setattr(self._cursor, name, value)
 
     @contextmanager
     def _guard(self, statement: str | None) -> Iterator[None]:
-        with self.connection._branch.guard(statement):
-            yield
+        driver, found_rows = self.connection._session.connection, self.connection._found_rows
+        if found_rows and statement:
+            driver.summaries = []
+        try:
+            with self.connection._branch.guard(statement):
+                yield
+            if found_rows and statement:
+                vars(self).pop("rowcount", None)
+                if (count := count_found_rows(statement, driver.summaries)) is not None:
+                    vars(self)["rowcount"] = count
+        finally:
+            if found_rows:
+                driver.summaries = None
         if statement and self._cursor.description is None and self._cursor.rowcount > 0:
             self.connection._branch.has_written = True
 
@@ -175,8 +181,20 @@ class BlockingMySQLCursor(_CursorProxy):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def __iter__(self) -> Iterator[Any]:
-        return iter(self.fetchone, None)
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Any:
+        return next(iter(self.fetchone, None))
+
+
+def _get_local_attribute(target: Any, name: str) -> Any:
+    """Return an attribute of a driver's object, unless it could run a statement unguarded."""
+    value = getattr(target, name)
+    is_method = callable(value) and not isinstance(value, type)
+    if name.startswith("_") or (is_method and not _LOCAL_METHODS.fullmatch(name)):
+        raise AttributeError(f"{name!r} is not available in a transaction: use cursor().execute()")
+    return value
 
 
 def _to_text(query: str | bytes) -> str:

@@ -7,7 +7,7 @@ import os
 from functools import partial
 
 import pymysql
-from pymysql.constants import CLIENT, ER
+from pymysql.constants import ER
 
 from syncpoint.adapter import ConfigurationError, run_in_thread
 
@@ -29,9 +29,10 @@ from .url import MySQLURL
 
 CONTROL_SESSIONS = 4
 """The sessions for recovery and KILL. They are separate, since branches may hold all others."""
-_NO_GAP_LOCKS = "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"
+_CONTROL_SETUP = (OVERRIDE_DEFAULTS, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+_DRIVER_DEFAULTS = ("SET autocommit = 0",)
 LOCATION = "@@hostname, @@port, @@datadir, database()"
-_IDENTITY = "SELECT identity FROM syncpoint_state"
+_IDENTITY = "SELECT identity FROM syncpoint_state LIMIT 1"  # whatever sql_select_limit is
 
 
 class MySQLDatabase:
@@ -39,8 +40,8 @@ class MySQLDatabase:
 
     def __init__(self, name: str, url: MySQLURL, pool_size: int) -> None:
         self.name, self.url = name, url
-        self.pool = SessionPool(pool_size, self._connect)
-        self._control = SessionPool(CONTROL_SESSIONS, self._connect_control)
+        self.pool = SessionPool(pool_size, partial(self._connect, _DRIVER_DEFAULTS))
+        self._control = SessionPool(CONTROL_SESSIONS, partial(self._connect, _CONTROL_SETUP))
         self.markers = MarkerTable(url.database, self.query)
         self.identity = self.schema = self.user = ""
         self.location: tuple[str, ...] = ()
@@ -101,30 +102,24 @@ class MySQLDatabase:
         rows = await self.query(NON_TRANSACTIONAL_TABLES)
         self.non_transactional_tables = [table for (table,) in rows]
 
-    async def _connect_control(self, blocking: bool) -> ServerSession:
-        return await self._connect(blocking, OVERRIDE_DEFAULTS, _NO_GAP_LOCKS)
-
-    async def _connect(self, blocking: bool, *setup: str) -> ServerSession:
-        # With FOUND_ROWS, `rowcount` counts matched rows, as ORMs expect.
-        options = {"autocommit": True, "client_flag": CLIENT.FOUND_ROWS}
+    async def _connect(self, setup: tuple[str, ...], blocking: bool) -> ServerSession:
         session: ServerSession
         try:
             if blocking:
-                connect = partial(self.url.connect_interruptible, **options)
+                connect = partial(self.url.connect_interruptible, autocommit=True)
                 session = await run_in_thread(
                     lambda: BlockingServerSession(self.name, *connect()),
                     BlockingServerSession.close,
                 )
             else:
-                session = AsyncServerSession(self.name, await self.url.connect(**options))
+                session = AsyncServerSession(self.name, await self.url.connect(autocommit=True))
         except (pymysql.MySQLError, OSError) as error:
             problem, fix = self.url.explain_error(error)
             raise DatabaseUnavailable(f"participant {self.name!r} {problem}. Fix: {fix}") from error
         try:
             ((version, log_bin, read_only, *location),) = await session.execute(
                 "SET autocommit = 1",  # the drivers may misread the default
-                *setup,
-                f"SELECT @@version, @@log_bin, @@read_only, {LOCATION}",
+                f"SELECT @@version, @@log_bin, @@read_only, {LOCATION} LIMIT 1",
             )
             self.is_mariadb = "MariaDB" in version
             # After a crash it lists an acknowledged one as prepared, and recovery would abort it.
@@ -136,6 +131,7 @@ class MySQLDatabase:
                 problem = f"now reaches another database at {self.url}"
                 raise self._refusal(problem, "restore the original one, or restart this process")
             self.location = tuple(location)
+            await session.execute(*setup)
         except BaseException:
             session.close()
             raise

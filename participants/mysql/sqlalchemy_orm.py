@@ -57,7 +57,10 @@ def get_session(branches: OpenBranches, transaction: Transaction, engine: Any) -
                     f"a connection to {branch.name} is enlisted, so session() cannot be used: "
                     "enlist a session instead"
                 )
-            cleanup.callback(_borrowed.reset, _borrowed.set(_BorrowedConnection(pooled)))
+            cleanup.callback(
+                _borrowed.reset,
+                _borrowed.set(_BorrowedConnection(type(pooled)(branch, found_rows=True))),
+            )
             target = f"{branches.database.url} {pooled.get_server_info()}"
             engine = _create_borrowing_engine(target, blocking=transaction.blocking)
         kind = Session if transaction.blocking else AsyncSession
@@ -90,7 +93,7 @@ def enlist(
     with lend_slot(transaction):
         connection = target.connection() if isinstance(target, Session) else target
     driver = connection.connection.driver_connection
-    driver = getattr(driver, "borrowed", driver)
+    driver = driver.borrowed._branch.connection if hasattr(driver, "borrowed") else driver
     try:
         branch = _wait(transaction, branches.enlist(transaction, driver, _FIX))
     except (TransactionError, asyncio.CancelledError) as error:

@@ -32,6 +32,8 @@ _READ = re.compile(
     r"|SET(?!\s+STATEMENT|.*(?:TRANSACTION|ISOLATION|\bSELECT\b)))\b[^;]*;?\s*",
     re.I | re.S,
 )
+_UPDATE = re.compile(r"[\s(]*(?:WITH\b.*?\)\s*)?UPDATE\b", re.I | re.S)
+_UPSERT = re.compile(r"\s*INSERT\b([\s\w]*\bIGNORE\b)?.*\bDUPLICATE\s+KEY\s+UPDATE\b", re.I | re.S)
 _LOCKS = re.compile(r"\bFOR\s+(?:UPDATE|SHARE)\b|\bLOCK\s+IN\s+SHARE\b", re.I)
 
 
@@ -78,6 +80,25 @@ def is_rollback_to_savepoint(statement: str) -> bool:
 def may_change_session(statement: str) -> bool:
     """Return True if the statement may leave a setting, variable or temporary object behind."""
     return not _STATELESS.match(statement) or bool(_VARIABLE_OR_SECOND_STATEMENT.search(statement))
+
+
+def count_found_rows(statement: str, summaries: Sequence[tuple[int, bytes]]) -> int | None:
+    """Return the row count that the client flag FOUND_ROWS would give, or None if it is the same.
+
+    ORMs need that flag and the drivers omit it, but it cannot change while a connection is open.
+    `summaries` has the row count and the server's summary for each execution.
+    """
+    code, total = _LITERAL_OR_COMMENT.sub(" ", statement), 0
+    if not ((upsert := _UPSERT.match(code)) or _UPDATE.match(code)):
+        return None
+    for rowcount, summary in summaries:
+        numbers = [int(number) for number in re.findall(rb"\d+", summary)]
+        if not (upsert and numbers):  # an UPDATE's begin with the matches; a single row has none
+            total += numbers[0] if numbers else max(rowcount, bool(upsert))
+        else:
+            records, duplicates, warnings = numbers
+            total += duplicates + (rowcount - min(warnings, duplicates) if upsert[1] else records)
+    return total
 
 
 def find_effect(history: Sequence[tuple[str, object]] | None) -> str:

@@ -59,7 +59,26 @@ _LOGIN_FIXES = {
 }
 
 
-class _AsyncConnection(aiomysql.Connection):  # type: ignore[misc]
+class _SummaryRecorder:
+    """Keeps the server's summaries, such as "Rows matched: 1", which neither driver exposes."""
+
+    summaries: list[tuple[int, bytes]] | None = None
+
+    def _record(self: Any, rowcount: int) -> int:
+        if self.summaries is not None:
+            self.summaries.append((rowcount, (self._result.message or b"")[1:]))  # after its length
+        return rowcount
+
+
+class _BlockingConnection(_SummaryRecorder, pymysql.Connection):  # type: ignore[type-arg]
+    def query(self, sql: Any, unbuffered: bool = False) -> int:
+        return self._record(super().query(sql, unbuffered))
+
+
+class _AsyncConnection(_SummaryRecorder, aiomysql.Connection):  # type: ignore[misc]
+    async def query(self, sql: Any, unbuffered: bool = False) -> int:
+        return self._record(await super().query(sql, unbuffered))
+
     def escape(self, obj: Any) -> Any:
         """Quote bytes and sequences, for which aiomysql calls functions that PyMySQL removed."""
         if isinstance(obj, tuple | list | set | frozenset):
@@ -109,6 +128,7 @@ class MySQLURL:
         try:
             async with asyncio.timeout(connection.connect_timeout):  # also for the handshake
                 await connection.ping(reconnect=True)
+                await connection.set_charset(self.charset)  # a server may override the handshake's
         except BaseException:
             connection.close()
             raise
@@ -117,13 +137,14 @@ class MySQLURL:
     def connect_interruptible(self, **arguments: Any) -> tuple[Any, socket.socket | None]:
         """Open a PyMySQL connection, and also return its TCP socket, to wake a waiting thread."""
         arguments |= {"database": self.database, "ssl_disabled": self.tls_mode == "DISABLED"}
-        connection = pymysql.connect(**self._arguments(), **arguments, defer_connect=True)
+        connection = _BlockingConnection(**self._arguments(), **arguments, defer_connect=True)
         if self.socket:  # PyMySQL must open it, to choose the authentication for a secure channel
             connection.connect()
             return self._require_tls(connection), None
         with socket.create_connection((self.host, self.port), connection.connect_timeout) as tcp:
             tcp.settimeout(None)  # its duplicates share the blocking mode
             tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             connection.connect(tcp.dup())
             return self._require_tls(connection), tcp.dup()
 
