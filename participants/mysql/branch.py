@@ -130,6 +130,7 @@ class MySQLBranch:
         self._is_pooled = True
 
     async def _start_pooled(self, session: ServerSession) -> None:
+        session.connection.summaries = None
         remaining = max(self.transaction.deadline - asyncio.get_running_loop().time(), 0)
         limit = f"SET wait_timeout = {int(remaining + IDLE_GRACE_SECONDS)}"
         try:

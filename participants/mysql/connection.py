@@ -67,21 +67,20 @@ class _CursorProxy:
 
     @contextmanager
     def _guard(self, statement: str | None) -> Iterator[None]:
-        driver, found_rows = self.connection._session.connection, self.connection._found_rows
-        if found_rows and statement:
-            driver.summaries = []
-        try:
-            with self.connection._branch.guard(statement):
-                yield
-            if found_rows and statement:
+        with self.connection._branch.guard(statement):
+            if statement and self.connection._found_rows:
                 vars(self).pop("rowcount", None)
-                if (count := count_found_rows(statement, driver.summaries)) is not None:
-                    vars(self)["rowcount"] = count
-        finally:
-            if found_rows:
-                driver.summaries = None
+                self.connection._session.connection.summaries = []
+            yield
         if statement and self._cursor.description is None and self._cursor.rowcount > 0:
             self.connection._branch.has_written = True
+
+    def _recount(self, statement: str | None, result: Any) -> Any:
+        """Replace the row count and the result of a statement, if SQLAlchemy's differ."""
+        if not (statement and self.connection._found_rows):
+            return result
+        count = count_found_rows(statement, self.connection._session.connection.summaries)
+        return result if count is None else vars(self).setdefault("rowcount", count)
 
     def execute(self, query: str, args: Any = None) -> Any:
         """Run a statement, as the driver's cursor does."""
@@ -120,7 +119,8 @@ class MySQLCursor(_CursorProxy):
         async def call() -> Any:
             async with session.lock:
                 with self._guard(statement):
-                    return await getattr(self._cursor, method)(*args, **kwargs)
+                    result = await getattr(self._cursor, method)(*args, **kwargs)
+                    return self._recount(statement, result)
 
         branch.ensure_active()  # the lock may belong to another branch by now
         return require_await(branch.transaction, f"cursor.{method}()", call())
@@ -168,7 +168,7 @@ class BlockingMySQLCursor(_CursorProxy):
         branch, session = self.connection._branch, self.connection._session
         branch.ensure_active()  # the lock may belong to another branch by now
         with session.lock, self._guard(statement):
-            return getattr(self._cursor, method)(*args, **kwargs)
+            return self._recount(statement, getattr(self._cursor, method)(*args, **kwargs))
 
     def close(self) -> None:
         """Read any remaining results, unless the transaction is over."""
