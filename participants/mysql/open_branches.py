@@ -31,22 +31,22 @@ class OpenBranches:
     def __init__(self, participant: Participant, database: MySQLDatabase) -> None:
         self.database, self.recovery = database, BranchRecovery(database)
         self.by_id: dict[BranchId, MySQLBranch] = {}
-        self._by_transaction: dict[Transaction, MySQLBranch] = {}
+        self.by_transaction: dict[Transaction, MySQLBranch] = {}
         self.participant, self._joining = participant, asyncio.Lock()
 
     async def join(self, transaction: Transaction) -> MySQLBranch:
         """Return the transaction's branch. A new one has no session yet."""
         await transaction.admit()
         async with self._joining:
-            if transaction not in self._by_transaction:
+            if transaction not in self.by_transaction:
                 # Only a rollback after a prepare can report a heuristic outcome.
                 one_phase = not (
                     self.database.non_transactional_tables or self.database.loses_one_phase_commits
                 )
                 xid = await transaction.enlist(self.participant, one_phase=one_phase)
                 branch = MySQLBranch(transaction, xid, self.database, self.recovery)
-                self._by_transaction[transaction] = self.by_id[xid.branch] = branch
-            return self._by_transaction[transaction]
+                self.by_transaction[transaction] = self.by_id[xid.branch] = branch
+            return self.by_transaction[transaction]
 
     async def connect(self, transaction: Transaction) -> Any:
         """Return the transaction's connection, which is a pooled one unless it has another."""
@@ -56,7 +56,7 @@ class OpenBranches:
         self, transaction: Transaction, connection: Any, fix: str = _DRIVER_FIX
     ) -> MySQLBranch:
         """Begin the branch on a driver's connection. `fix` is for one that is in a transaction."""
-        known, drivers = self._by_transaction.get(transaction), _DRIVERS[transaction.blocking]
+        known, drivers = self.by_transaction.get(transaction), _DRIVERS[transaction.blocking]
         is_driver = hasattr(connection, "cursor") and is_from_package(connection, *drivers)
         if not is_driver and (known is None or known.connection is not connection):
             raise ConfigurationError(
@@ -96,7 +96,7 @@ class OpenBranches:
     def forget(self, branch: MySQLBranch) -> None:
         """Remove a branch, and close its session if it still has one."""
         self.by_id.pop(branch.xid.branch, None)
-        self._by_transaction.pop(branch.transaction, None)
+        self.by_transaction.pop(branch.transaction, None)
         branch.release(close=True)
 
 

@@ -48,6 +48,11 @@ class MySQLORMDatabase:
         driver = getattr(connection, "driver_connection", connection)
         return run_coroutine(transaction, self._branches.enlist(transaction, driver, _FIX))
 
+    def find_connection(self, transaction: Transaction) -> Any:
+        """Return the driver's connection on which the branch has begun, or None."""
+        branch = self._branches.by_transaction.get(transaction)
+        return None if branch is None else branch.connection
+
     def end_read_transaction(
         self, connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True
     ) -> Sequence[Statement]:

@@ -20,8 +20,8 @@ from sqlalchemy.orm.attributes import set_committed_value
 
 from syncpoint.coordinator.errors import ConfigurationError
 
-from ..postgres.orm import sqlalchemy_compat
-from ..postgres.orm.expiry import defer_expiry
+from . import sqlalchemy_compat
+from .expiry import defer_expiry
 from .interface import SQLDatabase, Statement, StatementHistory, open_transaction_error
 
 LocalSettings = Sequence[Statement]
@@ -57,9 +57,6 @@ class SessionHandover:
 
     def take_over(self) -> None:
         """Keep the connection and the objects for the branch that has begun. Sends nothing."""
-        transaction = self._session.get_transaction()
-        if self.connection is not None and transaction is not None:
-            sqlalchemy_compat.set_autoclose(transaction, False)
         self._resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
         if self._is_async:
             self._checkpoint.save_objects()
@@ -117,7 +114,9 @@ def _find_read_connection(session: Session, bind: Engine | Connection) -> Connec
     return connections[0]
 
 
-def hand_over_connection(connection: Connection, database: SQLDatabase) -> LocalSettings:
+def hand_over_connection(
+    connection: Connection, database: SQLDatabase, *, keeps_settings: bool = False
+) -> LocalSettings:
     """End the server's transaction of a connection that has only read; return its settings.
 
     Raises:
@@ -128,7 +127,7 @@ def hand_over_connection(connection: Connection, database: SQLDatabase) -> Local
         return ()
     if connection in histories and histories[connection].statements == []:
         return ()  # only begin() was called, so the isolation level is no obstacle
-    return _end_read(connection, database, keeps_settings=False)
+    return _end_read(connection, database, keeps_settings)
 
 
 def _end_read(connection: Connection, database: SQLDatabase, keeps_settings: bool) -> LocalSettings:

@@ -60,6 +60,15 @@ class SQLDatabase(Protocol):
             TransactionAborted: The connection is dead. Retryable.
         """
 
+    def find_connection(self, transaction: Transaction) -> Any:
+        """Return the driver's connection on which the branch has begun, or None. Sends nothing."""
+
+    def connect_borrowed(self, transaction: Transaction, lock: Any = None) -> Any:
+        """Return a SQLAlchemy `Connection` on the result of the participant's `connection()`.
+
+        See `sessions.connect_lent`. `begin` must accept its DBAPI connection.
+        """
+
     def end_read_transaction(
         self, connection: Any, history: Sequence[Statement] | None, *, keeps_settings: bool = True
     ) -> Sequence[Statement]:

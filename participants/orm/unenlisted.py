@@ -58,7 +58,8 @@ class _Watched(NamedTuple):
     """An open participant. The references are weak, since a program may never close it."""
 
     database: ReferenceType[SQLDatabase]
-    engine: ReferenceType[Engine] | None
+    dialect: ReferenceType[Dialect] | None
+    """Identifies the participant's engine, and those that `execution_options` derives."""
 
 
 class _Candidate(NamedTuple):
@@ -66,7 +67,7 @@ class _Candidate(NamedTuple):
 
     transaction: GlobalTransaction
     database: SQLDatabase
-    engine: Engine | None
+    dialect: Dialect | None
 
     def report(self, call_site: str = "") -> None:
         call_site = call_site or find_call_site(LIBRARY_PACKAGES)
@@ -79,7 +80,7 @@ _Targets = WeakKeyDictionary[SQLDatabase, bool | None]
 _watched: tuple[_Watched, ...] = ()
 """Replaced on every change, so that listeners read it without the lock."""
 _lock = threading.Lock()
-_last_targets: WeakKeyDictionary[Engine, _Targets] = WeakKeyDictionary()
+_last_targets: WeakKeyDictionary[Dialect, _Targets] = WeakKeyDictionary()
 _reads: WeakKeyDictionary[Dialect, set[str]] = WeakKeyDictionary()
 """Statements that were found not to write, by the dialect object that each engine has."""
 _pending_checks: WeakKeyDictionary[Any, _Candidate] = WeakKeyDictionary()
@@ -94,17 +95,16 @@ def watch(database: SQLDatabase, engine: Any = None) -> None:
 
     The participant must keep a reference to `database`.
     """
-    global _watched, handover, sqlalchemy_compat, is_enlisted
+    global _watched, handover, sqlalchemy_compat, is_enlisted, join_session
     if "sqlalchemy" not in sys.modules:
         return
     try:
-        from ..postgres.orm import sqlalchemy_compat
-        from ..postgres.orm.enlist import is_enlisted
-        from . import handover
+        from . import handover, sqlalchemy_compat
+        from .auto_enlist import join_session
+        from .guard import is_enlisted
     except ImportError:  # a program that passes only URLs may use SQLAlchemy 1.x
         return
-    engine = getattr(engine, "sync_engine", engine)
-    own = None if engine is None else ref(sqlalchemy_compat.original_engine(engine))
+    own = None if engine is None else ref(engine.dialect)
     with _lock:
         _add_listeners()
         _watched = (*_without(database), _Watched(ref(database), own))
@@ -164,7 +164,7 @@ def _before_execute(
     if _WRITES_NOTHING.fullmatch(statement):
         return
     bypassed = _match(candidates, connection.engine, connection)
-    if bypassed is None:
+    if bypassed is None or _is_in_branch(bypassed, connection):
         return
     if _WRITES.match(statement):
         bypassed.report()
@@ -191,6 +191,12 @@ def _after_execute(
         reads.add(statement)
 
 
+def _is_in_branch(candidate: _Candidate, connection: Connection) -> bool:
+    """Return True if the driver's connection, instead of SQLAlchemy's, was enlisted."""
+    enlisted = candidate.database.find_connection(candidate.transaction)
+    return enlisted is not None and enlisted is connection.connection.driver_connection
+
+
 def _has_written(candidate: _Candidate, connection: Connection) -> bool | None:
     with suppress(connection.dialect.loaded_dbapi.Error):  # the user's next statement fails too
         return candidate.database.has_written(connection.connection.dbapi_connection)
@@ -202,7 +208,7 @@ def _find_candidates() -> list[_Candidate]:
     if active_transaction() is None:
         return []
     return [
-        _Candidate(transaction, database, watched.engine() if watched.engine else None)
+        _Candidate(transaction, database, watched.dialect() if watched.dialect else None)
         for watched in _watched
         if (database := watched.database()) is not None
         and (transaction := active_transaction_for(database.participant)) is not None
@@ -216,13 +222,14 @@ def _match(
 
     The URL decides if the server's response is unknown, or is the same for several clones.
     """
-    engine = sqlalchemy_compat.original_engine(engine)
     candidates = [c for c in candidates if engine.dialect.name in c.database.dialects]
-    if owner := next((c for c in candidates if c.engine is engine), None):
+    if owner := next((c for c in candidates if c.dialect is engine.dialect), None):
         return owner
-    targets = _last_targets.get(engine, _Targets())
+    targets = _last_targets.get(engine.dialect, _Targets())
     if connection is not None:
-        targets = _last_targets[engine] = connection.info.setdefault(_TARGETS_KEY, _Targets())
+        targets = _last_targets[engine.dialect] = connection.info.setdefault(
+            _TARGETS_KEY, _Targets()
+        )
         with suppress(connection.dialect.loaded_dbapi.Error):  # the user's statement fails too
             for database in (c.database for c in candidates if c.database not in targets):
                 targets[database] = database.is_target_of(connection.connection.dbapi_connection)
@@ -257,9 +264,9 @@ def _on_change(state: InstanceState[Any], value: Any = None, *_: object, **__: o
 
 
 def _note_use(session: Session | None, *_: object) -> None:
-    """Check a session before the commit: a framework may flush and commit it separately later."""
+    """Enlist a session, or check it before the commit: a framework may commit it later."""
     transaction = active_transaction()
-    if transaction is None or session is None or "commit" in vars(session):
+    if transaction is None or session is None or join_session(session) is not None:
         return
     scheduled = _scheduled_checks.get(session)
     if (scheduled is None or scheduled() is not transaction) and (candidates := _find_candidates()):
@@ -269,7 +276,7 @@ def _note_use(session: Session | None, *_: object) -> None:
 
 
 def _check_session(session: Session, candidates: list[_Candidate], call_site: str) -> None:
-    if "commit" in vars(session):
+    if is_enlisted(session):
         return
     changed = (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
     for cls in set(map(type, changed)):

@@ -7,42 +7,22 @@ the user's thread.
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, Protocol, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import psycopg
 
 from syncpoint.coordinator.transaction.context import required
-from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..orm import enlist_django
-from .connection.driver_session import DriverSession
-from .driver_branches import DriverBranches
 from .fencing import fenced_blocking
-from .managed.external import (
-    ExternalConnection,
-    check_flush_option,
-    enlist_error,
-    is_sqlalchemy_object,
-    unwrap_sync_connection,
-)
-from .resource_manager import PostgresResourceManager
+from .orm.database import check_flush_option
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session
 
     from syncpoint.coordinator.locks.lock import LockHandle
 
-
-class AsyncPostgreSQL(Protocol):
-    """The part of `PostgreSQL` that its synchronous API wraps."""
-
-    drivers: DriverBranches
-    _django: Any
-
-    @property
-    def name(self) -> str: ...
-
-    def _require_open(self) -> PostgresResourceManager: ...
+    from .participant import PostgreSQL
 
 
 class BlockingPostgreSQL:
@@ -53,7 +33,7 @@ class BlockingPostgreSQL:
     which they would block.
     """
 
-    def __init__(self, participant: AsyncPostgreSQL) -> None:
+    def __init__(self, participant: PostgreSQL) -> None:
         self._participant = participant
 
     def __repr__(self) -> str:
@@ -76,7 +56,7 @@ class BlockingPostgreSQL:
         transaction = required(f"{self._participant.name}.blocking.connection()", blocking=True)
         if (django := self._participant._django) is not None:
             return cast("psycopg.Connection[Any]", django.join(lock))
-        return self._participant._require_open().get_sync_connection(transaction, lock)
+        return self._participant._sql_database().get_connection(transaction, lock)
 
     def fenced(self, lock: LockHandle) -> AbstractContextManager[psycopg.Connection[Any]]:
         """Run a local transaction under a lock; see `PostgreSQL.fenced`.
@@ -102,7 +82,8 @@ class BlockingPostgreSQL:
             ConfigurationError: SQLAlchemy is not installed.
         """
         transaction = required(f"{self._participant.name}.blocking.session()", blocking=True)
-        return self._participant.drivers.blocking_session(transaction, lock)
+        session: Session = self._participant._sql_database().get_session(transaction, lock)
+        return session
 
     def enlist(
         self, made_elsewhere: Any, *, lock: LockHandle | None = None, flush_on_commit: bool = False
@@ -114,8 +95,7 @@ class BlockingPostgreSQL:
                 transaction, `django.db.connection`, or a SQLAlchemy connection or session that has
                 only read.
             lock: A lock whose fencing token the database checks first.
-            flush_on_commit: Make `commit()` on the SQLAlchemy object only flush, and `rollback()`
-                abort the global transaction. By default both raise `TransactionError`.
+            flush_on_commit: Make `commit()` only flush; see `PostgreSQL.enlist`.
 
         Raises:
             TransactionError: The connection is in use or closed.
@@ -123,40 +103,7 @@ class BlockingPostgreSQL:
                 more than read.
         """
         transaction = required(f"{self._participant.name}.blocking.enlist()", blocking=True)
-        drivers = self._participant.drivers
-        self._participant._require_open()
+        database = self._participant._sql_database()
         check_flush_option(made_elsewhere, flush_on_commit)
-        if enlist_django(self._participant, transaction, made_elsewhere, lock):
-            return
-        with unwrap_sync_connection(made_elsewhere, transaction) as (raw, owner):
-            if isinstance(raw, DriverSession):
-                entry = transaction.run(drivers.enlist(transaction, raw))
-            else:
-                self._enlist_psycopg(transaction, raw, owner)
-        if isinstance(raw, DriverSession):
-            transaction.run(drivers.check_locks(transaction, entry, lock))
-        else:
-            self._participant._require_open().get_sync_connection(transaction, lock)
-        if is_sqlalchemy_object(made_elsewhere):
-            from .orm.enlist import enter_blocking
-
-            enter_blocking(made_elsewhere, flush_on_commit=flush_on_commit)
-
-    def _enlist_psycopg(
-        self, transaction: GlobalTransaction, raw: psycopg.Connection[Any], owner: str
-    ) -> None:
-        manager = self._participant._require_open()
-        name = self._participant.name
-        if manager.is_enlisted(transaction, raw):
-            return
-        if not raw.lock.acquire(blocking=False):
-            raise enlist_error(name, "a statement is running on it", "Wait for it to finish")
-        external = ExternalConnection(raw, owner)
-        try:
-            transaction.run(manager.enlist(transaction, external))
-        except BaseException:
-            external.restore()  # after an interrupt, the event loop may still be using it
-            raise
-        finally:
-            raw.lock.release()
-            external.deliver_notifications()
+        if not enlist_django(self._participant, transaction, made_elsewhere, lock):
+            database.enlist_blocking(transaction, made_elsewhere, lock, flush_on_commit)

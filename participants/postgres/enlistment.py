@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import threading
 from functools import cached_property
-from typing import Any
 
 import msgspec
 
@@ -24,8 +23,6 @@ class Enlistment(msgspec.Struct, eq=False, dict=True):
     branch: PostgresBranch | None = None
     driver: DriverSession | None = None
     """The branch's session if it runs on asyncpg or psycopg2; `managed` is then None."""
-    session: Any = None
-    """The SQLAlchemy session on the managed connection, if one was requested."""
     checked_locks: set[LockHandle] = msgspec.field(default_factory=set)
     """Locks whose fencing tokens were checked, which must precede any user statement."""
     is_used: bool = False
@@ -38,7 +35,7 @@ class Enlistment(msgspec.Struct, eq=False, dict=True):
 
     @cached_property
     def lock(self) -> Mutex:
-        """Serializes fence checks and the creation of `session` on the event loop."""
+        """Serializes fence checks on the event loop."""
         return Mutex()
 
     async def wait_for_opening(self) -> None:
@@ -61,10 +58,9 @@ class Enlistment(msgspec.Struct, eq=False, dict=True):
     def second_connection_error(self, name: str, *, has_driver_engine: bool) -> TransactionError:
         """Explain why the transaction gets no other connection to participant `name`."""
         if self.driver is not None:
-            source = f"{name}.session()" if self.driver.orm_session else "the enlisted connection"
             fix = (
                 f"it is on {self.driver.driver.name}, and connection() is on psycopg. Run all "
-                f"statements through {source}"
+                f"statements through {name}.session() or the enlisted connection"
             )
         elif has_driver_engine:
             fix = (

@@ -50,7 +50,6 @@ from ..orm import unenlisted
 from .barriers import PostgreSQLBarriers
 from .blocking import BlockingPostgreSQL
 from .connection.capacity import ColocatedDatabases
-from .connection.driver_session import DriverSession
 from .connection.dsn import PostgresDSN
 from .connection.engine_limits import DEFAULT_POOL_SIZE, derive_pool_limits
 from .connection.factory import create_factory
@@ -59,16 +58,8 @@ from .connection.preflight import connect_checked
 from .connection.server_connection import Configure
 from .diagnostics.check import build_schema, check_database, role_sql
 from .diagnostics.lock_waits import find_blocked_by_running, find_blocked_sessions
-from .driver_branches import DriverBranches
 from .fencing import PostgresFences, fenced
-from .managed.external import (
-    ExternalConnection,
-    check_flush_option,
-    enlist_error,
-    is_sqlalchemy_object,
-    unwrap_connection,
-)
-from .orm.database import PostgresDatabase
+from .orm.database import PostgresDatabase, check_flush_option
 from .resource_manager import PostgresResourceManager
 from .sql.incarnations import are_different_servers
 from .sql.responses import DatabaseUnavailable
@@ -94,13 +85,11 @@ class PostgreSQL:
     Args:
         name: The participant's name in log records and messages.
         url: A URL with or without a `+driver`, a libpq connection string, a `sqlalchemy.URL`, a
-            pydantic `PostgresDsn` or `SecretStr`, or a SQLAlchemy engine. An engine's arguments,
-            events, dialect and pool limits are used, but not its pool.
+            pydantic `PostgresDsn` or `SecretStr`, or a SQLAlchemy engine. Transactions check their
+            connections out from an engine, so its pool, listeners and options apply.
         pool_size: Maximum number of transactions that use this database concurrently. Four more
-            connections are used to complete branches. If it is omitted, an engine's smaller limit
-            (`pool_size` plus `max_overflow`) or its `NullPool` applies. The engine's `pool_recycle`
-            applies too, but not its `pool_timeout`: a transaction waits until its own timeout.
-            These connections are in addition to the engine's.
+            connections, outside an engine's pool, are used to complete branches. If it is omitted,
+            an engine's smaller limit (`pool_size` plus `max_overflow`) applies.
         lock_timeout: Maximum lock wait of each statement, in seconds.
         statement_timeout: Maximum duration of each statement, in seconds.
         idle_timeout: Seconds after which an unused connection is closed. Behind a pooler it is at
@@ -108,6 +97,9 @@ class PostgreSQL:
         configure: Async function called with each new `psycopg.AsyncConnection`. Adapters,
             settings and row factories that it sets apply to every transaction. Set a role in the
             URL instead, with `options=-c role=...`.
+        auto_enlist: Make every session and connection of the engine that is used in a transactional
+            function join its transaction, as if by `enlist(..., flush_on_commit=True)`. They share
+            one connection.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -123,11 +115,12 @@ class PostgreSQL:
         statement_timeout: float | None = None,
         idle_timeout: float = DEFAULT_IDLE_TIMEOUT,
         configure: Configure | None = None,
+        auto_enlist: bool = False,
     ) -> None:
         self._name = check_name(name)
         self._factory = create_factory(name, url, configure)
         check_pool_size(name, pool_size)
-        self.pool_limits = derive_pool_limits(name, self._factory.engine, pool_size)
+        self.pool_limits = derive_pool_limits(self._factory.engine, pool_size)
         """The size of the pool and the lifetime of its connections."""
         self._pool_size = self.pool_limits.size
         self._idle_timeout = (_to_milliseconds(name, "idle_timeout", idle_timeout) or 0) / 1000
@@ -137,8 +130,8 @@ class PostgreSQL:
         )
         self._manager: PostgresResourceManager | None = None
         self.neighbours = ColocatedDatabases(self._pool_size)
-        self.drivers = DriverBranches(name, self._factory.driver_engine, self._require_open)
-        self._database = PostgresDatabase(self, self.drivers, self._require_open)
+        self._database = PostgresDatabase(self, self._factory, auto_enlist=auto_enlist)
+        self.drivers = self._database
         self._django: Any = None
         """The `DjangoAlias`, if `syncpoint.django` created the participant."""
         self.blocking = BlockingPostgreSQL(self)
@@ -185,7 +178,8 @@ class PostgreSQL:
         """Return the current transaction's connection to this database.
 
         The first call enlists the database. Later calls, including those in other tasks of the
-        transaction, return the same connection. BEGIN is sent with its first statement.
+        transaction, return the same connection. It comes from the participant's engine if that is
+        on psycopg. Otherwise BEGIN is sent with its first statement.
 
         Args:
             lock: A lock whose fencing token the database checks first, in this transaction. A new
@@ -199,17 +193,19 @@ class PostgreSQL:
             TransactionError: No transaction is active.
             TransactionAborted: No connection became free before the deadline. Retryable.
             LockLost: The database has seen a later holder of `lock`.
+            ConfigurationError: The engine is not on psycopg, and has `checkout` listeners.
         """
         method = f"{self._name}.connection()"
         transaction = required(method, blocking=False)
-        acquire = partial(self._require_open().get_connection, transaction, lock)
+        self._require_open()
+        acquire = partial(self._database.connection, transaction, lock)
         return EnlistmentHandle(method, acquire, transaction.hooks.await_tracker)
 
     def session(self, *, lock: LockHandle | None = None) -> EnlistmentHandle[AsyncSession]:
         """Return the current transaction's SQLAlchemy session for this database.
 
-        The session is flushed before the commit. It uses the same connection as `connection`,
-        unless the participant's engine is on asyncpg: then it comes from that engine, and a
+        It is the enlisted session, if there is one, and is flushed before the commit. It uses the
+        same connection as `connection`, unless the participant's engine is on asyncpg: then a
         transaction can use only one of the two methods.
 
         Args:
@@ -225,7 +221,7 @@ class PostgreSQL:
         method = f"{self._name}.session()"
         transaction = required(method, blocking=False)
         self._require_open()
-        acquire = partial(self.drivers.session, transaction, lock)
+        acquire = partial(self._database.session, transaction, lock)
         return EnlistmentHandle(method, acquire, transaction.hooks.await_tracker)
 
     def enlist(
@@ -246,8 +242,9 @@ class PostgreSQL:
             made_elsewhere: An asynchronous connection of psycopg or asyncpg with no open
                 transaction, or an asynchronous SQLAlchemy connection or session that has only read.
             lock: A lock whose fencing token is checked first; see `connection`.
-            flush_on_commit: Make `commit()` on the SQLAlchemy object only flush, and `rollback()`
-                abort the global transaction. By default both raise `TransactionError`.
+            flush_on_commit: Make `commit()` on the SQLAlchemy object, and the end of its `begin()`
+                block, only flush. `rollback()`, or an exception that leaves the block, aborts the
+                global transaction. By default they raise `TransactionError`.
 
         Returns:
             A coroutine, which must be awaited.
@@ -265,42 +262,10 @@ class PostgreSQL:
         )
 
     async def _enlist(
-        self,
-        transaction: GlobalTransaction,
-        made_elsewhere: Any,
-        lock: LockHandle | None,
-        flush_on_commit: bool,
+        self, transaction: GlobalTransaction, given: Any, lock: LockHandle | None, flush: bool
     ) -> None:
-        check_flush_option(made_elsewhere, flush_on_commit)
-        self._require_open()
-        async with unwrap_connection(made_elsewhere, transaction) as (raw, owner):
-            if isinstance(raw, DriverSession):
-                entry = await self.drivers.enlist(transaction, raw)
-            else:
-                await self._enlist_psycopg(transaction, raw, owner)
-        if isinstance(raw, DriverSession):
-            await self.drivers.check_locks(transaction, entry, lock)
-        else:
-            await self._require_open().get_connection(transaction, lock)
-        if is_sqlalchemy_object(made_elsewhere):
-            from .orm.enlist import enter_async
-
-            await enter_async(made_elsewhere, flush_on_commit=flush_on_commit)
-
-    async def _enlist_psycopg(
-        self, transaction: GlobalTransaction, raw: psycopg.AsyncConnection[Any], owner: str
-    ) -> None:
-        manager = self._require_open()
-        if manager.is_enlisted(transaction, raw):
-            return
-        if raw.lock.locked():
-            raise enlist_error(self._name, "a statement is running on it", "Wait for it to finish")
-        external = ExternalConnection(raw, owner)
-        try:
-            async with raw.lock:
-                await manager.enlist(transaction, external)
-        finally:
-            external.deliver_notifications()
+        check_flush_option(given, flush)
+        await self._sql_database().enlist(transaction, given, lock, flush)
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
         """Register the coordinator's other databases; those on one server share its slots.

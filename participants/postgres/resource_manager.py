@@ -9,15 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-import threading
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 import psycopg
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
-from syncpoint.coordinator.extras import install_command
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.model import Branch, BranchId, LogLocation, TransactionId
 from syncpoint.coordinator.participant import Participant, ParticipantBinding
@@ -32,7 +31,6 @@ from .connection.driver_session import AnySession, DriverSession
 from .connection.engine_limits import PoolLimits
 from .connection.factory import ConnectionFactory
 from .connection.pool import BackendLimit, PostgresPool
-from .connection.psycopg_objects import convert_connection
 from .connection.server_connection import ServerConnection
 from .enlistment import Enlistment
 from .fencing import PostgresFences
@@ -43,7 +41,6 @@ from .managed.external import (
     ExternalConnection,
     check_role,
     check_server,
-    managed_class_for,
 )
 from .managed.sync_connection import ManagedSyncConnection
 from .sql import statements
@@ -56,12 +53,6 @@ from .twophase.completion import COMPLETION_CONNECTIONS, BranchCompleter
 from .twophase.connections import SessionOwner
 from .twophase.slots import PreparedSlots
 from .twophase.votes import PrecommitChecker
-
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncSession
-    from sqlalchemy.orm import Session
-
-    from .orm.session import BranchSessionFactory
 
 logger = logging.getLogger("syncpoint.postgres")
 
@@ -150,8 +141,6 @@ class PostgresResourceManager:
         # Keyed by object: reading a transaction's id forces its commit to be logged.
         self._entries: dict[GlobalTransaction, Enlistment] = {}
         self._transactions: dict[BranchId, GlobalTransaction] = {}
-        self._session_factory: BranchSessionFactory | None = None
-        self._sessions_lock = threading.Lock()
 
     def _count_sharers(self) -> int:
         return self.binding.sharers() * len(self._participant.neighbours.group)
@@ -191,10 +180,7 @@ class PostgresResourceManager:
         if session is None:
             deadline = self._connection_deadline(transaction)
             session = await self._acquire(transaction, deadline)
-        connection_class: type[AnyManagedConnection] = (
-            ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
-        )
-        await self._begin(transaction, entry, session, self.pool, connection_class, deadline)
+        await self._begin(transaction, entry, session, self.pool, deadline)
 
     def _connection_deadline(self, transaction: GlobalTransaction) -> float:
         """Return the loop time until which the transaction may wait for a connection.
@@ -241,7 +227,8 @@ class PostgresResourceManager:
 
     def second_connection_error(self, entry: Enlistment) -> TransactionError:
         """Explain why a transaction whose branch is open gets no other connection."""
-        has_driver_engine = self._factory.driver_engine is not None
+        engine = self._factory.engine
+        has_driver_engine = engine is not None and engine.dialect.driver != "psycopg"
         return entry.second_connection_error(self._name, has_driver_engine=has_driver_engine)
 
     async def enlist(self, transaction: GlobalTransaction, external: ExternalConnection) -> None:
@@ -249,18 +236,18 @@ class PostgresResourceManager:
 
         Raises `TransactionError` or `ConfigurationError` if the connection is unsuitable.
         """
-        connection_class = managed_class_for(external.raw, blocking=transaction.blocking)
 
         async def open_branch(transaction: GlobalTransaction, entry: Enlistment) -> None:
-            session = await external.validate(
-                self._name, self.server_info, self._user, self._identities
-            )
+            async with self.limit_pooler_wait(transaction):
+                session = await external.validate(
+                    self._name, self.server_info, self._user, self._identities
+                )
             try:
                 await self._reject_clone(session.server_info)
             except BaseException:
                 external.release(session)
                 raise
-            managed = await self._begin(transaction, entry, session, external, connection_class)
+            managed = await self._begin(transaction, entry, session, external)
             external.attach(managed, transaction)
 
         await self._open_once(transaction, open_branch)
@@ -279,10 +266,7 @@ class PostgresResourceManager:
             await self._reject_clone(session.server_info)
             self._identities.add(session.driver.identity_key, session.server_info)
             terms = await self._enlist_branch(transaction, entry)
-            managed_class = (
-                ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
-            )
-            branch = PostgresBranch(self.pool, terms.xid, terms, managed_class, self._checker)
+            branch = self._create_branch(transaction, self.pool, terms)
             entry.driver = session
             self._register(transaction, entry, branch)
             try:
@@ -298,71 +282,27 @@ class PostgresResourceManager:
             raise self.second_connection_error(entry)
         return entry
 
-    # SQLAlchemy sessions.
-
-    async def session(
-        self, transaction: GlobalTransaction, lock: LockHandle | None = None
-    ) -> AsyncSession:
-        """Return the transaction's SQLAlchemy session, which all of its tasks share."""
-        if self._session_factory is None:  # importing SQLAlchemy takes a second or two
-            await asyncio.to_thread(self._get_session_factory)
-        sessions = self._get_session_factory()
-        managed = await self.get_connection(transaction, lock)
-        entry = self._require_enlistment(transaction)
-        async with entry.lock:
-            if entry.session is None:
-                assert isinstance(managed, ManagedAsyncConnection)
-                entry.session = await sessions.open_session(
-                    managed, transaction, lambda: self._connect_unpooled(psycopg.AsyncConnection)
-                )
-        session: AsyncSession = entry.session
-        return session
-
-    def blocking_session(
-        self, transaction: GlobalTransaction, lock: LockHandle | None = None
-    ) -> Session:
-        """Return a synchronous transaction's SQLAlchemy session; called in its thread."""
-        sessions = self._get_session_factory()
-        managed = self.get_sync_connection(transaction, lock)
-        entry = self._require_enlistment(transaction)
-        with entry.thread_lock:
-            if entry.session is None:
-                entry.session = sessions.open_blocking_session(
-                    managed,
-                    transaction,
-                    lambda: transaction.run(self._connect_unpooled(psycopg.Connection)),
-                )
-        session: Session = entry.session
-        return session
-
-    def _require_enlistment(self, transaction: GlobalTransaction) -> Enlistment:
-        entry = self._entries.get(transaction)
-        if entry is None:
-            raise TransactionError(f"{self._name}: the transaction is over")
-        return entry
-
-    def _get_session_factory(self) -> BranchSessionFactory:
-        with self._sessions_lock:
-            if self._session_factory is None:
-                self._session_factory = self._create_session_factory()
-            return self._session_factory
-
-    def _create_session_factory(self) -> BranchSessionFactory:
+    @asynccontextmanager
+    async def detect_exhausted_pooler(self, transaction: GlobalTransaction) -> AsyncIterator[None]:
+        """Behind a pooler, lower the concurrency if the block is slow, and explain its timeout."""
+        if not self.pool.is_behind_pooler:
+            yield
+            return
         try:
-            from .orm.session import BranchSessionFactory
-        except ImportError as error:
-            raise ConfigurationError(
-                f"{self._name}: sessions need SQLAlchemy: {install_command('sqlalchemy')} ({error})"
-            ) from error
-        return BranchSessionFactory(self._name, self._factory.engine)
+            with self.pool.capacity.detect_exhaustion(self._count_in_use):
+                yield
+        except (TimeoutError, TransactionAborted) as error:
+            timeout = error if isinstance(error, TimeoutError) else error.__cause__
+            if isinstance(timeout, TimeoutError):
+                raise self._no_connection_error(transaction) from timeout
+            raise
 
-    async def _connect_unpooled(
-        self, connection_class: type[psycopg.BaseConnection[Any]]
-    ) -> ServerConnection:
-        """Open a connection outside the pool to initialize a dialect; the caller closes it."""
-        session = await self.connect()
-        session.raw = await convert_connection(session.raw, connection_class)
-        return session
+    @asynccontextmanager
+    async def limit_pooler_wait(self, transaction: GlobalTransaction) -> AsyncIterator[None]:
+        """Limit the first queries on the application's connection, which may wait in a pooler."""
+        deadline = self._connection_deadline(transaction) if self.pool.is_behind_pooler else None
+        async with self.detect_exhausted_pooler(transaction), asyncio.timeout_at(deadline):
+            yield
 
     # Opening a branch.
 
@@ -404,7 +344,6 @@ class PostgresResourceManager:
         entry: Enlistment,
         session: ServerConnection,
         owner: SessionOwner,
-        connection_class: type[AnyManagedConnection],
         deadline: float | None = None,
     ) -> AnyManagedConnection:
         """Enlist and send BEGIN. Takes ownership of the session, even on failure.
@@ -419,7 +358,7 @@ class PostgresResourceManager:
             except BaseException:
                 owner.release(session)
                 raise
-            entry.branch = PostgresBranch(owner, terms.xid, terms, connection_class, self._checker)
+            entry.branch = self._create_branch(transaction, owner, terms)
             self._register(transaction, entry, entry.branch)
         entry.branch.owner = owner  # an earlier attempt may have failed with another owner
         try:
@@ -455,6 +394,12 @@ class PostgresResourceManager:
             transaction.token,
             None if transaction.blocking else transaction.hooks.await_tracker,
         )
+
+    def _create_branch(
+        self, transaction: GlobalTransaction, owner: SessionOwner, terms: BranchContext
+    ) -> PostgresBranch:
+        kind = ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
+        return PostgresBranch(owner, terms.xid, terms, kind, self._checker)
 
     def _register(
         self, transaction: GlobalTransaction, entry: Enlistment, branch: PostgresBranch

@@ -69,11 +69,6 @@ _enlisted: dict[int, DriverSession] = {}
 """Sessions by the id of their connection, which cannot be referenced weakly."""
 
 
-def is_enlisted(raw: object) -> bool:
-    """Return True while a connection of asyncpg or psycopg2 belongs to a global transaction."""
-    return id(raw) in _enlisted
-
-
 def explain_foreign_loop(error: Exception) -> str:
     """Return the cause and the fix if asyncpg failed in another event loop, and otherwise ""."""
     if isinstance(error, RuntimeError) and re.search("different loop|loop is closed", str(error)):
@@ -114,8 +109,6 @@ class DriverSession:
         self.is_retryable = False
         self.needs_termination = False
         """True if it was disconnected while its backend may be running an abortable statement."""
-        self.orm_session: object = None
-        """The SQLAlchemy session that was enlisted, if any."""
         self.is_pooled = self._is_lost = self._is_committing = self._is_restored = False
         self._run_lock = asyncio.Lock()
         self._released = asyncio.Event()

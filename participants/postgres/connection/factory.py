@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, Protocol
 
 import psycopg
-from psycopg import AsyncConnection, BaseConnection, Connection
+from psycopg import AsyncConnection, BaseConnection, Connection, IsolationLevel
 from psycopg.pq import TransactionStatus
 
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.passwords import redacted_repr
+from syncpoint.coordinator.runtime.threads import run_in_thread
 from syncpoint.coordinator.urls.sources import URLSource
 from syncpoint.coordinator.urls.variables import mark_expanded
 
+from ...local.adapters import is_sqlalchemy_object
 from ..managed.base import is_transient
-from ..managed.external import is_sqlalchemy_object
 from ..sql.responses import DatabaseUnavailable
 from .driver_session import OTHER_DRIVERS
 from .dsn import PostgresDSN
@@ -34,8 +33,8 @@ class ConnectionFactory(Protocol):
 
     dsn: PostgresDSN
     engine: Engine | AsyncEngine | None
-    driver_engine: Engine | AsyncEngine | None
-    """`engine` if it uses asyncpg or psycopg2, so that sessions come from its own pool."""
+    modes: dict[str, Any]
+    """The execution options with which the engine chooses the modes of its transactions."""
 
     async def connect(self) -> ServerConnection:
         """Open an autocommit connection outside any pool, and identify its server.
@@ -53,7 +52,7 @@ class UrlConnectionFactory:
     def __init__(self, name: str, url: URLSource, configure: Configure | None) -> None:
         self.dsn = PostgresDSN(name, url)
         self.engine: Engine | AsyncEngine | None = None
-        self.driver_engine: Engine | AsyncEngine | None = None
+        self.modes: dict[str, Any] = {}
         self._name = name
         self._configure = configure
         if configure is not None and not callable(configure):
@@ -111,11 +110,18 @@ class DriverEngineConnectionFactory(UrlConnectionFactory):
         self._parameters = EngineParameters(name, synchronous)
         dsn = PostgresDSN.from_parameters(name, self._parameters.from_url())
         super().__init__(name, mark_expanded(dsn.conninfo), configure)
-        self.engine = self.driver_engine = engine
+        self.engine = engine
 
     async def connect(self) -> ServerConnection:
         await self._refresh_dsn()
-        return await super().connect()
+        session = await super().connect()
+        raw: Any = session.raw
+        if level := self.modes.get("isolation_level"):
+            await raw.set_isolation_level(IsolationLevel[level.replace(" ", "_")])
+        await raw.set_read_only(self.modes.get("postgresql_readonly", raw.read_only))
+        await raw.set_deferrable(self.modes.get("postgresql_deferrable", raw.deferrable))
+        session.is_customized |= bool(self.modes)
+        return session
 
     async def connect_raw(self) -> BaseConnection[Any]:
         await self._refresh_dsn()
@@ -134,10 +140,10 @@ class DriverEngineConnectionFactory(UrlConnectionFactory):
 
 
 class EngineConnectionFactory:
-    """Factory for a SQLAlchemy engine that uses psycopg.
+    """Factory of the connections that complete branches, for an engine that uses psycopg.
 
     It uses a copy of the engine's pool, with the same creator, arguments and events. Waiting in the
-    engine's own pool could deadlock with users who hold its connections.
+    engine's own pool could deadlock with the transactions that hold its connections.
     """
 
     def __init__(self, name: str, engine: Engine | AsyncEngine) -> None:
@@ -145,7 +151,7 @@ class EngineConnectionFactory:
         from sqlalchemy.ext.asyncio import AsyncEngine
 
         self.engine: Engine | AsyncEngine | None = engine
-        self.driver_engine: Engine | AsyncEngine | None = None
+        self.modes: dict[str, Any] = {}
         self._name = name
         self._is_async = isinstance(engine, AsyncEngine)
         synchronous: Any = getattr(engine, "sync_engine", engine)
@@ -208,7 +214,7 @@ class EngineConnectionFactory:
                 raise
             return raw
 
-        return await _connect_shielded(connect)
+        return await run_in_thread(connect, undo=lambda raw: raw.pgconn.finish())
 
     def _check_out(self) -> BaseConnection[Any]:
         proxied = self._pool.connect()
@@ -221,21 +227,6 @@ def _record_setup(connection: Any, record: object) -> None:
     start_recording(getattr(connection, "driver_connection", connection))
 
 
-async def _connect_shielded(connect: Callable[[], BaseConnection[Any]]) -> BaseConnection[Any]:
-    """Connect in a thread. If the caller is cancelled, close the connection when it arrives."""
-    task = asyncio.ensure_future(asyncio.to_thread(connect))
-    try:
-        return await asyncio.shield(task)
-    except asyncio.CancelledError:
-        task.add_done_callback(_close_abandoned_connection)
-        raise
-
-
-def _close_abandoned_connection(task: asyncio.Future[BaseConnection[Any]]) -> None:
-    if not task.cancelled() and task.exception() is None:
-        task.result().pgconn.finish()
-
-
 def create_factory(name: str, target: Any, configure: Configure | None) -> ConnectionFactory:
     """Return the factory for a URL or an engine; raise `ConfigurationError` for anything else."""
     if not is_sqlalchemy_object(target) or hasattr(target, "render_as_string"):
@@ -243,15 +234,17 @@ def create_factory(name: str, target: Any, configure: Configure | None) -> Conne
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-    from ..orm.session import find_engine_problem
-
     if not isinstance(target, Engine | AsyncEngine):
         raise ConfigurationError(
             f"participant {name!r}: expected a url or a SQLAlchemy engine, not a "
             f"{type(target).__name__}; pass a session or connection to `enlist` instead"
         )
-    if problem := find_engine_problem(target):
-        raise ConfigurationError(f"participant {name!r}: {problem}")
+    driver = f"{target.dialect.name}+{target.dialect.driver}"
+    if driver not in (f"postgresql+{each}" for each in ("psycopg", *OTHER_DRIVERS)):
+        raise ConfigurationError(
+            f"participant {name!r}: its engine is on {driver}, and only psycopg, asyncpg and "
+            "psycopg2 are supported: create it with a url that begins with postgresql+psycopg://"
+        )
     if target.dialect.driver in OTHER_DRIVERS:
         return DriverEngineConnectionFactory(name, target, configure)
     if configure is not None:

@@ -15,10 +15,9 @@ import logging
 import sys
 import threading
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future, wait
-from contextlib import asynccontextmanager, contextmanager
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 
 from psycopg import AsyncConnection, Connection
@@ -30,7 +29,8 @@ from syncpoint.coordinator.runtime import log_setup
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..connection import psycopg_compat
-from ..connection.driver_session import DriverSession, find_driver
+from ..connection.driver import Driver
+from ..connection.driver_session import find_driver
 from ..connection.psycopg_objects import detach_session
 from ..connection.server_connection import ServerConnection
 from ..sql import statements
@@ -76,13 +76,17 @@ class ExternalConnection:
 
     `owner` names a framework, such as SQLAlchemy, that rolls back or closes the connection during
     its own error handling. Those calls only mark the branch rollback-only, so that the original
-    error reaches the user.
+    error reaches the user. With `is_private`, the user never sees the connection itself, so it may
+    have the other API than the transaction.
     """
 
     login_role = b"SET LOCAL ROLE NONE"  # local, so the owner's role returns afterwards
 
-    def __init__(self, raw: PsycopgConnection, owner: str = "") -> None:
+    def __init__(
+        self, raw: PsycopgConnection, owner: str = "", *, is_private: bool = False
+    ) -> None:
         self.raw = raw
+        self._is_private = is_private
         self._owner = owner
         self._handlers = (raw.pgconn.notice_handler, raw.pgconn.notify_handler)
         self._pending_notifications: list[PGnotify] = []
@@ -137,6 +141,13 @@ class ExternalConnection:
 
     def attach(self, managed: AnyManagedConnection, transaction: GlobalTransaction) -> None:
         """Route the connection's I/O through `managed` until the transaction ends."""
+        self._transaction = transaction
+        restore = (
+            self._restore_after_end_blocking if transaction.blocking else self._restore_after_end
+        )
+        transaction.after_end(restore, first=True)  # later hooks may use the connection
+        if self._is_private:
+            return
         managed.lock = self.raw.lock
         shadows = dict(_REJECTIONS if isinstance(self.raw, Connection) else _ASYNC_REJECTIONS)
         if self._owner:
@@ -158,11 +169,6 @@ class ExternalConnection:
                 self._suspended_threshold = self.raw.prepare_threshold
                 self.raw.prepare_threshold = None
             self._restore_handlers()
-        self._transaction = transaction
-        restore = (
-            self._restore_after_end_blocking if transaction.blocking else self._restore_after_end
-        )
-        transaction.after_end(restore, first=True)  # later hooks may use the connection
 
     def release(self, session: ServerConnection) -> None:
         """Take the session back from the protocol, and close it if its state is unknown."""
@@ -345,91 +351,27 @@ def enlist_error(participant: str, problem: str, fix: str) -> TransactionError:
     return TransactionError(f"{participant} cannot use this connection: {problem}. {fix}")
 
 
-def managed_class_for(raw: object, *, blocking: bool) -> type[AnyManagedConnection]:
-    """Return the managed connection class for a connection; raise if it cannot be enlisted."""
-    if isinstance(raw, BaseManagedConnection):
+def check_candidate(candidate: object, *, blocking: bool) -> Driver | None:
+    """Return the adapter for asyncpg or psycopg2, or None for psycopg; raise for anything else."""
+    if isinstance(candidate, BaseManagedConnection):
         raise TransactionError(
             "this connection came from a participant and is already enlisted: just use it"
         )
-    if isinstance(raw, Connection if blocking else AsyncConnection):
-        return ManagedSyncConnection if blocking else ManagedAsyncConnection
-    if isinstance(raw, AsyncConnection | Connection):
-        raise _wrong_api_error(blocking=blocking)
-    raise ConfigurationError(
-        "enlist a connection of psycopg, asyncpg or psycopg2, or a connection or session of "
-        f"SQLAlchemy on one of them, not a {type(raw).__module__}.{type(raw).__qualname__}"
-    )
-
-
-def _wrong_api_error(*, blocking: bool) -> ConfigurationError:
+    driver = find_driver(candidate)
+    if driver is None and not isinstance(candidate, AsyncConnection | Connection):
+        kind = f"{type(candidate).__module__}.{type(candidate).__qualname__}"
+        raise ConfigurationError(
+            "enlist a connection of psycopg, asyncpg or psycopg2, or a connection or session of "
+            f"SQLAlchemy on one of them, not a {kind}"
+        )
+    if blocking != (isinstance(candidate, AsyncConnection) if driver is None else driver.is_async):
+        return driver
     if blocking:
-        return ConfigurationError(
+        raise ConfigurationError(
             "the connection is asynchronous: enlist it with `await participant.enlist(...)` in an "
             "asynchronous function"
         )
-    return ConfigurationError(
+    raise ConfigurationError(
         "the connection is synchronous: enlist it with `participant.blocking.enlist(...)` in a "
         "synchronous function"
     )
-
-
-def _unwrap_raw(candidate: Any, *, blocking: bool) -> Any:
-    """Return a psycopg connection itself, and a `DriverSession` for that of another driver."""
-    driver = find_driver(candidate)
-    if driver is None:
-        managed_class_for(candidate, blocking=blocking)
-        return candidate
-    if driver.is_async == blocking:
-        raise _wrong_api_error(blocking=blocking)
-    return DriverSession(driver)
-
-
-def is_sqlalchemy_object(value: object) -> bool:
-    """Return True for an instance of a SQLAlchemy class, without importing SQLAlchemy."""
-    value_class: type = type(value)
-    return _is_sqlalchemy_class(value_class)
-
-
-@lru_cache(maxsize=64)
-def _is_sqlalchemy_class(value_class: type) -> bool:
-    return any(cls.__module__.startswith("sqlalchemy.") for cls in value_class.__mro__)
-
-
-def check_flush_option(candidate: object, flush_on_commit: bool) -> None:
-    """Raise `ConfigurationError` if `flush_on_commit` is set for a driver's own connection."""
-    if flush_on_commit and not is_sqlalchemy_object(candidate):
-        raise ConfigurationError(
-            "flush_on_commit needs a session or connection of SQLAlchemy, not a "
-            f"{type(candidate).__name__}: omit it, and remove the calls of commit()"
-        )
-
-
-@asynccontextmanager
-async def unwrap_connection(
-    candidate: Any, transaction: GlobalTransaction
-) -> AsyncIterator[tuple[AsyncConnection[Any] | DriverSession, str]]:
-    """Yield the psycopg connection or other driver's session, and the name of its framework.
-
-    The block begins the branch. If it raises, the candidate is restored.
-    """
-    if is_sqlalchemy_object(candidate):
-        from ..orm.enlist import OWNER, enlist_async
-
-        async with enlist_async(candidate, transaction) as driver:
-            yield driver, OWNER
-        return
-    yield _unwrap_raw(candidate, blocking=False), ""
-
-
-@contextmanager
-def unwrap_sync_connection(
-    candidate: Any, transaction: GlobalTransaction
-) -> Iterator[tuple[Connection[Any] | DriverSession, str]]:
-    """Like `unwrap_connection`, for a synchronous connection or session."""
-    if is_sqlalchemy_object(candidate):
-        from ..orm.enlist import OWNER, enlist_blocking
-
-        with enlist_blocking(candidate, transaction) as driver:
-            yield driver, OWNER
-        return
-    yield _unwrap_raw(candidate, blocking=True), ""

@@ -1,77 +1,305 @@
-"""PostgreSQL's implementation of `SQLDatabase`, on psycopg, asyncpg and psycopg2."""
+"""Begin a transaction's branch on a connection of the application, its ORM or its engine.
+
+`connection()` is always on psycopg. With an engine on asyncpg or psycopg2 it comes from the
+participant's own pool, and a transaction can have either that or the engine's connection. Fencing
+and the Kafka outbox use the connection that the transaction already has.
+"""
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Coroutine
 from contextlib import closing
-from typing import Any, cast
+from contextvars import copy_context
+from functools import partial
+from typing import TYPE_CHECKING, Any, cast
+from weakref import WeakKeyDictionary
 
 import psycopg
+from psycopg.rows import tuple_row
+from psycopg.types.hstore import register_hstore
 
-from syncpoint.adapter import Participant, Transaction
+from syncpoint.adapter import ConfigurationError, Transaction, run_in_thread
+from syncpoint.coordinator.extras import install_command
 from syncpoint.coordinator.locks.lock import LockHandle
+from syncpoint.coordinator.runtime.loop_thread import run_on_loop
+from syncpoint.coordinator.transaction.context import required, suspend_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ...orm.interface import ORMBranch, run_coroutine
-from ..connection.driver_session import DECLARE_GUARD, DriverSession, find_driver
-from ..driver_branches import DriverBranches
-from ..managed.external import ExternalConnection, enlist_error
+from ...local.adapters import is_sqlalchemy_object
+from ...orm.interface import ORMBranch, open_transaction_error, run_coroutine
+from ..connection.driver import ConnectionState
+from ..connection.driver_session import (
+    DECLARE_GUARD,
+    OTHER_DRIVERS,
+    BlockingDriverExecutor,
+    DriverExecutor,
+    DriverSession,
+    find_driver,
+    restore_sessions,
+    restore_sessions_blocking,
+)
+from ..connection.factory import ConnectionFactory
+from ..connection.psycopg_objects import convert_connection
+from ..enlistment import Enlistment
+from ..managed.external import ExternalConnection, check_candidate, enlist_error
 from ..resource_manager import PostgresResourceManager
 from .inspection import PostgresInspector
+
+if TYPE_CHECKING:
+    from sqlalchemy import Connection, Engine
+
+    from ...orm.sessions import SQLAlchemyIntegration
+    from ..participant import PostgreSQL
 
 _TAKES_NO_SNAPSHOT = re.compile(
     r"(?:\s|--[^\n]*+|/\*.*?\*/)*+(?:SET|SHOW|LOCK)\b[^;]*+;?\s*", re.IGNORECASE | re.DOTALL
 )
 """The guard takes the snapshot, so it must follow SET TRANSACTION and LOCK TABLE."""
 _CHANGES_ROWS = re.compile(r"\s*(?:INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
+_PROBLEMS = {
+    ConnectionState.CLOSED: ("it is closed or broken", "Open a new one"),
+    ConnectionState.BUSY: ("a statement is running on it", "Wait for it to finish"),
+    ConnectionState.IN_TRANSACTION: (
+        "it is a session with an open transaction, whose work would be left out",
+        "Commit it, or enlist it before its first statement",
+    ),
+}
+
+_sessions: WeakKeyDictionary[GlobalTransaction, list[DriverSession]] = WeakKeyDictionary()
+"""The sessions of each transaction in all participants, which are restored together."""
 
 
 class PostgresDatabase(PostgresInspector):
-    """The database of a `PostgreSQL` participant, as the ORM integrations see it."""
+    """The `SQLDatabase` of a `PostgreSQL` participant, and the source of its connections.
+
+    Its plain methods run in the thread of a synchronous transaction, or in SQLAlchemy's greenlet.
+    """
 
     dialects = ("postgresql",)
 
     def __init__(
-        self,
-        participant: Participant,
-        drivers: DriverBranches,
-        get_manager: Callable[[], PostgresResourceManager],
+        self, participant: PostgreSQL, factory: ConnectionFactory, *, auto_enlist: bool
     ) -> None:
-        self.participant = participant
-        self._name = participant.name
-        self._drivers = drivers
-        self._get_manager = get_manager
+        self.participant: Any = participant
+        self._name, self._get_manager = participant.name, participant._require_open
+        self._engine: Any = getattr(factory.engine, "sync_engine", factory.engine)
+        self._sqlalchemy: SQLAlchemyIntegration | None = None
+        self._borrowing_engines: dict[bool, tuple[Engine, Any]] = {}
+        """For each API, the engine of sessions on `connection()`, and the database's hstore."""
+        self._lock = threading.Lock()
+        if factory.engine is not None or auto_enlist:
+            self._load_sqlalchemy(factory.engine, auto_enlist=auto_enlist)
+            from ...orm.sessions import get_modes
+
+            factory.modes = get_modes(self._engine)
+
+    def _load_sqlalchemy(self, engine: Any = None, **options: bool) -> SQLAlchemyIntegration:
+        with self._lock:
+            if self._sqlalchemy is None:
+                try:
+                    import sqlalchemy.dialects.postgresql  # noqa: F401  # not on the event loop
+
+                    from ...orm.sessions import SQLAlchemyIntegration
+                except ImportError as error:
+                    raise ConfigurationError(
+                        f"{self._name}: sessions need SQLAlchemy: "
+                        f"{install_command('sqlalchemy')} ({error})"
+                    ) from error
+                self._sqlalchemy = SQLAlchemyIntegration(
+                    self._name, self.participant._sql_database, engine, **options
+                )
+            return self._sqlalchemy
+
+    async def _spawn(
+        self, transaction: GlobalTransaction, function: Callable[..., Any], lock: LockHandle | None
+    ) -> Any:
+        """Run a method in SQLAlchemy's greenlet. An engine's checkout may wait in a pooler."""
+        if self._sqlalchemy is None:  # importing SQLAlchemy takes a second or two
+            await asyncio.to_thread(self._load_sqlalchemy)
+        from sqlalchemy.util import greenlet_spawn
+
+        manager = self._get_manager()
+        waits_for_locks = lock is not None or transaction.guarding
+        if self._engine is None or waits_for_locks or manager.find_open(transaction):
+            return await greenlet_spawn(function, transaction, lock)
+        await transaction.admit()
+        async with manager.limit_pooler_wait(transaction):
+            return await greenlet_spawn(function, transaction, lock)
+
+    # The participant's `connection()` and `session()`.
+
+    def connection(
+        self, transaction: GlobalTransaction, lock: LockHandle | None
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the managed psycopg connection of an asynchronous transaction."""
+        manager = self._get_manager()
+        if self._engine is None or manager.find_open(transaction):
+            return manager.get_connection(transaction, lock)
+        return self._spawn(transaction, self.get_connection, lock)
+
+    def get_connection(self, transaction: GlobalTransaction, lock: LockHandle | None) -> Any:
+        """Return the managed psycopg connection, from the engine if that has psycopg."""
+        engine, manager = self._engine, self._get_manager()
+        if engine is not None and manager.find_open(transaction) is None:
+            sqlalchemy = self._load_sqlalchemy()
+            if engine.dialect.driver in OTHER_DRIVERS:
+                sqlalchemy.require_no_checkout_listeners("a postgresql+psycopg:// url")
+            elif sqlalchemy.uses_engine(transaction):
+                sqlalchemy.connect(transaction, lock)
+            else:
+                connect = partial(self._connect_through_other_api, transaction, lock)
+                sqlalchemy.connect(transaction, lock, connect)
+        if transaction.blocking:
+            return manager.get_sync_connection(transaction, lock)
+        return run_coroutine(transaction, manager.get_connection(transaction, lock))
+
+    def _connect_through_other_api(
+        self, transaction: GlobalTransaction, lock: LockHandle | None
+    ) -> None:
+        """Check out from a synchronous engine in a thread, or from another on the event loop."""
+        from sqlalchemy.util import greenlet_spawn
+
+        sqlalchemy, manager = self._load_sqlalchemy(), self._get_manager()
+        spawn: Any = greenlet_spawn if transaction.blocking else run_in_thread
+        with suspend_transaction():  # so that `auto_enlist` does not apply
+            check_out = partial(copy_context().run, sqlalchemy.check_out_idle, transaction)
+        connection, settings = run_coroutine(transaction, spawn(check_out))
+        raw = connection.connection.driver_connection
+
+        def check_in() -> None:
+            if raw.closed:
+                connection.invalidate()
+            connection.close()
+
+        def end(_: object = None) -> Any:
+            if transaction.blocking:
+                return run_on_loop(transaction.loop, spawn(check_in))
+            return spawn(check_in)
+
+        external = ExternalConnection(raw, is_private=True)
+        try:
+            run_coroutine(transaction, manager.enlist(transaction, external))
+        except BaseException:
+            external.restore()
+            run_coroutine(transaction, spawn(check_in))
+            raise
+        transaction.after_end(end)
+        managed = self.get_connection(transaction, lock)
+        for setting in settings:
+            if asyncio.iscoroutine(result := managed.execute(*setting)):
+                run_coroutine(transaction, result)
+
+    async def session(self, transaction: GlobalTransaction, lock: LockHandle | None) -> Any:
+        """Return the SQLAlchemy session of an asynchronous transaction."""
+        return await self._spawn(transaction, self.get_session, lock)
+
+    def get_session(self, transaction: GlobalTransaction, lock: LockHandle | None) -> Any:
+        return self._load_sqlalchemy().session(transaction, lock)
+
+    def connect_borrowed(self, transaction: Transaction, lock: Any = None) -> Connection:
+        """Return a SQLAlchemy Connection on the managed connection; see `SQLDatabase`."""
+        from ...orm.sessions import connect_lent
+
+        managed = self.get_connection(cast(GlobalTransaction, transaction), lock)
+        if transaction.blocking not in self._borrowing_engines:
+            self._borrowing_engines[transaction.blocking] = self._create_engine(transaction)
+        engine, hstore = self._borrowing_engines[transaction.blocking]
+        return connect_lent(engine, _BorrowedConnection(managed, hstore))
+
+    def _create_engine(self, transaction: Transaction) -> tuple[Engine, Any]:
+        """Initialize the dialect on a separate connection: its queries would fix the snapshot."""
+        from ...orm.sessions import connect_lent, create_borrowing_engine
+
+        async def connect() -> Any:
+            session = await self._get_manager().connect()
+            kind = psycopg.Connection if transaction.blocking else psycopg.AsyncConnection
+            session.raw = await convert_connection(session.raw, kind)
+            session.raw.row_factory = tuple_row
+            session.channel.detach()
+            return session
+
+        engine = create_borrowing_engine(
+            "postgresql+psycopg://", blocking=transaction.blocking, like=self._engine
+        )
+        spare = run_coroutine(transaction, connect())
+        try:
+            connect_lent(engine, spare.raw).close()
+        finally:
+            spare.close()
+        return engine, spare.raw.adapters.types.get("hstore")
+
+    # The application's connections.
+
+    async def enlist(
+        self, transaction: GlobalTransaction, given: Any, lock: LockHandle | None, flush: bool
+    ) -> None:
+        """Enlist a connection or session in an asynchronous transaction."""
+        if is_sqlalchemy_object(given):
+            from sqlalchemy.util import greenlet_spawn
+
+            await greenlet_spawn(self.enlist_blocking, transaction, given, lock, flush)
+        elif (driver := check_candidate(given, blocking=False)) is not None:
+            await self._enlist_driver(transaction, DriverSession(driver), lock)
+        else:
+            await self._enlist_async_psycopg(transaction, given, lock)
+
+    def enlist_blocking(
+        self, transaction: GlobalTransaction, given: Any, lock: LockHandle | None, flush: bool
+    ) -> None:
+        """Like `enlist`, in the thread of a synchronous transaction."""
+        if is_sqlalchemy_object(given):
+            self._load_sqlalchemy().enlist(transaction, given, lock, flush_on_commit=flush)
+        elif (driver := check_candidate(given, blocking=True)) is not None:
+            transaction.run(self._enlist_driver(transaction, DriverSession(driver), lock))
+        else:
+            self._enlist_psycopg(transaction, given, lock)
 
     def begin(self, transaction: Transaction, connection: Any, lock: Any = None) -> ORMBranch:
         """Begin the branch on an ORM's DBAPI connection; see `SQLDatabase.begin`."""
         transaction = cast(GlobalTransaction, transaction)
-        transaction.has_external_connection = True
-        connection = getattr(connection, "dbapi_connection", connection)
         raw = getattr(connection, "driver_connection", connection)
-        if isinstance(raw, psycopg.Connection | psycopg.AsyncConnection):
-            self.enlist_psycopg(transaction, raw, lock, owner="the ORM")
+        if isinstance(raw, _BorrowedConnection):
+            self.get_connection(transaction, lock)
             return _PsycopgBranch(raw)
-        if raw is connection:
-            driver = find_driver(raw)
-        else:
+        transaction.has_external_connection = True
+        if self.is_in_transaction(connection) and self.find_connection(transaction) is None:
+            raise open_transaction_error(
+                "the ORM knows nothing of, begun by a listener or on the driver's connection",
+                "With SQLAlchemy, call begin() and then commit() on the Connection first",
+            )
+        if isinstance(raw, psycopg.Connection | psycopg.AsyncConnection):
+            self._enlist_psycopg(transaction, raw, lock, owner="the ORM")
+            return _PsycopgBranch(raw)
+        if (driver := find_driver(raw)) is None:
+            raise ConfigurationError(
+                f"{self._name} cannot enlist a connection of {type(raw).__module__}: only psycopg, "
+                "asyncpg and psycopg2 are supported"
+            )
+        if driver.is_async:
             from .asyncpg_adapter import AdaptedAsyncpgDriver
 
             driver = AdaptedAsyncpgDriver(connection)
-        assert driver is not None
-        session = DriverSession(driver, defers_guard=True)
-        entry = run_coroutine(transaction, self._drivers.enlist(transaction, session))
-        run_coroutine(transaction, self._drivers.check_locks(transaction, entry, lock))
-        assert entry.driver is not None
-        return _DriverBranch(transaction, entry.driver, connection)
+        enlist = self._enlist_driver(transaction, DriverSession(driver, defers_guard=True), lock)
+        return _DriverBranch(transaction, run_coroutine(transaction, enlist), connection)
 
-    def enlist_psycopg(
+    def find_connection(self, transaction: Transaction) -> Any:
+        """Return the driver's connection on which the branch has begun, or None."""
+        entry = self._get_manager().find_open(cast(GlobalTransaction, transaction))
+        if entry is None or entry.branch is None:
+            return None
+        if entry.driver is not None:
+            return entry.driver.driver.raw
+        return getattr(entry.branch.owner, "raw", entry.managed)
+
+    def _enlist_psycopg(
         self, transaction: GlobalTransaction, raw: Any, lock: LockHandle | None, owner: str = ""
     ) -> None:
-        """Begin the branch on a psycopg connection, from a thread or SQLAlchemy's greenlet."""
         manager = self._get_manager()
         if not transaction.blocking:
-            run_coroutine(transaction, self.enlist_async_psycopg(transaction, raw, lock, owner))
+            run_coroutine(transaction, self._enlist_async_psycopg(transaction, raw, lock, owner))
             return
         if not manager.is_enlisted(transaction, raw):
             if not raw.lock.acquire(blocking=False):
@@ -87,10 +315,9 @@ class PostgresDatabase(PostgresInspector):
                 external.deliver_notifications()
         manager.get_sync_connection(transaction, lock)
 
-    async def enlist_async_psycopg(
+    async def _enlist_async_psycopg(
         self, transaction: GlobalTransaction, raw: Any, lock: LockHandle | None, owner: str = ""
     ) -> None:
-        """Like `enlist_psycopg`, on the event loop."""
         manager = self._get_manager()
         if not manager.is_enlisted(transaction, raw):
             if raw.lock.locked():
@@ -106,16 +333,119 @@ class PostgresDatabase(PostgresInspector):
     def _busy_error(self) -> Exception:
         return enlist_error(self._name, "a statement is running on it", "Wait for it to finish")
 
+    async def _enlist_driver(
+        self, transaction: GlobalTransaction, session: DriverSession, lock: LockHandle | None
+    ) -> DriverSession:
+        """Open the branch on asyncpg or psycopg2, unless it is open there; return its session."""
+        manager = self._get_manager()
+        entry = manager.find_open(transaction)
+        if entry is None:
+            entry = await self._open_driver_branch(manager, transaction, session)
+        if entry.driver is None or entry.driver.driver.raw is not session.driver.raw:
+            raise manager.second_connection_error(entry)
+        if lock is not None or transaction.guarding:
+            await manager.fences.check_tokens(transaction, entry, lock)
+        entry.is_used = True
+        return entry.driver
+
+    async def _open_driver_branch(
+        self,
+        manager: PostgresResourceManager,
+        transaction: GlobalTransaction,
+        session: DriverSession,
+    ) -> Enlistment:
+        if not session.claim():
+            raise enlist_error(
+                self._name,
+                "it is already enlisted in a transaction",
+                "Give each transaction its own connection",
+            )
+        try:
+            # SQLAlchemy's pool also provides closed connections; they fail retryably at BEGIN.
+            is_stale = session.closed and session.defers_guard
+            if not is_stale and (problem := _PROBLEMS.get(session.driver.state)):
+                raise enlist_error(self._name, *problem)
+            async with manager.detect_exhausted_pooler(transaction):
+                entry = await manager.enlist_driver(transaction, session)
+        except BaseException:
+            await session.restore()
+            if session.closed:
+                session.driver.close()
+            raise
+        sessions = _sessions.setdefault(transaction, [])
+        sessions.append(session)
+        restore = (
+            partial(restore_sessions_blocking, sessions, transaction.loop)
+            if transaction.blocking
+            else partial(restore_sessions, sessions)
+        )
+        transaction.after_end(restore, first=True)  # later hooks may use the connection
+        return entry
+
+    # Statements of other participants, such as the rows of an outbox.
+
+    async def executor(self) -> Any:
+        """Return an object whose `execute(statement, parameters)` runs in the current branch."""
+        transaction = required(f"{self._name}.connection()", blocking=False)
+        if self._sqlalchemy is not None and self._sqlalchemy.uses_engine(transaction):
+            await self._spawn(transaction, self._sqlalchemy.connect, None)
+        entry = self._get_manager().find_open(transaction)
+        if entry is None or entry.driver is None:
+            return await self.connection(transaction, None)
+        return DriverExecutor(await self._enlist_driver(transaction, entry.driver, None))
+
+    def blocking_executor(self) -> Any:
+        """Like `executor`, for a synchronous transaction."""
+        transaction = required(f"{self._name}.blocking.connection()", blocking=True)
+        if self._sqlalchemy is not None and self._sqlalchemy.uses_engine(transaction):
+            self._sqlalchemy.connect(transaction)
+        entry = self._get_manager().find_open(transaction)
+        if entry is None or entry.driver is None:
+            return self.get_connection(transaction, None)
+        session = transaction.run(self._enlist_driver(transaction, entry.driver, None))
+        return BlockingDriverExecutor(session, transaction)
+
+
+def check_flush_option(candidate: object, flush_on_commit: bool) -> None:
+    """Raise `ConfigurationError` if `flush_on_commit` is set for a driver's own connection."""
+    if flush_on_commit and not is_sqlalchemy_object(candidate):
+        raise ConfigurationError(
+            "flush_on_commit needs a session or connection of SQLAlchemy, not a "
+            f"{type(candidate).__name__}: omit it, and remove the calls of commit()"
+        )
+
+
+class _BorrowedConnection:
+    """A managed connection as the private engine of `session()` sees it."""
+
+    def __init__(self, managed: Any, hstore: Any) -> None:
+        self.borrowed, self._hstore = managed, hstore
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.borrowed, name)
+
+    def cursor(self, name: str = "") -> Any:
+        cursor = self.borrowed.cursor(name, row_factory=tuple_row)
+        if self._hstore is not None:  # the dialect relies on the type found at initialization
+            register_hstore(self._hstore, cursor)
+        return cursor
+
+    def close(self) -> Any:
+        """Do nothing: the connection is released when its transaction ends."""
+        return asyncio.sleep(0) if isinstance(self.borrowed, psycopg.AsyncConnection) else None
+
+    commit = rollback = close
+
 
 class _PsycopgBranch:
     """A branch on psycopg, whose managed connection checks and records every exchange itself."""
 
-    def __init__(self, raw: psycopg.BaseConnection[Any]) -> None:
+    def __init__(self, raw: Any) -> None:
         self._raw = raw
 
     @property
     def is_lost(self) -> bool:
-        return self._raw.closed
+        return not isinstance(self._raw, _BorrowedConnection) and self._raw.closed
 
     def before_statement(self, statement: str) -> None:
         pass

@@ -129,6 +129,10 @@ class PostgresInspector:
             raise open_transaction_error(f"has set {', '.join(ended)}", fix)
         return [(_adapt(connection, _SET_LOCAL), setting) for setting in settings]
 
+    @staticmethod
+    def is_in_transaction(connection: Any) -> bool:
+        return _get_status(connection) in (TransactionStatus.INTRANS, TransactionStatus.INERROR)
+
     def is_target_of(self, connection: Any) -> bool | None:
         """Compare identities, because one database has many URLs: aliases, sockets and poolers."""
         if not any(row[0] for row in _query(connection, _MAY_IDENTIFY)):

@@ -31,7 +31,6 @@ async def shop(database: str, second_database: str) -> AsyncIterator[Shop]:
 FORBIDDEN_METHODS: dict[str, Callable[[AsyncSession], Awaitable[object]]] = {
     "commit()": lambda session: session.commit(),
     "rollback()": lambda session: session.rollback(),
-    "close()": lambda session: session.close(),
     "reset()": lambda session: session.reset(),
     "invalidate()": lambda session: session.invalidate(),
     "begin()": lambda session: session.begin().start(),
@@ -52,6 +51,7 @@ async def test_forbidden_methods_raise_and_keep_changes(shop: Shop) -> None:
                 await call(session)
             assert method.removeprefix("sync ") in str(raised.value)
             assert "global transaction" in str(raised.value)
+        await session.close()  # deferred
         session.add(Author(name="later"))
     assert shop.names[0] == ["flushed", "later", "pending"]
 
@@ -73,9 +73,10 @@ async def test_underlying_connection_cannot_end_transaction(shop: Shop) -> None:
         session.add(Author(name="ursula"))
         await session.flush()
         connection = await session.connection()
-        for method in ("commit", "rollback", "close", "invalidate"):
+        for method in ("commit", "rollback", "invalidate"):
             with pytest.raises(TransactionError, match=f"{method}\\(\\)"):
                 await getattr(connection, method)()
+        await connection.close()  # deferred
         raw = await connection.get_raw_connection()
         for method in ("commit", "detach"):
             with pytest.raises(TransactionError):

@@ -7,7 +7,7 @@ error. Frameworks that serialize only loaded attributes would send an empty resp
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -19,15 +19,18 @@ from sqlalchemy.orm.attributes import set_committed_value
 LOAD_BATCH_SIZE = 1000
 
 
-def load_server_generated(session: Session, connection: Connection) -> None:
+def load_server_generated(
+    session: Session, find_connection: Callable[[Mapper[Any]], Connection | None]
+) -> None:
     """Load attributes that a flush has expired, such as those with `onupdate=func.now()`."""
     by_mapper: dict[Mapper[Any], list[InstanceState[Any]]] = {}
     for state in _instance_states(session):
         if state.expired_attributes and not state.expired:
             by_mapper.setdefault(state.mapper, []).append(state)
     for mapper, states in by_mapper.items():
-        for start in range(0, len(states), LOAD_BATCH_SIZE):
-            _load_batch(mapper, states[start : start + LOAD_BATCH_SIZE], connection)
+        if (connection := find_connection(mapper)) is not None:
+            for start in range(0, len(states), LOAD_BATCH_SIZE):
+                _load_batch(mapper, states[start : start + LOAD_BATCH_SIZE], connection)
 
 
 def _load_batch(
@@ -91,7 +94,12 @@ def expire_deferred(session: Session, *_: object) -> None:
         return
     vars(session).pop("get", None)
     _deferred_expiry[session] = []
-    for state in deferred:
+    expire_unmodified(session, deferred)
+
+
+def expire_unmodified(session: Session, states: list[InstanceState[Any]] | None = None) -> None:
+    """Expire those of the given objects, or of all, that have no unflushed changes."""
+    for state in states or list(_instance_states(session)):
         if state.session is session and not state.modified:
             session.expire(state.obj())
 

@@ -1,0 +1,342 @@
+"""Make every session and connection of an engine join the active transaction at its first use.
+
+In a transaction, the engine's pool provides handles of the branch's one connection. An object that
+predates the transaction joins through SQLAlchemy's events, or through a method that fires none.
+`unenlisted` notices the changes of objects, and calls `join_session`.
+
+A session joins without I/O, because `AsyncSession.add` cannot wait; its connections join later.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any, cast
+from weakref import WeakKeyDictionary, WeakMethod, WeakValueDictionary, ref
+
+from sqlalchemy import Connection, Dialect, Engine, Pool, event
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
+
+from syncpoint.adapter import ConfigurationError, Transaction, TransactionAborted, lend_slot
+from syncpoint.coordinator.transaction.context import active_transaction
+
+from . import sqlalchemy_compat
+from .guard import (
+    ConnectionGuard,
+    Scope,
+    SessionGuard,
+    begin_guarded,
+    find_guard,
+    get_scope,
+    guards,
+    other_transaction_error,
+)
+from .handover import SessionCheckpoint, apply_settings, hand_over_connection
+from .interface import SQLDatabase
+from .shared_connection import (
+    MODES,
+    ConnectionHandle,
+    SharedConnection,
+    is_autocommit,
+    reject_autocommit,
+)
+
+_SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
+
+_participants: WeakKeyDictionary[Dialect, list[WeakMethod[Callable[[], SQLDatabase]]]]
+_participants = WeakKeyDictionary()
+"""By the dialect object, which an engine keeps through `dispose` and `execution_options`."""
+_lent: WeakValueDictionary[int, SharedConnection] = WeakValueDictionary()
+"""The connections of which pools provide handles, by the id of the DBAPI connection."""
+_checkpoints: WeakKeyDictionary[Connection, SessionCheckpoint] = WeakKeyDictionary()
+"""For a connection on which a session has read, the state that a retry needs."""
+_lock = threading.Lock()
+
+
+def register(engine: Engine, get_database: Callable[[], SQLDatabase]) -> None:
+    """Enlist the engine's work with the participant whose bound method `get_database` is."""
+    with _lock:
+        if not event.contains(Session, "after_begin", _on_session_begin):
+            event.listen(Session, "after_begin", _on_session_begin, insert=True)
+            event.listen(Session, "after_transaction_create", _on_session_transaction)
+            event.listen(Session, "before_flush", _on_session_use)
+            event.listen(Session, "do_orm_execute", _on_session_execute, insert=True)
+            event.listen(Engine, "engine_connect", _on_connect)
+            event.listen(Engine, "before_execute", _on_execute)
+            event.listen(Engine, "engine_disposed", _override_pool)
+        dialect = engine.dialect
+        if dialect not in _participants:
+            for method, option in _SETTERS.items():
+                if hasattr(dialect, method):
+                    vars(dialect)[method] = partial(_set_mode, getattr(dialect, method), option)
+        _participants.setdefault(dialect, []).append(WeakMethod(get_database))
+        _override_pool(engine)
+
+
+def is_registered(engine: Engine) -> bool:
+    """Return True if the engine's work joins the transaction that is active here."""
+    return _find(engine.dialect) is not None
+
+
+def _find(dialect: Dialect) -> tuple[Transaction, SQLDatabase] | None:
+    """Return the transaction that the engine's work must join now, and the engine's database."""
+    transaction = active_transaction() if dialect in _participants else None
+    if transaction is None or getattr(transaction, "is_left", True):
+        return None
+    for reference in _participants[dialect]:
+        with suppress(ConfigurationError):  # the participant is not open
+            if (get_database := reference()) is not None:
+                participant = (database := get_database()).participant
+                if transaction._engine.participants.get(participant.name) is participant:
+                    return transaction, database
+    return None
+
+
+def _require_api(transaction: Transaction, database: SQLDatabase, dialect: Dialect) -> Scope:
+    if dialect.is_async == transaction.blocking:
+        kind = "asynchronous" if dialect.is_async else "synchronous"
+        raise ConfigurationError(
+            f"the engine of {database.participant.name} is {kind} and has auto_enlist, so its "
+            f"work can join only {kind} functions: change the function, or do that work in one "
+            "with propagation='not_supported'"
+        )
+    return get_scope(transaction)
+
+
+# The pool.
+
+
+def _override_pool(engine: Engine) -> None:
+    if engine.dialect in _participants and "connect" not in vars(engine.pool):
+        vars(engine.pool)["connect"] = partial(_check_out, engine.pool, engine.dialect)
+
+
+def _check_out(pool: Pool, dialect: Dialect) -> Any:
+    """Replace `Pool.connect`: in a transaction, return a handle of the branch's connection."""
+    if (found := _find(dialect)) is None:
+        return type(pool).connect(pool)
+    transaction, database = found
+    scope = _require_api(transaction, database, dialect)
+    with scope.lock(database, "checkout"):
+        shared = scope.shared.get(database)
+        if shared is None and database.find_connection(transaction) is None:
+            transaction.has_external_connection = True
+            with lend_slot(transaction):  # the pool may be held by those who wait for a slot
+                proxy = type(pool).connect(pool)
+            shared = SharedConnection(transaction, database, dialect, proxy)
+            scope.cleanup.callback(_release, shared)
+            shared.end_listeners_work(pool)
+            scope.shared[database] = _lent[id(shared.dbapi_connection)] = shared
+    if shared is None or shared.dialect is not dialect:
+        raise ConfigurationError(
+            f"{database.participant.name} has a connection in this transaction that is not from "
+            "its engine, and can have only one: with auto_enlist, do all work through the engine"
+        )
+    return ConnectionHandle(shared, check_out=pool.connect)
+
+
+def _release(shared: SharedConnection) -> None:
+    shared.is_over = True
+    if shared.proxy.is_valid and shared.branch is not None and shared.branch.is_lost:
+        shared.proxy.invalidate()
+    elif shared.proxy.is_valid:
+        shared.proxy.close()
+
+
+def _set_mode(original: Callable[..., None], option: str, connection: Any, value: Any) -> None:
+    """Replace a dialect's setter, which must not end a transaction that handles share."""
+    shared = _lent.get(id(connection))
+    if shared is None or shared.is_over:
+        original(connection, value)
+    elif shared.branch is not None:
+        shared.require_modes({option: value})
+    elif value == "AUTOCOMMIT":
+        reject_autocommit()
+    else:
+        original(connection, value)
+        shared.modes[option] = value
+
+
+# Connections.
+
+
+def _on_connect(connection: Connection) -> None:
+    if connection.dialect in _participants:
+        _join_before(connection, join_connection, "exec_driver_sql")
+
+
+def _on_execute(connection: Connection, *_: object) -> None:
+    join_connection(connection)
+
+
+def _join_before(target: object, join: Callable[[Any], object], *methods: str) -> None:
+    """Make methods that fire no event join first. A strong reference would delay the checkin."""
+    reference = ref(target)
+
+    def call(name: str, *args: Any, **options: Any) -> Any:
+        target = reference()
+        join(target)
+        method = vars(target)[name]
+        if getattr(method, "func", None) is call:  # no guard has replaced it
+            method = partial(getattr(type(target), name), target)
+        return method(*args, **options)
+
+    for name in methods:
+        if hasattr(target, name):
+            vars(target).setdefault(name, partial(call, name))
+
+
+def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard | None:
+    """Enlist a connection if its engine's work must join a transaction, and return its guard."""
+    if connection in guards or (found := _find(connection.dialect)) is None:
+        return cast("ConnectionGuard | None", guards.get(connection))
+    transaction, database = found
+    scope = _require_api(transaction, database, connection.dialect)
+    proxy: Any = connection.connection
+    while isinstance(proxy, ConnectionHandle) and proxy.shared.is_over:
+        proxy = proxy.target
+    if isinstance(proxy, ConnectionHandle):
+        if proxy.shared.transaction is not transaction:
+            raise other_transaction_error(connection)
+        _begin_lent(scope, proxy.shared, lock)
+        guard = ConnectionGuard(scope, connection, proxy)
+    else:
+        sqlalchemy_compat.replace_proxy(connection, proxy)
+        guard = _join_earlier_connection(scope, database, connection, lock)
+    guard.is_automatic = True
+    guard.allow_commit(True)
+    return guard
+
+
+def _begin_lent(scope: Scope, shared: SharedConnection, lock: Any) -> None:
+    try:
+        shared.begin(lock) if shared.branch is None else shared.require_branch()
+    except TransactionAborted:
+        if shared.database.find_connection(scope.transaction) is None and shared.proxy.is_valid:
+            scope.shared.pop(shared.database, None)  # so that the next checkout gets another
+            shared.proxy.invalidate()
+            shared.is_over = True
+        raise
+
+
+def _join_earlier_connection(
+    scope: Scope, database: SQLDatabase, connection: Connection, lock: Any
+) -> ConnectionGuard:
+    """Enlist a connection that was checked out before the transaction, and may have read."""
+    if is_autocommit(connection):
+        reject_autocommit()
+    checkpoint = _checkpoints.pop(connection, None)
+    with scope.lock(database, "checkout"):
+        settings = hand_over_connection(connection, database, keeps_settings=checkpoint is not None)
+        if checkpoint is not None:
+            checkpoint.settings = settings
+        options = connection.get_execution_options()
+        modes = {key: options[key] for key in MODES if key in options}
+        try:
+            if (shared := scope.shared.get(database)) is None or (
+                shared.dialect is not connection.dialect
+            ):
+                is_new = not connection.in_transaction()
+                guard = begin_guarded(scope, database, connection, lock, is_new=is_new)
+                guard.shared.modes.update(modes)
+                _lent[id(guard.shared.dbapi_connection)] = guard.shared
+            else:
+                _begin_lent(scope, shared, lock)
+                shared.require_modes(modes)
+                handle = ConnectionHandle(shared, connection.connection)
+                guard = ConnectionGuard(scope, connection, handle)
+        except Exception:
+            if not connection.invalidated:
+                with suppress(DBAPIError):  # must not hide the reason for the failure
+                    apply_settings(connection, settings)
+            raise
+    apply_settings(connection, settings)
+    return guard
+
+
+# Sessions.
+
+
+def _list_dialects(session: Session) -> Iterator[Dialect]:
+    transaction = session.get_transaction()
+    connections = [] if transaction is None else sqlalchemy_compat.list_connections(transaction)
+    for bind in (*connections, session.bind, *getattr(session, "binds", {}).values()):
+        if bind is not None:
+            yield bind.dialect
+
+
+def join_session(session: Session, dialect: Dialect | None = None) -> SessionGuard | None:
+    """Enlist a session if its engine's work must join a transaction. It sends nothing.
+
+    Returns:
+        The session's guard, or None if it is not enlisted.
+    """
+    if active_transaction() is None or not _participants:
+        return cast("SessionGuard | None", guards.get(session))
+    for candidate in [dialect] if dialect else _list_dialects(session):
+        if (found := _find(candidate)) is not None:
+            break
+    else:
+        return cast("SessionGuard | None", guards.get(session))
+    guard: SessionGuard | None = find_guard(session, found[0])
+    if guard is not None:
+        return guard
+    if session.twophase:
+        raise ConfigurationError(
+            "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"
+        )
+    scope, root = _require_api(*found, candidate), session.get_transaction()
+    connections = [] if root is None else sqlalchemy_compat.list_connections(root)
+    connections = [each for each in connections if each not in guards]
+    checkpoint = SessionCheckpoint(session, has_read=bool(connections))
+    _checkpoints.update(dict.fromkeys(connections, checkpoint))
+    if candidate.is_async:
+        checkpoint.save_objects()
+    resume_block = sqlalchemy_compat.suspend_ended_block(session)
+
+    def enter() -> None:
+        if checkpoint.reload_objects() and candidate.is_async:
+            checkpoint.save_objects()
+
+    def end(is_committed: bool) -> None:
+        resume_block()
+        if not is_committed:
+            resume = sqlalchemy_compat.suspend_ended_block(session)
+            checkpoint.restore()
+            resume()
+
+    guard = SessionGuard(scope, session)
+    guard.is_automatic = guard.flush_on_commit = True
+    guard.on_enter, guard.on_end = enter, end
+    return guard
+
+
+def _join_with_connections(session: Session) -> None:
+    if join_session(session) is not None and (root := session.get_transaction()) is not None:
+        for connection in sqlalchemy_compat.list_connections(root):
+            join_connection(connection)
+
+
+def _on_session_use(session: Session, *_: object) -> None:
+    join_session(session)
+
+
+def _on_session_transaction(session: Session, transaction: SessionTransaction) -> None:
+    if transaction.parent is None:
+        join_session(session)
+
+
+def _on_session_execute(state: ORMExecuteState) -> None:
+    if (guard := join_session(state.session)) is not None:
+        guard.enter()
+
+
+def _on_session_begin(session: Session, _: object, connection: Connection) -> None:
+    if connection.dialect in _participants:
+        join_connection(connection)
+        if join_session(session, connection.dialect) is None:
+            _join_before(session, join_session, "begin", "commit")
+            _join_before(session, _join_with_connections, "connection")

@@ -1,0 +1,482 @@
+"""Keep enlisted SQLAlchemy sessions and connections from ending their global transaction.
+
+Their own transactions stay open until the outcome is known, so `after_commit` or `after_rollback`
+fires once. Until then, the methods that would end them are overridden on the instances. For an
+asynchronous object this code runs in SQLAlchemy's greenlet, so it serves both APIs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Connection, Engine, event
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.orm import Session
+from sqlalchemy.util import greenlet_spawn
+
+from syncpoint.adapter import Outcome, Transaction, TransactionAborted, TransactionError
+from syncpoint.coordinator.transaction.context import active_transaction, suspended_transaction
+
+from . import sqlalchemy_compat
+from .expiry import (
+    commit_without_expiry,
+    expire_deferred,
+    expire_unmodified,
+    has_pydantic_objects,
+    load_server_generated,
+)
+from .interface import SQLDatabase
+from .shared_connection import (
+    MODES,
+    ConnectionHandle,
+    SharedConnection,
+    TransactionLock,
+    doom,
+    refuse,
+)
+
+_SAVEPOINT = re.compile(r"(RELEASE |ROLLBACK TO )?SAVEPOINT sa_savepoint_\d+")
+_SELECT = re.compile(r"\s*SELECT\b", re.IGNORECASE)
+
+guards: dict[object, Guard] = {}
+"""The guard of each session and connection that is enlisted in an active transaction."""
+_scopes: dict[Transaction, Scope] = {}
+_lock = threading.Lock()
+
+
+def is_enlisted(target: Session | Connection) -> bool:
+    """Return True if a session or connection belongs to a global transaction."""
+    return target in guards
+
+
+def find_guard(target: object, transaction: Transaction) -> Any:
+    """Return an object's guard, or None; raise if it belongs to another transaction."""
+    guard = guards.get(target) if isinstance(target, Session | Connection) else None
+    if guard is not None and guard.transaction is not transaction:
+        raise other_transaction_error(target)
+    return guard
+
+
+def other_transaction_error(target: object) -> TransactionError:
+    return TransactionError(
+        f"the {type(target).__name__} is already enlisted in another transaction: use a new one "
+        "in each transaction, and in a function with propagation='not_supported'"
+    )
+
+
+def get_scope(transaction: Transaction) -> Scope:
+    """Return the transaction's SQLAlchemy objects."""
+    with _lock:
+        if transaction not in _scopes:
+            if transaction.is_over:
+                raise TransactionError("the transaction is over: nothing can enlist")
+            _scopes[transaction] = Scope(transaction)
+        return _scopes[transaction]
+
+
+class Scope:
+    """The SQLAlchemy objects of one transaction, in all of its databases."""
+
+    def __init__(self, transaction: Transaction) -> None:
+        self.transaction = transaction
+        self.shared: dict[SQLDatabase, SharedConnection] = {}
+        self.provided: dict[SQLDatabase, Any] = {}
+        """The results of `session()`."""
+        self.sessions: list[SessionGuard] = []
+        self.connections: list[ConnectionGuard] = []
+        self.cleanup = ExitStack()
+        """Runs last, to return connections to their pools."""
+        self._locks: dict[object, TransactionLock] = {}
+        transaction.after_end(partial(self.run, self._end))
+
+    def lock(self, *key: object) -> TransactionLock:
+        return self._locks.setdefault(key, TransactionLock(self.transaction))
+
+    def run(self, function: Callable[..., None], *args: object) -> Any:
+        """Call a function from one of the transaction's callbacks."""
+        return function(*args) if self.transaction.blocking else greenlet_spawn(function, *args)
+
+    def _end(self, outcome: Outcome) -> None:
+        del _scopes[self.transaction]
+        with self.cleanup as stack:  # every step runs, even if a listener raises
+            for shared in self.shared.values():
+                shared.is_over = True
+            for guard in reversed([*self.sessions, *self.connections]):
+                guard.is_over = True
+                stack.callback(guard.end, outcome is Outcome.COMMITTED)
+
+
+class Guard:
+    """The overridden methods of a session or connection.
+
+    With `flush_on_commit`, `commit()` flushes and `rollback()` aborts. Otherwise both raise.
+    """
+
+    def __init__(self, scope: Scope, target: Session | Connection) -> None:
+        self.transaction, self._scope = scope.transaction, scope
+        self.flush_on_commit = self.is_automatic = self.wants_close = self.is_over = False
+        self._target, self._subject = target, type(target).__name__
+        self._undo = ExitStack()
+        self.override(target, commit=self.commit, rollback=self._roll_back, close=self._close_later)
+        guards[target] = self
+        self._undo.callback(guards.pop, target)
+
+    def override(self, target: object, **methods: Callable[..., Any]) -> None:
+        """Replace methods of an object until the transaction ends."""
+        attributes = vars(target)
+        for name in methods:
+            if name in attributes:
+                self._undo.callback(attributes.__setitem__, name, attributes[name])
+            else:
+                self._undo.callback(attributes.pop, name, None)
+        attributes.update(methods)
+
+    def commit(self, **_: object) -> None:
+        if not self.flush_on_commit:
+            refuse("commit", self._subject)
+
+    def abort(self, error: BaseException | None = None, **_: object) -> None:
+        """Abort: undoing only the work since the last commit() would commit a part of the rest."""
+        errors = (shared.last_error for shared in self._scope.shared.values())
+        reason = f"rollback() was called on the enlisted {self._subject}"
+        doom(
+            self.transaction, reason, error or sys.exc_info()[1] or next(filter(None, errors), None)
+        )
+
+    def _roll_back(self) -> None:
+        if not self.flush_on_commit:
+            refuse("rollback", self._subject)
+        self.abort()
+
+    def _close_later(self) -> None:
+        self.wants_close = True
+
+    def end(self, is_committed: bool) -> None:
+        """Apply the outcome to SQLAlchemy's state, and restore the object."""
+        raise NotImplementedError
+
+
+class _Block:
+    """The result of `begin()` on an enlisted object, in place of its open transaction `root`."""
+
+    def __init__(self, guard: Guard, root: Any) -> None:
+        self._guard, self._root = guard, root
+        self.is_active = True
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._root, name)
+
+    def __enter__(self) -> _Block:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        try:
+            if error is None and self.is_active:
+                self.commit()
+        except BaseException as raised:
+            error = raised
+            raise
+        finally:
+            self.rollback(error)
+
+    def commit(self) -> None:
+        if not self._guard.is_over:
+            self._guard.commit()
+        elif self._root.is_active:
+            self._root.commit()
+        self.is_active = False
+
+    def rollback(self, error: BaseException | None = None) -> None:
+        if self.is_active and not self._guard.is_over:
+            self._guard.abort(error)
+        self.is_active = False
+
+    close = rollback
+
+
+class ConnectionGuard(Guard):
+    """An enlisted `Connection`, whose statements go through `handle` to the branch."""
+
+    def __init__(self, scope: Scope, connection: Connection, handle: ConnectionHandle) -> None:
+        super().__init__(scope, connection)
+        self.connection, self.handle, self.shared = connection, handle, handle.shared
+        self._suffix = f"_{len(scope.connections)}" if scope.connections else ""
+        self._runner: object = None
+        self._is_interleaved = self._holds_lock = False
+        scope.connections.append(self)
+        sqlalchemy_compat.replace_proxy(connection, handle)
+        self.override(
+            connection,
+            begin=self._begin,
+            invalidate=self._invalidate,
+            execution_options=self._set_options,
+        )
+        for name, listener, options in (
+            ("before_cursor_execute", self._before_execute, {"retval": True}),
+            ("after_cursor_execute", self._after_execute, {}),
+        ):
+            event.listen(connection, name, listener, **options)
+            self._undo.callback(event.remove, connection, name, listener)
+        with _lock:
+            if not event.contains(connection.dialect, "handle_error", _on_error):
+                event.listen(connection.dialect, "handle_error", _on_error)
+
+    def allow_commit(self, is_allowed: bool) -> None:
+        self.flush_on_commit = self.handle.allows_commit = is_allowed
+
+    def _begin(self) -> Any:
+        """Also called by a session and by autobegin, whose transaction must be the real one."""
+        root = self.connection.get_transaction()
+        return Connection.begin(self.connection) if root is None else _Block(self, root)
+
+    def _invalidate(self, exception: BaseException | None = None) -> None:
+        """Allow only SQLAlchemy's own invalidation, as after a cancelled statement."""
+        if exception is None and not self.is_over:
+            refuse("invalidate", self._subject)
+        Connection.invalidate(self.connection, exception)
+
+    def _set_options(self, **options: Any) -> Connection:
+        self.shared.set_modes({key: options.pop(key) for key in MODES if key in options})
+        return Connection.execution_options(self.connection, **options)
+
+    def _before_execute(
+        self, _: object, __: object, statement: str, parameters: Any, *___: object
+    ) -> tuple[str, Any]:
+        if self.is_over:
+            raise TransactionError("this connection cannot be used: its transaction is over")
+        if self.is_automatic:
+            current = active_transaction()
+            if current is not self.transaction and (current or suspended_transaction()):
+                raise other_transaction_error(self.connection)
+        branch = self.shared.require_branch()
+        if savepoint := _SAVEPOINT.fullmatch(statement):
+            statement += self._suffix  # each Connection counts its savepoints from 1
+        if self.is_automatic and not _SELECT.match(statement):
+            self._notify_others(savepoint)
+        if self.transaction.blocking and not self._holds_lock:
+            self._holds_lock = self.shared.statement_lock.acquire(timeout=self._seconds_left)
+            if not self._holds_lock:
+                raise TransactionAborted("another thread kept the connection until the deadline")
+        try:
+            branch.before_statement(statement)
+        except BaseException:
+            self._unlock()
+            raise
+        return statement, parameters
+
+    @property
+    def _seconds_left(self) -> float:
+        return max(self.transaction.deadline - self.transaction.loop.time(), 0.0)
+
+    def _notify_others(self, savepoint: re.Match[str] | None) -> None:
+        """Consider the effects of a write or a savepoint on those who share the connection."""
+        runner = threading.get_ident() if self.transaction.blocking else asyncio.current_task()
+        if savepoint and not self.connection.in_nested_transaction():
+            self._runner, self._is_interleaved = runner, False
+        elif savepoint and savepoint[1] == "ROLLBACK TO " and self._is_interleaved:
+            reason = (
+                "a savepoint was rolled back after another task or thread had written on the same "
+                "connection, which undid that work too: do not use begin_nested() concurrently"
+            )
+            self.transaction.doom(TransactionAborted(reason))
+        for other in self._scope.connections:
+            if other is not self and other.shared is self.shared and other._runner != runner:
+                other._is_interleaved |= other.connection.in_nested_transaction()
+        for session in self._scope.sessions if savepoint is None else ():
+            session.note_write(self.connection)
+
+    def _after_execute(self, _: object, cursor: Any, statement: str, *__: object) -> None:
+        self._unlock()
+        self.shared.last_error = None
+        if self.shared.branch is not None:
+            self.shared.branch.after_statement(statement, cursor.rowcount)
+
+    def note_error(self, error: BaseException) -> None:
+        self._unlock()
+        self.shared.last_error = error
+        if self.shared.branch is not None:
+            self.shared.branch.note_error(error)
+
+    def _unlock(self) -> None:
+        if self._holds_lock:
+            self._holds_lock = False
+            with suppress(RuntimeError):  # a listener's error has left it with another thread
+                self.shared.statement_lock.release()
+
+    def end(self, is_committed: bool) -> None:
+        connection, own, shared = self.connection, self.handle.own, self.shared
+        try:
+            with self._undo:
+                if (root := connection.get_transaction()) is not None:
+                    root.commit() if is_committed and root.is_valid else root.rollback()
+        finally:
+            if own is not None and own.is_valid:
+                sqlalchemy_compat.replace_proxy(connection, own)
+                if own is shared.proxy and shared.branch is not None and shared.branch.is_lost:
+                    connection.invalidate()  # or its pool would log a failed rollback
+            elif own is not None and not connection.closed:
+                connection.invalidate()
+            if self.wants_close:
+                connection.close()
+
+
+def begin_guarded(
+    scope: Scope, database: SQLDatabase, connection: Connection, lock: Any, *, is_new: bool
+) -> ConnectionGuard:
+    """Begin the branch on a connection. `is_new` tells that only listeners have used it."""
+    transaction, proxy = scope.transaction, connection.connection
+    shared = SharedConnection(transaction, database, connection.dialect, proxy)
+    driver = proxy.driver_connection
+    try:
+        if is_new:
+            shared.end_listeners_work(connection.engine.pool)
+        shared.begin(lock)
+    except BaseException as error:
+        if database.find_connection(transaction) is driver:  # the fencing check has failed
+            scope.shared[database] = shared
+            ConnectionGuard(scope, connection, ConnectionHandle(shared, proxy))
+        elif isinstance(error, TransactionAborted) or not isinstance(error, Exception):
+            connection.invalidate()  # it may be dead, or in the middle of an exchange
+        raise
+    scope.shared[database] = shared
+    guard = ConnectionGuard(scope, connection, ConnectionHandle(shared, proxy))
+    guard.allow_commit(False)
+    return guard
+
+
+def _on_error(context: ExceptionContext) -> None:
+    if isinstance(guard := guards.get(context.connection), ConnectionGuard):
+        guard.note_error(context.original_exception)
+
+
+class SessionGuard(Guard):
+    """An enlisted `Session`.
+
+    Attributes:
+        on_enter: Called once before the session's first query.
+        on_end: Called last, with True if the transaction has committed.
+    """
+
+    def __init__(self, scope: Scope, session: Session) -> None:
+        super().__init__(scope, session)
+        self.session = session
+        self.on_enter: Callable[[], object] = lambda: None
+        self.on_end: Callable[[bool], None] = lambda is_committed: None
+        self._has_committed = self._is_stale = False
+        scope.sessions.append(self)
+        expire_deferred(session)
+        self._root = session.get_transaction() or Session.begin(session)
+        self.override(self._root, commit=self.commit, rollback=self.abort)
+        self.override(
+            session,
+            begin=self._begin,
+            reset=self._reset,
+            invalidate=partial(refuse, "invalidate", self._subject),
+        )
+        scope.transaction.before_commit(partial(scope.run, self._prepare_commit))
+
+    def bind_to(self, connection: Connection) -> None:
+        """Run all of the session's statements on one connection."""
+        get_bind = self.session.get_bind
+
+        def get_connection(*args: Any, **options: Any) -> Connection:
+            engine: Engine = get_bind(*args, **options).engine
+            if engine.dialect is not connection.dialect:
+                raise TransactionError(
+                    f"the session was led to {engine.url.render_as_string()}, which is not the "
+                    "database of its branch: use one session for each participant"
+                )
+            return connection
+
+        self.override(self.session, get_bind=get_connection)
+
+    def enter(self) -> None:
+        on_enter, self.on_enter = self.on_enter, lambda: None
+        on_enter()
+        self._has_committed = False
+
+    def _begin(self, nested: bool = False) -> Any:
+        return Session.begin(self.session, nested=True) if nested else _Block(self, self._root)
+
+    def commit(self, **_: object) -> None:
+        super().commit()
+        while (savepoint := self.session.get_nested_transaction()) is not None:
+            savepoint.commit()
+        self.session.flush()
+        self._has_committed = True
+        self._expire_if_stale()
+
+    def note_write(self, connection: Connection) -> None:
+        """Record a write, which may have outdated the objects if another session has made it."""
+        if self.is_automatic and connection not in sqlalchemy_compat.list_connections(self._root):
+            self._is_stale = True
+            self._expire_if_stale()
+
+    def _expire_if_stale(self) -> None:
+        """Do the expiry of `commit()`, which is omitted while the objects are up to date."""
+        session = self.session
+        if self._has_committed and self._is_stale and session.expire_on_commit:
+            self._is_stale = False
+            expire_unmodified(session)
+
+    def _reset(self) -> None:
+        if not self.is_automatic:
+            refuse("reset", self._subject)
+        self._close_later()
+
+    def _close_later(self) -> None:
+        """With `auto_enlist`, release the objects now, so that the next session can take them."""
+        session = self.session
+        if not self.is_automatic:
+            self.wants_close = True
+            return
+        try:
+            if session.is_active:
+                session.flush()
+                self._load_server_generated()
+        finally:
+            session.expunge_all()
+
+    def _prepare_commit(self) -> None:
+        """Run SQLAlchemy's part of a commit. The session sends no statement afterwards."""
+        if not (self.session.is_active and self._root.is_active):
+            self.abort()  # usually a failed flush has given the reason already
+            return
+        sqlalchemy_compat.prepare_transaction(self._root)
+        if not self._can_lazy_load:
+            self._load_server_generated()
+
+    def _load_server_generated(self) -> None:
+        connections = sqlalchemy_compat.list_connections(self._root)
+        by_dialect = {connection.dialect: connection for connection in connections}
+        load_server_generated(
+            self.session, lambda mapper: by_dialect.get(self.session.get_bind(mapper).dialect)
+        )
+
+    @property
+    def _can_lazy_load(self) -> bool:
+        """True if expired attributes can still be loaded on access after the commit."""
+        is_open = self.transaction.blocking and not self.wants_close
+        return is_open and not has_pydantic_objects(self.session)
+
+    def end(self, is_committed: bool) -> None:
+        session = self.session
+        try:
+            self._undo.close()
+            if not is_committed:
+                Session.rollback(session)
+            elif self._can_lazy_load:
+                Session.commit(session)
+            else:
+                commit_without_expiry(session)
+        finally:
+            if self.wants_close:
+                session.close()
+            self.on_end(is_committed)

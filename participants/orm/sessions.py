@@ -1,0 +1,464 @@
+"""The entry points of the SQLAlchemy integration, which the adapter of a SQL database calls.
+
+They are synchronous. An asynchronous transaction calls them through `greenlet_spawn`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
+from functools import partial, wraps
+from typing import Any, NoReturn, TypeVar
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Connection, Engine, NullPool, Pool, QueuePool, create_engine, exc
+from sqlalchemy.ext.asyncio import (
+    AsyncConnection,
+    AsyncEngine,
+    AsyncSession,
+    async_scoped_session,
+    create_async_engine,
+)
+from sqlalchemy.orm import Session, scoped_session
+
+from syncpoint.adapter import (
+    ConfigurationError,
+    Transaction,
+    TransactionAborted,
+    TransactionError,
+    lend_slot,
+    mask_passwords,
+    one_line,
+    require_await,
+)
+
+from . import auto_enlist as automatic
+from . import sqlalchemy_compat
+from .expiry import expire_deferred
+from .guard import ConnectionGuard, Scope, SessionGuard, begin_guarded, find_guard, get_scope
+from .handover import SessionHandover, apply_settings, hand_over_connection
+from .interface import SQLDatabase, Statement, run_coroutine
+from .shared_connection import MODES, end_listeners_work, is_autocommit, refuse
+
+_T = TypeVar("_T")
+_NOT_DEAD = (TimeoutError, exc.SQLAlchemyError)
+"""The causes of a failure to begin that another connection would not avoid."""
+
+_pool_processes: WeakKeyDictionary[Pool, int] = WeakKeyDictionary()
+"""The process in which each engine's pool was first seen."""
+_inherited_pools: list[Pool] = []
+"""Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
+
+
+def get_modes(engine: Engine) -> dict[str, Any]:
+    """Return an engine's transaction modes as execution options, however they were given."""
+    options = engine.get_execution_options()
+    modes = {key: options[key] for key in MODES if key in options}
+    configured = sqlalchemy_compat.configured_isolation_level(engine.dialect)
+    if level := modes.get("isolation_level", configured):
+        modes["isolation_level"] = level.replace("_", " ").upper()
+    return modes
+
+
+class SQLAlchemyIntegration:
+    """The sessions and connections of one participant.
+
+    Args:
+        name: The participant's name.
+        get_database: Returns its database, or raises `ConfigurationError` if it is not open.
+        engine: Its `Engine` or `AsyncEngine`, if it has one.
+        auto_enlist: Make every session and connection of the engine join the active transaction.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        get_database: Callable[[], SQLDatabase],
+        engine: Engine | AsyncEngine | None = None,
+        *,
+        auto_enlist: bool = False,
+    ) -> None:
+        sqlalchemy_compat.verify()
+        self._name, self._get_database = name, get_database
+        self.engine: Engine | None = getattr(engine, "sync_engine", engine)
+        problem = ""
+        if self.engine is None:
+            problem = "auto_enlist needs an engine: give one for the url" if auto_enlist else ""
+        elif self.engine is engine and engine.dialect.is_async:
+            problem = "it is the inner engine of an AsyncEngine: give the AsyncEngine itself"
+        elif is_autocommit(self.engine):
+            problem = (
+                "its engine has isolation level AUTOCOMMIT, so that nothing could be rolled back: "
+                "remove the level, or set it only where it is needed"
+            )
+        else:
+            _pool_processes.setdefault(self.engine.pool, os.getpid())
+            if auto_enlist:
+                automatic.register(self.engine, get_database)
+        if problem:
+            raise ConfigurationError(f"participant {name!r}: {problem}")
+
+    def uses_engine(self, transaction: Transaction) -> bool:
+        """Return True if the participant has an engine with the transaction's API."""
+        return self.engine is not None and self.engine.dialect.is_async != transaction.blocking
+
+    def require_no_checkout_listeners(self, alternative: str) -> None:
+        """Raise `ConfigurationError` if a connection of the own pool would bypass listeners."""
+        if self.engine is not None and self.engine.pool.dispatch.checkout:
+            raise ConfigurationError(
+                f"the engine of {self._name} has `checkout` listeners, which would not run, since "
+                f"this call cannot use a connection of {self.engine.dialect.driver}. Fix: use "
+                "session() in a function that is asynchronous exactly if the engine is, or create "
+                f"the engine with {alternative}"
+            )
+
+    def connect(
+        self, transaction: Transaction, lock: Any = None, begin: Callable[[], None] | None = None
+    ) -> None:
+        """Begin the branch on a connection of the engine, unless it has a connection.
+
+        Call it before `connection()` if `uses_engine`. Otherwise `begin` must do the checkout.
+
+        Raises:
+            TransactionAborted: The engine provided no connection. Retryable.
+        """
+        scope, database = get_scope(transaction), self._get_database()
+        with scope.lock(database, "connect" if begin else "session"):
+            if database.find_connection(transaction) is not None:
+                return
+            if begin is None:
+                self._open(scope, database, lock)
+            else:
+                self._skip_dead_connections(transaction, begin)
+
+    def check_out_idle(self, transaction: Transaction) -> tuple[Connection, Sequence[Statement]]:
+        """Return a connection of the engine, and the local settings that its listeners made."""
+        connection = self._check_out(transaction)
+        try:
+            return connection, end_listeners_work(
+                connection.engine.pool,
+                connection.dialect,
+                connection.connection,
+                self._get_database(),
+            )
+        except BaseException:
+            connection.close()
+            raise
+
+    def session(self, transaction: Transaction, lock: Any = None) -> Any:
+        """Return the transaction's `Session` or `AsyncSession`: the enlisted one, or a new one."""
+        scope, database = get_scope(transaction), self._get_database()
+        with scope.lock(database, "session"):
+            if database in scope.provided:
+                scope.shared[database].begin(lock)
+                return scope.provided[database]
+            connection = self._open(scope, database, lock)
+            options: Any = {"expire_on_commit": False, "close_resets_only": False}
+            session: Any
+            if transaction.blocking:
+                session = target = Session(connection, **options)
+            else:
+                bind = AsyncConnection(AsyncEngine(connection.engine), connection)
+                session = _TrackedSession(bind, **options)
+                session.global_transaction, target = transaction, session.sync_session
+            guard = find_guard(target, transaction) or SessionGuard(scope, target)
+            guard.bind_to(connection)
+            guard.wants_close, guard.is_automatic = True, False
+            guard.flush_on_commit = automatic.is_registered(connection.engine)
+            guard.on_end = lambda _: _reject_use(target)
+            if not guard.flush_on_commit:
+                guard.override(target, begin=partial(_begin_nested_only, target))
+            scope.provided[database] = session
+            return session
+
+    def _open(self, scope: Scope, database: SQLDatabase, lock: Any) -> Connection:
+        """Return a Connection in the branch."""
+        transaction, engine = scope.transaction, self.engine
+        shared = scope.shared.get(database)
+        for guard in scope.connections:
+            if guard.shared is shared and not guard.is_automatic:
+                guard.shared.begin(lock)
+                return guard.connection
+        has_other = shared is None and database.find_connection(transaction) is not None
+        if engine is None or has_other or not self.uses_engine(transaction):
+            guard = _begin(scope, database, database.connect_borrowed(transaction, lock), lock)
+            guard.wants_close = True
+            return guard.connection
+
+        def begin() -> Connection:
+            connection = self._check_out(transaction)
+            return _begin(scope, database, connection, lock, closes=True).connection
+
+        return self._skip_dead_connections(transaction, begin)
+
+    def _skip_dead_connections(self, transaction: Transaction, begin: Callable[[], _T]) -> _T:
+        """Repeat a checkout and `begin`, at most once for each idle connection of the pool."""
+        run_coroutine(transaction, transaction.admit())
+        pool = self.engine and self.engine.pool
+        for _ in range(pool.checkedin() if isinstance(pool, QueuePool) else 1):
+            try:
+                return begin()
+            except TransactionAborted as error:
+                is_dead = error.retryable and not isinstance(error.__cause__, _NOT_DEAD)
+                has_begun = self._get_database().find_connection(transaction) is not None
+                if not is_dead or has_begun or transaction.is_over:
+                    raise
+        return begin()
+
+    def _check_out(self, transaction: Transaction) -> Connection:
+        """Check out a connection of the participant's engine; its errors are retryable aborts."""
+        engine = self.engine
+        assert engine is not None
+        if _pool_processes.setdefault(engine.pool, os.getpid()) != os.getpid():
+            _inherited_pools.append(engine.pool)  # two processes must not share a server session
+            engine.dispose(close=False)
+            _pool_processes[engine.pool] = os.getpid()
+        try:
+            return _check_out(engine, transaction)
+        except TransactionError:
+            raise
+        except Exception as error:  # the engine's creator and listeners may raise anything
+            cause = mask_passwords(one_line(error), filter(None, [engine.url.password]))
+            if isinstance(error, exc.TimeoutError):
+                reason = f"no connection to {self._name} came free in its engine's pool: {cause}"
+            else:
+                reason = f"{self._name} cannot be reached: {type(error).__name__}: {cause}"
+            raise TransactionAborted(reason, retryable=True) from error
+
+    def enlist(
+        self,
+        transaction: Transaction,
+        candidate: Any,
+        lock: Any = None,
+        *,
+        flush_on_commit: bool = False,
+    ) -> None:
+        """Enlist the application's session or connection. If that fails, it is left as it was.
+
+        Raises:
+            ConfigurationError: The object cannot be enlisted, or has done more than read.
+            TransactionError: It belongs to another transaction, or the branch has a connection.
+        """
+        scope, database = get_scope(transaction), self._get_database()
+        given, target = _unwrap(candidate, blocking=transaction.blocking)
+        guard = find_guard(target, transaction)
+        bind = _get_bind(target, database.dialects)
+        if automatic.is_registered(bind.engine):
+            connection = target.connection() if isinstance(target, Session) else target
+            _begin(scope, database, connection, lock)
+            guard = find_guard(target, transaction) or automatic.join_session(target)
+        elif guard is not None:
+            _begin(scope, database, bind, lock)
+        elif isinstance(target, Session):
+            guard = _enlist_session(scope, database, target, bind, lock)
+        else:
+            settings = hand_over_connection(target, database)
+            guard = _begin(scope, database, target, lock)
+            if not target.in_transaction():
+                target.begin()
+            apply_settings(target, settings)  # a pooler may have changed the backend
+        if isinstance(guard, SessionGuard):
+            scope.provided.setdefault(database, given)
+            guard.flush_on_commit |= flush_on_commit
+            guard.enter()
+        if flush_on_commit:
+            for each in scope.connections:
+                if each.shared is scope.shared[database]:
+                    each.allow_commit(True)
+
+
+def _check_out(engine: Engine, transaction: Transaction) -> Connection:
+    transaction.has_external_connection = True
+    with lend_slot(transaction):  # the pool may be held by those who wait for a slot
+        return engine.connect()
+
+
+def _begin(
+    scope: Scope, database: SQLDatabase, connection: Any, lock: Any, *, closes: bool = False
+) -> ConnectionGuard:
+    """Begin the branch on a connection. With `closes`, a failure or the end closes it."""
+    guard: ConnectionGuard | None = find_guard(connection, scope.transaction)
+    try:
+        if guard is None and automatic.is_registered(connection.engine):
+            guard = automatic.join_connection(connection, lock)
+        if guard is not None:
+            database.begin(scope.transaction, guard.shared.dbapi_connection, lock)
+        else:
+            guard = begin_guarded(scope, database, connection, lock, is_new=closes)
+    except BaseException:
+        if closes:
+            connection.close()
+        raise
+    guard.wants_close |= closes
+    return guard
+
+
+def _enlist_session(
+    scope: Scope, database: SQLDatabase, session: Session, bind: Engine | Connection, lock: Any
+) -> SessionGuard:
+    transaction = scope.transaction
+    is_shared = find_guard(bind, transaction) is not None
+    if isinstance(bind, Connection) and bind.in_transaction() and not is_shared:
+        raise ConfigurationError(
+            "the Connection to which the session is bound has an open transaction, whose work so "
+            "far would not be part of this one: commit it, or enlist before its first statement"
+        )
+    handover = SessionHandover(session, bind, database)
+    connection = handover.connection or bind
+    try:
+        if isinstance(connection, Engine):
+            connection = _check_out(connection, transaction)
+            _begin(scope, database, connection, lock, closes=True)
+        else:
+            _begin(scope, database, connection, lock)
+    except BaseException:
+        handover.cancel()
+        raise
+    expire_deferred(session)
+    handover.take_over()
+    guard = SessionGuard(scope, session)
+    guard.bind_to(connection)
+    guard.on_enter = handover.enter
+    guard.on_end = lambda is_committed: handover.leave(restore=not is_committed)
+    return guard
+
+
+def _unwrap(candidate: Any, *, blocking: bool) -> tuple[Any, Session | Connection]:
+    """Return the object that a scoped session stands for, and its synchronous counterpart."""
+    given = (
+        candidate() if isinstance(candidate, scoped_session | async_scoped_session) else candidate
+    )
+    name = type(given).__name__
+    if not isinstance(given, Session | Connection | AsyncSession | AsyncConnection):
+        raise ConfigurationError(
+            f"{name} cannot be enlisted: give a connection or session of SQLAlchemy, or a "
+            "connection of a supported driver"
+        )
+    if isinstance(given, Session | Connection):
+        if blocking:
+            return given, given
+        fix = "`participant.blocking.enlist(...)` in a synchronous function"
+        raise ConfigurationError(f"{name} is synchronous: enlist it with {fix}")
+    if blocking:
+        fix = "`await participant.enlist(...)` in an asynchronous function"
+        raise ConfigurationError(f"{name} is asynchronous: enlist it with {fix}")
+    target = given.sync_session if isinstance(given, AsyncSession) else given.sync_connection
+    if target is None:
+        raise ConfigurationError(
+            "the AsyncConnection was not started: write `await engine.connect()`, or `async "
+            "with engine.connect() as connection`"
+        )
+    return given, target
+
+
+def _get_bind(target: Session | Connection, dialects: Collection[str]) -> Engine | Connection:
+    """Return the engine or connection on which an object works, if that can be enlisted."""
+    name = type(target).__name__
+    if isinstance(target, Session) and target.twophase:
+        raise ConfigurationError(
+            "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"
+        )
+    try:
+        bind = target.get_bind() if isinstance(target, Session) else target
+    except exc.UnboundExecutionError as error:
+        raise ConfigurationError(
+            "the session is not bound to one engine: give it the engine of the participant's "
+            "database with Session(bind=...)"
+        ) from error
+    if bind.dialect.name not in dialects:
+        raise ConfigurationError(
+            f"the {name} cannot be enlisted: its engine is on {bind.dialect.name}. Enlist it with "
+            "the participant of its own database"
+        )
+    if isinstance(bind, Connection) and (bind.closed or bind.invalidated):
+        raise ConfigurationError(f"the connection of the {name} is closed: make a new one")
+    if is_autocommit(bind):
+        raise ConfigurationError(
+            f"the {name} has isolation level AUTOCOMMIT, so that nothing could be rolled back: "
+            "enlist one without"
+        )
+    return bind
+
+
+# The sessions that `session()` provides.
+
+
+class _SessionOver(TransactionError, exc.InvalidRequestError):
+    """The use of a provided session after its transaction."""
+
+
+def _reject_use(session: Session) -> None:
+    def reject(*_: object, **__: object) -> NoReturn:
+        raise _SessionOver(
+            "this session is permanently closed, since its transaction is over. Ask for a new one "
+            "inside a running transaction"
+        )
+
+    methods = ("add", "add_all", "begin", "commit", "delete", "get_bind", "merge", "rollback")
+    vars(session).update(dict.fromkeys(methods, reject))
+
+
+def _begin_nested_only(session: Session, nested: bool = False) -> Any:
+    return Session.begin(session, nested=True) if nested else refuse("begin", "session")
+
+
+class _TrackedSession(AsyncSession):
+    """An AsyncSession whose transaction aborts if a call is not awaited."""
+
+    global_transaction: Transaction
+
+
+def _track(method: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(method)
+    def call(self: _TrackedSession, *args: Any, **options: Any) -> Any:
+        coroutine = method(self, *args, **options)
+        return require_await(self.global_transaction, method.__qualname__, coroutine)
+
+    return call
+
+
+for _name, _method in vars(AsyncSession).items():
+    if _name[0] != "_" and inspect.iscoroutinefunction(_method):
+        setattr(_TrackedSession, _name, _track(_method))
+
+
+# Sessions on a connection of the participant's own pool.
+
+_lent: ContextVar[Any] = ContextVar("syncpoint_lent")
+
+
+def create_borrowing_engine(url: str, *, blocking: bool, like: Engine | None = None) -> Engine:
+    """Create a private engine for `connect_lent`, with the execution options of `like`.
+
+    For an asynchronous transaction it is the inner engine of an `AsyncEngine`.
+    """
+
+    def borrow() -> Any:
+        with suppress(LookupError):
+            return _lent.get()
+        raise TransactionError("the session has lost its connection, which aborts its transaction")
+
+    async def borrow_async() -> Any:
+        return borrow()
+
+    given = {} if like is None else like.get_execution_options()
+    options: Any = {"poolclass": NullPool, "pool_reset_on_return": None}
+    options["execution_options"] = {key: given[key] for key in given if key not in MODES}
+    if blocking:
+        return create_engine(url, creator=borrow, **options)
+    return create_async_engine(url, async_creator=borrow_async, **options).sync_engine
+
+
+def connect_lent(engine: Engine, connection: Any) -> Connection:
+    """Return a Connection of a borrowing engine on a driver's connection, which it will close.
+
+    Lend a facade that ignores `close` and `rollback`, with the real connection as `borrowed`.
+    """
+    token = _lent.set(connection)
+    try:
+        return engine.connect()
+    finally:
+        _lent.reset(token)

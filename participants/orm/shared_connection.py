@@ -1,0 +1,267 @@
+"""The pooled connection of a branch, and the handles through which SQLAlchemy uses it.
+
+As with a JTA data source, each SQLAlchemy `Connection` in a transaction holds a handle. A handle's
+commit, rollback and close never reach the driver, and all handles of a branch share one connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import closing, suppress
+from typing import Any, NoReturn
+
+from sqlalchemy import Connection, Dialect, Engine, Pool
+from sqlalchemy.exc import ArgumentError
+
+from syncpoint.adapter import (
+    ConfigurationError,
+    Transaction,
+    TransactionAborted,
+    TransactionError,
+    one_line,
+)
+from syncpoint.coordinator.transaction.decorator import is_retryable
+
+from .interface import ORMBranch, SQLDatabase, Statement, run_coroutine
+from .sqlalchemy_compat import BaseProxy, configured_isolation_level
+
+_ISOLATION_LEVELS = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
+_SWITCHES = {
+    "postgresql_readonly": ("READ WRITE", "READ ONLY"),
+    "postgresql_deferrable": ("NOT DEFERRABLE", "DEFERRABLE"),
+}
+MODES = ("isolation_level", *_SWITCHES)
+"""The execution options that choose a transaction's modes."""
+
+_HINTS = {
+    "commit": "remove the call, since returning from the transactional function commits",
+    "rollback": "raise an exception, or use begin_nested() for a savepoint",
+    "reset": "it is closed when the transaction ends; expunge_all() forgets its objects",
+    "invalidate": "raise an exception, which aborts the transaction",
+    "detach": "it returns to its pool when the transaction ends",
+    "begin": "it has begun already; use begin_nested() for a savepoint",
+}
+
+
+def refuse(method: str, subject: str, *_: object) -> NoReturn:
+    """Raise the error for a method that would end the transaction."""
+    hint = _HINTS[method]
+    if method in ("commit", "rollback", "begin"):
+        hint += ". For existing code, use auto_enlist=True or enlist(..., flush_on_commit=True)"
+    raise TransactionError(
+        f"{method}() on a {subject} of a global transaction is not possible: {hint}"
+    )
+
+
+def reject_autocommit() -> NoReturn:
+    raise TransactionError(
+        "isolation level AUTOCOMMIT is not possible in a global transaction: do that work in a "
+        "function with propagation='not_supported'"
+    )
+
+
+def is_autocommit(bind: Engine | Connection) -> bool:
+    """Return True if an engine or an open connection commits each statement."""
+    if isinstance(bind, Connection) and getattr(bind.connection, "autocommit", None) is True:
+        return True
+    level = bind.get_execution_options().get("isolation_level")
+    return (level or configured_isolation_level(bind.dialect) or "").upper() == "AUTOCOMMIT"
+
+
+def end_listeners_work(
+    pool: Pool, dialect: Dialect, proxy: Any, database: SQLDatabase
+) -> Sequence[Statement]:
+    """Commit what a pool's listeners did at a checkout, and return the settings that ended."""
+    settings: Sequence[Statement] = ()
+    with suppress(dialect.loaded_dbapi.Error):  # the branch reports a dead connection
+        if pool.dispatch.checkout:
+            with suppress(ConfigurationError):  # they have done more than change settings
+                settings = database.end_read_transaction(proxy.dbapi_connection, [])
+        proxy.commit()
+    return settings
+
+
+class TransactionLock:
+    """A lock for the threads of a synchronous transaction, or the greenlets of another."""
+
+    def __init__(self, transaction: Transaction) -> None:
+        self._transaction = transaction
+        self._lock: Any = threading.Lock() if transaction.blocking else asyncio.Lock()
+
+    def __enter__(self) -> None:
+        acquired = self._lock.acquire()
+        if not self._transaction.blocking:
+            run_coroutine(self._transaction, acquired)
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
+
+
+class SharedConnection:
+    """The connection of one branch. `proxy` is the pool's proxy of its DBAPI connection.
+
+    The branch begins at the first use, so that the engine can set the transaction's modes first.
+    """
+
+    def __init__(
+        self, transaction: Transaction, database: SQLDatabase, dialect: Dialect, proxy: Any
+    ) -> None:
+        self.transaction, self.database, self.dialect = transaction, database, dialect
+        self.proxy = proxy
+        self.dbapi_connection = proxy.dbapi_connection
+        self.branch: ORMBranch | None = None
+        self.modes: dict[str, Any] = {}
+        """The execution options among `MODES` that the branch is known to have."""
+        self.is_over = False
+        self.last_error: BaseException | None = None
+        """The error of the latest statement, if it failed."""
+        self.statement_lock = threading.RLock()
+        """Serializes threads, which some drivers do not. SQLAlchemy itself serializes tasks."""
+        self._begin_lock = TransactionLock(transaction)
+        self._settings: Sequence[Statement] = ()
+
+    def end_listeners_work(self, pool: Pool) -> None:
+        """Prepare a connection that was just checked out from `pool`."""
+        self._settings = end_listeners_work(pool, self.dialect, self.proxy, self.database)
+
+    def begin(self, lock: Any = None) -> ORMBranch:
+        """Begin the branch unless it has begun, and check the fencing token of `lock`."""
+        with self._begin_lock:
+            self.branch = self.database.begin(self.transaction, self.dbapi_connection, lock)
+            settings, self._settings = self._settings, ()
+            for statement, parameters in settings:
+                with closing(self.proxy.cursor()) as cursor:
+                    cursor.execute(statement, parameters)
+        return self.branch
+
+    def require_branch(self) -> ORMBranch:
+        """Return the branch, for a statement."""
+        if not self.proxy.is_valid:
+            raise TransactionAborted(
+                f"the connection to {self.database.participant.name} was lost", retryable=True
+            )
+        return self.branch or self.begin()
+
+    def set_modes(self, options: Mapping[str, Any]) -> None:
+        """Apply execution options by SET TRANSACTION, since a dialect may roll back to set them."""
+        modes = [words[bool(options[key])] for key, words in _SWITCHES.items() if key in options]
+        if "isolation_level" in options:
+            level = options["isolation_level"].replace("_", " ").upper()
+            if level == "AUTOCOMMIT":
+                reject_autocommit()
+            if level not in _ISOLATION_LEVELS:
+                raise ArgumentError(f"isolation_level {level!r} is not one of {_ISOLATION_LEVELS}")
+            modes.append(f"ISOLATION LEVEL {level}")
+        if modes:
+            branch, statement = self.require_branch(), f"SET TRANSACTION {', '.join(modes)}"
+            branch.before_statement(statement)
+            with self.statement_lock, closing(self.proxy.cursor()) as cursor:
+                cursor.execute(statement)
+            branch.after_statement(statement, 0)
+            self.modes.update(options)
+
+    def require_modes(self, options: Mapping[str, Any]) -> None:
+        """Set those modes that the branch does not have; the server refuses if it is too late."""
+        known = {"isolation_level": self.dialect.default_isolation_level, **self.modes}
+        self.set_modes({key: new for key, new in options.items() if new != known.get(key, False)})
+
+    def abort(self, action: str, error: BaseException | None = None, *, lost: bool = False) -> None:
+        """Mark the transaction rollback-only, because SQLAlchemy has discarded a part of it."""
+        if self.is_over:
+            return
+        reason = f"{self.database.participant.name} was {action} by SQLAlchemy"
+        doom(self.transaction, reason, error or sys.exc_info()[1] or self.last_error, lost=lost)
+
+
+def doom(
+    transaction: Transaction, reason: str, error: BaseException | None, *, lost: bool = False
+) -> None:
+    """Mark a transaction rollback-only. It is retryable if `error` is."""
+    if isinstance(error, asyncio.CancelledError):
+        reason += ": a statement was cancelled"
+    elif error is not None:
+        cause = getattr(error, "orig", None) or error
+        reason += f" after {type(cause).__name__}: {one_line(cause)}"
+    retryable = lost or (error is not None and is_retryable(error))
+    transaction.doom(TransactionAborted(reason, retryable=retryable))
+
+
+class ConnectionHandle(BaseProxy):
+    """A substitute for the pool's proxy, which leads to the shared connection until it is over.
+
+    Afterwards it leads to `own`, which `check_out` provides if the handle had no connection.
+    """
+
+    def __init__(
+        self, shared: SharedConnection, own: Any = None, check_out: Callable[[], Any] | None = None
+    ) -> None:
+        self.shared, self.own = shared, own
+        self.allows_commit = True
+        self._check_out = check_out
+        self._is_used = own is not None
+
+    @property
+    def target(self) -> Any:
+        if not self.shared.is_over:
+            return self.shared.proxy
+        if self.own is None and self._check_out is not None:
+            self.own = self._check_out()
+        return self.own
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.target, name)
+
+    @property
+    def is_valid(self) -> bool:
+        return (self.shared.is_over and self.own is None) or bool(self.target.is_valid)
+
+    @property
+    def driver_connection(self) -> Any:
+        driver = self._use().driver_connection
+        return getattr(driver, "borrowed", driver)
+
+    def cursor(self, *args: Any, **options: Any) -> Any:
+        return self._use().cursor(*args, **options)
+
+    def _use(self) -> Any:
+        if not self.shared.is_over and self.shared.branch is None:
+            self.shared.begin()
+        self._is_used = True
+        if not self.is_valid:
+            self.shared.require_branch()
+        return self.target
+
+    def commit(self) -> None:
+        if self._has_own:
+            self.own.commit()
+        elif not (self.allows_commit or self.shared.is_over):
+            refuse("commit", "connection")
+
+    def rollback(self) -> None:
+        if self._has_own:
+            self.own.rollback()
+        elif self._is_used:
+            self.shared.abort("rolled back")
+
+    def close(self) -> None:
+        if self._has_own:
+            self.own.close()
+
+    def detach(self) -> None:
+        if not self.shared.is_over:
+            refuse("detach", "connection")
+        self.target.detach()
+
+    def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
+        shared = self.shared
+        if not soft:
+            shared.abort("given up", e, lost=True)
+        if (self._has_own or not shared.is_over) and self.target.is_valid:
+            self.target.invalidate(e, soft)
+
+    @property
+    def _has_own(self) -> bool:
+        return self.shared.is_over and self.own is not None and self._check_out is not None
