@@ -21,7 +21,7 @@ from tests.support.proxy import Fault, Proxy
 from tests.support.servers.postgres import gids, query
 from tests.support.waiting import until
 
-COMMIT = b"SET LOCAL client_min_messages = notice; SELECT log_"
+COMMIT = b"SET LOCAL client_min_messages = notice; DECLARE syncpoint_decision"
 
 
 @pytest.fixture
@@ -277,3 +277,15 @@ async def test_unanswered_colocated_commit_is_rolled_back_after_abort(bank: Dura
             query(bank.urls[1], "SELECT FROM account FOR UPDATE NOWAIT")
             await transfer(bank)
     assert bank.balances() == (70, 130)
+
+
+async def test_isolation_level_set_in_pipeline_commits(bank: DurableBank) -> None:
+    async with bank.coordinator:
+        await bank.transfer()  # the session is now known to be able to record decisions
+        async with bank.coordinator.transaction():
+            connection = await bank.ledger.connection()
+            async with connection.pipeline():
+                await connection.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+                await bank.give(30)
+            await bank.take(30)
+    assert bank.balances() == (40, 160)

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
 from datetime import date
 from decimal import Decimal
+from functools import partial
 
 import psycopg
 import pytest
@@ -568,3 +569,110 @@ async def test_unused_branch_in_log_database_lets_writer_commit(database, second
 )
 def test_is_pipelinable_accepts_only_one_ordinary_statement(text, expected):
     assert is_pipelinable(text) is expected
+
+
+async def count_in_savepoint(connection):
+    async def count(_):
+        return (await resolve(connection.execute(TAKE))).rowcount
+
+    assert await within(connection.transaction(), count) == 1
+
+
+async def take_outside_pipeline(connection):
+    assert not connection.info.pipeline_status
+    await resolve(connection.execute(TAKE))
+
+
+@pytest.mark.parametrize(
+    "take", [count_in_savepoint, take_by_stream, take_after_named_cursor, take_outside_pipeline]
+)
+async def test_concurrent_use_does_not_meet_pipeline_of_begin(client, database, is_blocking, take):
+    with psycopg.connect(database, autocommit=True) as blocker, ThreadPoolExecutor() as threads:
+        blocker.execute("SELECT pg_advisory_lock(1)")
+
+        class SignallingLock:
+            """Lets the first statement end once the second user waits for the connection."""
+
+            def __init__(self, lock):
+                self.lock, self.locked = lock, lock.locked
+
+            def __enter__(self):
+                blocker.execute("SELECT pg_advisory_unlock_all()")
+                return self.lock.acquire()
+
+            def __exit__(self, *_):
+                self.lock.release()
+
+            async def __aenter__(self):
+                await self.__enter__()
+
+            async def __aexit__(self, *_):
+                self.lock.release()
+
+        async def body(connection):
+            statement = "SELECT pg_advisory_xact_lock(1)"
+            is_waiting = partial(is_statement_running, database, "pg_advisory_xact_lock")
+            if is_blocking:
+                first = threads.submit(connection.execute, statement)
+                until_blocking(is_waiting)
+            else:
+                first = asyncio.ensure_future(connection.execute(statement))
+                await until(is_waiting)
+            connection.lock = SignallingLock(connection.lock)
+            try:
+                await take(connection)
+            finally:
+                blocker.execute("SELECT pg_advisory_unlock_all()")
+                first.result() if is_blocking else await first
+
+        await client.run(body)
+    assert query(database, BALANCE) == [(99,)]
+
+
+@pytest.mark.parametrize("is_blocking", [True])
+async def test_python_error_does_not_cancel_rows_already_sent(client, database):
+    with psycopg.connect(database, autocommit=True) as blocker:
+        blocker.execute("SELECT pg_advisory_lock(1)")
+
+        def rows():
+            yield (1,)
+            until_blocking(lambda: query(database, "SELECT FROM pg_locks WHERE NOT granted"))
+            raise ValueError("a damaged line")
+
+        async def body(connection):
+            def wait(*arguments, wait=connection.wait):
+                try:
+                    return wait(*arguments)
+                except ValueError:
+                    blocker.execute("SELECT pg_advisory_unlock_all()")
+                    raise
+
+            connection.wait = wait
+            with pytest.raises(ValueError, match="damaged"):
+                statement = f"{TAKE_AMOUNT} AND pg_advisory_xact_lock(1) IS NOT NULL"
+                connection.cursor().executemany(statement, rows())
+
+        await client.run(body)
+    assert query(database, BALANCE) == [(99,)]
+
+
+async def test_script_with_commit_is_not_run(client, database):
+    async def body(connection):
+        await resolve(connection.execute(TAKE))
+        with pytest.raises(TransactionAborted, match="not run"):
+            await resolve(connection.execute(f"BEGIN; {TAKE}; COMMIT;"))
+
+    with pytest.raises(TransactionAborted, match="sent as text") as raised:
+        await client.run(body)
+    assert not raised.value.retryable and query(database, BALANCE) == [(100,)]
+
+
+@pytest.mark.parametrize("statement", [b"COMMIT", b"COMMIT AND CHAIN", b"SELECT 1"])
+async def test_commit_through_libpq_is_reported_after_exception(client, caplog, statement):
+    async def body(connection):
+        connection.pgconn.exec_(statement)
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        await client.run(body)
+    assert ("may no longer be in the transaction" in caplog.text) == (b"COMMIT" in statement)

@@ -116,12 +116,10 @@ def test_raw_transaction_end_aborts(
 
 
 @pytest.mark.parametrize("face", long_except(API_VARIANTS, "session", "blocking"))
-def test_work_before_raw_commit_stays_committed(disturbed: FaultyBank, face: str) -> None:
-    """It cannot be undone: the error says so, and the rest is rolled back."""
+def test_raw_commit_commits_nothing(disturbed: FaultyBank, face: str) -> None:
     first, second = transfer()
     disturbed.run(face, [first, Step("execute", 0, "COMMIT"), first, second])
-    assert (disturbed.reported_outcome, disturbed.bank.balances()) == (ABORTED, (99, 100))
-    assert "part of the work may no longer be in the transaction" in str(disturbed.error)
+    check(disturbed, ABORTED, "not run")
 
 
 @pytest.mark.parametrize("face", long_except(API_VARIANTS, "connection", "blocking enlisted"))

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from contextvars import Context
 from typing import Any
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -31,6 +32,7 @@ from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.branches import BALANCE
 from tests.support.participants.postgres.fences import SET, read
 from tests.support.participants.postgres.lock_waits import until_lock_wait
+from tests.support.proxy import Fault, Proxy
 from tests.support.servers.postgres import query
 from tests.support.waiting import until
 
@@ -325,3 +327,19 @@ def test_sync_transactional_lock_checks_token(database: str) -> None:
 def _acquire_and_release(coordinator: Coordinator) -> None:
     with coordinator.blocking.lock("a", wait=5):
         pass
+
+
+@pytest.mark.parametrize("losses", [1, 3])
+async def test_fence_lookup_is_repeated_and_then_aborts(database: str, losses: int) -> None:
+    async with Proxy(urlsplit(database).port or 0) as proxy:
+        coordinator, accounts = Shop(proxy.url(database)).first
+        async with coordinator, coordinator.lock("alice") as lock:
+            await accounts.fences.create()
+            for _ in range(losses):
+                proxy.on(fence_table.FIND.encode(), Fault.LOSE_REQUEST)
+            try:
+                async with accounts.fenced(lock) as connection:
+                    assert (await read(connection), losses) == (100, 1)
+            except TransactionAborted as error:
+                assert error.retryable and losses == 3
+            assert len(proxy.fired) == losses

@@ -295,7 +295,11 @@ async def test_fast_commit_is_skipped_on_different_cluster(
 async def test_fast_path_detects_raw_transaction_end(
     accounts: PostgreSQL, database: str, statement: str
 ) -> None:
-    branch = await run_in_branch(accounts, UPDATE, statement, UPDATE)
+    async with open_branch(accounts) as (transaction, connection):
+        await connection.execute(UPDATE.encode())
+        connection.pgconn.exec_(statement.encode())  # `execute` would reject it
+        await connection.execute(UPDATE.encode())
+    branch = transaction.branch
     vote = await vote_on_fast_path(accounts, branch)
     assert vote is not None and vote.kind is VoteKind.ABORTED and "sent as text" in vote.reason
     assert await accounts.rollback(branch) == FINISHED

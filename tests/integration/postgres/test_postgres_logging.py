@@ -143,7 +143,7 @@ async def test_logs_no_vote_reason(
             async with bank.coordinator.transaction(timeout=20) as transaction:
                 bank.id = transaction.id
                 await (await bank.accounts.connection()).execute(TAKE.encode())
-                with suppress(psycopg.Error):
+                with suppress(psycopg.Error, TransactionAborted):
                     await (await bank.ledger.connection()).execute(text)
     rejection = records.one("refused", bank.id)
     assert (rejection.participant, rejection.reason) == ("ledger", reason)

@@ -72,17 +72,17 @@ async def test_error_in_savepoint_allows_commit(accounts: PostgreSQL, database: 
     ["COMMIT", "ROLLBACK", "COMMIT; BEGIN", "COMMIT AND CHAIN", "ROLLBACK; BEGIN", "RESET ALL"],
 )
 async def test_raw_commit_votes_no(accounts: PostgreSQL, database: str, raw: str) -> None:
-    _, vote = await vote_after(
-        accounts, UPDATE, raw, "UPDATE account SET balance = balance - 5 WHERE id = 'bob'"
-    )
+    async with open_branch(accounts) as (transaction, connection):
+        await connection.execute(UPDATE.encode())
+        connection.pgconn.exec_(raw.encode())  # `execute` would reject it
+    vote = await accounts.prepare(transaction.branch.xid)
     assert vote.kind is ABORTED and "sent as text" in vote.reason and raw[:6] in vote.reason
     assert gids(database) == []
 
 
 async def test_raw_commit_votes_no_in_one_phase_too(accounts: PostgreSQL, database: str) -> None:
     async with open_branch(accounts) as (transaction, connection):
-        await connection.execute("COMMIT")
-        await connection.execute("BEGIN")
+        connection.pgconn.exec_(b"COMMIT; BEGIN")
         await connection.execute(UPDATE.encode())
     verdict, reason, _ = await accounts.commit_one_phase(transaction.branch)
     assert verdict is Verdict.ABORT and "sent as text" in reason

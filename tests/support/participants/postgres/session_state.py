@@ -61,7 +61,7 @@ class SingleSessionShop:
                 if ending == "prepared":
                     await (await self.ledger.connection()).execute(WRITE)
                 elif ending == "committed by text":
-                    await connection.execute(f"COMMIT; BEGIN READ WRITE; {WRITE}".encode())
+                    connection.pgconn.exec_(f"COMMIT; BEGIN READ WRITE; {WRITE}".encode())
                     await (await self.ledger.connection()).execute(WRITE)
                 elif ending == "rolled back":
                     raise KeyError
