@@ -134,6 +134,14 @@ _LEAVE_ROLE = b"""DO $$ DECLARE own text := current_setting('role'); who name :=
         PERFORM set_config('role', own, true); SET CONSTRAINTS ALL IMMEDIATE; %b;
     END IF; END $$"""
 
+ROLE_CHANGED = "the role has changed, which Syncpoint handles from now on"
+REQUIRE_LOGIN_ROLE = (
+    "SAVEPOINT syncpoint_role; "
+    f"SELECT current_setting('{ROLE_CHANGED}') WHERE current_user <> session_user"
+).encode()
+"""Fails where `_LEAVE_ROLE` is needed, and otherwise costs the server a fifth as much."""
+UNDO_REQUIRE_LOGIN_ROLE = b"ROLLBACK TO syncpoint_role"
+
 CHECK_BUILT_IN_CONSTRAINTS = b"""DO $$ BEGIN
     IF NOT EXISTS (SELECT FROM pg_catalog.pg_constraint WHERE contype = 't' AND condeferrable) THEN
         SET CONSTRAINTS ALL IMMEDIATE;

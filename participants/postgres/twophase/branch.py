@@ -339,7 +339,7 @@ class PostgresBranch:
                     self._name, session, completer, write, role, self._commit_timeout
                 )
             else:
-                statement = self._decision_sql(session, write)
+                statement = self._decision_sql(session, write, role)
             # A pooler's backend may soon serve another client, so it must not be terminated.
             self.in_doubt = None if session.is_pooled else session.server_info
             reply = await session.execute(statement, self._commit_timeout)
@@ -367,7 +367,6 @@ class PostgresBranch:
             or not session.is_connected
         ):
             return None
-        statement = self._decision_sql(session, write)
 
         def deliver(callback: Callable[[object], None], reply: PostgresReply) -> None:
             result: BranchOutcome | Vote | Exception
@@ -381,15 +380,45 @@ class PostgresBranch:
         def send(callback: Callable[[object], None]) -> None:
             self.in_doubt = session.server_info
             on_reply = partial(self._release_then, session, partial(deliver, callback))
-            session.send(statement, on_reply, self._commit_timeout)
+            self._send_as_login_role(session, partial(self._decision_sql, session, write), on_reply)
 
         return send
 
     def _leave_role(self, session: AnySession) -> bytes:
         return statements.leave_role(self._connection.login_role, session.server_info)
 
-    def _decision_sql(self, session: AnySession, write: DecisionWrite) -> bytes:
-        role, is_enlisted = self._leave_role(session), _is_enlisted(session)
+    def _send_as_login_role(
+        self,
+        session: ServerConnection,
+        build: Callable[[bytes], bytes],
+        on_reply: Callable[[PostgresReply], None],
+    ) -> None:
+        """Send the message that `build` makes around the SQL that returns to the login role."""
+        role, timeout = self._leave_role(session), self._commit_timeout
+        is_cheap = role == self._connection.login_role
+        if is_cheap or session.set_role or self._checker.has_seen_other_role:
+            session.send(build(role), on_reply, timeout)
+            return
+
+        def on_undone(reply: PostgresReply) -> None:
+            if reply.succeeded:
+                session.send(build(role), on_reply, timeout)
+            else:
+                on_reply(reply)
+
+        def on_attempt(reply: PostgresReply) -> None:
+            if not reply.connected or statements.ROLE_CHANGED not in reply.message:
+                on_reply(reply)
+                return
+            self._checker.has_seen_other_role = True
+            # A separate message, since its tag would count as the end of the transaction.
+            undo = statements.UNDO_REQUIRE_LOGIN_ROLE
+            session.send(undo, on_undone, timeout)
+
+        session.send(build(statements.REQUIRE_LOGIN_ROLE), on_attempt, timeout)
+
+    def _decision_sql(self, session: AnySession, write: DecisionWrite, role: bytes) -> bytes:
+        is_enlisted = _is_enlisted(session)
         return statements.commit_with_decision(self.xid, role, write, is_enlisted=is_enlisted)
 
     def _parse_decision_reply(
@@ -410,7 +439,7 @@ class PostgresBranch:
                     retryable=True,
                 )
             # On an enlisted session, a cancellation or a failing server may follow the commit.
-            if not _is_enlisted(session) or not reply.sqlstate.startswith(("5", "XX")):
+            if not _is_enlisted(session) or not reply.sqlstate.startswith(("53", "57", "XX")):
                 return votes.no_vote(self._name, self.xid, reply)
         raise DatabaseUnavailable(f"{self._name} was lost at the commit ({reply})")
 
@@ -447,9 +476,9 @@ class PostgresBranch:
 
         def send(on_vote: VoteCallback) -> None:
             self.in_doubt = session.server_info
-            statement = statements.check_and_prepare(self.xid, self._leave_role(session))
             on_reply = partial(self._on_prepare_reply, session, partial(deliver, on_vote))
-            session.send(statement, on_reply, self._commit_timeout)
+            build = partial(statements.check_and_prepare, self.xid)
+            self._send_as_login_role(session, build, on_reply)
 
         return send
 

@@ -199,6 +199,8 @@ class PrecommitChecker:
     def __init__(self, participant: str, identify: Callable[[AnySession], Awaitable[None]]) -> None:
         self._name = participant
         self._identify = identify
+        self.has_seen_other_role = False
+        """True once a branch has reached the fast path in another role than the login role."""
         self._has_foreign_tables = False
         """True once a check has found foreign tables in the database."""
 

@@ -635,7 +635,7 @@ async def test_python_error_does_not_cancel_rows_already_sent(client, database):
         blocker.execute("SELECT pg_advisory_lock(1)")
 
         def rows():
-            yield (1,)
+            yield from [(1,), (0,)]  # libpq sends a row when it gets the next
             until_blocking(lambda: query(database, "SELECT FROM pg_locks WHERE NOT granted"))
             raise ValueError("a damaged line")
 
@@ -668,11 +668,15 @@ async def test_script_with_commit_is_not_run(client, database):
 
 
 @pytest.mark.parametrize("statement", [b"COMMIT", b"COMMIT AND CHAIN", b"SELECT 1"])
-async def test_commit_through_libpq_is_reported_after_exception(client, caplog, statement):
+async def test_commit_through_libpq_is_reported_after_exception(
+    database, is_blocking, caplog, statement
+):
     async def body(connection):
         connection.pgconn.exec_(statement)
         raise KeyError
 
-    with pytest.raises(KeyError):
-        await client.run(body)
+    client = Client(database, is_blocking)  # libpq would block the proxy's event loop
+    async with client.coordinator:
+        with pytest.raises(KeyError):
+            await client.run(body)
     assert ("may no longer be in the transaction" in caplog.text) == (b"COMMIT" in statement)

@@ -20,11 +20,12 @@ from tests.support.waiting import until
 SCHEMA = """
 CREATE TABLE sale (id int); CREATE TABLE line (id int); CREATE TABLE journal (lines int, who name);
 CREATE OR REPLACE FUNCTION post() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    DELETE FROM line;
     INSERT INTO journal VALUES (NULL, current_user); INSERT INTO line VALUES (1), (2);
     PERFORM pg_advisory_lock(7); RETURN NULL; END $$;
 CREATE OR REPLACE FUNCTION tally() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
     UPDATE journal SET lines = (SELECT count(*) FROM line) WHERE lines IS NULL;
-    DELETE FROM line; RETURN NULL; END $$;
+    RETURN NULL; END $$;
 CREATE CONSTRAINT TRIGGER post AFTER INSERT ON sale INITIALLY DEFERRED
     FOR EACH ROW EXECUTE FUNCTION post();
 CREATE CONSTRAINT TRIGGER tally AFTER INSERT ON journal INITIALLY DEFERRED

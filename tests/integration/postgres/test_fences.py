@@ -337,9 +337,11 @@ async def test_fence_lookup_is_repeated_and_then_aborts(database: str, losses: i
             await accounts.fences.create()
             for _ in range(losses):
                 proxy.on(fence_table.FIND.encode(), Fault.LOSE_REQUEST)
-            try:
-                async with accounts.fenced(lock) as connection:
-                    assert (await read(connection), losses) == (100, 1)
-            except TransactionAborted as error:
-                assert error.retryable and losses == 3
+            if losses == 3:
+                with pytest.raises(TransactionAborted) as raised:
+                    async with accounts.fenced(lock):
+                        pass
+                assert raised.value.retryable
+            async with accounts.fenced(lock) as connection:
+                assert await read(connection) == 100
             assert len(proxy.fired) == losses
