@@ -268,8 +268,12 @@ def _list_dialects(session: Session) -> Iterator[Dialect]:
             yield bind.dialect
 
 
-def join_session(session: Session, dialect: Dialect | None = None) -> SessionGuard | None:
+def join_session(
+    session: Session, dialect: Dialect | None = None, removed: object = None
+) -> SessionGuard | None:
     """Enlist a session if its engine's work must join a transaction. It sends nothing.
+
+    For `removed`, see `SessionCheckpoint`.
 
     Returns:
         The session's guard, or None if it is not enlisted.
@@ -291,10 +295,12 @@ def join_session(session: Session, dialect: Dialect | None = None) -> SessionGua
     scope, root = _require_api(*found, candidate), session.get_transaction()
     connections = [] if root is None else sqlalchemy_compat.list_connections(root)
     connections = [each for each in connections if each not in guards]
-    checkpoint = SessionCheckpoint(session, has_read=bool(connections))
+    checkpoint = SessionCheckpoint(session, has_read=bool(connections), removed=removed)
     _checkpoints.update(dict.fromkeys(connections, checkpoint))
-    if candidate.is_async:
+    if candidate.is_async and session.identity_map:
         checkpoint.save_objects()
+        if (before_retry := found[0].hooks.before_retry) is not None:
+            before_retry.append(partial(scope.run, _reload, session))
     resume_block = sqlalchemy_compat.suspend_ended_block(session)
 
     def enter() -> None:
@@ -312,6 +318,12 @@ def join_session(session: Session, dialect: Dialect | None = None) -> SessionGua
     guard.is_automatic = guard.flush_on_commit = True
     guard.on_enter, guard.on_end = enter, end
     return guard
+
+
+def _reload(session: Session) -> None:
+    """Join at the start of a retry, since an asynchronous session cannot load on access."""
+    if session.identity_map and (guard := join_session(session)) is not None:
+        guard.enter()
 
 
 def _join_with_connections(session: Session) -> None:

@@ -185,17 +185,21 @@ _aborts: WeakKeyDictionary[Session, _Abort] = WeakKeyDictionary()
 class SessionCheckpoint:
     """The local settings and the loaded attributes of a session that is being enlisted.
 
+    `removed` is an item whose removal from a collection enlists the session. `pop()` fires its
+    event afterwards, but that change belongs to the transaction.
+
     Raises:
         ConfigurationError: An abort has discarded changes that preceded the previous `enlist`.
     """
 
-    def __init__(self, session: Session, *, has_read: bool) -> None:
+    def __init__(self, session: Session, *, has_read: bool, removed: object = None) -> None:
         self.settings = _get_deferred_settings(session)
         self._session = session
-        self._values: list[tuple[object, dict[str, Any]]] = []
-        self._changes = (
-            len(session.new) + len(session.deleted) + sum(map(session.is_modified, session.dirty))
-        )
+        self._values: dict[InstanceState[Any], dict[str, Any]] = {}
+        self._instances: list[object] = []  # a state does not keep its object alive
+        changed = (inspect(instance) for instance in session.dirty if session.is_modified(instance))
+        self._changes = len(session.new) + len(session.deleted)
+        self._changes += sum(not _is_only_change(state, removed) for state in changed)
         abort = _aborts.get(session)
         self._has_read = has_read or (abort is not None and abort.has_read)
         if abort is not None and self._changes < abort.lost_changes:
@@ -213,23 +217,24 @@ class SessionCheckpoint:
         for state, names in abort.restored.items() if abort else ():
             instance = state.obj()
             if instance is not None and state.session is session and not state.modified:
-                with suppress(InvalidRequestError):  # the row has been deleted since
+                # The row may have been deleted. A flush would make changes look like loaded values.
+                with suppress(InvalidRequestError), session.no_autoflush:
                     session.refresh(instance, names)
         return _aborts.pop(session, None) is not None
 
     def save_objects(self) -> None:
-        """Remember the loaded attributes of the session's objects."""
-        instances: list[Any] = list(self._session.identity_map.values())
-        self._values = [(instance, _copy_loaded(inspect(instance))) for instance in instances]
+        """Remember the loaded attributes of the session's objects, as before any change."""
+        self._instances = list(self._session.identity_map.values())
+        for state in self._session.identity_map.all_states():
+            self._values.setdefault(state, {}).update(_copy_loaded(state))
 
     def restore(self) -> None:
         """Restore the session after its rollback, without sending anything."""
         session = self._session
         previous = _aborts.get(session)  # remains if the attempt ended in `reload_objects`
         restored = {} if previous is None else previous.restored
-        for instance, values in self._values:
-            state: Any = inspect(instance)
-            if values and state.session is session:
+        for state, values in self._values.items():
+            if values and state.session is session and (instance := state.obj()) is not None:
                 for name, value in values.items():
                     set_committed_value(instance, name, value)
                 restored[state] = list(values)
@@ -240,16 +245,25 @@ class SessionCheckpoint:
             _defer_settings(session, self.settings)
 
 
+def _is_only_change(state: Any, removed: object) -> bool:
+    changes = [each.history for each in state.attrs] if removed is not None else []
+    items = [item for history in changes for item in (*history.added, *history.deleted)]
+    return len(items) == 1 and items[0] is removed
+
+
 def _copy_loaded(state: InstanceState[Any]) -> dict[str, Any]:
-    """Return the loaded and unchanged columns and relationships of an object."""
+    """Return the loaded columns of an object that are unchanged, and its loaded relationships."""
     loaded = state.unmodified_intersection(state.dict)
     values = {name: state.dict[name] for name in loaded if name in state.mapper.column_attrs}
     for relationship in state.mapper.relationships:
-        if relationship.key in loaded:
-            value = state.dict[relationship.key]
+        name = relationship.key
+        if name in loaded:
+            value = state.dict[name]
             if relationship.uselist:
                 value = list(value.values() if isinstance(value, Mapping) else value)
-            values[relationship.key] = value
+            values[name] = value
+        elif name in state.dict and relationship.uselist:
+            values[name] = list(state.attrs[name].history.non_added())
     return values
 
 

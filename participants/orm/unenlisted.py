@@ -131,8 +131,9 @@ def _add_listeners() -> None:
         event.listen(Session, "after_attach", _note_use)
         # One listener on the base class covers all attributes, and leaves their own lists alone.
         options = {"raw": True, "retval": True, "include_key": True}
-        for name in ("set", "append", "remove", "bulk_replace", "modified"):
+        for name in ("set", "append", "bulk_replace", "modified"):
             event.listen(InstrumentedAttribute, name, _on_change, **options)
+        event.listen(InstrumentedAttribute, "remove", _on_remove, **options)
         event.listen(Engine, "before_cursor_execute", _before_execute)
         event.listen(Engine, "after_cursor_execute", _after_execute)
         event.listen(Engine, "commit", _on_end)
@@ -158,8 +159,8 @@ def _before_execute(
         # A batched INSERT ... RETURNING reports `many` with a single set of parameters.
         is_list = many and isinstance(parameters, list)
         history.record(statement, parameters if is_list else [parameters])
-    candidates = _find_candidates()
-    if not candidates or statement in _reads.get(connection.dialect, ()) or is_enlisted(connection):
+    candidates = [] if is_enlisted(connection) else _find_candidates()
+    if not candidates or statement in _reads.get(connection.dialect, ()):
         return
     if _WRITES_NOTHING.fullmatch(statement):
         return
@@ -263,10 +264,15 @@ def _on_change(state: InstanceState[Any], value: Any = None, *_: object, **__: o
     return value
 
 
-def _note_use(session: Session | None, *_: object) -> None:
+def _on_remove(state: InstanceState[Any], value: Any, *_: object, **__: object) -> None:
+    if active_transaction() is not None:
+        _note_use(state.session, removed=value)
+
+
+def _note_use(session: Session | None, *_: object, removed: object = None) -> None:
     """Enlist a session, or check it before the commit: a framework may commit it later."""
     transaction = active_transaction()
-    if transaction is None or session is None or join_session(session) is not None:
+    if transaction is None or session is None or join_session(session, removed=removed):
         return
     scheduled = _scheduled_checks.get(session)
     if (scheduled is None or scheduled() is not transaction) and (candidates := _find_candidates()):
