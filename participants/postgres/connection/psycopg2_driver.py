@@ -32,6 +32,10 @@ _ISOLATION_LEVELS = {
     extensions.ISOLATION_LEVEL_REPEATABLE_READ: "ISOLATION LEVEL REPEATABLE READ",
     extensions.ISOLATION_LEVEL_SERIALIZABLE: "ISOLATION LEVEL SERIALIZABLE",
 }
+_SESSION_MODES = (
+    "SELECT string_agg(format('SET %s = %L', name, setting), '; ') FROM pg_catalog.pg_settings "
+    "WHERE source = 'session' AND starts_with(name, 'default_transaction_')"
+)
 # psycopg2 provides only the translated text of a notice, so the warning about a cancelled wait for
 # synchronous replication is recognized by these two words in the server's languages.
 REPLICATION_WARNING = re.compile(
@@ -55,6 +59,8 @@ class Psycopg2Driver(Driver):
             )
         super().__init__(raw)
         self._had_autocommit, self._was_read_only = raw.autocommit, raw.readonly
+        self._set_modes: str | None = None
+        """SQL that restores the default modes which were set while it was in autocommit."""
         self._is_disconnected = False
 
     @property
@@ -82,8 +88,16 @@ class Psycopg2Driver(Driver):
         psycopg2 begins after the user's `commit()` or `rollback()`, even behind a pooler.
         """
         if self.raw.autocommit:
-            await run_in_thread(partial(setattr, self.raw, "autocommit", False))
+            await run_in_thread(self._leave_autocommit)
         self.raw.readonly = True
+
+    def _leave_autocommit(self) -> None:
+        raw = self.raw
+        if (raw.isolation_level, raw.readonly, raw.deferrable) != (None, None, None):
+            with extensions.cursor(raw) as cursor:  # psycopg2 resets their settings below
+                cursor.execute(_SESSION_MODES)
+                self._set_modes = _to_text(cursor.fetchall()[0][0])
+        raw.autocommit = False
 
     @property
     def restart_sql(self) -> str:
@@ -99,9 +113,10 @@ class Psycopg2Driver(Driver):
         def end() -> None:
             self.raw.rollback()
             self.raw.readonly = self._was_read_only
-            if self._had_autocommit:  # its modes are then settings, which psycopg2 has reset
-                raw = self.raw
-                raw.set_session(raw.isolation_level, raw.readonly, raw.deferrable, autocommit=True)
+            self.raw.autocommit = self._had_autocommit
+            if self._set_modes:
+                with extensions.cursor(self.raw) as cursor:
+                    cursor.execute(self._set_modes)
 
         await run_in_thread(end)
 

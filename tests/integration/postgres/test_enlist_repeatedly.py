@@ -65,6 +65,18 @@ async def test_driver_connection_keeps_each_setting_and_its_source(bank, client,
     assert await fetch_settings(client) == before
 
 
+@pytest.mark.parametrize("client", ["psycopg2"], indirect=True)
+@pytest.mark.parametrize("is_setting", [False, True])
+async def test_psycopg2_connection_in_autocommit_keeps_its_settings(bank, client, is_setting):
+    async with client.checkout() as raw:
+        raw.autocommit = is_setting  # only in autocommit does psycopg2 turn a mode into a setting
+        raw.set_session("SERIALIZABLE", deferrable=True)
+        raw.autocommit = True
+    before = await fetch_settings(client)
+    await client.transfer(bank, TAKE)
+    assert await fetch_settings(client) == before
+
+
 async def test_psycopg2_connection_keeps_a_read_only_option(database, second_database):
     client = Client("psycopg2", f"{database}?options=-cdefault_transaction_read_only%3Don")
     bank = Bank((database, second_database))
