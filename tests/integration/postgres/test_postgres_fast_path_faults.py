@@ -129,7 +129,7 @@ async def test_late_prepare_cannot_follow_rollback(
     innocent = await run_in_branch(participant, GIVE)
     manager = participant._manager
     assert manager is not None
-    doomed = manager.branches[branch.id]._session
+    doomed = manager.branches[branch.id]._libpq.session
     assert doomed is not None
     proxy.hold(PREPARE)
     voting = asyncio.create_task(vote_on_fast_path(participant, branch))
@@ -197,7 +197,7 @@ async def test_lost_response_terminates_no_other_session(
 ) -> None:
     first, second = await run_in_branch(faulty, UPDATE), await run_in_branch(faulty, GIVE)
     assert faulty._manager is not None
-    other = faulty._manager.branches[second.id]._session
+    other = faulty._manager.branches[second.id]._libpq.session
     assert other is not None
     faults.on(PREPARE, Fault.LOSE_ANSWER)
     with pytest.raises(DatabaseUnavailable, match="lost while it prepared"):
