@@ -33,7 +33,7 @@ from psycopg.pq.abc import PGconn
 from psycopg.types.json import Json, Jsonb
 
 from . import psycopg_compat
-from .exchanges import READ, WRITE
+from .channel import READ, WRITE
 
 MAX_PIPELINED_LENGTH = 16_384
 """Limit for a statement with its values. A longer one may fill the socket's buffer. psycopg might

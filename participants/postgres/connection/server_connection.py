@@ -31,8 +31,7 @@ from ..sql.responses import (
 )
 from ..sql.statements import PostgresServerInfo
 from . import capacity, psycopg_compat
-from .channel import SocketChannel
-from .exchanges import ExchangeTimeout
+from .channel import ExchangeTimeout, SocketChannel
 from .reset import ResetStep, SessionResetPlan, baseline_query, start_recording, stop_recording
 from .statement_tracking import StatementCache
 

@@ -17,6 +17,7 @@ import asyncio
 import logging
 import os
 import socket
+import sys
 import threading
 import weakref
 from collections.abc import Mapping
@@ -41,7 +42,7 @@ from syncpoint.coordinator.transaction.decorator import is_stale_plan_error
 from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 
 from ..connection import psycopg_compat
-from ..connection.exchanges import ExchangeTimeout, run_blocking, send_cancel_request
+from ..connection.channel import ExchangeTimeout, run_blocking, send_cancel_request
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange, UserStatement
 from ..connection.psycopg_objects import copy_factories
 from ..connection.server_connection import ServerConnection
@@ -53,7 +54,6 @@ from ..connection.statement_tracking import (
 )
 from ..sql.responses import IN_FAILED_TRANSACTION, is_retryable
 from ..sql.statements import has_written
-from .before_begin import InfoBeforeBegin, PGconnBeforeBegin
 
 logger = logging.getLogger("syncpoint.postgres")
 
@@ -103,6 +103,53 @@ class DeferredBegin(Protocol):
         """Discard the session, send BEGIN on a new one, and move the connection there."""
 
 
+def _is_read_by_user() -> bool:
+    """Return True unless the caller's caller is psycopg or Syncpoint, acting for itself."""
+    frame = sys._getframe(2)
+    is_internal = frame.f_globals.get("__name__", "").startswith(("psycopg.", "syncpoint."))
+    return not is_internal or frame.f_code.co_name == "__getattr__"  # a facade forwards the read
+
+
+class PGconnBeforeBegin:
+    """`pgconn` of a managed connection, which its instance attribute hides at all other times.
+
+    A statement sent directly through libpq would commit on its own, so BEGIN is sent before other
+    code receives `pgconn`. The caller is inspected because psycopg reads the same attribute, its C
+    extension accepts no wrapper, and a BEGIN for its reads would block the event loop.
+    """
+
+    def __get__(self, managed: Any, owner: type) -> Any:
+        if managed is None:
+            return self
+        if _is_read_by_user():
+            managed.begin_blocking()
+        return managed._session.pgconn
+
+
+class InfoBeforeBegin(ConnectionInfo):
+    """Connection information that shows an open transaction, and whose `pgconn` sends BEGIN."""
+
+    def __init__(self, managed: Any) -> None:
+        self._managed = managed
+
+    if not TYPE_CHECKING:
+
+        @property
+        def pgconn(self):
+            if _is_read_by_user():
+                self._managed.begin_blocking()
+            return self._managed.pgconn
+
+    @property
+    def pipeline_status(self) -> PipelineStatus:
+        return super().pipeline_status if self._managed.has_begun else PipelineStatus.OFF
+
+    @property
+    def transaction_status(self) -> TransactionStatus:
+        status = super().transaction_status
+        return TransactionStatus.INTRANS if status == TransactionStatus.IDLE else status
+
+
 class BaseManagedConnection(BaseConnection[Row]):
     """State and checks shared by the synchronous and asynchronous managed connections."""
 
@@ -143,7 +190,7 @@ class BaseManagedConnection(BaseConnection[Row]):
         self._process = fork.number
         self._guard = threading.Lock()
         self._end_reason = ""
-        self._lost = False
+        self._lost = self._is_end_known = False
         self._waiting = 0
         self._exchange_started_at = 0.0
         self._running = RunningStatement()
@@ -349,7 +396,7 @@ class BaseManagedConnection(BaseConnection[Row]):
         is_standard = self.pgconn.parameter_status(b"standard_conforming_strings") != b"off"
         end = find_transaction_end(query, standard_strings=is_standard)
         if end:
-            self.has_raw_end = True
+            self.has_raw_end, self._is_end_known = True, end == "ROLLBACK"
             effect = "ended its work" if end == "ROLLBACK" else "that text was not run"
             self.mark_rollback_only(
                 f"a COMMIT or ROLLBACK was sent as text to {self.terms.participant}, and {effect}: "
@@ -359,8 +406,9 @@ class BaseManagedConnection(BaseConnection[Row]):
 
     def report_early_end(self) -> None:
         """Vote no and warn: the branch was ended in a way that `_admit` cannot see, as by libpq."""
-        if not self.has_raw_end:
-            self.has_raw_end, name = True, self.terms.participant
+        if not self._is_end_known:
+            self.has_raw_end = self._is_end_known = True
+            name = self.terms.participant
             reason = raw_commit_reason(name)
             self.mark_rollback_only(reason)
             log_branch(

@@ -23,7 +23,7 @@ from psycopg.rows import Row
 
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 
-from ..connection.exchanges import ExchangeTimeout, run_blocking
+from ..connection.channel import ExchangeTimeout, run_blocking
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
 from ..connection.server_connection import ServerConnection
 from .base import (

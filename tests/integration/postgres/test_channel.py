@@ -18,7 +18,7 @@ from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.model import FINISHED
 from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.postgres.connection import channel
-from syncpoint.participants.postgres.connection.exchanges import ExchangeTimeout
+from syncpoint.participants.postgres.connection.channel import ExchangeTimeout
 from syncpoint.participants.postgres.connection.server_connection import ServerConnection
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.postgres import PostgreSQL
