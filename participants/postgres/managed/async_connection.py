@@ -88,16 +88,16 @@ def tracked_cursor_class(cls: type) -> type:
     original: Any = cls
 
     @wraps(original.stream)
-    async def stream(self: Any, *args: Any, **options: Any) -> Any:
+    async def stream(self: Any, query: Query, *args: Any, **options: Any) -> Any:
         await self.connection._wait_for_begin()
-        async with aclosing(original.stream(self, *args, **options)) as rows:
+        async with aclosing(original.stream(self, query, *args, **options)) as rows:
             async for row in rows:
                 yield row
 
     @wraps(original.execute)
-    async def execute(self: Any, *args: Any, **options: Any) -> Any:
+    async def execute(self: Any, query: Query, *args: Any, **options: Any) -> Any:
         await self.connection._wait_for_begin()
-        return await original.execute(self, *args, **options)
+        return await original.execute(self, query, *args, **options)
 
     methods = track_methods(cls, CURSOR_METHODS, _TRACKER)
     # These two reject a pipeline before they take the lock, so they could meet that of BEGIN.

@@ -636,7 +636,7 @@ async def test_python_error_does_not_cancel_rows_already_sent(client, database):
 
         def rows():
             yield from [(1,), (0,)]  # libpq sends a row when it gets the next
-            until_blocking(lambda: query(database, "SELECT FROM pg_locks WHERE NOT granted"))
+            until_blocking(lambda: query(database, "SELECT 1 FROM pg_locks WHERE NOT granted"))
             raise ValueError("a damaged line")
 
         async def body(connection):

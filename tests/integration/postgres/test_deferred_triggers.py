@@ -33,8 +33,8 @@ CREATE CONSTRAINT TRIGGER tally AFTER INSERT ON journal INITIALLY DEFERRED
 """
 SELL = "INSERT INTO sale VALUES (1)"
 HIDDEN_SELL = f"WITH sold AS ({SELL}) SELECT 1"
-LOCKS = "SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = 7"
-WAITERS = "SELECT FROM pg_locks WHERE NOT granted"
+LOCKS = "SELECT 1 FROM pg_locks WHERE locktype = 'advisory' AND objid = 7"
+WAITERS = "SELECT 1 FROM pg_locks WHERE NOT granted"
 
 
 def create_bank(path, accounts, ledger):
