@@ -81,8 +81,8 @@ class MySQLBranch:
         self._last_session: ServerSession | None = None
         self.connection: Any = None
         """The object on which the application runs its statements."""
-        self.orm_session: Any = None
-        """The SQLAlchemy session on that connection, if any."""
+        self.proxy: Any = None
+        self.is_in_orm = False
         self.has_written = False
         """True once a write is certain. Until then, only the session's counters can tell."""
         self._database, self._recovery = database, recovery
@@ -220,7 +220,8 @@ class MySQLBranch:
 
     def note_error(self, error: BaseException) -> None:
         """Record the failure of an application's statement, unless it was never sent."""
-        if get_error_code(error) or not isinstance(error, Exception):
+        is_interrupted = isinstance(error, TransactionAborted) or not isinstance(error, Exception)
+        if is_interrupted or get_error_code(error):
             self._failure = self._failure or error
 
     def after_statement(self, statement: str | None, rowcount: int = -1) -> None:
@@ -345,13 +346,6 @@ class MySQLBranch:
         if self._state is XAState.PREPARED:
             return await self._recovery.roll_back(self.xid, has_run=True)
         return await self._recovery.abandon(self.xid)
-
-    async def abort(self, reason: str) -> None:
-        """Roll back now for an application that needs its connection back, and vote no later."""
-        if not self.transaction.is_over:
-            aborted = TransactionAborted(reason, transaction_id=self.xid.transaction)
-            self._failure = self._explain(self._failure or aborted)
-            await self._roll_back_on_session()
 
     async def _roll_back_on_session(self) -> None:
         is_observed = True

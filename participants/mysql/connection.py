@@ -1,4 +1,4 @@
-"""Proxies for a pooled connection and its cursors, which work only while their branch is active."""
+"""Proxies for a connection and its cursors, which work only while their branch is active."""
 
 from __future__ import annotations
 
@@ -6,10 +6,8 @@ import re
 from collections.abc import AsyncIterator, Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
+from inspect import isawaitable
 from typing import Any, NoReturn, Self
-
-import aiomysql
-import pymysql
 
 from syncpoint.adapter import TransactionAborted, TransactionError, require_await
 
@@ -20,7 +18,6 @@ _LOCAL_METHODS = re.compile(  # these send nothing to the server
     r"get_\w+|escape\w*|set\w+putsizes|literal|mogrify|affected_rows|\w+_id|character_set_name"
 )
 _FETCH_METHODS = ("fetchone", "fetchmany", "fetchall", "scroll")
-_UNBUFFERED = (aiomysql.SSCursor, pymysql.cursors.SSCursor)
 
 
 class _ConnectionProxy:
@@ -56,7 +53,8 @@ class _CursorProxy:
         vars(self).update(connection=connection, _cursor=cursor)
 
     def __getattr__(self, name: str) -> Any:
-        if name in _FETCH_METHODS and not isinstance(self._cursor, _UNBUFFERED):
+        is_unbuffered = any(base.__name__.startswith("SS") for base in type(self._cursor).__mro__)
+        if name in _FETCH_METHODS and not is_unbuffered:
             return getattr(self._cursor, name)
         if name in (*_FETCH_METHODS, "nextset"):
             return partial(self._call, name, None)
@@ -96,10 +94,10 @@ class _CursorProxy:
 
 
 class MySQLConnection(_ConnectionProxy):
-    """An aiomysql connection in a transaction. Concurrent statements run one after another."""
+    """An asynchronous connection in a transaction. Concurrent statements run in turn."""
 
     def cursor(self, *classes: type) -> MySQLCursor:
-        """Return a cursor of the given aiomysql classes, to `await` or use with `async with`."""
+        """Return a cursor of the driver's given classes, to `await` or use with `async with`."""
         self._branch.ensure_active()
         return MySQLCursor(self, self._session.connection.cursor(*classes))
 
@@ -111,7 +109,7 @@ class MySQLConnection(_ConnectionProxy):
 
 
 class MySQLCursor(_CursorProxy):
-    """An aiomysql cursor in a transaction."""
+    """An asynchronous cursor in a transaction."""
 
     def _call(self, method: str, statement: str | None, *args: Any, **kwargs: Any) -> Any:
         branch, session = self.connection._branch, self.connection._session
@@ -134,7 +132,7 @@ class MySQLCursor(_CursorProxy):
         return self.__aenter__().__await__()
 
     async def __aenter__(self) -> Self:
-        if not isinstance(self._cursor, aiomysql.Cursor):
+        if isawaitable(self._cursor):  # aiomysql's, but not asyncmy's
             vars(self)["_cursor"] = await self._cursor
         return self
 
@@ -147,10 +145,10 @@ class MySQLCursor(_CursorProxy):
 
 
 class BlockingMySQLConnection(_ConnectionProxy):
-    """A PyMySQL connection in a transaction. Concurrent statements run one after another."""
+    """A synchronous connection in a transaction. Concurrent statements run in turn."""
 
     def cursor(self, cursor: type | None = None) -> BlockingMySQLCursor:
-        """Return a cursor of the given PyMySQL class."""
+        """Return a cursor of the driver's given class."""
         self._branch.ensure_active()
         return BlockingMySQLCursor(self, self._session.connection.cursor(cursor))
 
@@ -162,7 +160,7 @@ class BlockingMySQLConnection(_ConnectionProxy):
 
 
 class BlockingMySQLCursor(_CursorProxy):
-    """A PyMySQL cursor in a transaction."""
+    """A synchronous cursor in a transaction."""
 
     def _call(self, method: str, statement: str | None, *args: Any, **kwargs: Any) -> Any:
         branch, session = self.connection._branch, self.connection._session

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Sequence
 from functools import partial
 
 import pymysql
@@ -30,7 +31,6 @@ from .url import MySQLURL
 CONTROL_SESSIONS = 4
 """The sessions for recovery and KILL. They are separate, since branches may hold all others."""
 _CONTROL_SETUP = (OVERRIDE_DEFAULTS, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
-_DRIVER_DEFAULTS = ("SET autocommit = 0",)
 LOCATION = "@@hostname, @@port, @@datadir, database()"
 _IDENTITY = "SELECT identity FROM syncpoint_state LIMIT 1"  # whatever sql_select_limit is
 
@@ -38,9 +38,12 @@ _IDENTITY = "SELECT identity FROM syncpoint_state LIMIT 1"  # whatever sql_selec
 class MySQLDatabase:
     """The database of the participant `name`, from `open` until `close`."""
 
-    def __init__(self, name: str, url: MySQLURL, pool_size: int) -> None:
+    def __init__(self, name: str, url: MySQLURL, pool_size: int, level: str | None) -> None:
         self.name, self.url = name, url
-        self.pool = SessionPool(pool_size, partial(self._connect, _DRIVER_DEFAULTS))
+        setup = ["SET autocommit = 0"]  # as the drivers do by default
+        if level not in (None, "AUTOCOMMIT"):
+            setup.append(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
+        self.pool = SessionPool(pool_size, partial(self._connect, setup))
         self._control = SessionPool(CONTROL_SESSIONS, partial(self._connect, _CONTROL_SETUP))
         self.markers = MarkerTable(url.database, self.query)
         self.identity = self.schema = self.user = ""
@@ -102,7 +105,7 @@ class MySQLDatabase:
         rows = await self.query(NON_TRANSACTIONAL_TABLES)
         self.non_transactional_tables = [table for (table,) in rows]
 
-    async def _connect(self, setup: tuple[str, ...], blocking: bool) -> ServerSession:
+    async def _connect(self, setup: Sequence[str], blocking: bool) -> ServerSession:
         session: ServerSession
         try:
             if blocking:

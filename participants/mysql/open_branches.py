@@ -16,6 +16,7 @@ from syncpoint.adapter import (
     TransactionError,
 )
 
+from ..orm import is_from_package
 from .branch import READ_ONLY_TOKEN, MySQLBranch
 from .connection import BlockingMySQLConnection, MySQLConnection
 from .database import MySQLDatabase
@@ -48,9 +49,13 @@ class OpenBranches:
                 self.by_transaction[transaction] = self.by_id[xid.branch] = branch
             return self.by_transaction[transaction]
 
-    async def connect(self, transaction: Transaction) -> Any:
-        """Return the transaction's connection, which is a pooled one unless it has another."""
-        return (await self._begin(transaction)).connection
+    async def connect(self, transaction: Transaction, *, wraps_orm: bool = False) -> Any:
+        """Return the transaction's connection, which is a pooled one unless it has another.
+
+        With `wraps_orm`, an ORM's connection is returned in a proxy, as a pooled one is.
+        """
+        branch = await self._begin(transaction)
+        return branch.proxy if wraps_orm and branch.is_in_orm else branch.connection
 
     async def enlist(
         self, transaction: Transaction, connection: Any, fix: str = _DRIVER_FIX
@@ -78,7 +83,8 @@ class OpenBranches:
             if branch.connection is None and not transaction.is_over:
                 await branch.begin(own, fix)
                 proxy = BlockingMySQLConnection if transaction.blocking else MySQLConnection
-                branch.connection = proxy(branch) if own is None else own
+                branch.proxy = proxy(branch)
+                branch.connection = branch.proxy if own is None else own
             branch.ensure_active()
         return branch
 
@@ -98,8 +104,3 @@ class OpenBranches:
         self.by_id.pop(branch.xid.branch, None)
         self.by_transaction.pop(branch.transaction, None)
         branch.release(close=True)
-
-
-def is_from_package(value: object, *packages: str) -> bool:
-    """Check the packages of an object's classes, so that no optional package need be imported."""
-    return any(base.__module__.partition(".")[0] in packages for base in type(value).__mro__)

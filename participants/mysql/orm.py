@@ -6,6 +6,7 @@ transaction. They are inferred from its statements and from the session's counte
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections.abc import Sequence
 from contextlib import suppress
@@ -37,16 +38,41 @@ class MySQLORMDatabase:
     """The `SQLDatabase` of an open participant. Its `ORMBranch` is `MySQLBranch`."""
 
     dialects = ("mysql", "mariadb")
+    aborts_on_rollback = True
 
-    def __init__(self, branches: OpenBranches) -> None:
+    def __init__(self, branches: OpenBranches, engine: Any) -> None:
         self.participant, self._branches = branches.participant, branches
         self._database, self._name = branches.database, branches.database.name
+        self._engine = engine
+        self._engines: dict[tuple[str, str], Any] = {}
         self._commands: WeakKeyDictionary[Any, set[tuple[str, ...]]] = WeakKeyDictionary()
 
     def begin(self, transaction: Transaction, connection: Any, lock: Any = None) -> MySQLBranch:
         """Begin the transaction's branch on an idle connection, or return the one that it has."""
         driver = getattr(connection, "driver_connection", connection)
-        return run_coroutine(transaction, self._branches.enlist(transaction, driver, _FIX))
+        if isinstance(driver, _BorrowedConnection):
+            return driver.branch
+        branch = run_coroutine(transaction, self._branches.enlist(transaction, driver, _FIX))
+        branch.is_in_orm = True
+        return branch
+
+    def connect_borrowed(self, transaction: Transaction, lock: Any = None) -> Any:
+        """Return a SQLAlchemy `Connection` on the branch's pooled connection."""
+        from ..orm.sessions import connect_lent, create_borrowing_engine
+
+        pooled = run_coroutine(transaction, self._branches.connect(transaction))
+        branch = self._branches.by_transaction[transaction]
+        if pooled is not branch.proxy:
+            raise TransactionError(
+                f"a connection to {self._name} is enlisted, so session() cannot be used: "
+                "enlist a session instead"
+            )
+        url = "mysql+pymysql://" if transaction.blocking else "mysql+aiomysql://"
+        if (key := (url, pooled.get_server_info())) not in self._engines:  # a dialect remembers it
+            self._engines[key] = create_borrowing_engine(
+                url, blocking=transaction.blocking, like=self._engine
+            )
+        return connect_lent(self._engines[key], _BorrowedConnection(branch))
 
     def find_connection(self, transaction: Transaction) -> Any:
         """Return the driver's connection on which the branch has begun, or None."""
@@ -121,3 +147,22 @@ class MySQLORMDatabase:
             if changed.isdisjoint(("Com_commit", "Com_rollback", "Com_xa_start")):
                 return bool(changed)
         return None
+
+
+class _BorrowedConnection:
+    """A pooled connection for SQLAlchemy, which sets up, resets and closes its connections."""
+
+    def __init__(self, branch: MySQLBranch) -> None:
+        self.branch, self.borrowed = branch, type(branch.proxy)(branch, found_rows=True)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.borrowed, name)
+
+    def character_set_name(self) -> None:
+        """Return nothing, so that SQLAlchemy does not send SET NAMES in each transaction."""
+
+    def rollback(self) -> Any:
+        """Do nothing: the branch does this."""
+        return None if self.branch.transaction.blocking else asyncio.sleep(0)
+
+    commit = ensure_closed = rollback

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -34,12 +34,12 @@ from syncpoint.adapter import (
     requires_extra,
 )
 
-from ..orm import enlist_django, unenlisted
+from ..orm import check_flush_option, enlist_django, is_from_package, unenlisted
 from ..orm.interface import SQLDatabase
 from .check import check_database, format_user_sql
 from .connection import BlockingMySQLConnection, MySQLConnection
 from .database import MySQLDatabase
-from .open_branches import OpenBranches, is_from_package
+from .open_branches import OpenBranches
 from .orm import MySQLORMDatabase
 from .schema import MySQLSchema
 from .url import MySQLURL
@@ -48,6 +48,8 @@ if TYPE_CHECKING:
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
     from sqlalchemy.orm import Session
+
+    from ..orm.sessions import SQLAlchemyIntegration
 
 logger = logging.getLogger("syncpoint.mysql")
 
@@ -78,13 +80,20 @@ class MySQL:
             pydantic `MySQLDsn` or `SecretStr`, or a SQLAlchemy engine.
         pool_size: Maximum number of transactions that use this database concurrently. Up to four
             more connections are used for recovery.
+        auto_enlist: Make every session and connection of the engine join the transaction in which
+            it is used, as if enlisted with `flush_on_commit`.
 
     Raises:
         ConfigurationError: An argument is invalid.
     """
 
     def __init__(
-        self, name: str, url: URLSource | Engine | AsyncEngine, *, pool_size: int = 20
+        self,
+        name: str,
+        url: URLSource | Engine | AsyncEngine,
+        *,
+        pool_size: int = 20,
+        auto_enlist: bool = False,
     ) -> None:
         self._name = check_name(name)
         self._engine: Any = url if hasattr(url, "dialect") else None
@@ -93,6 +102,9 @@ class MySQL:
         self._database: MySQLDatabase | None = None
         self._django: Any = None
         """The `DjangoAlias`, if `syncpoint.django` created the participant."""
+        self._sqlalchemy: SQLAlchemyIntegration | None = None
+        if self._engine is not None or auto_enlist:
+            self._load_sqlalchemy(auto_enlist=auto_enlist)
         self.blocking = BlockingMySQL(self)
         """The synchronous API."""
 
@@ -112,10 +124,10 @@ class MySQL:
     # The application's interface.
 
     def connection(self, *, lock: None = None) -> EnlistmentHandle[MySQLConnection]:
-        """Return the current transaction's aiomysql connection to this database.
+        """Return the current transaction's connection to this database.
 
-        The first call enlists the database. Later calls return the same connection, or the one
-        that was given to `enlist`.
+        It comes from the participant's `AsyncEngine`, or else is one of aiomysql. The first call
+        enlists the database. Later calls return the same connection, or the one given to `enlist`.
 
         Args:
             lock: Not supported. The commit checks the locks under which the transaction began.
@@ -130,17 +142,19 @@ class MySQL:
         """
         method = f"{self._name}.connection()"
         branches, transaction = self._begin_call(method, lock)
-        return create_handle(transaction, method, partial(branches.connect, transaction))
+
+        async def connect() -> Any:
+            if uses_engine := self._check_engine(transaction):
+                await _run_in_greenlet(self._load_sqlalchemy().connect, transaction)
+            return await branches.connect(transaction, wraps_orm=uses_engine)
+
+        return create_handle(transaction, method, connect)
 
     def session(self, *, lock: None = None) -> EnlistmentHandle[AsyncSession]:
         """Return the current transaction's SQLAlchemy session, which is flushed before the commit.
 
-        If the participant was given an `AsyncEngine`, the session comes from that engine.
-        Otherwise it uses the same connection as `connection`.
-
-        `before_commit` listeners run before the vote, and `after_commit` listeners after the
-        commit. Objects stay readable afterwards, and expire when the session next uses the
-        database.
+        It uses the same connection as `connection`. `before_commit` listeners run before the
+        vote, and `after_commit` listeners after the commit. Objects stay readable afterwards.
 
         Args:
             lock: Not supported.
@@ -153,16 +167,14 @@ class MySQL:
             TransactionError: As for `connection`, or the transaction has another connection.
         """
         method = f"{self._name}.session()"
-        branches, transaction = self._begin_call(method, lock)
-        with requires_extra("sqlalchemy"):
-            from sqlalchemy.util import greenlet_spawn
-
-            from .sqlalchemy_orm import get_session
-
-        acquire = partial(greenlet_spawn, get_session, branches, transaction, self._engine)
+        _, transaction = self._begin_call(method, lock)
+        self._check_engine(transaction)
+        acquire = partial(_run_in_greenlet, self._load_sqlalchemy().session, transaction)
         return create_handle(transaction, method, acquire)
 
-    def enlist(self, connection: Any, *, lock: None = None) -> Coroutine[Any, Any, None]:
+    def enlist(
+        self, connection: Any, *, lock: None = None, flush_on_commit: bool = False
+    ) -> Coroutine[Any, Any, None]:
         """Enlist a caller-owned connection or session in the current transaction.
 
         It becomes the transaction's only connection to this database. When the transaction ends,
@@ -170,8 +182,10 @@ class MySQL:
 
         Args:
             connection: A connection of aiomysql or asyncmy, or a SQLAlchemy `AsyncSession` or
-                `AsyncConnection` on one of them, with no open transaction.
+                `AsyncConnection` on one of them, which may have read. A driver's
+                connection must have no open transaction.
             lock: Not supported.
+            flush_on_commit: Make SQLAlchemy's `commit()` flush instead of raising an error.
 
         Returns:
             A coroutine, which must be awaited.
@@ -179,18 +193,16 @@ class MySQL:
         Raises:
             TransactionError: The transaction already has another connection to this database.
             ConfigurationError: The connection has the wrong type, server, database or user, or is
-                in a transaction.
+                in a transaction that has written or holds locks.
         """
         method = f"{self._name}.enlist()"
         branches, transaction = self._begin_call(method, lock)
+        check_flush_option(connection, flush_on_commit)
 
         async def enlist() -> None:
             if is_from_package(connection, "sqlalchemy"):
-                from sqlalchemy.util import greenlet_spawn
-
-                from . import sqlalchemy_orm as orm
-
-                await greenlet_spawn(orm.enlist, branches, transaction, connection)
+                call = partial(self._load_sqlalchemy().enlist, flush_on_commit=flush_on_commit)
+                await _run_in_greenlet(call, transaction, connection)
             else:
                 await branches.enlist(transaction, connection)
 
@@ -207,6 +219,24 @@ class MySQL:
         transaction = require_transaction(method, blocking=blocking)
         return self._require_open(), transaction
 
+    def _load_sqlalchemy(self, *, auto_enlist: bool = False) -> SQLAlchemyIntegration:
+        if self._sqlalchemy is None:
+            with requires_extra("sqlalchemy"):
+                from ..orm.sessions import SQLAlchemyIntegration
+
+            self._sqlalchemy = SQLAlchemyIntegration(
+                self._name, self._sql_database, self._engine, auto_enlist=auto_enlist
+            )
+        return self._sqlalchemy
+
+    def _check_engine(self, transaction: Transaction) -> bool:
+        """Return True if the transaction uses the engine; raise if it must but cannot."""
+        if self._sqlalchemy is None or self._sqlalchemy.uses_engine(transaction):
+            return self._sqlalchemy is not None
+        if transaction not in self._branches.by_transaction:
+            self._sqlalchemy.require_no_checkout_listeners("a driver of the function's kind")
+        return False
+
     def _sql_database(self) -> SQLDatabase:
         self._require_open()
         return self._orm_database
@@ -222,7 +252,12 @@ class MySQL:
         await self.close()
         if self._django is not None:
             self._url = MySQLURL.parse(self._name, self._django.read_url())
-        database = MySQLDatabase(self._name, self._url, self._pool_size)
+        level = None  # for functions that cannot use the engine, since its API is the other one
+        if self._engine is not None:
+            from ..orm.sessions import get_modes
+
+            level = get_modes(self._engine).get("isolation_level")
+        database = MySQLDatabase(self._name, self._url, self._pool_size, level)
         try:
             await database.open(may_create=not binding.is_check)
         except BaseException:
@@ -230,7 +265,7 @@ class MySQL:
             raise
         self._database, self._log = database, binding.log
         self._branches = OpenBranches(self, database)
-        self._orm_database = MySQLORMDatabase(self._branches)
+        self._orm_database = MySQLORMDatabase(self._branches, self._engine)
         unenlisted.watch(self._orm_database, self._engine)
         self._housekeeping = asyncio.create_task(self._run_housekeeping(database, binding))
         return f"mysql:{database.identity}/{database.schema}"
@@ -321,39 +356,47 @@ class BlockingMySQL:
         self._participant = participant
 
     def connection(self, *, lock: None = None) -> BlockingMySQLConnection:
-        """Return the current transaction's PyMySQL connection; see `MySQL.connection`."""
+        """Return the current transaction's connection, of the `Engine` or else of PyMySQL."""
         branches, transaction = self._begin_call("connection", lock)
         django = self._participant._django
+        if uses_engine := self._participant._check_engine(transaction):
+            self._participant._load_sqlalchemy().connect(transaction)
+        connect = partial(branches.connect, transaction, wraps_orm=uses_engine)
         connection: BlockingMySQLConnection = (
-            django.join() if django else transaction.run(branches.connect(transaction))
+            django.join() if django else transaction.run(connect())
         )
         return connection
 
     def session(self, *, lock: None = None) -> Session:
         """Return the current transaction's SQLAlchemy `Session`; see `MySQL.session`."""
-        branches, transaction = self._begin_call("session", lock)
-        with requires_extra("sqlalchemy"):
-            from .sqlalchemy_orm import get_session
-
-        session: Session = get_session(branches, transaction, self._participant._engine)
+        _, transaction = self._begin_call("session", lock)
+        self._participant._check_engine(transaction)
+        session: Session = self._participant._load_sqlalchemy().session(transaction)
         return session
 
-    def enlist(self, connection: Any, *, lock: None = None) -> None:
+    def enlist(self, connection: Any, *, lock: None = None, flush_on_commit: bool = False) -> None:
         """Enlist a caller-owned connection; see `MySQL.enlist`, also for the errors.
 
         Args:
             connection: A connection of PyMySQL or mysqlclient, a SQLAlchemy `Session` or
-                `Connection`, or `django.db.connection`, with no open transaction.
+                `Connection`, or `django.db.connection`.
             lock: Not supported.
+            flush_on_commit: Make SQLAlchemy's `commit()` flush instead of raising an error.
         """
         branches, transaction = self._begin_call("enlist", lock)
+        check_flush_option(connection, flush_on_commit)
         if is_from_package(connection, "sqlalchemy"):
-            from . import sqlalchemy_orm as orm
-
-            orm.enlist(branches, transaction, connection)
+            sqlalchemy = self._participant._load_sqlalchemy()
+            sqlalchemy.enlist(transaction, connection, flush_on_commit=flush_on_commit)
         elif not enlist_django(self._participant, transaction, connection):
             transaction.run(branches.enlist(transaction, connection))
 
     def _begin_call(self, name: str, lock: object) -> tuple[OpenBranches, Transaction]:
         method = f"{self._participant.name}.blocking.{name}()"
         return self._participant._begin_call(method, lock, blocking=True)
+
+
+async def _run_in_greenlet(function: Callable[..., Any], *args: object) -> Any:
+    from sqlalchemy.util import greenlet_spawn
+
+    return await greenlet_spawn(function, *args)

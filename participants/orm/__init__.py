@@ -5,6 +5,8 @@ from __future__ import annotations
 import sys
 from typing import Any
 
+from syncpoint.adapter import ConfigurationError
+
 
 def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = None) -> bool:
     """Enlist a connection of Django or its driver's connection. Return False for other objects."""
@@ -13,3 +15,17 @@ def enlist_django(participant: Any, transaction: Any, given: Any, lock: Any = No
     from .django import enlist
 
     return enlist(participant, transaction, given, lock)
+
+
+def is_from_package(value: object, *packages: str) -> bool:
+    """Check the packages of an object's classes, so that no optional package need be imported."""
+    return any(base.__module__.partition(".")[0] in packages for base in type(value).__mro__)
+
+
+def check_flush_option(candidate: object, flush_on_commit: bool) -> None:
+    """Raise `ConfigurationError` if `flush_on_commit` is set for a driver's own connection."""
+    if flush_on_commit and not is_from_package(candidate, "sqlalchemy"):
+        raise ConfigurationError(
+            "flush_on_commit needs a session or connection of SQLAlchemy, not a "
+            f"{type(candidate).__name__}: omit it, and remove the calls of commit()"
+        )

@@ -123,6 +123,7 @@ class Guard:
         self.transaction, self._scope = scope.transaction, scope
         self.flush_on_commit = self.is_automatic = self.wants_close = self.is_over = False
         self._target, self._subject = target, type(target).__name__
+        self.shared: SharedConnection
         self._undo = ExitStack()
         self.override(target, commit=self.commit, rollback=self._roll_back, close=self._close_later)
         guards[target] = self
@@ -151,12 +152,28 @@ class Guard:
         )
 
     def _roll_back(self) -> None:
-        if not self.flush_on_commit:
+        if self.flush_on_commit:
+            self.abort()
+        elif not self._abort_branch():
             refuse("rollback", self._subject)
-        self.abort()
 
     def _close_later(self) -> None:
         self.wants_close = True
+        if not self.flush_on_commit:
+            self._abort_branch()
+
+    def _abort_branch(self) -> bool:
+        """Abort and reject later statements, if the database has `aborts_on_rollback`."""
+        if not self.shared.database.aborts_on_rollback:
+            return False
+        reason = (
+            f"the {self._subject} of {self.shared.database.participant.name} was rolled back or "
+            "closed inside the transaction: put its block around the function, or use auto_enlist"
+        )
+        doom(self.transaction, reason, sys.exc_info()[1] or self.shared.last_error)
+        if self.shared.branch is not None:
+            self.shared.branch.note_error(TransactionAborted(reason))
+        return True
 
     def end(self, is_committed: bool) -> None:
         """Apply the outcome to SQLAlchemy's state, and restore the object."""
@@ -385,6 +402,7 @@ class SessionGuard(Guard):
     def bind_to(self, connection: Connection) -> None:
         """Run all of the session's statements on one connection."""
         get_bind = self.session.get_bind
+        self.shared = guards[connection].shared
 
         def get_connection(*args: Any, **options: Any) -> Connection:
             engine: Engine = get_bind(*args, **options).engine
@@ -435,7 +453,7 @@ class SessionGuard(Guard):
         """With `auto_enlist`, release the objects now, so that the next session can take them."""
         session = self.session
         if not self.is_automatic:
-            self.wants_close = True
+            super()._close_later()
             return
         try:
             if session.is_active:

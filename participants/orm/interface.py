@@ -48,6 +48,8 @@ class SQLDatabase(Protocol):
     participant: Participant
     dialects: Collection[str]
     """The names of SQLAlchemy's dialects and Django's vendors for this kind of server."""
+    aborts_on_rollback: bool
+    """True if SQLAlchemy's `rollback()` and `close()` abort, even without `flush_on_commit`."""
 
     def begin(self, transaction: Transaction, connection: Any, lock: Any = None) -> ORMBranch:
         """Begin the transaction's branch on an idle connection, or return the one that it has.

@@ -89,7 +89,7 @@ class SQLAlchemyIntegration:
             problem = "auto_enlist needs an engine: give one for the url" if auto_enlist else ""
         elif self.engine is engine and engine.dialect.is_async:
             problem = "it is the inner engine of an AsyncEngine: give the AsyncEngine itself"
-        elif is_autocommit(self.engine):
+        elif _cannot_roll_back(self.engine):
             problem = (
                 "its engine has isolation level AUTOCOMMIT, so that nothing could be rolled back: "
                 "remove the level, or set it only where it is needed"
@@ -270,6 +270,10 @@ class SQLAlchemyIntegration:
                     each.allow_commit(True)
 
 
+def _cannot_roll_back(bind: Engine | Connection) -> bool:
+    return bind.dialect.name == "postgresql" and is_autocommit(bind)  # XA START suspends it
+
+
 def _check_out(engine: Engine, transaction: Transaction) -> Connection:
     transaction.has_external_connection = True
     with lend_slot(transaction):  # the pool may be held by those who wait for a slot
@@ -373,9 +377,11 @@ def _get_bind(target: Session | Connection, dialects: Collection[str]) -> Engine
             f"the {name} cannot be enlisted: its engine is on {bind.dialect.name}. Enlist it with "
             "the participant of its own database"
         )
-    if isinstance(bind, Connection) and (bind.closed or bind.invalidated):
+    if isinstance(bind, Connection) and (
+        bind.closed or (bind.invalidated and bind.in_transaction())
+    ):
         raise ConfigurationError(f"the connection of the {name} is closed: make a new one")
-    if is_autocommit(bind):
+    if _cannot_roll_back(bind):
         raise ConfigurationError(
             f"the {name} has isolation level AUTOCOMMIT, so that nothing could be rolled back: "
             "enlist one without"

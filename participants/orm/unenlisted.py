@@ -43,11 +43,12 @@ _WRITES = re.compile(
 
 _WRITES_NOTHING = re.compile(
     rf"{_START}(?:(?:SET|RESET|SHOW|LOCK|SAVEPOINT|RELEASE|ROLLBACK)\b[^;]*"
+    r"|SELECT\b[^;]*?(?:FOUND_ROWS\b|\bROW_COUNT\s*\()[^;]*"
     r"|SELECT\s+nextval\s*\([^();]*\)\s*);?\s*",
     re.IGNORECASE | re.DOTALL,
 )
 """Statements that need no check on the server. A query before SET TRANSACTION would make that fail,
-and `nextval` is never rolled back anyway.
+or change MySQL's counts of the previous statement, and `nextval` is never rolled back anyway.
 """
 
 MAX_CACHED_READS = 1000
@@ -180,7 +181,8 @@ def _after_execute(
     if not _pending_checks or execution is None:
         return
     bypassed = _pending_checks.pop(execution, None)
-    if bypassed is None:
+    is_streaming = not 0 <= cursor.rowcount < 2**63 and connection.dialect.name != "postgresql"
+    if bypassed is None or is_streaming:  # a query would discard the rows that remain
         return
     has_written = _has_written(bypassed, connection)
     if has_written:

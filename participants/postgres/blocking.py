@@ -13,9 +13,8 @@ import psycopg
 
 from syncpoint.coordinator.transaction.context import required
 
-from ..orm import enlist_django
+from ..orm import check_flush_option, enlist_django
 from .fencing import fenced_blocking
-from .orm.database import check_flush_option
 
 if TYPE_CHECKING:
     from sqlalchemy.orm import Session

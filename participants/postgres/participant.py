@@ -46,7 +46,7 @@ from syncpoint.coordinator.transaction.enlistment_handle import EnlistmentHandle
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.urls.sources import URLSource
 
-from ..orm import unenlisted
+from ..orm import check_flush_option, unenlisted
 from .barriers import PostgreSQLBarriers
 from .blocking import BlockingPostgreSQL
 from .connection.capacity import ColocatedDatabases
@@ -59,7 +59,7 @@ from .connection.server_connection import Configure
 from .diagnostics.check import build_schema, check_database, role_sql
 from .diagnostics.lock_waits import find_blocked_by_running, find_blocked_sessions
 from .fencing import PostgresFences, fenced
-from .orm.database import PostgresDatabase, check_flush_option
+from .orm.database import PostgresDatabase
 from .resource_manager import PostgresResourceManager
 from .sql.incarnations import are_different_servers
 from .sql.responses import DatabaseUnavailable

@@ -79,6 +79,7 @@ class PostgresDatabase(PostgresInspector):
     """
 
     dialects = ("postgresql",)
+    aborts_on_rollback = False
 
     def __init__(
         self, participant: PostgreSQL, factory: ConnectionFactory, *, auto_enlist: bool
@@ -404,15 +405,6 @@ class PostgresDatabase(PostgresInspector):
             return self.get_connection(transaction, None)
         session = transaction.run(self._enlist_driver(transaction, entry.driver, None))
         return BlockingDriverExecutor(session, transaction)
-
-
-def check_flush_option(candidate: object, flush_on_commit: bool) -> None:
-    """Raise `ConfigurationError` if `flush_on_commit` is set for a driver's own connection."""
-    if flush_on_commit and not is_sqlalchemy_object(candidate):
-        raise ConfigurationError(
-            "flush_on_commit needs a session or connection of SQLAlchemy, not a "
-            f"{type(candidate).__name__}: omit it, and remove the calls of commit()"
-        )
 
 
 class _BorrowedConnection:
