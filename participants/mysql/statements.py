@@ -29,7 +29,7 @@ _LITERAL_OR_COMMENT = re.compile(
 _SAVEPOINT = re.compile(r"\s*(SAVEPOINT|RELEASE|ROLLBACK\s+TO)\b[^;]*?([\w$]+)`?\s*", re.I)
 _READ = re.compile(
     r"[\s(]*(?:SELECT|WITH(?!.*\b(?:UPDATE|DELETE)\b)|SHOW|DESCRIBE|DO|BEGIN\s*$"
-    r"|SET(?!\s+STATEMENT|.*(?:TRANSACTION|ISOLATION|\bSELECT\b)))\b[^;]*;?\s*",
+    r"|SET(?!\s+STATEMENT))\b[^;]*;?\s*",
     re.I | re.S,
 )
 _UPDATE = re.compile(r"[\s(]*(?:WITH\b.*?\)\s*)?UPDATE\b", re.I | re.S)
@@ -110,6 +110,8 @@ def find_effect(history: Sequence[tuple[str, object]] | None) -> str:
             (savepoints.add if match[1].upper() == "SAVEPOINT" else savepoints.discard)(match[2])
         elif _LOCKS.search(code):
             return "holds row locks"
+        elif re.match(r"\s*SET\b.*(?:TRANSACTION|ISOLATION)", code, re.I | re.S):
+            return "has changed its isolation level or access mode"
         elif not _READ.fullmatch(code):
             return f"may have written, by {' '.join(code.split()[:1]).upper()}"
     return "has a savepoint" if savepoints else "" if history else "has run unknown statements"

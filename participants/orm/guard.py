@@ -162,11 +162,11 @@ class Guard:
         if not self.flush_on_commit:
             self._abort_branch()
 
-    def _abort_branch(self) -> bool:
+    def _abort_branch(self, reason: str = "") -> bool:
         """Abort and reject later statements, if the database has `aborts_on_rollback`."""
         if not self.shared.database.aborts_on_rollback:
             return False
-        reason = (
+        reason = reason or (
             f"the {self._subject} of {self.shared.database.participant.name} was rolled back or "
             "closed inside the transaction: put its block around the function, or use auto_enlist"
         )
@@ -407,10 +407,12 @@ class SessionGuard(Guard):
         def get_connection(*args: Any, **options: Any) -> Connection:
             engine: Engine = get_bind(*args, **options).engine
             if engine.dialect is not connection.dialect:
-                raise TransactionError(
+                reason = (
                     f"the session was led to {engine.url.render_as_string()}, which is not the "
                     "database of its branch: use one session for each participant"
                 )
+                self._abort_branch(reason)
+                raise TransactionError(reason)
             return connection
 
         self.override(self.session, get_bind=get_connection)

@@ -145,7 +145,10 @@ def case_on_commit_runs_only_after_commit() -> None:
 
 
 def case_query_before_enlist_gets_the_fix() -> None:
-    with pytest.raises(ConfigurationError, match="before its first statement"), transaction.atomic():
+    with (
+        pytest.raises(ConfigurationError, match="before its first statement"),
+        transaction.atomic(),
+    ):
         Account.objects.count()
         run()
     assert_aborted_and_reusable()

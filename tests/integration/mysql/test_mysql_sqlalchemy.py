@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -300,12 +301,56 @@ async def test_closing_session_inside_function_aborts(app: App) -> None:
     await app.assert_aborted_and_reusable()
 
 
-@enlisted_sessions
-async def test_session_that_has_begun_gets_the_fix(app: App) -> None:
-    await app.outside(lambda session: session.execute(text(BALANCE)))
-    with pytest.raises(ConfigurationError, match=r"in a transaction.*commit\(\).*only read"):
-        await app.run(withdraw)
-    await app.call(app.target.commit)
+@for_each(ENLISTED_SESSIONS + CONNECTIONS, "session-aiomysql", "connection-pymysql")
+async def test_enlist_after_read_starts_from_current_rows(app: App) -> None:
+    app.mysql.query("CREATE VIEW rich AS SELECT id FROM account WHERE balance > 50")
+
+    def read(target: Any) -> None:
+        target.execute(text("SET @tenant = 7"))
+        with target.begin_nested():
+            target.execute(text("SELECT id, 'FOR UPDATE', count(*) FROM rich GROUP BY id"))
+
+    def change(target: Any) -> Any:
+        withdraw(target)
+        return target.execute(text("SELECT @tenant, count(*) FROM entry")).one()
+
+    await app.outside(read)
+    app.mysql.query("INSERT INTO entry (note) VALUES ('after the snapshot')")
+    assert await app.run(change) == (7, 1)
+    app.assert_settled(MOVED)
+
+
+@for_each(ENLISTED_SESSIONS + CONNECTIONS, "session-asyncmy")
+async def test_enlist_after_more_than_a_read_leaves_transaction_open(app: App) -> None:
+    app.mysql.query(
+        "CREATE FUNCTION audit() RETURNS int DETERMINISTIC "
+        "BEGIN INSERT INTO entry (note) VALUES ('audited'); RETURN 1; END"
+    )
+    app.mysql.query("CREATE VIEW audited AS SELECT audit() AS one")
+    app.mysql.query("CREATE VIEW outer_view AS SELECT one FROM audited")
+    reasons = {
+        WITHDRAW: "may have written, by UPDATE",
+        f"{BALANCE} FOR UPDATE": "holds row locks",
+        f"{BALANCE} /*! LOCK IN SHARE MODE */": "holds row locks",
+        f"SAVEPOINT mine; {BALANCE}": "has a savepoint",
+        "SELECT Audit ()": "function or view audit",
+        "SELECT * FROM `outer_view`": "function or view audited",
+        f"SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; {BALANCE}": "changed its isolation",
+        f"SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE; COMMIT; {BALANCE}": "SERIALIZABLE",
+    }
+
+    def run_all(target: Any, script: str) -> None:
+        for sql in script.split("; "):
+            target.commit() if sql == "COMMIT" else target.execute(text(sql))
+
+    for script, reason in reasons.items():
+        await app.outside(partial(run_all, script=script))
+        with pytest.raises(ConfigurationError, match=reason):
+            await app.run(withdraw)
+        with pytest.raises(DBAPIError, match="in progress"):
+            await app.outside(partial(run_all, script="SET TRANSACTION READ ONLY"))
+        await app.call(app.target.rollback)
+    assert app.mysql.query("SELECT * FROM entry") == []
     await app.assert_aborted_and_reusable()
 
 
@@ -352,9 +397,7 @@ async def test_session_reflects_the_database_of_its_participant(
 async def test_enlist_takes_scoped_session_and_rejects_other_api(app: App) -> None:
     session = app.target
     async with app.coordinator.transaction():
-        with pytest.raises(
-            ConfigurationError, match=r"cannot enlist this Session.*blocking\.enlist"
-        ):
+        with pytest.raises(ConfigurationError, match=r"Session is synchronous.*blocking\.enlist"):
             await app.old.enlist(session)
     app.target = scoped_session(lambda: session, scopefunc=lambda: 1)
     await app.assert_aborted_and_reusable()
@@ -403,7 +446,7 @@ async def test_begin_block_works_around_function_and_is_refused_inside(app: App)
             enlisted(target)
 
     for begin in (app.engine.begin, sessionmaker(app.engine).begin):
-        with pytest.raises(TransactionError, match=r"commit\(\) was called"):
+        with pytest.raises(TransactionError, match=r"commit\(\).*remove the call"):
             await asyncio.to_thread(app.coordinator.transactional(in_block), begin)
         await asyncio.to_thread(in_block, begin)
     app.assert_settled((40, 100))

@@ -1,0 +1,169 @@
+"""A MySQL participant with a SQLAlchemy engine: its connections, and work that is not enlisted."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import asynccontextmanager
+
+import pytest
+from sqlalchemy import NullPool, create_engine, event, text
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engine
+from sqlalchemy.orm import Session
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from syncpoint import ConfigurationError, Coordinator, Settings, TransactionError
+from syncpoint.mysql import MySQL
+from tests.support.marks import long_except
+from tests.support.participants.mysql.clients import BLOCKING_DRIVERS, DEBIT, balance, execute
+
+DRIVERS = (*BLOCKING_DRIVERS, "aiomysql", "asyncmy")
+drivers = pytest.mark.parametrize("driver", long_except(DRIVERS, "pymysql", "asyncmy"))
+LEVEL = "SHOW VARIABLES LIKE 't%_isolation'"
+
+
+class Shop:
+    """Runs synchronous bodies in a transaction; for an asynchronous engine, in a greenlet."""
+
+    def __init__(self, engine, **options):
+        self.is_async = engine.dialect.is_async
+        self.engine = getattr(engine, "sync_engine", engine)
+        self.stock = MySQL("stock", options.pop("url", engine), **options)
+        settings = Settings(unenlisted_work="refuse")
+        self.coordinator = Coordinator(
+            "memory:", cluster="shop", participants=[self.stock], settings=settings
+        )
+
+    async def run(self, body):
+        if not self.is_async:
+            return await asyncio.to_thread(self.coordinator.transactional(body))
+        async with self.coordinator.transaction():
+            return await greenlet_spawn(body)
+
+    def query(self, method, statement):
+        """Run a statement on the result of the participant's `connection` or `session`."""
+        if method == "session" and self.is_async:
+            return await_only(await_only(self.stock.session()).execute(text(statement))).all()
+        if method == "session":
+            return self.stock.blocking.session().execute(text(statement)).all()
+        if self.is_async:
+            return await_only(execute(await_only(self.stock.connection()), statement))
+        with self.stock.blocking.connection() as connection, connection.cursor() as cursor:
+            cursor.execute(statement)
+            return list(cursor)
+
+
+@asynccontextmanager
+async def open_shop(database, driver, engine_options=(), **options):
+    create = create_engine if driver in BLOCKING_DRIVERS else create_async_engine
+    shop = Shop(create(database.engine_url(driver), **dict(engine_options)), **options)
+    try:
+        async with shop.coordinator:
+            yield shop
+        assert shop.engine.pool.checkedout() == 0
+    finally:
+        await greenlet_spawn(shop.engine.dispose)
+
+
+@drivers
+async def test_connection_and_session_share_a_connection_of_the_engine(mysql_database, driver):
+    tenants = iter(range(9))
+
+    def set_tenant(connection, *_):
+        cursor = connection.cursor()
+        cursor.execute(f"SET @tenant = {next(tenants)}")
+        cursor.close()
+
+    def read(first, second):
+        assert shop.query(first, LEVEL)[0][1] == "SERIALIZABLE"
+        shop.query("connection", DEBIT)
+        state = "SELECT @tenant, min(balance) FROM account"
+        assert shop.query(first, state) == shop.query(second, state)
+        return shop.query(first, state)
+
+    async with open_shop(mysql_database, driver, {"isolation_level": "SERIALIZABLE"}) as shop:
+        event.listen(shop.engine, "checkout", set_tenant)
+        assert await shop.run(lambda: read("connection", "session")) == [(0, 90)]
+        assert await shop.run(lambda: read("session", "connection")) == [(1, 80)]
+    assert balance(mysql_database) == 80
+
+
+async def test_function_of_other_api_keeps_level_and_refuses_listeners(mysql_database):
+    async with open_shop(mysql_database, "asyncmy", {"isolation_level": "SERIALIZABLE"}) as shop:
+        shop.is_async = False
+        assert (await shop.run(lambda: shop.query("session", LEVEL)))[0][1] == "SERIALIZABLE"
+        event.listen(shop.engine, "checkout", print)
+        for method in ("connection", "session"):
+            with pytest.raises(ConfigurationError, match="`checkout` listeners"):
+                await shop.run(lambda method=method: shop.query(method, LEVEL))
+
+
+@drivers
+@pytest.mark.parametrize("level", ["READ COMMITTED", "AUTOCOMMIT"])
+async def test_flush_on_commit_leaves_the_outcome_to_the_transaction(mysql_database, driver, level):
+    def debit(error=None):
+        if shop.is_async:
+            session = AsyncSession(AsyncEngine(shop.engine))
+            await_only(shop.stock.enlist(session, flush_on_commit=True))
+            session = session.sync_session
+        else:
+            shop.stock.blocking.enlist(session := Session(shop.engine), flush_on_commit=True)
+        with session, session.begin():
+            session.execute(text(DEBIT))
+        if error:
+            raise error
+
+    async with open_shop(mysql_database, driver, {"isolation_level": level}) as shop:
+        with pytest.raises(KeyError):
+            await shop.run(lambda: debit(KeyError))
+        await shop.run(debit)
+    assert balance(mysql_database) == 90
+
+
+@drivers
+async def test_auto_enlist_joins_every_user_of_the_engine(mysql_database, driver):
+    def debit(error=None):
+        with Session(shop.engine) as session:
+            session.execute(text(DEBIT))
+            session.commit()
+        with shop.engine.begin() as connection:
+            connection.execute(text(DEBIT))
+        shop.query("connection", DEBIT)
+        assert shop.query("session", "SELECT min(balance) FROM account") == [(70,)]
+        if error:
+            raise error
+
+    options = {"pool_size": 1, "max_overflow": 0}
+    async with open_shop(mysql_database, driver, options, auto_enlist=True) as shop:
+        with pytest.raises(KeyError):
+            await shop.run(lambda: debit(KeyError))
+        await shop.run(debit)
+    assert balance(mysql_database) == 70
+
+
+@drivers
+async def test_unenlisted_write_is_refused_but_read_is_not(
+    mysql_database, second_mysql_database, driver
+):
+    mysql_database.query(
+        f"CREATE FUNCTION pay() RETURNS int DETERMINISTIC BEGIN {DEBIT}; RETURN 1; END"
+    )
+
+    def run_outside(engine, *statements, **options):
+        with engine.begin() as connection:
+            results = [connection.execute(text(s), execution_options=options) for s in statements]
+            return results[-1].returns_rows and results[-1].all()
+
+    other = create_engine(second_mysql_database.engine_url("pymysql"), poolclass=NullPool)
+    url = mysql_database.url.replace("127.0.0.1", "localhost")
+    async with open_shop(mysql_database, driver, url=url) as shop:
+        grouped = "SELECT balance + 1 AS next FROM account GROUP BY next"
+        assert await shop.run(lambda: run_outside(shop.engine, grouped)) == [(101,)]
+        every = "SELECT id FROM account"
+        assert (
+            len(await shop.run(lambda: run_outside(shop.engine, every, stream_results=True))) == 2
+        )
+        await shop.run(lambda: run_outside(other, DEBIT))
+        for statement in (DEBIT, "SELECT pay()"):
+            with pytest.raises(TransactionError, match="writes to stock outside"):
+                await shop.run(lambda sql=statement: run_outside(shop.engine, sql))
+    assert (balance(mysql_database), balance(second_mysql_database)) == (100, 90)
