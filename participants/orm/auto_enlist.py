@@ -299,7 +299,7 @@ def join_session(
     _checkpoints.update(dict.fromkeys(connections, checkpoint))
     if candidate.is_async and session.identity_map:
         checkpoint.save_objects()
-        if (before_retry := found[0].hooks.before_retry) is not None:
+        if (before_retry := cast(Any, found[0]).hooks.before_retry) is not None:
             before_retry.append(partial(scope.run, _reload, session))
     resume_block = sqlalchemy_compat.suspend_ended_block(session)
 

@@ -29,6 +29,11 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Dialect, Engine
     from sqlalchemy.orm import InstanceState, Session
 
+    # `watch` binds these names.
+    from . import handover, sqlalchemy_compat
+    from .auto_enlist import join_session
+    from .guard import is_enlisted
+
 LIBRARY_PACKAGES = frozenset(
     ("sqlalchemy", "sqlmodel", "greenlet", "contextlib", "asyncio", "concurrent")
 )
@@ -52,7 +57,6 @@ or change MySQL's counts of the previous statement, and `nextval` is never rolle
 """
 
 MAX_CACHED_READS = 1000
-_TARGETS_KEY = "syncpoint.targets"
 
 
 class _Watched(NamedTuple):
@@ -105,10 +109,9 @@ def watch(database: SQLDatabase, engine: Any = None) -> None:
         from .guard import is_enlisted
     except ImportError:  # a program that passes only URLs may use SQLAlchemy 1.x
         return
-    own = None if engine is None else ref(engine.dialect)
     with _lock:
         _add_listeners()
-        _watched = (*_without(database), _Watched(ref(database), own))
+        _watched = (*_without(database), _Watched(ref(database), engine and ref(engine.dialect)))
 
 
 def unwatch(database: SQLDatabase) -> None:
@@ -161,9 +164,8 @@ def _before_execute(
         is_list = many and isinstance(parameters, list)
         history.record(statement, parameters if is_list else [parameters])
     candidates = [] if is_enlisted(connection) else _find_candidates()
-    if not candidates or statement in _reads.get(connection.dialect, ()):
-        return
-    if _WRITES_NOTHING.fullmatch(statement):
+    reads = _reads.get(connection.dialect, ()) if candidates else None
+    if reads is None or statement in reads or _WRITES_NOTHING.fullmatch(statement):
         return
     bypassed = _match(candidates, connection.engine, connection)
     if bypassed is None or _is_in_branch(bypassed, connection):
@@ -230,9 +232,8 @@ def _match(
         return owner
     targets = _last_targets.get(engine.dialect, _Targets())
     if connection is not None:
-        targets = _last_targets[engine.dialect] = connection.info.setdefault(
-            _TARGETS_KEY, _Targets()
-        )
+        targets = connection.info.setdefault("syncpoint.targets", _Targets())
+        _last_targets[engine.dialect] = targets
         with suppress(connection.dialect.loaded_dbapi.Error):  # the user's statement fails too
             for database in (c.database for c in candidates if c.database not in targets):
                 targets[database] = database.is_target_of(connection.connection.dbapi_connection)
