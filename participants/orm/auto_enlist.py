@@ -46,8 +46,8 @@ from .shared_connection import (
 
 _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
 
-_participants: WeakKeyDictionary[Dialect, list[WeakMethod[Callable[[], SQLDatabase]]]]
-_participants = WeakKeyDictionary()
+participants: WeakKeyDictionary[Dialect, list[WeakMethod[Callable[[], SQLDatabase]]]]
+participants = WeakKeyDictionary()
 """By the dialect object, which an engine keeps through `dispose` and `execution_options`."""
 _lent: WeakValueDictionary[int, SharedConnection] = WeakValueDictionary()
 """The connections of which pools provide handles, by the id of the DBAPI connection."""
@@ -68,11 +68,11 @@ def register(engine: Engine, get_database: Callable[[], SQLDatabase]) -> None:
             event.listen(Engine, "before_execute", _on_execute)
             event.listen(Engine, "engine_disposed", _override_pool)
         dialect = engine.dialect
-        if dialect not in _participants:
+        if dialect not in participants:
             for method, option in _SETTERS.items():
                 if hasattr(dialect, method):
                     vars(dialect)[method] = partial(_set_mode, getattr(dialect, method), option)
-        _participants.setdefault(dialect, []).append(WeakMethod(get_database))
+        participants.setdefault(dialect, []).append(WeakMethod(get_database))
         _override_pool(engine)
 
 
@@ -83,10 +83,10 @@ def is_registered(engine: Engine) -> bool:
 
 def _find(dialect: Dialect) -> tuple[Transaction, SQLDatabase] | None:
     """Return the transaction that the engine's work must join now, and the engine's database."""
-    transaction = active_transaction() if dialect in _participants else None
+    transaction = active_transaction() if dialect in participants else None
     if transaction is None or getattr(transaction, "is_left", True):
         return None
-    for reference in _participants[dialect]:
+    for reference in participants[dialect]:
         with suppress(ConfigurationError):  # the participant is not open
             if (get_database := reference()) is not None:
                 participant = (database := get_database()).participant
@@ -110,7 +110,7 @@ def _require_api(transaction: Transaction, database: SQLDatabase, dialect: Diale
 
 
 def _override_pool(engine: Engine) -> None:
-    if engine.dialect in _participants and "connect" not in vars(engine.pool):
+    if engine.dialect in participants and "connect" not in vars(engine.pool):
         vars(engine.pool)["connect"] = partial(_check_out, engine.pool, engine.dialect)
 
 
@@ -164,7 +164,7 @@ def _set_mode(original: Callable[..., None], option: str, connection: Any, value
 
 
 def _on_connect(connection: Connection) -> None:
-    if connection.dialect in _participants:
+    if connection.dialect in participants:
         _join_before(connection, join_connection, "exec_driver_sql")
 
 
@@ -278,7 +278,7 @@ def join_session(
     Returns:
         The session's guard, or None if it is not enlisted.
     """
-    if active_transaction() is None or not _participants:
+    if active_transaction() is None or not participants:
         return cast("SessionGuard | None", guards.get(session))
     for candidate in [dialect] if dialect else _list_dialects(session):
         if (found := _find(candidate)) is not None:
@@ -347,7 +347,7 @@ def _on_session_execute(state: ORMExecuteState) -> None:
 
 
 def _on_session_begin(session: Session, _: object, connection: Connection) -> None:
-    if connection.dialect in _participants:
+    if connection.dialect in participants:
         join_connection(connection)
         if join_session(session, connection.dialect) is None:
             _join_before(session, join_session, "begin", "commit")

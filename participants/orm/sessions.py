@@ -36,7 +36,7 @@ from syncpoint.adapter import (
 )
 
 from . import auto_enlist as automatic
-from . import sqlalchemy_compat
+from . import sqlalchemy_compat, unenlisted
 from .expiry import expire_deferred
 from .guard import ConnectionGuard, Scope, SessionGuard, begin_guarded, find_guard, get_scope
 from .handover import SessionHandover, apply_settings, hand_over_connection
@@ -97,6 +97,7 @@ class SQLAlchemyIntegration:
         else:
             _pool_processes.setdefault(self.engine.pool, os.getpid())
             if auto_enlist:
+                unenlisted.listen()  # a session may read before its call opens the coordinator
                 automatic.register(self.engine, get_database)
         if problem:
             raise ConfigurationError(f"participant {name!r}: {problem}")

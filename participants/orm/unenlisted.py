@@ -30,8 +30,7 @@ if TYPE_CHECKING:
     from sqlalchemy.orm import InstanceState, Session
 
     # `watch` binds these names.
-    from . import handover, sqlalchemy_compat
-    from .auto_enlist import join_session
+    from . import auto_enlist, handover, sqlalchemy_compat
     from .guard import is_enlisted
 
 LIBRARY_PACKAGES = frozenset(
@@ -100,18 +99,26 @@ def watch(database: SQLDatabase, engine: Any = None) -> None:
 
     The participant must keep a reference to `database`.
     """
-    global _watched, handover, sqlalchemy_compat, is_enlisted, join_session
-    if "sqlalchemy" not in sys.modules:
-        return
-    try:
-        from . import handover, sqlalchemy_compat
-        from .auto_enlist import join_session
-        from .guard import is_enlisted
-    except ImportError:  # a program that passes only URLs may use SQLAlchemy 1.x
+    global _watched
+    if not listen():
         return
     with _lock:
-        _add_listeners()
         _watched = (*_without(database), _Watched(ref(database), engine and ref(engine.dialect)))
+
+
+def listen() -> bool:
+    """Add the listeners, if the program uses SQLAlchemy. `auto_enlist` calls this early."""
+    global handover, sqlalchemy_compat, auto_enlist, is_enlisted
+    if "sqlalchemy" not in sys.modules:
+        return False
+    try:
+        from . import auto_enlist, handover, sqlalchemy_compat
+        from .guard import is_enlisted
+    except ImportError:  # a program that passes only URLs may use SQLAlchemy 1.x
+        return False
+    with _lock:
+        _add_listeners()
+    return True
 
 
 def unwatch(database: SQLDatabase) -> None:
@@ -147,7 +154,8 @@ def _add_listeners() -> None:
 
 def _on_begin(connection: Connection) -> None:
     databases = (watched.database() for watched in _watched)
-    if any(database and connection.dialect.name in database.dialects for database in databases):
+    is_watched = any(each and connection.dialect.name in each.dialects for each in databases)
+    if is_watched or connection.dialect in auto_enlist.participants:
         handover.histories[connection] = StatementHistory()
 
 
@@ -255,7 +263,7 @@ def _on_session_begin(session: Session, *_: object) -> None:
         return getattr(type(session), name)(session, *args, **options)
 
     for name in ("delete", "delete_all"):
-        if _watched and hasattr(session, name):
+        if (_watched or auto_enlist.participants) and hasattr(session, name):
             vars(session).setdefault(name, partial(delete, name))
     _note_use(session)
 
@@ -275,7 +283,7 @@ def _on_remove(state: InstanceState[Any], value: Any, *_: object, **__: object) 
 def _note_use(session: Session | None, *_: object, removed: object = None) -> None:
     """Enlist a session, or check it before the commit: a framework may commit it later."""
     transaction = active_transaction()
-    if transaction is None or session is None or join_session(session, removed=removed):
+    if transaction is None or session is None or auto_enlist.join_session(session, removed=removed):
         return
     scheduled = _scheduled_checks.get(session)
     if (scheduled is None or scheduled() is not transaction) and (candidates := _find_candidates()):

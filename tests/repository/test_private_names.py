@@ -27,7 +27,7 @@ ALLOWED_FOREIGN_NAMES = {
     "_conn",
 }
 """Documented names of `sys`, `os`, rows, models and named tuples, and one of psycopg's cursors."""
-HOOKS = {"_autobegin_t", "_timer_handle_cancelled", "_connection_record"}
+HOOKS = {"_autobegin_t", "_timer_handle_cancelled", "_close_special"}
 """Names that a subclass defines for the library to use, so that they look like our own."""
 PRIVATE = re.compile(r"\b_[A-Za-z]\w*")
 

@@ -204,7 +204,11 @@ class PostgresDatabase(PostgresInspector):
         """Return a SQLAlchemy Connection on the managed connection; see `SQLDatabase`."""
         from ...orm.sessions import connect_lent
 
-        managed = self.get_connection(cast(GlobalTransaction, transaction), lock)
+        transaction, manager = cast(GlobalTransaction, transaction), self._get_manager()
+        entry, sqlalchemy = manager.find_open(transaction), self._load_sqlalchemy()
+        if entry and sqlalchemy.uses_engine(transaction) and self._engine.driver in OTHER_DRIVERS:
+            raise manager.second_connection_error(entry)  # the session would bypass its engine
+        managed = self.get_connection(transaction, lock)
         if transaction.blocking not in self._borrowing_engines:
             self._borrowing_engines[transaction.blocking] = self._create_engine(transaction)
         engine, hstore = self._borrowing_engines[transaction.blocking]

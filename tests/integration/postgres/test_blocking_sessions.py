@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 
 import pytest
-from sqlalchemy import Engine, NullPool, create_engine, event, make_url, select, text
+from sqlalchemy import Engine, NullPool, create_engine, event, select, text
 from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import create_async_engine
@@ -13,8 +13,7 @@ from sqlalchemy.orm import Session
 from sqlalchemy.orm.exc import DetachedInstanceError
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.participants.postgres.orm.session import find_engine_problem
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import (
     Author,
@@ -205,16 +204,18 @@ def test_unsupported_engines_are_rejected(database: str) -> None:
         create_async_engine(url),
         create_engine(url).execution_options(isolation_level="SERIALIZABLE"),
     ):
-        assert find_engine_problem(engine) == ""
-    assert "sqlite+pysqlite" in find_engine_problem(create_engine("sqlite://"))
-    assert "postgresql+psycopg://" in find_engine_problem(create_engine("sqlite://"))
-    assert "postgresql+pg8000" in find_engine_problem(_engine_with_driver("pg8000"))
-    assert "AUTOCOMMIT" in find_engine_problem(create_engine(url, isolation_level="AUTOCOMMIT"))
-    options = {"isolation_level": "AUTOCOMMIT"}
-    assert "AUTOCOMMIT" in find_engine_problem(create_engine(url).execution_options(**options))
-    assert "AsyncEngine itself" in find_engine_problem(create_async_engine(url).sync_engine)
-    assert "no engine" in find_engine_problem(url)
-    assert "no engine" in find_engine_problem(make_url(url))
+        PostgreSQL("accounts", engine)
+    for engine, problem in (
+        (create_engine("sqlite://"), r"sqlite\+pysqlite.*postgresql\+psycopg://"),
+        (_engine_with_driver("pg8000"), r"postgresql\+pg8000"),
+        (create_engine(url, isolation_level="AUTOCOMMIT"), "AUTOCOMMIT"),
+        (create_engine(url).execution_options(isolation_level="AUTOCOMMIT"), "AUTOCOMMIT"),
+        (create_async_engine(url).sync_engine, "AsyncEngine itself"),
+    ):
+        with pytest.raises(ConfigurationError, match=problem):
+            PostgreSQL("accounts", engine)
+    with pytest.raises(ConfigurationError, match="auto_enlist needs an engine"):
+        PostgreSQL("accounts", url, auto_enlist=True)
 
 
 def _engine_with_driver(driver: str) -> Engine:

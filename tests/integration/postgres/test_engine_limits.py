@@ -1,4 +1,4 @@
-"""A participant keeps the pool limits of its SQLAlchemy engine, or warns once."""
+"""A participant keeps the pool limits of its SQLAlchemy engine."""
 
 from __future__ import annotations
 
@@ -14,50 +14,27 @@ from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import sqlalchemy_url
 
 
-@pytest.mark.parametrize("create", [create_engine, create_async_engine])
 @pytest.mark.parametrize(
-    ("options", "explicit", "size", "warning"),
+    ("create", "driver"), [(create_engine, "psycopg"), (create_async_engine, "asyncpg")]
+)
+@pytest.mark.parametrize(
+    ("options", "explicit", "size"),
     [
-        ({}, {}, 15, None),
-        ({"pool_recycle": 60}, {}, 15, None),
-        ({"pool_size": 2, "max_overflow": 1}, {}, 3, "up to 3 connections"),
-        ({"pool_size": 2, "max_overflow": -1}, {}, 20, "up to 20 connections"),
-        ({"pool_size": 0}, {}, 20, "up to 20 connections"),
-        ({"pool_size": 50}, {}, 20, "at most 20"),
-        ({"pool_timeout": 1}, {}, 15, "instead of pool_timeout"),
-        ({"poolclass": NullPool}, {}, 20, "NullPool is applied"),
-        ({"poolclass": StaticPool}, {}, 20, "StaticPool cannot be read"),
-        ({"pool_size": 2, "max_overflow": 0}, {"pool_size": 20}, 20, None),
-        ({"poolclass": NullPool}, {"pool_size": 4}, 4, None),
+        ({}, {}, 15),
+        ({"pool_size": 2, "max_overflow": 1}, {}, 3),
+        ({"pool_size": 2, "max_overflow": -1}, {}, 20),
+        ({"pool_size": 0}, {}, 20),
+        ({"pool_size": 50}, {}, 20),
+        ({"poolclass": NullPool}, {}, 20),
+        ({"poolclass": StaticPool}, {}, 20),
+        ({"pool_size": 2, "max_overflow": 0}, {"pool_size": 20}, 20),
+        ({"poolclass": NullPool}, {"pool_size": 4}, 4),
     ],
 )
-def test_pool_size_follows_engine(create, options, explicit, size, warning, caplog):
-    engine = create("postgresql+psycopg://127.0.0.1/shop", **options)
-    assert PostgreSQL("accounts", engine, **explicit).pool_size == size
-    assert [warning in message for message in caplog.messages] == ([True] if warning else [])
-
-
-@pytest.mark.parametrize(
-    ("create", "driver"), [(create_engine, "psycopg2"), (create_async_engine, "asyncpg")]
-)
-@pytest.mark.parametrize(
-    ("options", "explicit", "size", "warning"),
-    [
-        ({}, {}, 15, None),
-        ({"pool_timeout": 1, "pool_recycle": 60, "pool_pre_ping": True}, {}, 15, None),
-        ({"poolclass": NullPool}, {}, 20, None),
-        ({"max_overflow": -1}, {}, 20, None),
-        ({"pool_size": 2, "max_overflow": 1}, {}, 3, "limit of 3 connections"),
-        ({"pool_size": 50}, {}, 20, "limit of 60 connections"),
-        ({"pool_size": 2, "max_overflow": 1}, {"pool_size": 3}, 3, None),
-    ],
-)
-def test_pool_size_follows_engine_on_other_driver(
-    create, driver, options, explicit, size, warning, caplog
-):
+def test_pool_size_follows_engine(create, driver, options, explicit, size):
     engine = create(f"postgresql+{driver}://127.0.0.1/shop", **options)
-    assert PostgreSQL("accounts", engine, **explicit).pool_size == size
-    assert [warning in message for message in caplog.messages] == ([True] if warning else [])
+    participant = PostgreSQL("accounts", engine, **explicit)
+    assert participant.pool_size == participant.pool_limits.size == size
 
 
 @pytest.mark.parametrize("driver", ["asyncpg", "psycopg2"])
@@ -95,19 +72,20 @@ async def test_engine_limit_bounds_connections(database):
     accounts = PostgreSQL("accounts", engine)
     async with Coordinator("memory:", cluster="shop", participants=[accounts]) as coordinator:
         backends = await asyncio.gather(*(read_backend(coordinator, accounts) for _ in range(12)))
+    await engine.dispose()
     assert len(set(backends)) <= 2
 
 
 @pytest.mark.parametrize(("explicit", "count"), [({}, 3), ({"pool_size": 1}, 1)])
 async def test_null_pool_reuses_no_connection_unless_overridden(database, explicit, count):
-    engine = create_async_engine(sqlalchemy_url(database), poolclass=NullPool)
+    engine = create_async_engine(sqlalchemy_url(database, "asyncpg"), poolclass=NullPool)
     accounts = PostgreSQL("accounts", engine, **explicit)
     async with Coordinator("memory:", cluster="shop", participants=[accounts]) as coordinator:
         assert len({await read_backend(coordinator, accounts) for _ in range(3)}) == count
 
 
 async def test_pool_recycle_replaces_old_connection(database, monkeypatch):
-    engine = create_async_engine(sqlalchemy_url(database), pool_recycle=600)
+    engine = create_async_engine(sqlalchemy_url(database, "asyncpg"), pool_recycle=600)
     accounts = PostgreSQL("accounts", engine, pool_size=1)
     async with Coordinator("memory:", cluster="shop", participants=[accounts]) as coordinator:
         first = await read_backend(coordinator, accounts)

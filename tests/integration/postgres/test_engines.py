@@ -7,12 +7,13 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import AsyncIterator, Callable
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
 import psycopg
 import pytest
-from sqlalchemy import AsyncAdaptedQueuePool, Engine, create_engine, event, make_url, text
+from sqlalchemy import Engine, create_engine, event, make_url, text
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
@@ -108,23 +109,86 @@ async def test_connections_are_created_through_engine(
     assert bank.balances() == (99, 101)
 
 
-async def test_exhausted_engine_pool_does_not_block_participant(
+async def test_commit_needs_no_connection_of_the_engines_pool(
+    make: Callable[..., Any], database: str, second_database: str
+) -> None:
+    """Every transaction of the queue takes the only connection, with `pool_size` above it."""
+    engine = make(sqlalchemy_url(database), pool_size=1, max_overflow=0)
+    bank = Bank((database, second_database), (engine, second_database), pool_size=2)
+    async with bank.coordinator:
+        await asyncio.gather(*(transfer(bank) for _ in range(6)))
+    assert bank.balances() == (94, 106) and engine.pool.checkedout() == 0
+
+
+@pytest.mark.parametrize("scope", ["SET", "SET LOCAL"])
+async def test_checkout_listener_runs_in_the_context_of_each_call(
+    make: Callable[..., Any], database: str, second_database: str, scope: str
+) -> None:
+    engine = make(sqlalchemy_url(database), pool_size=1, max_overflow=0)
+    bank = Bank((database, second_database), (engine, second_database))
+    tenant = ContextVar("tenant", default="nobody")
+
+    @event.listens_for(inner(engine), "checkout")
+    def select_tenant(raw: Any, *_: object) -> None:
+        cursor = raw.cursor()
+        cursor.execute(f"{scope} application_name = '{tenant.get()}'")
+        cursor.close()
+
+    @bank.coordinator.transactional
+    def read_blocking() -> Any:
+        return bank.accounts.blocking.connection().execute("SHOW application_name").fetchone()
+
+    async with bank.coordinator:
+        for name in ("acme", "globex"):
+            tenant.set(name)
+            async with bank.coordinator.transaction():
+                session = await bank.accounts.session()
+                assert await session.scalar(text("SHOW application_name")) == name
+            assert await asyncio.to_thread(read_blocking) == (name,)
+
+
+async def test_connections_that_died_in_the_engines_pool_are_skipped(
+    make: Callable[..., Any], database: str, second_database: str
+) -> None:
+    engine = make(sqlalchemy_url(database), connect_args={"application_name": "doomed"})
+    bank = Bank((database, second_database), (engine, second_database))
+    async with bank.coordinator:
+        await transfer(bank)
+        query(
+            database,
+            "SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity "
+            "WHERE application_name = 'doomed'",
+        )
+        await transfer(bank)
+    assert bank.balances() == (98, 102)
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.parametrize("form", ["argument", "option"])
+async def test_connection_has_the_engines_isolation_level(
+    database: str, second_database: str, driver: str, form: str
+) -> None:
+    level: Any = {"isolation_level": "SERIALIZABLE"}
+    options = level if form == "argument" else {"execution_options": level}
+    engine = create_async_engine(sqlalchemy_url(database, driver), **options)
+    bank = Bank((database, second_database), (engine, second_database))
+    async with bank.coordinator, bank.coordinator.transaction():
+        cursor = await (await bank.accounts.connection()).execute("SHOW transaction_isolation")
+        assert await cursor.fetchone() == ("serializable",)
+    await engine.dispose()
+
+
+async def test_connection_that_would_bypass_checkout_listeners_is_refused(
     database: str, second_database: str
 ) -> None:
-    """A request's session that is idle has the only connection, and waits for our transaction."""
-    engine = create_async_engine(
-        sqlalchemy_url(database),
-        pool_size=1,
-        max_overflow=0,
-        pool_timeout=30,
-        poolclass=AsyncAdaptedQueuePool,
-    )
+    engine = create_async_engine(sqlalchemy_url(database, "asyncpg"))
     bank = Bank((database, second_database), (engine, second_database))
-    async with asyncio.timeout(20), bank.coordinator, engine.connect() as held:
-        await transfer(bank)
-        await held.execute(text("SELECT 1"))
+    event.listen(engine.sync_engine, "checkout", lambda *_: None)
+    async with bank.coordinator, bank.coordinator.transaction():
+        with pytest.raises(ConfigurationError, match=r"`checkout` listeners.*session\(\)"):
+            await bank.accounts.connection()
+        await bank.accounts.session()
     await engine.dispose()
-    assert bank.balances() == (99, 101)
 
 
 async def test_engine_connect_failure_is_outage_and_hides_password(

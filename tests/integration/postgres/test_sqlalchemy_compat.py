@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
 from pathlib import Path
@@ -11,12 +10,11 @@ import pytest
 import sqlalchemy
 from sqlalchemy import Connection, NullPool, create_engine, event, text
 from sqlalchemy.dialects.postgresql.psycopg import PGDialect_psycopg
-from sqlalchemy.engine.base import OptionEngine
-from sqlalchemy.exc import InvalidRequestError, PendingRollbackError, ResourceClosedError
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session, SessionTransaction
 
 from syncpoint import ConfigurationError, Coordinator
-from syncpoint.participants.postgres.orm import sqlalchemy_compat as compat
+from syncpoint.participants.orm import sqlalchemy_compat as compat
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import Author, create_tables, names, sqlalchemy_url
 from tests.support.renaming import rename
@@ -32,22 +30,20 @@ def engine(database):
 
 
 def test_engine_options_are_read_back(engine):
-    options = {"json_serializer": json.dumps, "json_deserializer": json.loads}
-    configured = create_engine(engine.url, isolation_level="AUTOCOMMIT", **options)
-    assert compat.json_options(configured.dialect) == options
+    configured = create_engine(engine.url, isolation_level="AUTOCOMMIT")
     assert compat.configured_isolation_level(configured.dialect) == "AUTOCOMMIT"
     assert compat.configured_isolation_level(engine.dialect) is None
-    assert compat.original_engine(engine.execution_options(a=1).execution_options(b=2)) is engine
 
 
-def test_hstore_type_is_known_after_the_first_connection(database, engine):
+async def test_session_of_url_participant_reads_hstore(database):
     query(database, "CREATE EXTENSION IF NOT EXISTS hstore")
+    accounts = PostgreSQL("accounts", database)
+    coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])
     try:
-        assert compat.hstore_type(engine.dialect) is None
-        engine.connect().close()
-        assert [(compat.hstore_type(engine.dialect).oid,)] == query(
-            database, "SELECT 'hstore'::regtype::oid"
-        )
+        async with coordinator, coordinator.transaction():
+            assert await (await accounts.session()).scalar(text("SELECT 'a=>b'::hstore")) == {
+                "a": "b"
+            }
     finally:
         query(database, "DROP EXTENSION hstore")
 
@@ -66,34 +62,6 @@ def test_prepare_transaction_flushes_but_does_not_commit(database, engine):
     assert names(database) == ["late"]
 
 
-def test_guarded_session_is_asked_before_each_operation(engine):
-    class Closed(compat.GuardedSession):
-        def check_usable(self):
-            raise LookupError
-
-    session = Closed(engine)
-    for operation in (session.begin, session.connection, lambda: session.add(Author())):
-        with pytest.raises(LookupError):
-            operation()
-
-
-def test_pinned_connection_does_not_reconnect(engine):
-    with compat.PinnedConnection(engine, engine.raw_connection()) as connection:
-        connection.invalidate()
-        with pytest.raises((ResourceClosedError, PendingRollbackError)):
-            connection.execute(text("SELECT 1"))
-
-
-def test_setup_connection_fires_no_events_and_does_not_begin(engine):
-    statements = []
-    raw = engine.raw_connection()
-    event.listen(engine, "before_cursor_execute", lambda *event: statements.append(event[2]))
-    with compat.setup_connection(engine, raw) as connection:
-        assert connection.scalar(text("SELECT 1")) == 1
-        assert not connection.in_transaction()
-    assert statements == []
-
-
 async def test_unpooled_connection_accepts_connection_options(database):
     accounts = PostgreSQL("accounts", database)
     coordinator = Coordinator("memory:", cluster="shop", participants=[accounts])
@@ -106,18 +74,11 @@ async def test_unpooled_connection_accepts_connection_options(database):
 @pytest.mark.parametrize(
     ("cls", "name"),
     [
-        (Session, "_autobegin_t"),
         (SessionTransaction, "_prepare_impl"),
         (SessionTransaction, "_connections"),
-        (OptionEngine, "_proxied"),
         (PGDialect_psycopg, "_on_connect_isolation_level"),
-        (PGDialect_psycopg, "_json_serializer"),
-        (PGDialect_psycopg, "_json_deserializer"),
-        (PGDialect_psycopg, "_connection_record"),
-        (PGDialect_psycopg, "finalize_callback"),
-        (Connection, "_has_events"),
-        (Connection, "_allow_revalidate"),
-        (Connection, "_allow_autobegin"),
+        (Connection, "_dbapi_connection"),
+        (Connection, "_close_special"),
     ],
 )
 def test_missing_name_is_reported_before_any_work(database, engine, monkeypatch, cls, name):

@@ -1,0 +1,423 @@
+"""`auto_enlist`, and `begin()` blocks under `flush_on_commit`, on every driver.
+
+Each body is written once, synchronously. With an asynchronous driver it runs in a greenlet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+
+import pytest
+from sqlalchemy import String, create_engine, event, func, insert, select, text, update
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from sqlalchemy.util import await_only, greenlet_spawn
+
+from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
+from syncpoint.mysql import MySQL
+from syncpoint.postgres import PostgreSQL
+from tests.support.marks import long_except
+from tests.support.servers.postgres import query
+
+ASYNC_DRIVERS = ["psycopg_async", "asyncpg", "aiomysql", "asyncmy"]
+DRIVERS = ["psycopg", "psycopg2", "pymysql", *ASYNC_DRIVERS]
+
+
+def on(*representatives, among=DRIVERS):
+    return pytest.mark.parametrize("driver", long_except(among, *representatives))
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Note(Base):
+    __tablename__ = "note"
+    id: Mapped[int] = mapped_column(primary_key=True, autoincrement=False)
+    body: Mapped[str] = mapped_column(String(20), default="")
+
+
+class App:
+    """A participant whose engine has one connection, and a second database that also writes."""
+
+    def __init__(self, server, driver, second_database, *, auto_enlist=True, pool_size=1):
+        self.is_async, self.is_mysql = driver in ASYNC_DRIVERS, "my" in driver
+        if self.is_mysql:
+            url, self.query = server.url, server.query
+        else:
+            url, self.query = server, partial(query, server)
+        self.query("DROP TABLE IF EXISTS note")
+        self.query("CREATE TABLE note (id int PRIMARY KEY, body varchar(20))")
+        url = f"{'mysql' if self.is_mysql else 'postgresql'}+{driver}://{url.partition('://')[2]}"
+        create = create_async_engine if self.is_async else create_engine
+        self.given = create(url, pool_size=pool_size, max_overflow=0, pool_timeout=10)
+        self.engine = getattr(self.given, "sync_engine", self.given)
+        self.sessions = sessionmaker(self.engine)
+        kind = MySQL if self.is_mysql else PostgreSQL
+        self.notes = kind("notes", self.given, auto_enlist=auto_enlist)
+        self.other = PostgreSQL("other", second_database)
+        participants = [self.notes, self.other]
+        self.coordinator = Coordinator("memory:", cluster="shop", participants=participants)
+
+    @property
+    def stored(self):
+        return [row[0] for row in self.query("SELECT id FROM note ORDER BY id")]
+
+    async def outside(self, body):
+        return await (greenlet_spawn if self.is_async else asyncio.to_thread)(body)
+
+    async def run(self, body, **options):
+        return await self.outside(lambda: self.call(body, **options))
+
+    def call(self, body, **options):
+        """Call the body as a transactional function, from a thread or greenlet."""
+        transactional = self.coordinator.transactional(**options)
+        write = "SELECT pg_current_xact_id()" if not options else ""
+
+        async def call_async():
+            if write:
+                await (await self.other.connection()).execute(write)
+            return await greenlet_spawn(body)
+
+        def call_blocking():
+            if write:
+                self.other.blocking.connection().execute(write)
+            return body()
+
+        if self.is_async:
+            return await_only(transactional(call_async)())
+        return transactional(call_blocking)()
+
+    def add(self, key):
+        with self.sessions.begin() as session:
+            session.add(Note(id=key))
+
+
+@pytest.fixture
+def server(request, driver):
+    return request.getfixturevalue("mysql_database" if "my" in driver else "database")
+
+
+@pytest.fixture
+async def make(server, driver, second_database):
+    apps = []
+
+    async def make(**options):
+        apps.append(app := App(server, driver, second_database, **options))
+        await app.coordinator.open()
+        return app
+
+    yield make
+    for app in apps:
+        await app.coordinator.close()
+        checked_out = app.engine.pool.checkedout()
+        await app.outside(app.engine.dispose)
+        assert checked_out == 0
+
+
+@pytest.fixture
+async def app(make):
+    return await make()
+
+
+def count(target):
+    return target.scalar(select(func.count(Note.id)))
+
+
+@on("psycopg", "asyncpg", "pymysql")
+async def test_sessions_and_connections_share_one_branch(app):
+    def work(fail):
+        app.add(1)
+        with app.sessions() as session:
+            session.add(note := Note(id=2))
+            session.commit()
+            with app.engine.execution_options(logging_token="x").begin() as connection:
+                connection.execute(insert(Note), {"id": 3})
+                assert count(connection) == count(session) == 3
+        with app.engine.connect() as connection:
+            connection.exec_driver_sql("INSERT INTO note VALUES (4, '')")
+            connection.commit()
+        raw = app.engine.raw_connection()
+        raw.cursor().execute("INSERT INTO note VALUES (5, '')")
+        raw.commit()
+        raw.close()
+        with app.sessions.begin() as session:
+            session.add(note)
+            note.body = "changed"
+        assert app.stored == []
+        if fail:
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        await app.run(partial(work, True))
+    assert app.stored == []
+    await app.outside(app.engine.dispose)
+    await app.run(partial(work, False))
+    assert app.stored == [1, 2, 3, 4, 5]
+    assert app.query("SELECT id FROM note WHERE body = 'changed'") == [(2,)]
+
+
+@on("psycopg_async")
+async def test_session_events_fire_once_after_the_outcome(app):
+    events = []
+    for name in ("after_commit", "after_rollback"):
+        event.listen(app.sessions, name, lambda _, name=name: events.append((name, app.stored)))
+
+    await app.run(lambda: app.add(1))
+    with pytest.raises(IntegrityError):
+        await app.run(lambda: app.add(1))
+    assert events == [("after_commit", [1]), ("after_rollback", [1])]
+
+
+@on("psycopg2")
+@pytest.mark.parametrize("block", ["session", "engine"])
+async def test_exception_that_leaves_a_block_aborts(app, block):
+    def work():
+        with suppress(KeyError), (app.sessions if block == "session" else app.engine).begin() as it:
+            it.execute(insert(Note), {"id": 1})
+            raise KeyError
+
+    with pytest.raises(TransactionAborted, match="KeyError"):
+        await app.run(work)
+    assert app.stored == []
+
+
+@on("psycopg_async", "pymysql")
+@pytest.mark.parametrize("is_second", [False, True])
+async def test_session_that_has_read_joins_at_its_first_use(make, is_second):
+    app = await make(pool_size=2)
+    app.query("INSERT INTO note VALUES (1, ''), (2, '')")
+    session, attempts = app.sessions(), []
+    first, second = await app.outside(lambda: session.scalars(select(Note).order_by(Note.id)).all())
+
+    def work():
+        if is_second:
+            app.add(3)
+        first.body = "changed"
+        session.delete(second)
+        attempts.append(session.connection().exec_driver_sql("SELECT count(*) FROM note").scalar())
+        session.commit()
+        if len(attempts) == 1:
+            raise TransactionAborted("again", retryable=True)
+
+    await app.run(work, attempts=2)
+    await app.outside(session.close)
+    assert attempts == [2 + is_second] * 2
+    assert app.query("SELECT id, body FROM note WHERE id < 3") == [(1, "changed")]
+
+
+@on("psycopg")
+async def test_change_without_any_statement_is_committed(app):
+    app.query("INSERT INTO note VALUES (1, '')")
+    session = app.sessions()
+    note = await app.outside(lambda: session.get(Note, 1))
+    await app.run(lambda: setattr(note, "body", "changed"))
+    await app.outside(session.close)
+    assert app.query("SELECT body FROM note") == [("changed",)]
+
+
+@on("psycopg2")
+async def test_earlier_connection_shares_the_branch_and_works_alone_afterwards(make):
+    app = await make(pool_size=2)
+    connection = await app.outside(app.engine.connect)
+
+    def work():
+        app.add(1)
+        assert connection.exec_driver_sql("SELECT count(*) FROM note").scalar() == 1
+        return app.engine.connect()
+
+    def write_alone(connection, key):
+        with connection:
+            connection.execute(insert(Note), {"id": key})
+            connection.commit()
+
+    await app.outside(partial(write_alone, await app.run(work), 2))
+    await app.outside(partial(write_alone, connection, 3))
+    assert app.stored == [1, 2, 3]
+
+
+@on("psycopg")
+async def test_committed_session_sees_the_writes_of_another(app):
+    def work():
+        with app.sessions() as session:
+            session.add(note := Note(id=1))
+            session.commit()
+            with app.engine.begin() as connection:
+                connection.execute(update(Note).values(body="changed"))
+            assert note.body == "changed"
+
+    await app.run(work)
+
+
+@on("asyncpg")
+async def test_savepoints_of_two_connections_do_not_collide(app):
+    def work():
+        with app.engine.connect() as outer, app.engine.connect() as inner:
+            savepoint = outer.begin_nested()
+            outer.execute(insert(Note), {"id": 1})
+            inner.begin_nested().rollback()
+            savepoint.rollback()
+        app.add(2)
+
+    await app.run(work)
+    assert app.stored == [2]
+
+
+@on("psycopg_async")
+async def test_other_propagations_use_other_connections(make):
+    app = await make(pool_size=2)
+
+    def work():
+        with app.sessions() as session:
+            session.add(Note(id=1))
+            session.flush()
+            for key, propagation in enumerate(("requires_new", "not_supported"), 2):
+                app.call(partial(app.add, key), propagation=propagation)
+                with pytest.raises(TransactionError, match="another transaction"):
+                    app.call(partial(count, session), propagation=propagation)
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        await app.run(work)
+    await app.outside(partial(app.add, 4))
+    assert app.stored == [2, 3, 4]
+
+
+@on("asyncpg", "aiomysql")
+async def test_isolation_level_of_the_first_connection_applies_and_autocommit_is_refused(app):
+    serializable = app.engine.execution_options(isolation_level="SERIALIZABLE")
+    level = text("SELECT @@tx_isolation" if app.is_mysql else "SHOW transaction_isolation")
+    if app.is_mysql and app.query("SHOW VARIABLES LIKE 'transaction_isolation'"):
+        level = text("SELECT @@transaction_isolation")
+
+    def work():
+        for key in (1, 2):
+            with serializable.begin() as connection:
+                connection.execute(insert(Note), {"id": key})
+                assert connection.scalar(level).upper() == "SERIALIZABLE"
+        with pytest.raises(TransactionError, match=r"AUTOCOMMIT.*not_supported"):
+            app.engine.execution_options(isolation_level="AUTOCOMMIT").connect()
+
+    def read_level():
+        with app.engine.connect() as connection:
+            return connection.scalar(level).upper()
+
+    await app.run(work)
+    assert app.stored == [1, 2] and await app.run(read_level) != "SERIALIZABLE"
+
+
+@on("psycopg")
+async def test_participants_own_methods_share_the_branch(app):
+    def work():
+        if app.is_async:
+            session = await_only(app.notes.session()).sync_session
+        else:
+            session = app.notes.blocking.session()
+        session.add(Note(id=1))
+        session.commit()
+        with app.sessions() as other:
+            if app.is_async:
+                assert count(other) == 1
+            else:
+                app.notes.blocking.enlist(other)
+            other.add(Note(id=2))
+
+    await app.run(work)
+    assert app.stored == [1, 2]
+
+
+@on("asyncpg", among=ASYNC_DRIVERS)
+async def test_tasks_share_the_connection_until_the_function_returns(app):
+    sessions, returned = async_sessionmaker(app.given), asyncio.Event()
+
+    async def add(key):
+        async with sessions.begin() as session:
+            session.add(Note(id=key))
+
+    async def add_later():
+        await returned.wait()
+        await add(9)
+
+    async with app.coordinator.transaction():
+        await asyncio.gather(*map(add, range(5)))
+        later = asyncio.create_task(add_later())
+        assert app.stored == []
+    returned.set()
+    await later
+    assert app.stored == [0, 1, 2, 3, 4, 9]
+
+
+@on("psycopg_async", among=ASYNC_DRIVERS)
+async def test_savepoint_rollback_that_undoes_another_task_aborts(app):
+    with pytest.raises(TransactionAborted, match="another task"):
+        async with app.coordinator.transaction(), app.given.connect() as connection:
+            savepoint = await connection.begin_nested()
+            await asyncio.create_task(greenlet_spawn(app.add, 1))
+            await savepoint.rollback()
+
+
+@on("pymysql", among=["pymysql", "psycopg", "psycopg2"])
+async def test_threads_share_the_connection(app):
+    def add_many(start):
+        for key in range(start, start + 10):
+            app.add(key)
+
+    def work():
+        threads = [
+            threading.Thread(target=copy_context().run, args=(add_many, start))
+            for start in (0, 10, 20)
+        ]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        assert app.stored == []
+
+    await app.run(work)
+    assert app.stored == list(range(30))
+
+
+@on("psycopg", among=["psycopg"])
+async def test_synchronous_engine_is_refused_in_an_asynchronous_function(app):
+    async with app.coordinator.transaction():
+        with pytest.raises(ConfigurationError, match="only synchronous functions"):
+            await asyncio.to_thread(app.add, 1)
+
+
+@on("psycopg2", "psycopg_async")
+@pytest.mark.parametrize("kind", ["session", "connection"])
+async def test_begin_blocks_flush_with_flush_on_commit(make, kind):
+    app = await make(auto_enlist=False)
+    target = async_sessionmaker(app.given) if app.is_async else app.sessions
+    target = target if kind == "session" else app.given.connect
+
+    def write(target, keys):
+        assert target.in_transaction()
+        for key in keys:
+            with suppress(KeyError), target.begin():
+                target.execute(insert(Note), {"id": key})
+                if key < 0:
+                    raise KeyError
+
+    async def run(*keys):
+        async with target() as given, app.coordinator.transaction():
+            await app.notes.enlist(given, flush_on_commit=True)
+            await given.run_sync(write, keys)
+            async with given.begin():
+                assert await count(given) >= len(keys)
+
+    def run_blocking(*keys):
+        with target() as given, app.coordinator.blocking.transaction():
+            app.notes.blocking.enlist(given, flush_on_commit=True)
+            write(given, keys)
+
+    call = run if app.is_async else partial(asyncio.to_thread, run_blocking)
+    await call(1, 2)
+    with pytest.raises(TransactionAborted, match="KeyError"):
+        await call(3, -1)
+    assert app.stored == [1, 2]
