@@ -25,13 +25,13 @@ from syncpoint.coordinator.runtime.log_setup import log_transaction
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from . import open_branches
 from .connection import capacity
 from .connection.driver_session import AnySession, DriverSession
 from .connection.engine_limits import PoolLimits
 from .connection.factory import ConnectionFactory
 from .connection.pool import BackendLimit, PostgresPool
 from .connection.server_connection import ServerConnection
+from .diagnostics.lock_waits import describe_wait
 from .enlistment import Enlistment
 from .fencing import PostgresFences
 from .managed.async_connection import ManagedAsyncConnection
@@ -266,9 +266,8 @@ class PostgresResourceManager:
             await self._reject_clone(session.server_info)
             self._identities.add(session.driver.identity_key, session.server_info)
             terms = await self._enlist_branch(transaction, entry)
-            branch = self._create_branch(transaction, self.pool, terms)
             entry.driver = session
-            self._register(transaction, entry, branch)
+            branch = self._create_branch(transaction, entry, terms)
             try:
                 options = self._options_for(transaction)
                 await branch.begin_on_driver(session, options, transaction, self.completer)
@@ -358,9 +357,8 @@ class PostgresResourceManager:
             except BaseException:
                 owner.release(session)
                 raise
-            entry.branch = self._create_branch(transaction, owner, terms)
-            self._register(transaction, entry, entry.branch)
-        entry.branch.owner = owner  # an earlier attempt may have failed with another owner
+            entry.branch = self._create_branch(transaction, entry, terms)
+        entry.branch.owner = owner
         try:
             begin = self._options_for(transaction)
             unreachable = partial(self._unreachable_error, transaction)
@@ -396,16 +394,13 @@ class PostgresResourceManager:
         )
 
     def _create_branch(
-        self, transaction: GlobalTransaction, owner: SessionOwner, terms: BranchContext
+        self, transaction: GlobalTransaction, entry: Enlistment, terms: BranchContext
     ) -> PostgresBranch:
         kind = ManagedSyncConnection if transaction.blocking else ManagedAsyncConnection
-        return PostgresBranch(owner, terms.xid, terms, kind, self._checker)
-
-    def _register(
-        self, transaction: GlobalTransaction, entry: Enlistment, branch: PostgresBranch
-    ) -> None:
-        entry.branch = self.branches[branch.xid.branch] = branch
-        self._transactions[branch.xid.branch] = transaction
+        entry.branch = branch = PostgresBranch(self.pool, terms, kind, self._checker)
+        self.branches[terms.xid.branch] = branch
+        self._transactions[terms.xid.branch] = transaction
+        return branch
 
     def _options_for(self, transaction: GlobalTransaction) -> BeginOptions:
         if isinstance(transaction, CalleeTransaction):
@@ -430,16 +425,26 @@ class PostgresResourceManager:
         return TransactionAborted(f"{self._name} {reason}", retryable=True)
 
     def _no_connection_error(self, transaction: GlobalTransaction) -> TransactionAborted:
-        reason = open_branches.explain_no_connection(
-            self._name, self.branches.values(), self.pool, self._count_in_use()
-        )
+        ids = [each.xid.transaction for each in self.branches.values() if each.managed is not None]
+        holders = ", ".join(ids[:3]) + (f" and {len(ids) - 3} more" if len(ids) > 3 else "")
+        holders = holders or "others"
+        if self.pool.is_behind_pooler:
+            reason = capacity.no_connection_message(self._name, self._count_in_use(), holders)
+        else:
+            reason = (
+                f"no connection to {self._name} came free before the deadline; all "
+                f"{self.pool.size} are held by {holders}: make those transactions shorter, or "
+                "raise pool_size"
+            )
         self._log(transaction, "no-connection", reason)
         return TransactionAborted(reason, retryable=True)
 
     def _count_in_use(self) -> int:
         """Count the connections that currently occupy a server connection of the pooler."""
-        branches = self.branches.values()
-        return self.completer.pinned_count + open_branches.count_connected(branches, self.pool)
+        return self.completer.pinned_count + sum(
+            branch.is_on_driver or (branch.owner is self.pool and branch.managed is not None)
+            for branch in self.branches.values()
+        )
 
     def _log(self, transaction: GlobalTransaction, event: str, reason: str) -> None:
         if isinstance(transaction, GlobalTransaction):  # the conformance suite uses a stand-in
@@ -449,9 +454,14 @@ class PostgresResourceManager:
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
         """Describe what the transaction's running statements are waiting for."""
-        return await open_branches.describe_waits(
-            self._name, self.branches.values(), transaction, self.completer, seconds
-        )
+        branches, execute = self.branches.values(), self.completer.execute
+        by_pid = {str(branch.process_id): branch.xid.transaction for branch in branches}
+        waits = [
+            describe_wait(self._name, text, branch.process_id or None, execute, seconds, by_pid)
+            for branch in branches
+            if branch.xid.transaction == transaction and (text := branch.running_statement)
+        ]
+        return await asyncio.gather(*waits)
 
     # Completion.
 

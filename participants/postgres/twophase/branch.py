@@ -31,7 +31,6 @@ from syncpoint.coordinator.model import (
     Verdict,
     Vote,
     VoteKind,
-    Xid,
 )
 from syncpoint.coordinator.participant import SendRequest
 from syncpoint.coordinator.runtime.mutex import Mutex
@@ -72,12 +71,11 @@ class PostgresBranch:
     def __init__(
         self,
         owner: SessionOwner,
-        xid: Xid,
         terms: BranchContext,
         connection_class: type[AnyManagedConnection],
         checker: PrecommitChecker,
     ) -> None:
-        self.xid = xid
+        self.xid = terms.xid
         self.lock = Mutex()
         self.is_read_only = False
         self.in_doubt: InDoubtPrepare | None = None
