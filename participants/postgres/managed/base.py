@@ -44,7 +44,7 @@ from syncpoint.coordinator.transaction.unawaited import AwaitTracker
 from ..connection import psycopg_compat
 from ..connection.channel import ExchangeTimeout, run_blocking, send_cancel_request
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange, UserStatement
-from ..connection.psycopg_objects import copy_factories
+from ..connection.psycopg_compat import copy_factories
 from ..connection.server_connection import ServerConnection
 from ..connection.statement_tracking import (
     RunningStatement,

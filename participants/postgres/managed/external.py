@@ -31,7 +31,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from ..connection import psycopg_compat
 from ..connection.driver import Driver
 from ..connection.driver_session import find_driver
-from ..connection.psycopg_objects import detach_session
+from ..connection.psycopg_compat import detach_session
 from ..connection.server_connection import ServerConnection
 from ..sql import statements
 from ..sql.incarnations import IdentityCache

@@ -42,7 +42,7 @@ from ..connection.driver_session import (
     restore_sessions_blocking,
 )
 from ..connection.factory import ConnectionFactory
-from ..connection.psycopg_objects import convert_connection
+from ..connection.psycopg_compat import convert_connection
 from ..enlistment import Enlistment
 from ..managed.external import ExternalConnection, check_candidate, enlist_error
 from ..resource_manager import PostgresResourceManager

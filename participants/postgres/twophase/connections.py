@@ -26,7 +26,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from ..connection import capacity
 from ..connection.driver import ConnectionState
 from ..connection.driver_session import AnySession, DriverSession
-from ..connection.psycopg_objects import begin_statement
+from ..connection.psycopg_compat import begin_statement
 from ..connection.server_connection import RESPONSE_TIMEOUT, ServerConnection
 from ..managed.base import BranchContext
 from ..managed.external import AnyManagedConnection

@@ -15,7 +15,7 @@ from psycopg_pool import NullConnectionPool
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.participants.postgres.connection import psycopg_compat
-from syncpoint.participants.postgres.connection.psycopg_objects import begin_statement
+from syncpoint.participants.postgres.connection.psycopg_compat import begin_statement
 from syncpoint.participants.postgres.connection.reset import SessionResetPlan
 from syncpoint.postgres import PostgreSQL
 from tests.support.changed_psycopg import ROOT, environment_with_renamed_internals
