@@ -50,8 +50,9 @@ from ..local.base import (
     ended_inside_block_error,
 )
 from .connection.factory import ConnectionFactory
+from .connection.server_connection import is_transient
 from .diagnostics.read_only_session import open_read_only
-from .managed.base import BaseManagedConnection, is_transient
+from .managed.base import BaseManagedConnection
 from .managed.external import check_idle
 from .resource_manager import PostgresResourceManager
 from .sql import barrier_table

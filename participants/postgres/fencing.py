@@ -40,8 +40,8 @@ from syncpoint.coordinator.transaction.scope import (
 )
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from .connection.server_connection import is_transient
 from .enlistment import Enlistment
-from .managed.base import is_transient
 from .sql import fence_table
 from .sql.fence_table import TABLE, FenceTables
 from .sql.responses import (

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from functools import cache
 from graphlib import TopologicalSorter
 from importlib.util import resolve_name
+from itertools import accumulate
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,21 @@ LONGER_FILES = {
     "saga/core/protocol.py": "the transition table and its rules must be read together",
 }
 """Files that may exceed the limit, with the reason. An unnecessary entry fails the test."""
+
+CYCLIC_DIRECTORY_IMPORTS = (
+    ("coordinator", "_bench"),
+    ("coordinator", "_demo"),
+    ("coordinator", "participants"),
+    ("coordinator", "saga"),
+    ("coordinator.server.monitor", "coordinator.server.api"),
+    ("participants.kafka.client", "participants.kafka.twophase"),
+    ("participants.kafka.producer", "participants.kafka.twophase"),
+    ("saga.core", "saga.definition"),
+    ("saga.core", "saga.serialization"),
+    ("saga.definition", "saga.replay"),
+    ("saga.worker", "saga.child_sagas"),
+)
+"""Imports that close a cycle between directories. Add none; one that is gone fails the test."""
 
 
 @cache
@@ -125,17 +141,35 @@ def test_legacy_import_names_are_unused() -> None:
     assert not [relative_path(path) for path in paths if legacy.search(read_text(path))]
 
 
-def test_modules_have_no_import_cycles() -> None:
-    """Imports inside functions count, and those under `TYPE_CHECKING` do not."""
+@cache
+def runtime_imports() -> dict[str, set[str]]:
+    """Map each module to those that it imports, also inside functions, but not only for typing."""
     paths = {module_name(path): path for path in python_files(*PACKAGES)}
-    graph = {
+    return {
         module: {
             f"{source}.{name}" if f"{source}.{name}" in paths else source
             for source, name in _from_imports(path, at_runtime=True)
         }
         for module, path in paths.items()
     }
-    assert "syncpoint.coordinator.model" in graph["syncpoint.coordinator.protocol"]
+
+
+def test_modules_have_no_import_cycles() -> None:
+    assert "syncpoint.coordinator.model" in runtime_imports()["syncpoint.coordinator.protocol"]
+    TopologicalSorter(runtime_imports()).prepare()
+
+
+def test_sibling_directories_have_no_import_cycles() -> None:
+    packages = {module_name(path) for path in python_files(*PACKAGES) if path.name == "__init__.py"}
+    graph: dict[str, set[str]] = {}
+    for module, imported in runtime_imports().items():
+        for other in imported:
+            paths = (accumulate(name.split("."), "{}.{}".format) for name in (module, other))
+            fork = next((pair for pair in zip(*paths, strict=False) if pair[0] != pair[1]), None)
+            if fork is not None and packages.issuperset(fork):
+                graph.setdefault(fork[0], set()).add(fork[1])
+    for importer, target in CYCLIC_DIRECTORY_IMPORTS:
+        graph[f"syncpoint.{importer}"].remove(f"syncpoint.{target}")
     TopologicalSorter(graph).prepare()
 
 

@@ -16,12 +16,11 @@ from syncpoint.coordinator.urls.sources import URLSource
 from syncpoint.coordinator.urls.variables import mark_expanded
 
 from ...local.adapters import is_sqlalchemy_object
-from ..managed.base import is_transient
 from ..sql.responses import DatabaseUnavailable
 from .driver_session import OTHER_DRIVERS
 from .dsn import PostgresDSN
 from .reset import start_recording
-from .server_connection import Configure, ServerConnection
+from .server_connection import Configure, ServerConnection, is_transient
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine

@@ -1,6 +1,6 @@
-"""Every use of psycopg's private names, and the check that they behave as expected.
+"""Operations on psycopg's objects, with every use of its private names and a check of those.
 
-Two optimizations need them:
+Two optimizations need private names:
 
 - `Connection._prepared`, with `clear()`, `_names` and `_to_flush`, shares prepared statements
   between transactions.

@@ -45,14 +45,14 @@ from ..connection import psycopg_compat
 from ..connection.channel import ExchangeTimeout, run_blocking, send_cancel_request
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange, UserStatement
 from ..connection.psycopg_compat import copy_factories
-from ..connection.server_connection import ServerConnection
+from ..connection.server_connection import ServerConnection, is_transient
 from ..connection.statement_tracking import (
     RunningStatement,
     StatementCache,
     find_transaction_end,
     may_set_modes,
 )
-from ..sql.responses import IN_FAILED_TRANSACTION, is_retryable
+from ..sql.responses import IN_FAILED_TRANSACTION
 from ..sql.statements import has_written
 
 logger = logging.getLogger("syncpoint.postgres")
@@ -565,12 +565,6 @@ def derive_class(cls: type, methods: Mapping[str, Any]) -> type:
 def empty_exchange() -> PQGen[None]:
     """Send nothing, other than a deferred BEGIN."""
     yield from ()
-
-
-def is_transient(error: psycopg.Error) -> bool:
-    """Return True if a retry may succeed: the connection was lost or the error is retryable."""
-    lost = isinstance(error, psycopg.OperationalError) and error.sqlstate is None
-    return lost or is_stale_plan_error(error) or is_retryable(error.sqlstate or "")
 
 
 FORBIDDEN_METHOD_HINTS = {
