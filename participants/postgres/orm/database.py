@@ -46,6 +46,7 @@ from ..connection.psycopg_compat import convert_connection
 from ..enlistment import Enlistment
 from ..managed.external import ExternalConnection, check_candidate, enlist_error
 from ..resource_manager import PostgresResourceManager
+from ..sql.responses import abort_if_unavailable
 from .inspection import PostgresInspector
 
 if TYPE_CHECKING:
@@ -219,7 +220,8 @@ class PostgresDatabase(PostgresInspector):
         from ...orm.sessions import connect_lent, create_borrowing_engine
 
         async def connect() -> Any:
-            session = await self._get_manager().connect()
+            with abort_if_unavailable():
+                session = await self._get_manager().connect()
             kind = psycopg.Connection if transaction.blocking else psycopg.AsyncConnection
             session.raw = await convert_connection(session.raw, kind)
             session.raw.row_factory = tuple_row

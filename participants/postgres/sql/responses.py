@@ -12,8 +12,9 @@ from contextlib import contextmanager
 from enum import StrEnum
 
 import msgspec
+from psycopg import OperationalError
 
-from syncpoint.coordinator.errors import TransactionAborted, TransactionError
+from syncpoint.coordinator.errors import TransactionAborted, TransactionError, one_line
 
 
 class DatabaseUnavailable(TransactionError):
@@ -32,8 +33,8 @@ def abort_if_unavailable() -> Iterator[None]:
     """Turn an outage during an application's call into a retryable `TransactionAborted`."""
     try:
         yield
-    except DatabaseUnavailable as error:
-        raise TransactionAborted(str(error), retryable=True) from error
+    except (DatabaseUnavailable, OperationalError) as error:
+        raise TransactionAborted(one_line(error), retryable=True) from error
 
 
 class PostgresReply(msgspec.Struct, frozen=True):

@@ -113,6 +113,7 @@ async def test_blocked_trigger_does_not_delay_abort(database, second_database):
             blocker.execute("LOCK TABLE line")
             is_blocked = partial(query, second_database, WAITERS)
             with clock_held(is_blocked), pytest.raises(TransactionAborted):
+                # timing: the clock is held until the trigger waits
                 await sell(bank, "decision", timeout=0.2)
             await until(lambda: not bank.in_doubt())
     assert bank.balances() == (100, 100) and not query(second_database, "TABLE sale")
