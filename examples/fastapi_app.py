@@ -26,7 +26,7 @@ from syncpoint import (
 from syncpoint.postgres import PostgreSQL
 
 engine = create_async_engine(os.environ["ACCOUNTS_URL"].replace("://", "+psycopg://", 1))
-accounts = PostgreSQL("accounts", engine)
+accounts = PostgreSQL("accounts", engine, auto_enlist=True)
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(
     os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),
@@ -64,7 +64,6 @@ Key = Annotated[str, Header(alias="Idempotency-Key")]
     timeout=5, attempts=3, idempotency_key=lambda key, **_: key, record_result=True
 )
 async def transfer(order: Order, session: Session, key: Key) -> dict[str, int]:
-    await accounts.enlist(session)
     update = text("UPDATE account SET balance = balance - :amount WHERE id = :id RETURNING balance")
     result = await session.execute(update, {"amount": order.amount, "id": order.source})
     balance = result.scalar_one_or_none()
@@ -115,7 +114,6 @@ User = Annotated[Account, Depends(current_user)]
 @app.post("/payments")
 @coordinator.transactional(timeout=5, attempts=3)
 async def pay(target: str, amount: int, session: Session, user: User) -> dict[str, int]:
-    await accounts.enlist(session, flush_on_commit=True)
     await withdraw(session, user, amount)
     conn = await ledger.connection()
     await conn.execute("INSERT INTO entry VALUES (%s, %s, %s)", (user.id, target, amount))

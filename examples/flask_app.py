@@ -6,6 +6,8 @@ import os
 
 from flask import Flask, abort, request
 from flask.typing import ResponseReturnValue
+from sqlalchemy import create_engine, text
+from sqlalchemy.orm import Session
 
 from syncpoint import (
     Coordinator,
@@ -16,7 +18,8 @@ from syncpoint import (
 )
 from syncpoint.postgres import PostgreSQL
 
-accounts = PostgreSQL("accounts", os.environ["ACCOUNTS_URL"])
+engine = create_engine(os.environ["ACCOUNTS_URL"].replace("://", "+psycopg://", 1))
+accounts = PostgreSQL("accounts", engine, auto_enlist=True)
 ledger = PostgreSQL("ledger", os.environ["LEDGER_URL"])
 coordinator = Coordinator(
     os.environ.get("SYNCPOINT_LOG", "sqlite:///syncpoint.db"),
@@ -36,16 +39,14 @@ def post_transfer() -> ResponseReturnValue:
     timeout=5, attempts=3, idempotency_key=lambda key, **_: key, record_result=True
 )
 def transfer(key: str, source: str, target: str, amount: int) -> int:
-    conn = accounts.blocking.connection()  # a psycopg.Connection
-    row = conn.execute(
-        "UPDATE account SET balance = balance - %s WHERE id = %s RETURNING balance",
-        (amount, source),
-    ).fetchone()
-    if row is None:
+    update = text("UPDATE account SET balance = balance - :amount WHERE id = :id RETURNING balance")
+    with Session(engine) as session, session.begin():  # commits with the ledger's entry
+        balance: int | None = session.scalar(update, {"amount": amount, "id": source})
+    if balance is None:
         abort(404, f"there is no account {source}")  # any exception rolls both back
-    conn = ledger.blocking.connection()
+    conn = ledger.blocking.connection()  # a psycopg.Connection
     conn.execute("INSERT INTO entry VALUES (%s, %s, %s)", (key, target, amount))
-    return row[0]
+    return balance
 
 
 @app.get("/transactions/<transaction_id>")

@@ -40,6 +40,7 @@ from .shared_connection import (
     MODES,
     ConnectionHandle,
     SharedConnection,
+    get_own_pool,
     is_autocommit,
     reject_autocommit,
 )
@@ -111,11 +112,12 @@ def _require_api(transaction: Transaction, database: SQLDatabase, dialect: Diale
 
 def _override_pool(engine: Engine) -> None:
     if engine.dialect in participants and "connect" not in vars(engine.pool):
-        vars(engine.pool)["connect"] = partial(_check_out, engine.pool, engine.dialect)
+        vars(engine.pool)["connect"] = partial(_check_out, engine, engine.pool)
 
 
-def _check_out(pool: Pool, dialect: Dialect) -> Any:
+def _check_out(engine: Engine, pool: Pool) -> Any:
     """Replace `Pool.connect`: in a transaction, return a handle of the branch's connection."""
+    dialect = engine.dialect
     if (found := _find(dialect)) is None:
         return type(pool).connect(pool)
     transaction, database = found
@@ -123,7 +125,7 @@ def _check_out(pool: Pool, dialect: Dialect) -> Any:
     with scope.lock(database, "checkout"):
         shared = scope.shared.get(database)
         if shared is None and database.find_connection(transaction) is None:
-            transaction.has_external_connection = True
+            transaction.has_external_connection, pool = True, get_own_pool(engine)
             with lend_slot(transaction):  # the pool may be held by those who wait for a slot
                 proxy = type(pool).connect(pool)
             shared = SharedConnection(transaction, database, dialect, proxy)
@@ -135,7 +137,7 @@ def _check_out(pool: Pool, dialect: Dialect) -> Any:
             f"{database.participant.name} has a connection in this transaction that is not from "
             "its engine, and can have only one: with auto_enlist, do all work through the engine"
         )
-    return ConnectionHandle(shared, check_out=pool.connect)
+    return ConnectionHandle(shared, check_out=engine.raw_connection)
 
 
 def _release(shared: SharedConnection) -> None:

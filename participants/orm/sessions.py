@@ -6,15 +6,13 @@ They are synchronous. An asynchronous transaction calls them through `greenlet_s
 from __future__ import annotations
 
 import inspect
-import os
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import Any, NoReturn, TypeVar
-from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, NullPool, Pool, QueuePool, create_engine, exc
+from sqlalchemy import Connection, Engine, NullPool, QueuePool, create_engine, exc
 from sqlalchemy.ext.asyncio import (
     AsyncConnection,
     AsyncEngine,
@@ -41,16 +39,11 @@ from .expiry import expire_deferred
 from .guard import ConnectionGuard, Scope, SessionGuard, begin_guarded, find_guard, get_scope
 from .handover import SessionHandover, apply_settings, hand_over_connection
 from .interface import SQLDatabase, Statement, run_coroutine
-from .shared_connection import MODES, end_listeners_work, is_autocommit, refuse
+from .shared_connection import MODES, end_listeners_work, get_own_pool, is_autocommit, refuse
 
 _T = TypeVar("_T")
 _NOT_DEAD = (TimeoutError, exc.SQLAlchemyError)
 """The causes of a failure to begin that another connection would not avoid."""
-
-_pool_processes: WeakKeyDictionary[Pool, int] = WeakKeyDictionary()
-"""The process in which each engine's pool was first seen."""
-_inherited_pools: list[Pool] = []
-"""Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
 
 
 def get_modes(engine: Engine) -> dict[str, Any]:
@@ -95,7 +88,7 @@ class SQLAlchemyIntegration:
                 "remove the level, or set it only where it is needed"
             )
         else:
-            _pool_processes.setdefault(self.engine.pool, os.getpid())
+            get_own_pool(self.engine)
             if auto_enlist:
                 unenlisted.listen()  # a session may read before its call opens the coordinator
                 automatic.register(self.engine, get_database)
@@ -213,10 +206,7 @@ class SQLAlchemyIntegration:
         """Check out a connection of the participant's engine; its errors are retryable aborts."""
         engine = self.engine
         assert engine is not None
-        if _pool_processes.setdefault(engine.pool, os.getpid()) != os.getpid():
-            _inherited_pools.append(engine.pool)  # two processes must not share a server session
-            engine.dispose(close=False)
-            _pool_processes[engine.pool] = os.getpid()
+        get_own_pool(engine)
         try:
             return _check_out(engine, transaction)
         except TransactionError:

@@ -7,11 +7,13 @@ commit, rollback and close never reach the driver, and all handles of a branch s
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from typing import Any, NoReturn
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, Dialect, Engine, Pool
 from sqlalchemy.exc import ArgumentError
@@ -44,6 +46,20 @@ _HINTS = {
     "detach": "it returns to its pool when the transaction ends",
     "begin": "it has begun already; use begin_nested() for a savepoint",
 }
+
+_pool_processes: WeakKeyDictionary[Pool, int] = WeakKeyDictionary()
+"""The process in which each engine's pool was first seen."""
+_inherited_pools: list[Pool] = []
+"""Kept alive, because a driver may end the parent's sessions when they are garbage collected."""
+
+
+def get_own_pool(engine: Engine) -> Pool:
+    """Return the engine's pool; a forked child gets a new one, so that no session is shared."""
+    if _pool_processes.setdefault(engine.pool, os.getpid()) != os.getpid():
+        _inherited_pools.append(engine.pool)
+        engine.dispose(close=False)
+        _pool_processes[engine.pool] = os.getpid()
+    return engine.pool
 
 
 def refuse(method: str, subject: str, *_: object) -> NoReturn:

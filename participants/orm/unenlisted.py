@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from sqlalchemy import Connection, Dialect, Engine
     from sqlalchemy.orm import InstanceState, Session
 
-    # `watch` binds these names.
+    # `listen` binds these names.
     from . import auto_enlist, handover, sqlalchemy_compat
     from .guard import is_enlisted
 

@@ -74,7 +74,7 @@ async def test_transactions_guide_snippets_run(
 async def test_postgresql_guide_snippets_run(names: dict[str, Any], second_database: str) -> None:
     *sessions, log_in_database = guide_snippets("postgresql")
     engine = create_async_engine(make_url(second_database).set(drivername="postgresql+psycopg"))
-    ledger = PostgreSQL("ledger", engine)
+    ledger = PostgreSQL("ledger", engine, auto_enlist=True)
     coordinator = Coordinator("memory:", cluster="shop", participants=[ledger])
     names.update(ledger=ledger, coordinator=coordinator, Entry=Entry, AsyncSession=AsyncSession)
     execute_snippets(sessions, names)

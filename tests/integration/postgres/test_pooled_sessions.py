@@ -286,7 +286,7 @@ async def test_prepared_statement_of_dropped_table_is_not_reused(shop: SingleSes
 
 
 @pytest.mark.parametrize("create", [create_engine, create_async_engine])
-async def test_engine_listener_settings_survive_reset(
+async def test_engine_connection_keeps_its_settings_as_in_a_plain_transaction(
     urls: tuple[str, str], create: Callable[..., Any]
 ) -> None:
     engine = create(sqlalchemy_url(urls[0]))
@@ -300,8 +300,7 @@ async def test_engine_listener_settings_survive_reset(
 
     shop = SingleSessionShop(urls, engine)
     async with shop.coordinator:
-        initial = await shop.run(STATE)
-        assert "nobody" in initial
-        for statement in ("SET app.tenant = 'acme'", "SET statement_timeout = '2min'"):
-            await shop.leave("prepared", "SELECT public.run(%s)", statement)
-            assert await shop.run(STATE) == initial
+        assert "nobody" in await shop.run(STATE)
+        await shop.leave("prepared", "SELECT public.run(%s)", "SET app.tenant = 'acme'")
+        assert "acme" in await shop.run(STATE)
+    await engine.dispose() if engine.dialect.is_async else engine.dispose()

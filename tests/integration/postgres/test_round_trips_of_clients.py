@@ -23,9 +23,11 @@ __all__ = ["counter", "log_url", "urls"]
 
 UPDATE = "UPDATE counted SET balance = balance + 1"
 ROUND_TRIPS = {
-    "psycopg-async-session": 4,
+    "psycopg-async-url_session": 4,
+    "psycopg-async-session": 6,
     "psycopg-async-enlisted_session": 6,
-    "psycopg-sync-session": 4,
+    "psycopg-sync-url_session": 4,
+    "psycopg-sync-session": 6,
     "psycopg-sync-enlisted_session": 6,
     "psycopg-sync-connection": 6,  # as with Django
     "asyncpg-async-session": 13,
@@ -35,7 +37,7 @@ ROUND_TRIPS = {
 }
 """With the log in a file. A log in one of the databases adds one."""
 QUICK = {
-    ("psycopg-async-session", "file"),
+    ("psycopg-async-url_session", "file"),
     ("psycopg-async-enlisted_session", "database"),
     ("psycopg-sync-connection", "file"),
     ("asyncpg-async-session", "database"),
@@ -63,7 +65,7 @@ async def update(database, shape, source):
     if shape == "connection":
         await database.enlist(source)
         await source.execute(UPDATE)
-    elif shape == "session":
+    elif shape in ("session", "url_session"):
         await (await database.session()).execute(text(UPDATE))
     else:
         async with AsyncSession(source) as session:
@@ -76,7 +78,7 @@ def update_blocking(database, shape, source):
         database.blocking.enlist(source)
         with source.cursor() as cursor:
             cursor.execute(UPDATE)
-    elif shape == "session":
+    elif shape in ("session", "url_session"):
         database.blocking.session().execute(text(UPDATE))
     else:
         with Session(source) as session:
