@@ -298,7 +298,7 @@ def _check_session(session: Session, candidates: list[_Candidate], call_site: st
     changed = (*session.new, *session.deleted, *filter(session.is_modified, session.dirty))
     for cls in set(map(type, changed)):
         try:
-            binds = [session.get_bind(cls)]
+            binds: list[Any] = [session.get_bind(cls)]
         except Exception:  # no bind yet, or a class is not enough to choose one
             root = session.get_transaction()
             binds = [] if root is None else [*sqlalchemy_compat.list_connections(root)]
