@@ -112,7 +112,7 @@ def case_atomic_opened_before_enlist_does_not_commit() -> None:
         transaction.atomic(move)()
         fail()
     with (
-        pytest.raises(TransactionAborted, match="rolled back"),
+        pytest.raises(TransactionAborted, match="marked for rollback"),
         coordinator.blocking.transaction(),
         suppress(KeyError),
         transaction.atomic(),

@@ -17,7 +17,7 @@ from django.db.backends.postgresql.psycopg_any import IsolationLevel
 from django.db.models.signals import post_delete
 from django.test import TestCase, TransactionTestCase
 
-from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
+from syncpoint import ConfigurationError, Coordinator, Sagas, TransactionAborted, TransactionError
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.http import Services, WSGITransactionMiddleware
 from syncpoint.schema import schema_statements
@@ -328,6 +328,27 @@ class Committing(Common, TransactionTestCase):
         with connections["ledger"].cursor() as cursor:
             cursor.execute("SELECT count(*) FROM syncpoint_fence")
             assert cursor.fetchone() == (1,)
+
+    def test_transactional_step_joins_in_its_worker_thread(self):
+        coordinator.blocking.close()
+        self.addCleanup(coordinator.blocking.open)
+        self.addCleanup(coordinator.blocking.close)
+        sagas = Sagas(coordinator)
+        self.addCleanup(coordinator.companions.remove, sagas)
+
+        @sagas.step(transactional=True, errors=(AssertionError,))
+        def step(name: str) -> None:
+            transaction.on_commit(connections.close_all)
+            place(name)
+            assert committed() == NOTHING
+
+        @sagas.saga
+        def order() -> None:
+            step("lamp")
+
+        coordinator.blocking.open()
+        order()
+        assert committed() == LAMP
 
     def test_close_aborts(self):
         with pytest.raises(TransactionAborted, match="was closed"):
