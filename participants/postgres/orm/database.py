@@ -274,7 +274,8 @@ class PostgresDatabase(PostgresInspector):
         transaction.has_external_connection = True
         if self.is_in_transaction(connection) and self.find_connection(transaction) is None:
             raise open_transaction_error(
-                "the ORM knows nothing of, begun by a listener or on the driver's connection",
+                "was begun by a listener, on the driver's connection or by a query of Django",
+                "Enlist it before its first statement. "
                 "With SQLAlchemy, call begin() and then commit() on the Connection first",
             )
         if isinstance(raw, psycopg.Connection | psycopg.AsyncConnection):

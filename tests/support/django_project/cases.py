@@ -336,7 +336,7 @@ class Committing(Common, TransactionTestCase):
         sagas = Sagas(coordinator)
         self.addCleanup(coordinator.companions.remove, sagas)
 
-        @sagas.step(transactional=True, errors=(AssertionError,))
+        @sagas.step(transactional=True, pivot=True, errors=(AssertionError,))
         def step(name: str) -> None:
             transaction.on_commit(connections.close_all)
             place(name)
