@@ -272,6 +272,9 @@ class _Block:
                 with connection.wrap_database_errors:
                     self._settings = database.end_read_transaction(connection.connection, history)
                 self._is_taken, self._hooks.history = True, StatementHistory()
+        except TransactionError as error:
+            error.add_note("With Django, move that work into the transactional function.")
+            raise
         except Error as error:
             reason = f"{self._participant.name} did not begin: {one_line(error)}"
             raise TransactionAborted(reason, retryable=self._is_taken) from error

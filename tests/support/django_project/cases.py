@@ -316,7 +316,12 @@ class Committing(Common, TransactionTestCase):
         level = "serializable" if IS_MYSQL else IsolationLevel.SERIALIZABLE
         connection.settings_dict["OPTIONS"]["isolation_level"] = level
         self.addCleanup(connection.settings_dict["OPTIONS"].pop, "isolation_level")
-        assert in_thread(lambda: run(lambda: execute(show).lower())) == ["serializable"]
+
+        def work():
+            assert run(lambda: execute(show).lower()) == ["serializable"]
+            connection.connection.close()  # Django's pool would keep its level
+
+        in_thread(work)
 
     def test_fencing_token_is_checked_on_the_same_branch(self):
         with connections["ledger"].cursor() as cursor:
