@@ -319,7 +319,8 @@ class Committing(Common, TransactionTestCase):
 
         def work():
             assert run(lambda: execute(show).lower()) == ["serializable"]
-            connection.connection.close()  # Django's pool would keep its level
+            if not IS_MYSQL:
+                connection.connection.close()  # Django's pool would keep its level
 
         in_thread(work)
 
@@ -337,9 +338,9 @@ class Committing(Common, TransactionTestCase):
     def test_transactional_step_joins_in_its_worker_thread(self):
         coordinator.blocking.close()
         self.addCleanup(coordinator.blocking.open)
-        self.addCleanup(coordinator.blocking.close)
         sagas = Sagas(coordinator)
         self.addCleanup(coordinator.companions.remove, sagas)
+        self.addCleanup(coordinator.blocking.close)
 
         @sagas.step(transactional=True, pivot=True, errors=(AssertionError,))
         def step(name: str) -> None:
