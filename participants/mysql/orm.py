@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
 from syncpoint.adapter import ConfigurationError, Transaction, TransactionError
@@ -37,7 +37,7 @@ _READ_DEFINITIONS = (
 class MySQLORMDatabase:
     """The `SQLDatabase` of an open participant. Its `ORMBranch` is `MySQLBranch`."""
 
-    dialects = ("mysql", "mariadb")
+    dialects: ClassVar[Collection[str]] = ("mysql", "mariadb")
     aborts_on_rollback = True
 
     def __init__(self, branches: OpenBranches, engine: Any) -> None:

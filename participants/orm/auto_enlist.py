@@ -29,7 +29,6 @@ from .guard import (
     Scope,
     SessionGuard,
     begin_guarded,
-    find_guard,
     get_scope,
     guards,
     other_transaction_error,
@@ -262,12 +261,18 @@ def _join_earlier_connection(
 # Sessions.
 
 
+def list_connections(session: Session) -> list[Connection]:
+    """Return the connections on which a session's open transaction has begun."""
+    root = session.get_transaction()
+    return [] if root is None else sqlalchemy_compat.list_connections(root)
+
+
 def _list_dialects(session: Session) -> Iterator[Dialect]:
-    transaction = session.get_transaction()
-    connections = [] if transaction is None else sqlalchemy_compat.list_connections(transaction)
-    for bind in (*connections, session.bind, *getattr(session, "binds", {}).values()):
-        if bind is not None:
-            yield bind.dialect
+    binds = [*list_connections(session), session.bind, *getattr(session, "binds", {}).values()]
+    if session.bind is None:
+        with suppress(Exception):  # a subclass may choose its engine, as in Flask-SQLAlchemy
+            binds.append(session.get_bind())
+    return (bind.dialect for bind in binds if bind is not None)
 
 
 def join_session(
@@ -280,23 +285,22 @@ def join_session(
     Returns:
         The session's guard, or None if it is not enlisted.
     """
-    if active_transaction() is None or not participants:
-        return cast("SessionGuard | None", guards.get(session))
+    transaction, known = active_transaction(), cast("SessionGuard | None", guards.get(session))
+    if transaction is None or not participants or (known and known.transaction is transaction):
+        return known
     for candidate in [dialect] if dialect else _list_dialects(session):
         if (found := _find(candidate)) is not None:
             break
     else:
-        return cast("SessionGuard | None", guards.get(session))
-    guard: SessionGuard | None = find_guard(session, found[0])
-    if guard is not None:
-        return guard
+        return known
+    if known is not None:
+        raise other_transaction_error(session)
     if session.twophase:
         raise ConfigurationError(
             "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"
         )
-    scope, root = _require_api(*found, candidate), session.get_transaction()
-    connections = [] if root is None else sqlalchemy_compat.list_connections(root)
-    connections = [each for each in connections if each not in guards]
+    scope = _require_api(*found, candidate)
+    connections = [each for each in list_connections(session) if each not in guards]
     checkpoint = SessionCheckpoint(session, has_read=bool(connections), removed=removed)
     _checkpoints.update(dict.fromkeys(connections, checkpoint))
     if candidate.is_async and session.identity_map:
@@ -329,8 +333,8 @@ def _reload(session: Session) -> None:
 
 
 def _join_with_connections(session: Session) -> None:
-    if join_session(session) is not None and (root := session.get_transaction()) is not None:
-        for connection in sqlalchemy_compat.list_connections(root):
+    if join_session(session) is not None:
+        for connection in list_connections(session):
             join_connection(connection)
 
 

@@ -51,7 +51,7 @@ _scopes: dict[Transaction, Scope] = {}
 _lock = threading.Lock()
 
 
-def is_enlisted(target: Session | Connection) -> bool:
+def is_enlisted(target: object) -> bool:
     """Return True if a session or connection belongs to a global transaction."""
     return target in guards
 
@@ -91,6 +91,9 @@ class Scope:
         """The results of `session()`."""
         self.sessions: list[SessionGuard] = []
         self.connections: list[ConnectionGuard] = []
+        self.savepoint_owners: set[ConnectionGuard] = set()
+        self.expiring: set[SessionGuard] = set()
+        """The sessions of `auto_enlist` whose objects another one's write may outdate."""
         self.cleanup = ExitStack()
         """Runs last, to return connections to their pools."""
         self._locks: dict[object, TransactionLock] = {}
@@ -297,16 +300,17 @@ class ConnectionGuard(Guard):
         runner = threading.get_ident() if self.transaction.blocking else asyncio.current_task()
         if savepoint and not self.connection.in_nested_transaction():
             self._runner, self._is_interleaved = runner, False
+            self._scope.savepoint_owners.add(self)
         elif savepoint and savepoint[1] == "ROLLBACK TO " and self._is_interleaved:
             reason = (
                 "a savepoint was rolled back after another task or thread had written on the same "
                 "connection, which undid that work too: do not use begin_nested() concurrently"
             )
             self.transaction.doom(TransactionAborted(reason))
-        for other in self._scope.connections:
-            if other is not self and other.shared is self.shared and other._runner != runner:
+        for other in list(self._scope.savepoint_owners - {self}):
+            if other.shared is self.shared and other._runner != runner:
                 other._is_interleaved |= other.connection.in_nested_transaction()
-        for session in self._scope.sessions if savepoint is None else ():
+        for session in list(self._scope.expiring) if savepoint is None else ():
             session.note_write(self.connection)
 
     def _after_execute(self, _: object, cursor: Any, statement: str, *__: object) -> None:
@@ -421,6 +425,7 @@ class SessionGuard(Guard):
         on_enter, self.on_enter = self.on_enter, lambda: None
         on_enter()
         self._has_committed = False
+        self._watch_writes()
 
     def _begin(self, nested: bool = False) -> Any:
         return Session.begin(self.session, nested=True) if nested else _Block(self, self._root)
@@ -431,18 +436,23 @@ class SessionGuard(Guard):
             savepoint.commit()
         self.session.flush()
         self._has_committed = True
+        self._watch_writes()
         self._expire_if_stale()
+
+    def _watch_writes(self) -> None:
+        if self.is_automatic and self.session.expire_on_commit:
+            self._scope.expiring.add(self)
 
     def note_write(self, connection: Connection) -> None:
         """Record a write, which may have outdated the objects if another session has made it."""
-        if self.is_automatic and connection not in sqlalchemy_compat.list_connections(self._root):
+        if connection not in sqlalchemy_compat.list_connections(self._root):
             self._is_stale = True
             self._expire_if_stale()
 
     def _expire_if_stale(self) -> None:
         """Do the expiry of `commit()`, which is omitted while the objects are up to date."""
         session = self.session
-        if self._has_committed and self._is_stale and session.expire_on_commit:
+        if self._has_committed and self._is_stale:
             self._is_stale = False
             expire_unmodified(session)
 
@@ -463,12 +473,14 @@ class SessionGuard(Guard):
                 self._load_server_generated()
         finally:
             session.expunge_all()
+            self._scope.expiring.discard(self)
 
     def _prepare_commit(self) -> None:
         """Run SQLAlchemy's part of a commit. The session sends no statement afterwards."""
-        if not (self.session.is_active and self._root.is_active):
+        if not self.session.is_active:
             self.abort()  # usually a failed flush has given the reason already
             return
+        self._root = self.session.get_transaction() or Session.begin(self.session)
         sqlalchemy_compat.prepare_transaction(self._root)
         if not self._can_lazy_load:
             self._load_server_generated()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Coroutine, Iterable, Iterator, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol, TypeVar
 
 from syncpoint.adapter import ConfigurationError, Participant, Transaction
 
@@ -46,7 +46,7 @@ class SQLDatabase(Protocol):
     """An open participant's database."""
 
     participant: Participant
-    dialects: Collection[str]
+    dialects: ClassVar[Collection[str]]
     """The names of SQLAlchemy's dialects and Django's vendors for this kind of server."""
     aborts_on_rollback: bool
     """True if SQLAlchemy's `rollback()` and `close()` abort, even without `flush_on_commit`."""

@@ -76,7 +76,7 @@ class SQLAlchemyIntegration:
     ) -> None:
         sqlalchemy_compat.verify()
         self._name, self._get_database = name, get_database
-        self.engine: Engine | None = getattr(engine, "sync_engine", engine)
+        self.engine = engine.sync_engine if isinstance(engine, AsyncEngine) else engine
         problem = ""
         if self.engine is None:
             problem = "auto_enlist needs an engine: give one for the url" if auto_enlist else ""
@@ -238,9 +238,13 @@ class SQLAlchemyIntegration:
         guard = find_guard(target, transaction)
         bind = _get_bind(target, database.dialects)
         if automatic.is_registered(bind.engine):
-            connection = target.connection() if isinstance(target, Session) else target
-            _begin(scope, database, connection, lock)
-            guard = find_guard(target, transaction) or automatic.join_session(target)
+            if isinstance(target, Session):
+                guard = automatic.join_session(target, bind.dialect)
+                bind = next(iter(automatic.list_connections(target)), bind)
+            if isinstance(bind, Engine):
+                _begin(scope, database, _check_out(bind, transaction), lock, closes=True)
+            else:
+                _begin(scope, database, bind, lock)
         elif guard is not None:
             _begin(scope, database, bind, lock)
         elif isinstance(target, Session):

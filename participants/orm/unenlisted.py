@@ -303,6 +303,6 @@ def _check_session(session: Session, candidates: list[_Candidate], call_site: st
             root = session.get_transaction()
             binds = [] if root is None else [*sqlalchemy_compat.list_connections(root)]
         for bind in binds:
-            is_covered = bind is not bind.engine and is_enlisted(bind)
+            is_covered = is_enlisted(bind) or auto_enlist.join_session(session, bind.dialect)
             if not is_covered and (bypassed := _match(candidates, bind.engine)):
                 bypassed.report(call_site)

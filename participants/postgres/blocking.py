@@ -55,7 +55,8 @@ class BlockingPostgreSQL:
         transaction = required(f"{self._participant.name}.blocking.connection()", blocking=True)
         if (django := self._participant._django) is not None:
             return cast("psycopg.Connection[Any]", django.join(lock))
-        return self._participant._sql_database().get_connection(transaction, lock)
+        managed = self._participant._sql_database().get_connection(transaction, lock)
+        return cast("psycopg.Connection[Any]", managed)
 
     def fenced(self, lock: LockHandle) -> AbstractContextManager[psycopg.Connection[Any]]:
         """Run a local transaction under a lock; see `PostgreSQL.fenced`.

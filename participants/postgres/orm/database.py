@@ -10,11 +10,11 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine
 from contextlib import closing
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, ClassVar, cast
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -79,7 +79,7 @@ class PostgresDatabase(PostgresInspector):
     Its plain methods run in the thread of a synchronous transaction, or in SQLAlchemy's greenlet.
     """
 
-    dialects = ("postgresql",)
+    dialects: ClassVar[Collection[str]] = ("postgresql",)
     aborts_on_rollback = False
 
     def __init__(
@@ -96,7 +96,7 @@ class PostgresDatabase(PostgresInspector):
             self._load_sqlalchemy(factory.engine, auto_enlist=auto_enlist)
             from ...orm.sessions import get_modes
 
-            factory.modes = get_modes(self._engine)
+            factory.modes = get_modes(cast("Engine", self._engine))
 
     def _load_sqlalchemy(self, engine: Any = None, **options: bool) -> SQLAlchemyIntegration:
         with self._lock:
@@ -224,7 +224,7 @@ class PostgresDatabase(PostgresInspector):
                 session = await self._get_manager().connect()
             kind = psycopg.Connection if transaction.blocking else psycopg.AsyncConnection
             session.raw = await convert_connection(session.raw, kind)
-            session.raw.row_factory = tuple_row
+            cast(Any, session.raw).row_factory = tuple_row
             session.channel.detach()
             return session
 

@@ -15,11 +15,12 @@ import pytest
 from sqlalchemy import String, create_engine, event, func, insert, select, text, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
 from syncpoint.mysql import MySQL
+from syncpoint.participants.postgres.sql import fence_table
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long_except
 from tests.support.servers.postgres import query
@@ -219,6 +220,41 @@ async def test_change_without_any_statement_is_committed(app):
     await app.run(lambda: setattr(note, "body", "changed"))
     await app.outside(session.close)
     assert app.query("SELECT body FROM note") == [("changed",)]
+
+
+@on("psycopg")
+@pytest.mark.parametrize("commits", [False, True])
+@pytest.mark.parametrize("needs_mapper", [False, True])
+async def test_session_that_chooses_its_engine_joins(app, commits, needs_mapper):
+    class Routing(Session):
+        def get_bind(self, mapper=None, **options):
+            return app.engine if mapper or not needs_mapper else super().get_bind()
+
+    def work(fail):
+        session = Routing()
+        session.add(Note(id=1))
+        if commits:
+            session.commit()
+        if fail:
+            raise KeyError
+
+    with pytest.raises(KeyError):
+        await app.run(partial(work, True))
+    assert app.stored == []
+    await app.run(partial(work, False))
+    assert app.stored == [1]
+
+
+@on("psycopg", among=["psycopg", "psycopg2"])
+async def test_enlist_checks_the_fencing_token_first(app):
+    app.query(fence_table.CREATE)
+
+    def work():
+        with app.coordinator.blocking.lock("notes") as lock, app.sessions() as session:
+            app.call(lambda: (app.notes.blocking.enlist(session, lock=lock), app.add(1)))
+
+    await app.outside(work)
+    assert app.stored == [1]
 
 
 @on("psycopg2")

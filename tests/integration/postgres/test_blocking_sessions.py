@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -86,13 +87,11 @@ def test_lazy_loads_savepoints_and_isolation_level(shop: Shop) -> None:
 FORBIDDEN_METHODS: dict[str, Callable[[Session], object]] = {
     "commit()": lambda session: session.commit(),
     "rollback()": lambda session: session.rollback(),
-    "close()": lambda session: session.close(),
     "reset()": lambda session: session.reset(),
     "invalidate()": lambda session: session.invalidate(),
     "begin()": lambda session: session.begin(),
     "connection commit()": lambda session: session.connection().commit(),
     "connection rollback()": lambda session: session.connection().rollback(),
-    "connection close()": lambda session: session.connection().close(),
 }
 
 
@@ -107,7 +106,7 @@ def test_forbidden_methods_raise_and_keep_changes(shop: Shop) -> None:
                 call(session)
             assert method.removeprefix("connection ") in str(raised.value)
         with session.connection():  # closes nothing
-            pass
+            session.close()  # deferred
     assert shop.names[0] == ["flushed", "pending"]
 
 
@@ -193,6 +192,7 @@ def test_session_uses_engine_json_functions_isolation_and_options(database: str,
             assert session.connection().get_execution_options()["from"] == "the engine"
     finally:
         coordinator.blocking.close()
+        engine.dispose() if isinstance(engine, Engine) else asyncio.run(engine.dispose())
     assert query(database, "SELECT facts FROM book") == [({"serialised": True},)]
 
 
