@@ -180,7 +180,7 @@ def collect_replication_warnings(raw: Any) -> Iterator[list[object]]:
         raw.notices = owners_notices
         for notice in notices:
             owners_notices.append(notice)
-        warnings += filter(REPLICATION_WARNING.match, notices)
+        warnings += [notice for notice in notices if REPLICATION_WARNING.match(notice)]
 
 
 def _to_text(value: object) -> str | None:
