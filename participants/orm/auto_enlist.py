@@ -34,7 +34,7 @@ from .guard import (
     other_transaction_error,
 )
 from .handover import SessionCheckpoint, apply_settings, hand_over_connection
-from .interface import SQLDatabase
+from .interface import SQLDatabase, run_coroutine
 from .shared_connection import (
     MODES,
     ConnectionHandle,
@@ -124,6 +124,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
     with scope.lock(database, "checkout"):
         shared = scope.shared.get(database)
         if shared is None and database.find_connection(transaction) is None:
+            run_coroutine(transaction, transaction.admit())  # or two full pools could deadlock
             transaction.has_external_connection, pool = True, get_own_pool(engine)
             with lend_slot(transaction):  # the pool may be held by those who wait for a slot
                 proxy = type(pool).connect(pool)
@@ -301,6 +302,7 @@ def join_session(
         )
     scope = _require_api(*found, candidate)
     connections = [each for each in list_connections(session) if each not in guards]
+    scope.transaction.has_external_connection |= bool(connections)
     checkpoint = SessionCheckpoint(session, has_read=bool(connections), removed=removed)
     _checkpoints.update(dict.fromkeys(connections, checkpoint))
     if candidate.is_async and session.identity_map:

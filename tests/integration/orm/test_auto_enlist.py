@@ -457,3 +457,29 @@ async def test_begin_blocks_flush_with_flush_on_commit(make, kind):
     with pytest.raises(TransactionAborted, match="KeyError"):
         await call(3, -1)
     assert app.stored == [1, 2]
+
+
+async def test_transactions_that_use_two_small_pools_in_opposite_orders_all_commit(
+    database, second_database
+):
+    engines = [
+        create_async_engine(
+            url.replace("://", "+psycopg://"), pool_size=2, max_overflow=0, pool_timeout=20
+        )
+        for url in (database, second_database)
+    ]
+    both = [
+        PostgreSQL(name, each, auto_enlist=True) for name, each in zip("ab", engines, strict=True)
+    ]
+    coordinator = Coordinator("memory:", cluster="shop", participants=both)
+
+    @coordinator.transactional
+    async def work(step):
+        for engine in engines[::step]:
+            async with engine.begin() as connection:
+                await connection.execute(text("SELECT 1"))
+
+    async with coordinator:
+        await asyncio.gather(*map(work, [1, -1] * 6))
+    for engine in engines:
+        await engine.dispose()
