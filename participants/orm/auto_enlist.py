@@ -296,6 +296,10 @@ def join_session(
         return known
     if known is not None:
         raise other_transaction_error(session)
+    bind = session.bind
+    is_nested = isinstance(bind, Connection) and bind in guards and bind.in_transaction()
+    if is_nested and session.join_transaction_mode == "create_savepoint":
+        return None  # it ends only a savepoint of a connection that has joined
     if session.twophase:
         raise ConfigurationError(
             "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"

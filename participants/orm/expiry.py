@@ -90,9 +90,10 @@ def defer_expiry(session: Session, states: list[InstanceState[Any]]) -> None:
 def expire_deferred(session: Session, *_: object) -> None:
     """Expire the objects that the last commit left loaded, since they may be stale."""
     deferred = _deferred_expiry.get(session)
+    if deferred is not None:
+        vars(session).pop("get", None)
     if not deferred:
         return
-    vars(session).pop("get", None)
     _deferred_expiry[session] = []
     expire_unmodified(session, deferred)
 

@@ -44,6 +44,11 @@ from .shared_connection import (
 
 _SAVEPOINT = re.compile(r"(RELEASE |ROLLBACK TO )?SAVEPOINT sa_savepoint_\d+")
 _SELECT = re.compile(r"\s*SELECT\b", re.IGNORECASE)
+_WRITE = re.compile(
+    r"(?>\s|--.*\n|/\*.*?\*/)*+(WITH\b[\s\S]*[()]\s*)?"
+    r"(INSERT|UPDATE|DELETE|MERGE|REPLACE|CALL|DO|TRUNCATE|CREATE|ALTER|DROP)\s",
+    re.IGNORECASE,
+)
 
 guards: dict[object, Guard] = {}
 """The guard of each session and connection that is enlisted in an active transaction."""
@@ -125,6 +130,8 @@ class Guard:
     def __init__(self, scope: Scope, target: Session | Connection) -> None:
         self.transaction, self._scope = scope.transaction, scope
         self.flush_on_commit = self.is_automatic = self.wants_close = self.is_over = False
+        self.is_explicit = False
+        """True after `enlist`, with which the work stays in the transaction after `close()`."""
         self._target, self._subject = target, type(target).__name__
         self.shared: SharedConnection
         self._undo = ExitStack()
@@ -164,6 +171,15 @@ class Guard:
         self.wants_close = True
         if not self.flush_on_commit:
             self._abort_branch()
+
+    def _abort_unfinished(self) -> None:
+        """Abort, since `close()` would discard work that the shared connection cannot undo."""
+        reason = (
+            f"a {self._subject} was closed with uncommitted changes: call its commit() first, or "
+            "use a begin() block"
+        )
+        if not self.is_explicit:
+            doom(self.transaction, reason, sys.exc_info()[1])
 
     def _abort_branch(self, reason: str = "") -> bool:
         """Abort and reject later statements, if the database has `aborts_on_rollback`."""
@@ -229,6 +245,8 @@ class ConnectionGuard(Guard):
         self.connection, self.handle, self.shared = connection, handle, handle.shared
         self._suffix = f"_{len(scope.connections)}" if scope.connections else ""
         self._runner: object = None
+        self._had_writes: dict[str, bool] = {}
+        """The handle's `has_uncommitted_writes` at each open savepoint."""
         self._is_interleaved = self._holds_lock = False
         scope.connections.append(self)
         sqlalchemy_compat.replace_proxy(connection, handle)
@@ -250,6 +268,15 @@ class ConnectionGuard(Guard):
 
     def allow_commit(self, is_allowed: bool) -> None:
         self.flush_on_commit = self.handle.allows_commit = is_allowed
+
+    def commit(self, **_: object) -> None:
+        super().commit()
+        self.handle.has_uncommitted_writes = False
+
+    def _close_later(self) -> None:
+        if self.is_automatic and self.handle.has_uncommitted_writes:
+            self._abort_unfinished()
+        super()._close_later()
 
     def _begin(self) -> Any:
         """Also called by a session and by autobegin, whose transaction must be the real one."""
@@ -316,8 +343,21 @@ class ConnectionGuard(Guard):
     def _after_execute(self, _: object, cursor: Any, statement: str, *__: object) -> None:
         self._unlock()
         self.shared.last_error = None
+        if self.is_automatic:
+            self._track_writes(statement)
         if self.shared.branch is not None:
             self.shared.branch.after_statement(statement, cursor.rowcount)
+
+    def _track_writes(self, statement: str) -> None:
+        handle = self.handle
+        if savepoint := _SAVEPOINT.match(statement):
+            name = statement.split()[-1]
+            if savepoint[1] is None:
+                self._had_writes[name] = handle.has_uncommitted_writes
+            elif not self._had_writes.pop(name, True) and savepoint[1] == "ROLLBACK TO ":
+                handle.has_uncommitted_writes = False
+        elif _WRITE.match(statement):
+            handle.has_uncommitted_writes = True
 
     def note_error(self, error: BaseException) -> None:
         self._unlock()
@@ -435,6 +475,8 @@ class SessionGuard(Guard):
         while (savepoint := self.session.get_nested_transaction()) is not None:
             savepoint.commit()
         self.session.flush()
+        for handle in self._list_own_handles():
+            handle.has_uncommitted_writes = False
         self._has_committed = True
         self._watch_writes()
         self._expire_if_stale()
@@ -442,6 +484,12 @@ class SessionGuard(Guard):
     def _watch_writes(self) -> None:
         if self.is_automatic and self.session.expire_on_commit:
             self._scope.expiring.add(self)
+
+    def _list_own_handles(self) -> list[ConnectionHandle]:
+        """Return the handles whose transactions the session's `commit` and `close` would end."""
+        connections = sqlalchemy_compat.list_connections(self._root)
+        own = (guards.get(each) for each in connections if each is not self.session.bind)
+        return [guard.handle for guard in own if isinstance(guard, ConnectionGuard)]
 
     def note_write(self, connection: Connection) -> None:
         """Record a write, which may have outdated the objects if another session has made it."""
@@ -467,6 +515,11 @@ class SessionGuard(Guard):
         if not self.is_automatic:
             super()._close_later()
             return
+        has_changes = session.new or session.deleted or any(map(session.is_modified, session.dirty))
+        if has_changes or any(each.has_uncommitted_writes for each in self._list_own_handles()):
+            self._abort_unfinished()
+            if not self.is_explicit:
+                session.expunge_all()  # a flush could hide the exception that is closing it
         try:
             if session.is_active:
                 session.flush()

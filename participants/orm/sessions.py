@@ -255,6 +255,7 @@ class SQLAlchemyIntegration:
             if not target.in_transaction():
                 target.begin()
             apply_settings(target, settings)  # a pooler may have changed the backend
+        guard.is_explicit = True
         if isinstance(guard, SessionGuard):
             scope.provided.setdefault(database, given)
             guard.flush_on_commit |= flush_on_commit

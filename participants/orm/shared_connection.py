@@ -216,6 +216,8 @@ class ConnectionHandle(BaseProxy):
     ) -> None:
         self.shared, self.own = shared, own
         self.allows_commit = True
+        self.has_uncommitted_writes = False
+        """True if SQLAlchemy has run a statement that evidently writes since the last commit."""
         self._check_out = check_out
         self._is_used = own is not None
 
@@ -251,6 +253,7 @@ class ConnectionHandle(BaseProxy):
         return self.target
 
     def commit(self) -> None:
+        self.has_uncommitted_writes = False
         if self._has_own:
             self.own.commit()
         elif not (self.allows_commit or self.shared.is_over):
