@@ -11,7 +11,8 @@ PYTEST = $(BIN)/python -m pytest -q -n $(PARALLEL) --dist loadgroup --no-loadsco
 	--install-programs
 
 ON_15 = $(foreach each,postgres_votes postgres_preflight postgres_faults barrier* session_failures \
-	coordinator limiter_on_servers,$(wildcard tests/integration/postgres/test_$(each).py))
+	coordinator limiter_on_servers,$(wildcard tests/integration/postgres/test_$(each).py)) \
+	tests/integration/differential
 ON_MYSQL = tests/integration/mysql tests/integration/conformance/test_mysql_participant.py \
 	tests/faults/crash/test_mysql_crash.py
 
