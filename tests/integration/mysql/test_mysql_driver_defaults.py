@@ -39,6 +39,7 @@ def count_in_pymysql(connection):
 
 
 @pytest.mark.parametrize("api", POOLED)
+@pytest.mark.filterwarnings("ignore:Duplicate entry")  # aiomysql repeats the server's warnings
 @pytest.mark.parametrize("first", ["connection", "session"])
 async def test_row_counts_equal_those_of_driver_and_sqlalchemy(mysql_database, api, first):
     with mysql_database.connect(autocommit=False) as plain:
@@ -62,7 +63,6 @@ async def test_row_counts_equal_those_of_driver_and_sqlalchemy(mysql_database, a
         savepoint = await session.begin_nested()
         in_session = await (await session.connection()).run_sync(count_in_sqlalchemy)
         await savepoint.rollback()
-        await cursor.execute("SET sql_notes = 0, max_error_count = 0")  # aiomysql would raise them
         return [[await cursor.executemany(sql, rows) for sql, rows in COUNTED], in_session]
 
     async with open_client(api, mysql_database) as client:
