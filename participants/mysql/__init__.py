@@ -2,14 +2,13 @@
 
 It imports only `syncpoint.adapter` and the ORM integrations. Read the protocol in this order:
 
-1. `participant`: the methods that applications and the coordinator call.
-2. `open_branches`: each transaction gets one branch, on a pooled or an enlisted connection.
-3. `branch`: the XA statements, from XA START to XA COMMIT, on the branch's own session.
-4. `markers`: a row that the branch inserts tells how it ended.
-5. `recovery`: any process can list and finish the branches whose sessions are lost.
+1. `participant`: the methods that applications and the coordinator call, and the open branches.
+2. `branch`: the XA statements, from XA START to XA COMMIT, on the branch's own session.
+3. `markers`: a row that the branch inserts tells how it ended.
+4. `recovery`: any process can list and finish the branches whose sessions are lost.
 
-The others provide connections (`database`, `pool`, `drivers`, `url`, `statements`), the objects
-that applications use (`connection`, `orm`) and two commands (`check`, `schema`).
+The others provide connections (`database`, `drivers`, `url`, `statements`), the objects that
+applications use (`connection`, `orm`) and `syncpoint check` (`check`).
 """
 
 from __future__ import annotations

@@ -13,8 +13,7 @@ from pymysql.constants import ER
 from syncpoint.adapter import Finding, Level, TransactionError, one_line
 
 from .drivers import OVERRIDE_DEFAULTS, AsyncServerSession, Query, ServerError
-from .markers import PRIVILEGES
-from .schema import SCHEMA_FIX
+from .markers import PRIVILEGES, SCHEMA_FIX
 from .statements import XA_RECOVER, quote_name
 from .url import MySQLURL
 

@@ -1,11 +1,12 @@
-"""An open participant's database: connections, the checks at startup, and statements of its own."""
+"""An open participant's database: connection pools, checks at startup, and its own statements."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from typing import TypeVar
 
 import pymysql
 from pymysql.constants import ER
@@ -22,12 +23,11 @@ from .drivers import (
     ServerError,
     ServerSession,
 )
-from .markers import CREATE_TABLES, MarkerTable
-from .pool import SessionPool
-from .schema import SCHEMA_FIX
+from .markers import CREATE_TABLES, SCHEMA_FIX, MarkerTable
 from .statements import XA_RECOVER
 from .url import MySQLURL
 
+_T = TypeVar("_T")
 CONTROL_SESSIONS = 4
 """The sessions for recovery and KILL. They are separate, since branches may hold all others."""
 _CONTROL_SETUP = (OVERRIDE_DEFAULTS, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
@@ -142,3 +142,58 @@ class MySQLDatabase:
 
     def _refusal(self, problem: str, fix: str) -> ConfigurationError:
         return ConfigurationError(f"participant {self.name!r} {problem}. Fix: {fix}")
+
+
+class SessionPool:
+    """Keeps at most `size` sessions, which `connect(blocking)` opens on demand."""
+
+    def __init__(self, size: int, connect: Callable[[bool], Awaitable[ServerSession]]) -> None:
+        self.size = size
+        self.in_use = 0
+        self._connect = connect
+        self._slots = asyncio.Semaphore(size)
+        self._idle: list[ServerSession] = []
+        self._is_closed = False
+
+    async def acquire(
+        self, first_use: Callable[[ServerSession], Awaitable[_T]], *, blocking: bool = False
+    ) -> tuple[ServerSession, _T]:
+        """Wait for a session, and return it with the result of `first_use`.
+
+        An idle session may have died. `first_use` is then repeated on another one.
+        """
+        while True:
+            await self._slots.acquire()
+            self.in_use += 1
+            session = idle = self._take_idle(blocking)
+            try:
+                session = session or await self._connect(blocking)
+                return session, await first_use(session)
+            except BaseException as error:
+                self.release(session)
+                if idle is None or not isinstance(error, DatabaseUnavailable):
+                    raise
+
+    def _take_idle(self, blocking: bool) -> ServerSession | None:
+        for session in reversed(self._idle):
+            if isinstance(session, BlockingServerSession) == blocking:
+                self._idle.remove(session)
+                return session
+        if self.in_use + len(self._idle) > self.size:
+            self._idle.pop(0).close()
+        return None
+
+    def release(self, session: ServerSession | None) -> None:
+        """Free a slot, and keep its session unless it is closed."""
+        self.in_use -= 1
+        self._slots.release()
+        if session is not None and self._is_closed:
+            session.close()
+        elif session is not None and not session.is_closed:
+            self._idle.append(session)
+
+    def close(self) -> None:
+        """Close the idle sessions now, and the others when they are released."""
+        self._is_closed = True
+        while self._idle:
+            self._idle.pop().close()

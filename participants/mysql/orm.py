@@ -10,7 +10,7 @@ import asyncio
 import re
 from collections.abc import Collection, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar
+from typing import TYPE_CHECKING, Any, ClassVar
 from weakref import WeakKeyDictionary
 
 from syncpoint.adapter import ConfigurationError, Transaction, TransactionError
@@ -19,8 +19,10 @@ from ..orm.interface import Statement, run_coroutine
 from .branch import MySQLBranch
 from .database import LOCATION
 from .drivers import DatabaseUnavailable, ServerError, execute_on_dbapi
-from .open_branches import OpenBranches
 from .statements import find_effect
+
+if TYPE_CHECKING:
+    from .participant import OpenBranches
 
 _FIX = "commit or roll back that transaction first, or enlist before its first statement"
 _READ_COMMANDS = (  # unlike the handlers' counters, these ignore the temporary table of a GROUP BY

@@ -70,7 +70,7 @@ class _SummaryRecorder:
         return rowcount
 
 
-class _BlockingConnection(_SummaryRecorder, pymysql.Connection):  # type: ignore[type-arg]
+class _BlockingConnection(_SummaryRecorder, pymysql.Connection):
     def query(self, sql: Any, unbuffered: bool = False) -> int:
         return self._record(super().query(sql, unbuffered))
 
