@@ -18,6 +18,7 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
@@ -84,6 +85,10 @@ def get_scope(transaction: Transaction) -> Scope:
                 raise TransactionError("the transaction is over: nothing can enlist")
             _scopes[transaction] = Scope(transaction)
         return _scopes[transaction]
+
+
+class SessionOver(TransactionError, InvalidRequestError):
+    """The use of a session after the body of its transaction has ended."""
 
 
 class Scope:
@@ -537,6 +542,10 @@ class SessionGuard(Guard):
         sqlalchemy_compat.prepare_transaction(self._root)
         if not self._can_lazy_load:
             self._load_server_generated()
+        self.override(self.session, get_bind=self._reject_late_statement)
+
+    def _reject_late_statement(self, *_: object, **__: object) -> None:
+        raise SessionOver("this session's transaction is committing: finish its work in the body")
 
     def _load_server_generated(self) -> None:
         connections = sqlalchemy_compat.list_connections(self._root)

@@ -36,7 +36,15 @@ from syncpoint.adapter import (
 from . import auto_enlist as automatic
 from . import sqlalchemy_compat, unenlisted
 from .expiry import expire_deferred
-from .guard import ConnectionGuard, Scope, SessionGuard, begin_guarded, find_guard, get_scope
+from .guard import (
+    ConnectionGuard,
+    Scope,
+    SessionGuard,
+    SessionOver,
+    begin_guarded,
+    find_guard,
+    get_scope,
+)
 from .handover import SessionHandover, apply_settings, hand_over_connection
 from .interface import SQLDatabase, Statement, run_coroutine
 from .shared_connection import MODES, end_listeners_work, get_own_pool, is_autocommit, refuse
@@ -388,13 +396,9 @@ def _get_bind(target: Session | Connection, dialects: Collection[str]) -> Engine
 # The sessions that `session()` provides.
 
 
-class _SessionOver(TransactionError, exc.InvalidRequestError):
-    """The use of a provided session after its transaction."""
-
-
 def _reject_use(session: Session) -> None:
     def reject(*_: object, **__: object) -> NoReturn:
-        raise _SessionOver(
+        raise SessionOver(
             "this session is permanently closed, since its transaction is over. Ask for a new one "
             "inside a running transaction"
         )
