@@ -268,11 +268,7 @@ class PostgreSQL:
         await self._sql_database().enlist(transaction, given, lock, flush)
 
     def meet(self, participants: Mapping[str, Participant]) -> None:
-        """Register the coordinator's other databases; those on one server share its slots.
-
-        Args:
-            participants: All participants of the coordinator, by name.
-        """
+        """Find the databases that may share the server's slots; see `DependentParticipant.meet`."""
         others = (other for other in participants.values() if other is not self)
         self.neighbours.set_candidates(
             [other.neighbours for other in others if isinstance(other, PostgreSQL)]
@@ -296,13 +292,7 @@ class PostgreSQL:
         return fenced(self.name, lock, self.connection)
 
     async def open(self, binding: ParticipantBinding) -> str:
-        """Connect and check the server's settings. Called by the coordinator.
-
-        Args:
-            binding: The coordinator's cluster and decision log.
-
-        Returns:
-            The database's `identity`.
+        """Connect, check the server's settings and return `identity`; see `Participant.open`.
 
         Raises:
             ConfigurationError: The participant is already open, or the server is unreachable,
@@ -336,17 +326,7 @@ class PostgreSQL:
         return self._require_open().server_info.identity
 
     async def is_apart_from(self, other: Participant) -> bool:
-        """Check whether a participant with the same identity is on a clone of this server.
-
-        Args:
-            other: An open participant with the same `identity`.
-
-        Returns:
-            True if the two are on different servers.
-
-        Raises:
-            ConfigurationError: The servers could not be compared.
-        """
+        """Check whether `other` is on a clone of this server; see `CloneDetector.is_apart_from`."""
         if not isinstance(other, PostgreSQL):
             return False
         here, there = self._require_open(), other._require_open()
@@ -372,14 +352,8 @@ class PostgreSQL:
     async def prepare(self, xid: Xid) -> Vote:
         """Prepare a branch; see `Participant.prepare`.
 
-        Args:
-            xid: The branch's identifier.
-
-        Returns:
-            The vote. Its reason is meant for the caller and includes the SQLSTATE.
-
-        Raises:
-            DatabaseUnavailable: The response was lost, so the branch may be prepared.
+        The vote's reason is meant for the caller and includes the SQLSTATE. `DatabaseUnavailable`
+        means that the response was lost, so the branch may be prepared.
         """
         return await self._prepare(xid)
 
@@ -402,14 +376,7 @@ class PostgreSQL:
             return vote
 
     def prepare_at_once(self, xid: Xid) -> SendRequest | None:
-        """Prepare a branch on the fast path; see `FastPathParticipant.prepare_at_once`.
-
-        Args:
-            xid: The branch's identifier.
-
-        Returns:
-            A function that sends PREPARE, or None if `prepare` must be used.
-        """
+        """Prepare a branch on the fast path; see `FastPathParticipant.prepare_at_once`."""
         manager = self._require_open()
         open_branch = manager.branches.get(xid.branch)
         if open_branch is None:
@@ -422,90 +389,36 @@ class PostgreSQL:
         return self._manager is None or self._manager.slots.total > 0
 
     def is_writer(self, xid: Xid) -> bool:
-        """Check, without a query, whether an open branch has written; see `OptionalPrepare`.
-
-        Args:
-            xid: The branch's identifier.
-
-        Returns:
-            True if the branch is known to have written.
-        """
+        """Check, without a query, whether a branch has written; see `OptionalPrepare.is_writer`."""
         branch = self._require_open().branches.get(xid.branch)
         return branch is not None and branch.managed is not None and branch.managed.has_written
 
     async def has_written(self, xid: Xid) -> bool:
-        """Check whether an open branch has written, asking the server if necessary.
-
-        Args:
-            xid: The branch's identifier.
-
-        Returns:
-            True if the branch has written.
-        """
+        """Like `is_writer`, but ask the server if necessary; see `OptionalPrepare.has_written`."""
         branch = self._require_open().branches.get(xid.branch)
         return self.is_writer(xid) or (branch is not None and await branch.has_xid())
 
     def report_no_prepare(self, cause: str, fix: str) -> str:
-        """Log why work cannot commit on a server that cannot prepare; see `OptionalPrepare`.
-
-        Args:
-            cause: Why the work needs a prepared transaction.
-            fix: A way out that applies to this work.
-
-        Returns:
-            The message for the caller.
-        """
+        """Log why work cannot commit on this server; see `OptionalPrepare.report_no_prepare`."""
         return unprepared.report(self._name, cause, fix)
 
     async def may_carry(self, home: LogLocation) -> bool:
-        """Check whether commits here can record decisions; see `LoggingLastResource.may_carry`.
-
-        Args:
-            home: The location of the decision log.
-
-        Returns:
-            True if a branch can write the decision in its own commit.
-        """
+        """Check whether commits here can record decisions; see `LoggingLastResource.may_carry`."""
         return await self._require_open().may_carry(home)
 
     def stay_at_once(self, xid: Xid, home: LogLocation) -> Vote | None:
-        """Defer a branch's prepare without a round trip; see `LoggingLastResource.stay_at_once`.
-
-        Args:
-            xid: The branch's identifier.
-            home: The location of the decision log.
-
-        Returns:
-            A READY vote, or None if `prepare_or_stay` must be used.
-        """
+        """Defer a branch's prepare without a round trip; see `LoggingLastResource.stay_at_once`."""
         open_branch = self._require_open().branches.get(xid.branch)
         return None if open_branch is None else open_branch.defer_prepare_nowait(home)
 
     async def prepare_or_stay(self, xid: Xid, home: LogLocation) -> Vote:
-        """Prepare a branch unless its commit can record the decision.
-
-        Args:
-            xid: The branch's identifier.
-            home: The location of the decision log.
-
-        Returns:
-            READY if the branch stays open for `commit_carrying`, otherwise the vote of `prepare`.
-        """
+        """Prepare a branch or leave it open; see `LoggingLastResource.prepare_or_stay`."""
         return await self._prepare(xid, home)
 
     async def commit_carrying(self, branch: Branch, write: DecisionWrite) -> BranchOutcome | Vote:
-        """Commit a branch and record the decision atomically; see
-        `LoggingLastResource.commit_carrying`.
+        """Commit a branch with the decision, atomically; see `LoggingLastResource.commit_carrying`.
 
-        Args:
-            branch: A branch that voted READY.
-            write: Builds the SQL that records the decision.
-
-        Returns:
-            The branch outcome, or an ABORTED vote if nothing was committed.
-
-        Raises:
-            DatabaseUnavailable: The outcome of the commit is unknown.
+        `DatabaseUnavailable` means that the outcome of the commit is unknown.
         """
         manager = self._require_open()
         open_branch = manager.branches[branch.id]
@@ -516,37 +429,16 @@ class PostgreSQL:
                 manager.drop(open_branch)
 
     def commit_carrying_at_once(self, branch: Branch, write: DecisionWrite) -> SendRequest | None:
-        """Commit a branch with the decision on the fast path; see `LoggingLastResource`.
-
-        Args:
-            branch: A branch that voted READY.
-            write: Builds the SQL that records the decision.
-
-        Returns:
-            A function that sends the COMMIT, or None if `commit_carrying` must be used.
-        """
+        """Return a function that sends the COMMIT of `commit_carrying`, or None to use that."""
         manager = self._require_open()
         return manager.branches[branch.id].commit_with_decision_nowait(write, manager.drop)
 
     def commit_at_once(self, branch: Branch) -> SendRequest | None:
-        """Commit a prepared branch on the fast path; see `FastPathParticipant.commit_at_once`.
-
-        Args:
-            branch: The prepared branch.
-
-        Returns:
-            A function that sends COMMIT PREPARED, or None if `commit` must be used.
-        """
+        """Send COMMIT PREPARED on the fast path; see `FastPathParticipant.commit_at_once`."""
         return self._require_open().completer.commit_nowait(branch)
 
     async def commit(self, branch: Branch) -> BranchOutcome:
         """Commit a prepared or read-only branch; see `Participant.commit`.
-
-        Args:
-            branch: The branch to commit.
-
-        Returns:
-            The branch outcome, which may be heuristic.
 
         Raises:
             DatabaseUnavailable: The call should be retried.
@@ -568,18 +460,10 @@ class PostgreSQL:
         return ending
 
     async def commit_one_phase(self, branch: Branch) -> tuple[Verdict, str, bool]:
-        """Commit an unprepared branch as the decision; see `OnePhase`.
+        """Commit an unprepared branch as the decision; see `OnePhase.commit_one_phase`.
 
         If the response to COMMIT is lost, the outcome is looked up with `pg_xact_status`.
-
-        Args:
-            branch: The open branch.
-
-        Returns:
-            The verdict, the reason for an abort, and whether a retry may succeed.
-
-        Raises:
-            DatabaseUnavailable: The outcome cannot be determined.
+        `DatabaseUnavailable` means that it cannot be determined.
         """
         manager = self._require_open()
         open_branch = manager.branches.get(branch.id)
@@ -594,15 +478,8 @@ class PostgreSQL:
     async def rollback(self, branch: Branch) -> BranchOutcome:
         """Roll back an open or prepared branch; see `Participant.rollback`.
 
-        Args:
-            branch: The branch to roll back.
-
-        Returns:
-            The branch outcome, which may be heuristic.
-
-        Raises:
-            DatabaseUnavailable: The call should be retried, for example because a PREPARE may still
-                take effect.
+        The outcome may be heuristic. After `DatabaseUnavailable` the call should be retried, for
+        example because a PREPARE may still take effect.
         """
         manager = self._require_open()
         open_branch = manager.branches.get(branch.id)
@@ -622,25 +499,14 @@ class PostgreSQL:
         return ending
 
     async def recover(self) -> Collection[Branch]:
-        """List the prepared branches of the coordinator's decision log in this database.
+        """List this database's prepared branches, without their tokens; see `Participant.recover`.
 
-        Returns:
-            The branches, without their tokens.
-
-        Raises:
-            DatabaseUnavailable: The server is unreachable or is a standby.
+        Raises `DatabaseUnavailable` if the server is unreachable or is a standby.
         """
         return await self._require_open().recover()
 
     async def read_clock(self) -> int:
-        """Read the server's clock.
-
-        Returns:
-            Milliseconds since the Unix epoch.
-
-        Raises:
-            DatabaseUnavailable: The server did not respond.
-        """
+        """Read the server's clock, or raise `DatabaseUnavailable`; see `ClockSource.read_clock`."""
         query = b"SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"
         reply = await self._require_open().completer.execute(query)
         if not reply.succeeded:
@@ -648,49 +514,24 @@ class PostgreSQL:
         return int(reply.rows[0][0] or 0)
 
     def recall(self, known: str) -> tuple[str, bool]:
-        """Merge the stored incarnation history with this process's; see `RestoreDetector.recall`.
-
-        Args:
-            known: The history stored in the decision log.
-
-        Returns:
-            The history to store, and True if a restore from an older copy was just detected.
-        """
+        """Merge the stored incarnation history with this process's; see `RestoreDetector.recall`."""
         return self._require_open().completer.incarnations.recall(known)
 
     def has_lost(self, branch: Branch) -> bool:
-        """Check whether a restore has lost a branch; see `RestoreDetector.has_lost`.
-
-        Args:
-            branch: A branch that was prepared here.
-
-        Returns:
-            True if the server, as last seen, provably never had the branch.
-        """
+        """Check a branch against the server as last seen; see `RestoreDetector.has_lost`."""
         token = PostgresBranchToken.decode(branch.token)
         return token is not None and self._require_open().completer.incarnations.has_lost_on_latest(
             token
         )
 
     def timeline(self) -> int:
-        """Return the server's WAL timeline.
-
-        Returns:
-            The timeline last seen, or 0 if it is unknown.
-        """
+        """Return the server's WAL timeline; see `Promotable.timeline`."""
         return self._require_open().completer.incarnations.timeline
 
     async def find_lost(self, branches: Sequence[Branch]) -> Sequence[Branch]:
         """Find the commits that were lost in a promotion; see `Promotable.find_lost`.
 
-        Args:
-            branches: Committed branches, with their tokens.
-
-        Returns:
-            The branches that the current timeline lacks.
-
-        Raises:
-            DatabaseUnavailable: The server did not respond.
+        The branches need their tokens. Raises `DatabaseUnavailable` if the server does not respond.
         """
         return await self._require_open().completer.find_lost(branches)
 
@@ -699,15 +540,7 @@ class PostgreSQL:
         return f"<PostgreSQL {self._name!r} {self._factory.dsn} {state}>"
 
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
-        """Inspect the server's configuration for `syncpoint check`.
-
-        Args:
-            log: The decision log's identifier, if known.
-            settings: The coordinator's settings.
-
-        Returns:
-            The findings. A connection failure is reported as a finding.
-        """
+        """Inspect the server's configuration for `syncpoint check`; see `Checkable.check`."""
         neighbours = (
             neighbour for neighbour in self.neighbours.group if neighbour is not self.neighbours
         )
@@ -717,40 +550,18 @@ class PostgreSQL:
         )
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
-        """Describe what a transaction's running statements are waiting for.
-
-        Args:
-            transaction: The transaction's identifier.
-            seconds: Time limit for querying the server.
-
-        Returns:
-            One sentence for each running statement.
-        """
+        """Describe the wait of each running statement; see `WaitReporter.waits_of`."""
         return () if self._manager is None else await self._manager.waits_of(transaction, seconds)
 
     async def waiting(self, branches: Collection[Branch]) -> Sequence[BlockedSession]:
-        """List the sessions that are blocked by prepared branches.
+        """List the sessions that prepared branches block; see `BlockedSessionReporter.waiting`.
 
-        Args:
-            branches: The prepared branches.
-
-        Returns:
-            The blocked sessions, longest wait first.
-
-        Raises:
-            DatabaseUnavailable: The server could not be queried.
+        Raises `DatabaseUnavailable` if the server cannot be queried.
         """
         return await find_blocked_sessions(self._name, self._factory, branches)
 
     def find_session(self, xid: Xid) -> BranchSession | None:
-        """Identify the backend of a running branch. See `RunningBranchReporter`.
-
-        Args:
-            xid: The branch.
-
-        Returns:
-            The backend, or None if the branch is not open in this process.
-        """
+        """Identify the backend of a running branch; see `RunningBranchReporter.find_session`."""
         branch = None if self._manager is None else self._manager.branches.get(xid.branch)
         if branch is None or (backend := branch.backend) is None:
             return None
@@ -759,33 +570,15 @@ class PostgreSQL:
     async def waiting_for_running(
         self, sessions: Collection[BranchSession]
     ) -> tuple[Sequence[BlockedSession], str]:
-        """List the sessions that are blocked by running branches.
-
-        Args:
-            sessions: The backends of the branches.
-
-        Returns:
-            The blocked sessions, longest wait first, and why the list may be incomplete, or "".
-
-        Raises:
-            DatabaseUnavailable: The server could not be queried.
-        """
+        """Like `waiting`, for running branches; see `RunningBranchReporter.waiting_for_running`."""
         return await find_blocked_by_running(self._name, self._factory, sessions)
 
     def schemas(self) -> Sequence[PostgresSchema]:
-        """Describe the tables that Syncpoint keeps in this database. See `SchemaProvider`.
-
-        Returns:
-            The fence, barrier and LRA barrier tables.
-        """
+        """Describe the fence, barrier and LRA barrier tables; see `SchemaProvider`."""
         return [build_schema(self._name, self._factory)]
 
     def role_sql(self) -> str:
-        """Build the SQL that `syncpoint check --role-sql` prints.
-
-        Returns:
-            A script that creates a role with the privileges that this participant needs.
-        """
+        """Return the SQL that creates a role with the needed privileges; see `Checkable`."""
         return role_sql(self._name, self._factory.dsn)
 
     def _sql_database(self) -> PostgresDatabase:
