@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
-from typing import Any, Protocol
+from typing import Any
 
 import psycopg
 
@@ -41,7 +41,7 @@ from syncpoint.coordinator.transaction.scope import (
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .connection.server_connection import is_transient
-from .enlistment import Enlistment
+from .resource_manager import Enlistment, PostgresResourceManager
 from .sql import fence_table
 from .sql.fence_table import TABLE, FenceTables
 from .sql.responses import (
@@ -50,7 +50,6 @@ from .sql.responses import (
     is_configuration_error,
     is_retryable,
 )
-from .twophase.completion import BranchCompleter
 
 TABLES_CACHE_SECONDS = 5.0
 EVICTION_INTERVAL_SECONDS = 0.25
@@ -60,20 +59,13 @@ _SETUP_SQLSTATES = ("42P01", "42501")
 """undefined_table and insufficient_privilege, which an operator must fix."""
 
 
-class StatementRunner(Protocol):
-    """The part of `PostgresResourceManager` that runs statements outside any branch."""
-
-    loop: asyncio.AbstractEventLoop
-    completer: BranchCompleter
-
-
 class PostgresFences:
     """Fencing-token checks for one PostgreSQL participant."""
 
-    def __init__(self, name: str, get_manager: Callable[[], StatementRunner]) -> None:
+    def __init__(self, name: str, get_manager: Callable[[], PostgresResourceManager]) -> None:
         self._name = name
         self._get_manager = get_manager
-        self._cached_tables: tuple[StatementRunner, FenceTables] | None = None
+        self._cached_tables: tuple[PostgresResourceManager, FenceTables] | None = None
         self._cached_at = 0.0
         self._purged_at = float("-inf")
         self._purge_task: asyncio.Task[None] | None = None

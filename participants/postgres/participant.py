@@ -8,9 +8,9 @@ the modules in `twophase`, and PostgreSQL's documentation of PREPARE TRANSACTION
 from __future__ import annotations
 
 from collections.abc import Collection, Coroutine, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import psycopg
 
@@ -46,19 +46,17 @@ from syncpoint.coordinator.transaction.enlistment_handle import EnlistmentHandle
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.urls.sources import URLSource
 
-from ..orm import check_flush_option, unenlisted
+from ..orm import check_flush_option, enlist_django, unenlisted
 from .barriers import PostgreSQLBarriers
-from .blocking import BlockingPostgreSQL
 from .connection.capacity import ColocatedDatabases
 from .connection.dsn import PostgresDSN
-from .connection.engine_limits import DEFAULT_POOL_SIZE, derive_pool_limits
-from .connection.factory import create_factory
+from .connection.factory import DEFAULT_POOL_SIZE, create_factory, derive_pool_limits
 from .connection.pool import DEFAULT_IDLE_TIMEOUT
 from .connection.preflight import connect_checked
 from .connection.server_connection import Configure
 from .diagnostics.check import build_schema, check_database, role_sql
 from .diagnostics.lock_waits import find_blocked_by_running, find_blocked_sessions
-from .fencing import PostgresFences, fenced
+from .fencing import PostgresFences, fenced, fenced_blocking
 from .orm.database import PostgresDatabase
 from .resource_manager import PostgresResourceManager
 from .sql.incarnations import are_different_servers
@@ -69,6 +67,7 @@ from .twophase import unprepared
 if TYPE_CHECKING:
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+    from sqlalchemy.orm import Session
 
 
 _inherited_from_parent: list[PostgresResourceManager] = []
@@ -416,7 +415,7 @@ class PostgreSQL:
         return await self._prepare(xid, home)
 
     async def commit_carrying(self, branch: Branch, write: DecisionWrite) -> BranchOutcome | Vote:
-        """Commit a branch with the decision, atomically; see `LoggingLastResource.commit_carrying`.
+        """Commit a branch and the decision together; see `LoggingLastResource.commit_carrying`.
 
         `DatabaseUnavailable` means that the outcome of the commit is unknown.
         """
@@ -531,7 +530,7 @@ class PostgreSQL:
     async def find_lost(self, branches: Sequence[Branch]) -> Sequence[Branch]:
         """Find the commits that were lost in a promotion; see `Promotable.find_lost`.
 
-        The branches need their tokens. Raises `DatabaseUnavailable` if the server does not respond.
+        The branches need their tokens. Raises `DatabaseUnavailable` if there is no response.
         """
         return await self._require_open().completer.find_lost(branches)
 
@@ -597,6 +596,92 @@ class PostgreSQL:
                 "a coordinator of its own"
             )
         return self._manager
+
+
+class BlockingPostgreSQL:
+    """Synchronous API of a `PostgreSQL` participant, available as `PostgreSQL.blocking`.
+
+    The threads of a synchronous transaction may use it concurrently. Its methods raise
+    `TransactionError` in an asynchronous transaction, and on a thread with a running event loop,
+    which they would block. Branches begin and complete on the coordinator's event loop, and the
+    user's statements in between run in the user's thread.
+    """
+
+    def __init__(self, participant: PostgreSQL) -> None:
+        self._participant = participant
+
+    def __repr__(self) -> str:
+        return f"{self._participant!r}.blocking"
+
+    def connection(self, *, lock: LockHandle | None = None) -> psycopg.Connection[Any]:
+        """Return the current transaction's connection; see `PostgreSQL.connection`.
+
+        Args:
+            lock: A lock whose fencing token the database checks first.
+
+        Returns:
+            The connection. It may be used with `with`; leaving the block has no effect.
+
+        Raises:
+            TransactionError: No synchronous transaction is active.
+            TransactionAborted: No connection became free before the deadline. Retryable.
+            LockLost: The database has seen a later holder of `lock`.
+        """
+        transaction = required(f"{self._participant.name}.blocking.connection()", blocking=True)
+        if (django := self._participant._django) is not None:
+            return cast("psycopg.Connection[Any]", django.join(lock))
+        managed = self._participant._sql_database().get_connection(transaction, lock)
+        return cast("psycopg.Connection[Any]", managed)
+
+    def fenced(self, lock: LockHandle) -> AbstractContextManager[psycopg.Connection[Any]]:
+        """Run a local transaction under a lock; see `PostgreSQL.fenced`.
+
+        Args:
+            lock: The held lock.
+
+        Returns:
+            A context manager that yields the connection and commits when the block ends.
+        """
+        return fenced_blocking(self._participant.name, lock, self.connection)
+
+    def session(self, *, lock: LockHandle | None = None) -> Session:
+        """Return the current transaction's SQLAlchemy session; see `PostgreSQL.session`.
+
+        Args:
+            lock: A lock whose fencing token the database checks first.
+
+        Returns:
+            The session, which is flushed before the commit.
+
+        Raises:
+            ConfigurationError: SQLAlchemy is not installed.
+        """
+        transaction = required(f"{self._participant.name}.blocking.session()", blocking=True)
+        session: Session = self._participant._sql_database().get_session(transaction, lock)
+        return session
+
+    def enlist(
+        self, made_elsewhere: Any, *, lock: LockHandle | None = None, flush_on_commit: bool = False
+    ) -> None:
+        """Enlist a caller-owned connection or session; see `PostgreSQL.enlist`.
+
+        Args:
+            made_elsewhere: A synchronous connection of psycopg or psycopg2 with no open
+                transaction, `django.db.connection`, or a SQLAlchemy connection or session that has
+                only read.
+            lock: A lock whose fencing token the database checks first.
+            flush_on_commit: Make `commit()` only flush; see `PostgreSQL.enlist`.
+
+        Raises:
+            TransactionError: The connection is in use or closed.
+            ConfigurationError: The connection has the wrong type, database or role, or has done
+                more than read.
+        """
+        transaction = required(f"{self._participant.name}.blocking.enlist()", blocking=True)
+        database = self._participant._sql_database()
+        check_flush_option(made_elsewhere, flush_on_commit)
+        if not enlist_django(self._participant, transaction, made_elsewhere, lock):
+            database.enlist_blocking(transaction, made_elsewhere, lock, flush_on_commit)
 
 
 def _to_milliseconds(name: str, parameter: str, seconds: float | None) -> int | None:

@@ -9,31 +9,31 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
-from typing import Any, Protocol
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
 
+import msgspec
 import psycopg
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.model import Branch, BranchId, LogLocation, TransactionId
-from syncpoint.coordinator.participant import Participant, ParticipantBinding
+from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.runtime.log_setup import log_transaction
+from syncpoint.coordinator.runtime.mutex import Mutex
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .connection import capacity
 from .connection.driver_session import AnySession, DriverSession
-from .connection.engine_limits import PoolLimits
 from .connection.factory import ConnectionFactory
 from .connection.pool import BackendLimit, PostgresPool
 from .connection.server_connection import ServerConnection
 from .diagnostics.lock_waits import describe_wait
-from .enlistment import Enlistment
-from .fencing import PostgresFences
 from .managed.async_connection import ManagedAsyncConnection
 from .managed.base import BranchContext
 from .managed.external import (
@@ -54,24 +54,52 @@ from .twophase.connections import SessionOwner
 from .twophase.slots import PreparedSlots
 from .twophase.votes import PrecommitChecker
 
+if TYPE_CHECKING:
+    from .participant import PostgreSQL
+
 logger = logging.getLogger("syncpoint.postgres")
 
 MAX_IN_DOUBT = 10_000
 POOLER_WAIT_RANGE = (1.0, 2.0)
 
 
-class PostgresParticipant(Participant, Protocol):
-    """The part of `PostgreSQL` that its resource manager uses."""
+class Enlistment(msgspec.Struct, eq=False, dict=True):
+    """A transaction's state in this database."""
 
-    fences: PostgresFences
-    neighbours: capacity.ColocatedDatabases
-    pool_limits: PoolLimits
+    branch: PostgresBranch | None = None
+    driver: DriverSession | None = None
+    """The branch's session if it runs on asyncpg or psycopg2; `managed` is then None."""
+    checked_locks: set[LockHandle] = msgspec.field(default_factory=set)
+    """Locks whose fencing tokens were checked, which must precede any user statement."""
+    is_used: bool = False
+    """True once user code has received the connection."""
+    is_opening: bool = False
+    """True while a task opens the branch. Other tasks must `wait_for_opening`."""
+    opening_ended: asyncio.Event | None = None
+    """Exists only while a task waits for that attempt."""
+    thread_lock: threading.Lock = msgspec.field(default_factory=threading.Lock)
+
+    @cached_property
+    def lock(self) -> Mutex:
+        """Serializes fence checks on the event loop."""
+        return Mutex()
+
+    async def wait_for_opening(self) -> None:
+        """Wait until the current attempt to open the branch has succeeded or failed."""
+        if self.opening_ended is None:
+            self.opening_ended = asyncio.Event()
+        await self.opening_ended.wait()
 
     @property
-    def pool_size(self) -> int: ...
+    def is_open(self) -> bool:
+        """True once the branch has a connection, on any driver."""
+        return self.driver is not None or (
+            self.branch is not None and self.branch.managed is not None
+        )
 
     @property
-    def idle_timeout(self) -> float: ...
+    def managed(self) -> AnyManagedConnection | None:
+        return self.branch.managed if self.branch is not None else None
 
 
 class PostgresResourceManager:
@@ -83,7 +111,7 @@ class PostgresResourceManager:
 
     def __init__(
         self,
-        participant: PostgresParticipant,
+        participant: PostgreSQL,
         binding: ParticipantBinding,
         factory: ConnectionFactory,
         begin: BeginOptions,
@@ -227,9 +255,22 @@ class PostgresResourceManager:
 
     def second_connection_error(self, entry: Enlistment) -> TransactionError:
         """Explain why a transaction whose branch is open gets no other connection."""
-        engine = self._factory.engine
-        has_driver_engine = engine is not None and engine.dialect.driver != "psycopg"
-        return entry.second_connection_error(self._name, has_driver_engine=has_driver_engine)
+        name, engine = self._name, self._factory.engine
+        if entry.driver is not None:
+            fix = (
+                f"it is on {entry.driver.driver.name}, and connection() is on psycopg. Run all "
+                f"statements through {name}.session() or the enlisted connection"
+            )
+        elif engine is not None and engine.dialect.driver != "psycopg":
+            fix = (
+                "connection() is on psycopg, and session() on the driver of the engine. Use only "
+                "one of them, or enlist before the first use"
+            )
+        else:
+            fix = f"use {name}.connection() or session(), or enlist before the first use"
+        return TransactionError(
+            f"{name} has a connection in this transaction already, and can have only one: {fix}"
+        )
 
     async def enlist(self, transaction: GlobalTransaction, external: ExternalConnection) -> None:
         """Open a branch on a caller-owned connection, whose lock the caller holds.

@@ -43,9 +43,8 @@ from ..connection.driver_session import (
 )
 from ..connection.factory import ConnectionFactory
 from ..connection.psycopg_compat import convert_connection
-from ..enlistment import Enlistment
 from ..managed.external import ExternalConnection, check_candidate, enlist_error
-from ..resource_manager import PostgresResourceManager
+from ..resource_manager import Enlistment, PostgresResourceManager
 from ..sql.responses import abort_if_unavailable
 from .inspection import PostgresInspector
 

@@ -17,7 +17,7 @@ import pytest
 from psycopg.rows import dict_row
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.participants.postgres.blocking import BlockingPostgreSQL
+from syncpoint.participants.postgres.participant import BlockingPostgreSQL
 from syncpoint.postgres import PostgreSQL
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank, blocking_bank

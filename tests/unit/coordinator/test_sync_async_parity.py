@@ -16,10 +16,9 @@ from syncpoint.coordinator.blocking import BlockingCoordinator
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.transaction.scope import BlockingTransactionScope, TransactionScope
 from syncpoint.participants.memory import BlockingMemory, Memory
-from syncpoint.participants.postgres.blocking import BlockingPostgreSQL
 from syncpoint.participants.postgres.managed.async_connection import ManagedAsyncConnection
 from syncpoint.participants.postgres.managed.sync_connection import ManagedSyncConnection
-from syncpoint.participants.postgres.participant import PostgreSQL
+from syncpoint.participants.postgres.participant import BlockingPostgreSQL, PostgreSQL
 from syncpoint.testing import (
     assert_atomic,
     assert_atomic_blocking,
