@@ -513,7 +513,7 @@ class PostgreSQL:
         return int(reply.rows[0][0] or 0)
 
     def recall(self, known: str) -> tuple[str, bool]:
-        """Merge the stored incarnation history with this process's; see `RestoreDetector.recall`."""
+        """Merge the stored and the observed incarnation history; see `RestoreDetector.recall`."""
         return self._require_open().completer.incarnations.recall(known)
 
     def has_lost(self, branch: Branch) -> bool:
