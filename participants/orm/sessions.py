@@ -50,7 +50,7 @@ from .interface import SQLDatabase, Statement, run_coroutine
 from .shared_connection import MODES, end_listeners_work, get_own_pool, is_autocommit, refuse
 
 _T = TypeVar("_T")
-_NOT_DEAD = (TimeoutError, exc.SQLAlchemyError)
+_NOT_DEAD = (TimeoutError, RuntimeError, exc.SQLAlchemyError)  # RuntimeError: the wrong event loop
 """The causes of a failure to begin that another connection would not avoid."""
 
 
