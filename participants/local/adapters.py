@@ -8,9 +8,10 @@ from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError
 
-from .base import AsyncLocalConnection, LocalConnection
-from .raw import (
+from .connections import (
+    AsyncLocalConnection,
     AsyncpgLocalConnection,
+    LocalConnection,
     Psycopg2LocalConnection,
     PsycopgAsyncLocalConnection,
     PsycopgLocalConnection,

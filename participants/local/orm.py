@@ -16,12 +16,15 @@ from sqlalchemy.orm import Session, scoped_session
 
 from syncpoint.coordinator.errors import ConfigurationError
 
-from .base import AsyncLocalConnection, LocalConnection, Row, ended_inside_block_error
-from .raw import (
+from .connections import (
+    AsyncLocalConnection,
     AsyncpgLocalConnection,
+    LocalConnection,
     Psycopg2LocalConnection,
     PsycopgAsyncLocalConnection,
     PsycopgLocalConnection,
+    Row,
+    ended_inside_block_error,
 )
 
 _Local = TypeVar("_Local")

@@ -22,7 +22,7 @@ from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX
 
 from .. import lra_table
 from ..local.adapters import adapt_async, adapt_blocking, is_connection
-from ..local.base import Row, reject_commit, reject_commit_blocking
+from ..local.connections import Row, reject_commit, reject_commit_blocking
 from .context import ActionRefused, PossibleDuplicate, current_context
 from .request_state import RequestState, current_request
 

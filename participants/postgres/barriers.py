@@ -42,7 +42,7 @@ from syncpoint.coordinator.stores.postgresql.ddl import (
 from syncpoint.coordinator.transaction.decorator import is_stale_plan_error, walk_causes
 
 from ..local.adapters import adapt_async, adapt_blocking, is_instance, is_sqlalchemy_object
-from ..local.base import (
+from ..local.connections import (
     DECLARE_GUARD,
     AsyncLocalConnection,
     LocalConnection,
@@ -59,6 +59,7 @@ from .sql import barrier_table
 from .sql.barrier_table import ENDED_INSIDE_BLOCK, TABLE, BarrierStatus, BarrierTable
 from .sql.replication import AWAIT_STANDBYS, UNCONFIRMED
 from .sql.responses import (
+    SETUP_SQLSTATES,
     UNDEFINED_OBJECT,
     DatabaseUnavailable,
     PostgresReply,
@@ -192,9 +193,6 @@ class PostgreSQLBarriers:
             raise ConfigurationError(f"{self._name}: {reply}. Fix: {ADMIN_FIX}")
         raise DatabaseUnavailable(f"barrier query on {self._name} failed: {reply}")
 
-
-_SETUP_SQLSTATES = ("42P01", "42501")
-"""undefined_table and insufficient_privilege, which an operator must fix."""
 
 _marker_numbers = itertools.count()
 """A marker ends with its transaction, so it only has to be unique within this process."""
@@ -356,7 +354,7 @@ class BarrierTransaction:
         try:
             yield
         except Exception as error:
-            if get_sqlstate(error) not in _SETUP_SQLSTATES:
+            if get_sqlstate(error) not in SETUP_SQLSTATES:
                 raise
             raise ConfigurationError(
                 f"the barrier of {self._participant} cannot use table {TABLE} on this connection: "

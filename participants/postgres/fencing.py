@@ -45,6 +45,7 @@ from .resource_manager import Enlistment, PostgresResourceManager
 from .sql import fence_table
 from .sql.fence_table import TABLE, FenceTables
 from .sql.responses import (
+    SETUP_SQLSTATES,
     DatabaseUnavailable,
     abort_if_unavailable,
     is_configuration_error,
@@ -55,8 +56,6 @@ TABLES_CACHE_SECONDS = 5.0
 EVICTION_INTERVAL_SECONDS = 0.25
 PURGE_INTERVAL = 3600.0
 PURGE_BATCH_SIZE = 1000
-_SETUP_SQLSTATES = ("42P01", "42501")
-"""undefined_table and insufficient_privilege, which an operator must fix."""
 
 
 class PostgresFences:
@@ -185,7 +184,7 @@ class PostgresFences:
         try:
             yield
         except Exception as error:  # of whichever driver the branch runs on
-            if get_sqlstate(error) in _SETUP_SQLSTATES:
+            if get_sqlstate(error) in SETUP_SQLSTATES:
                 self._cached_tables = None
                 if len(tables.usable) > 1:
                     reason = f"the fence tables of {self._name} have changed: {error}"

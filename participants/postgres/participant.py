@@ -50,9 +50,13 @@ from ..orm import check_flush_option, enlist_django, unenlisted
 from .barriers import PostgreSQLBarriers
 from .connection.capacity import ColocatedDatabases
 from .connection.dsn import PostgresDSN
-from .connection.factory import DEFAULT_POOL_SIZE, create_factory, derive_pool_limits
+from .connection.factory import (
+    DEFAULT_POOL_SIZE,
+    connect_checked,
+    create_factory,
+    derive_pool_limits,
+)
 from .connection.pool import DEFAULT_IDLE_TIMEOUT
-from .connection.preflight import connect_checked
 from .connection.server_connection import Configure
 from .diagnostics.check import build_schema, check_database, role_sql
 from .diagnostics.lock_waits import find_blocked_by_running, find_blocked_sessions
@@ -310,7 +314,7 @@ class PostgreSQL:
             )
         if self._django is not None:
             self._factory.dsn = PostgresDSN(self._name, self._django.read_url())
-        first = await connect_checked(self._name, self._factory.dsn, self._factory.connect)
+        first = await connect_checked(self._name, self._factory)
         self._manager = PostgresResourceManager(
             self, binding, self._factory, self._begin_options, first
         )

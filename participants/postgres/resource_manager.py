@@ -178,13 +178,8 @@ class PostgresResourceManager:
         present = self.completer.incarnations.current or self._factory.dsn.address
         return self.server_info.system_identifier, present
 
-    def find_enlistment(self, transaction: GlobalTransaction) -> Enlistment | None:
-        """Return the transaction's enlistment if its branch is open. Thread-safe."""
-        entry = self._entries.get(transaction)
-        return entry if entry is not None and entry.managed is not None else None
-
     def find_open(self, transaction: GlobalTransaction) -> Enlistment | None:
-        """Like `find_enlistment`, but also for a branch on asyncpg or psycopg2."""
+        """Return the transaction's enlistment if its branch is open, on any driver. Thread-safe."""
         entry = self._entries.get(transaction)
         return entry if entry is not None and entry.is_open else None
 
@@ -227,9 +222,9 @@ class PostgresResourceManager:
         self, transaction: GlobalTransaction, lock: LockHandle | None = None
     ) -> ManagedSyncConnection[Any]:
         """Return a synchronous transaction's connection; called in one of its threads."""
-        entry = self.find_enlistment(transaction) or transaction.run(
-            self._open_once(transaction, self._open_branch)
-        )
+        entry = self._entries.get(transaction)
+        if entry is None or entry.managed is None:
+            entry = transaction.run(self._open_once(transaction, self._open_branch))
         if entry.driver is not None:
             raise self.second_connection_error(entry)
         if lock is not None or transaction.guarding:

@@ -22,9 +22,9 @@ from syncpoint.coordinator.schema.postgresql import ApplicationSession, Postgres
 from ... import lra_table
 from ..connection import capacity
 from ..connection.dsn import PostgresDSN
-from ..connection.factory import ConnectionFactory
-from ..connection.preflight import (
+from ..connection.factory import (
     CONNECTION_LIMIT_HINT,
+    ConnectionFactory,
     explain_connect_error,
     find_incompatibility,
 )

@@ -12,7 +12,7 @@ from contextlib import aclosing, asynccontextmanager
 from functools import lru_cache, partial, wraps
 from operator import attrgetter
 from types import TracebackType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import psycopg
 from psycopg import AsyncConnection, AsyncCursor, AsyncServerCursor, AsyncTransaction
@@ -25,12 +25,12 @@ from syncpoint.coordinator.transaction.unawaited import format_call
 from ..connection.channel import FOREIGN_LOOP, ExchangeTimeout
 from ..connection.first_exchange import BeginUnconfirmed, FirstExchange
 from .base import (
+    ASYNC_REJECTIONS,
     CANCEL_TIMEOUT,
     DEADLINE_PASSED,
     BaseManagedConnection,
     derive_class,
     empty_exchange,
-    reject_method,
 )
 
 _T = TypeVar("_T")
@@ -244,30 +244,6 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
     ) -> None:
         """Do nothing: the transaction continues after the block."""
 
-    async def commit(self) -> NoReturn:
-        reject_method("commit")
-
-    async def rollback(self) -> NoReturn:
-        reject_method("rollback")
-
-    async def close(self) -> NoReturn:
-        reject_method("close")
-
-    async def set_autocommit(self, value: bool) -> NoReturn:
-        reject_method("set_autocommit")
-
-    async def tpc_begin(self, xid: object) -> NoReturn:
-        reject_method("tpc_begin")
-
-    async def tpc_prepare(self) -> NoReturn:
-        reject_method("tpc_prepare")
-
-    async def tpc_commit(self, xid: object = None) -> NoReturn:
-        reject_method("tpc_commit")
-
-    async def tpc_rollback(self, xid: object = None) -> NoReturn:
-        reject_method("tpc_rollback")
-
     async def cancel_safe(self, *, timeout: float = 30.0) -> None:
         """Cancel the running statement without blocking, waiting up to `timeout` seconds."""
         self._check_usable()
@@ -294,10 +270,10 @@ class ManagedAsyncConnection(BaseManagedConnection[Row], AsyncConnection[Row]):
             self.abandon("a statement was cancelled and did not end in time")
 
 
-_TRACKED_METHODS = ("execute", "pipeline", "transaction")
-for _verb, _method in track_methods(
-    ManagedAsyncConnection, _TRACKED_METHODS, "terms.handed_out"
-).items():
+_TRACKED_METHODS = track_methods(
+    ManagedAsyncConnection, ("execute", "pipeline", "transaction"), "terms.handed_out"
+)
+for _verb, _method in (_TRACKED_METHODS | ASYNC_REJECTIONS).items():
     setattr(ManagedAsyncConnection, _verb, _method)
 
 

@@ -20,8 +20,9 @@ import socket
 import sys
 import threading
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import wraps
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
 import msgspec
@@ -580,7 +581,7 @@ FORBIDDEN_METHOD_HINTS = {
 """Methods that a connection in a global transaction rejects, and what to do instead."""
 
 
-def reject_method(method: str, *_: object, **__: object) -> NoReturn:
+def reject_method(method: str) -> NoReturn:
     """Raise `TransactionError` for a method that would end the transaction or the session."""
     raise TransactionError(forbidden_method_message(method))
 
@@ -590,6 +591,27 @@ def forbidden_method_message(method: str) -> str:
         f"{method}() on a connection of a global transaction is not possible: "
         f"{FORBIDDEN_METHOD_HINTS[method]}"
     )
+
+
+def _create_rejection(method: str) -> Callable[..., None]:
+    def reject(*_: object, **__: object) -> None:
+        reject_method(method)
+
+    reject.__qualname__ = method  # Python's warning about a missing `await` shows it
+    return reject
+
+
+def as_coroutine_function(call: Callable[..., None]) -> Callable[..., Any]:
+    @wraps(call)
+    async def awaited(*args: object, **options: object) -> None:
+        call(*args, **options)
+
+    return awaited
+
+
+REJECTIONS = {method: _create_rejection(method) for method in FORBIDDEN_METHOD_HINTS}
+"""Replacements for those methods, on the class of a managed connection or on an enlisted object."""
+ASYNC_REJECTIONS = {method: as_coroutine_function(call) for method, call in REJECTIONS.items()}
 
 
 def reject_autocommit(value: bool) -> None:

@@ -38,8 +38,10 @@ from ..sql.incarnations import IdentityCache
 from ..sql.statements import PostgresServerInfo
 from .async_connection import ManagedAsyncConnection
 from .base import (
-    FORBIDDEN_METHOD_HINTS,
+    ASYNC_REJECTIONS,
+    REJECTIONS,
     BaseManagedConnection,
+    as_coroutine_function,
     forbidden_method_message,
     reject_autocommit,
     reject_method,
@@ -56,19 +58,6 @@ BLOCK_ORDER_HINT = (
 
 PsycopgConnection = AsyncConnection[Any] | Connection[Any]
 AnyManagedConnection = ManagedAsyncConnection[Any] | ManagedSyncConnection[Any]
-
-
-def _as_coroutine_function(call: Callable[..., None]) -> Callable[..., Any]:
-    async def awaited(*args: object, **options: object) -> None:
-        call(*args, **options)
-
-    return awaited
-
-
-_REJECTIONS: dict[str, Callable[..., Any]] = {
-    method: partial(reject_method, method) for method in FORBIDDEN_METHOD_HINTS
-}
-_ASYNC_REJECTIONS = {method: _as_coroutine_function(call) for method, call in _REJECTIONS.items()}
 
 
 class ExternalConnection:
@@ -149,7 +138,7 @@ class ExternalConnection:
         if self._is_private:
             return
         managed.lock = self.raw.lock
-        shadows = dict(_REJECTIONS if isinstance(self.raw, Connection) else _ASYNC_REJECTIONS)
+        shadows = dict(REJECTIONS if isinstance(self.raw, Connection) else ASYNC_REJECTIONS)
         if self._owner:
             shadows |= self._framework_overrides(managed)
         else:
@@ -298,7 +287,7 @@ class ExternalConnection:
 
     def _as_method(self, call: Callable[..., None]) -> Callable[..., Any]:
         """Wrap a function as a coroutine function if the connection is asynchronous."""
-        return call if isinstance(self.raw, Connection) else _as_coroutine_function(call)
+        return call if isinstance(self.raw, Connection) else as_coroutine_function(call)
 
 
 def check_server(

@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from types import TracebackType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 import psycopg
 from psycopg import Connection, ServerCursor, Transaction
@@ -29,11 +29,11 @@ from ..connection.server_connection import ServerConnection
 from .base import (
     CANCEL_TIMEOUT,
     DEADLINE_PASSED,
+    REJECTIONS,
     BaseManagedConnection,
     BranchContext,
     derive_class,
     empty_exchange,
-    reject_method,
 )
 
 _T = TypeVar("_T")
@@ -159,30 +159,6 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
     ) -> None:
         """Do nothing: the transaction continues after the block."""
 
-    def commit(self) -> NoReturn:
-        reject_method("commit")
-
-    def rollback(self) -> NoReturn:
-        reject_method("rollback")
-
-    def close(self) -> NoReturn:
-        reject_method("close")
-
-    def set_autocommit(self, value: bool) -> NoReturn:
-        reject_method("set_autocommit")
-
-    def tpc_begin(self, xid: object) -> NoReturn:
-        reject_method("tpc_begin")
-
-    def tpc_prepare(self) -> NoReturn:
-        reject_method("tpc_prepare")
-
-    def tpc_commit(self, xid: object = None) -> NoReturn:
-        reject_method("tpc_commit")
-
-    def tpc_rollback(self, xid: object = None) -> NoReturn:
-        reject_method("tpc_rollback")
-
     def cancel_safe(self, *, timeout: float = 30.0) -> None:
         """Cancel the running statement, waiting up to `timeout` seconds."""
         self._check_usable()
@@ -219,6 +195,10 @@ class ManagedSyncConnection(BaseManagedConnection[Row], Connection[Row]):
             self.abandon("a statement was interrupted and did not end in time")
             if not isinstance(error, Exception):
                 raise
+
+
+for _verb, _method in REJECTIONS.items():
+    setattr(ManagedSyncConnection, _verb, _method)
 
 
 @lru_cache(maxsize=100)

@@ -87,6 +87,8 @@ class ResponseClass(StrEnum):
 
 PREPARED_TAG = "PREPARE TRANSACTION"
 UNDEFINED_OBJECT = "42704"
+SETUP_SQLSTATES = ("42P01", "42501")
+"""undefined_table and insufficient_privilege, which an operator must fix."""
 INSUFFICIENT_PRIVILEGE = "42501"
 XID_IN_FUTURE = "22023"
 IN_FAILED_TRANSACTION = "25P02"

@@ -9,7 +9,7 @@ from sqlalchemy import NullPool, create_engine
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from syncpoint.participants.local.base import number_placeholders
+from syncpoint.participants.local.connections import number_placeholders
 from syncpoint.postgres import PostgreSQL
 from tests.support.participants.postgres.orm import sqlalchemy_url
 
