@@ -128,7 +128,7 @@ class TestJars:
         self, cache: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setenv(jars.MIRROR_VARIABLE, f"http://{CLOSED_ADDRESS}")
-        with pytest.raises(ConfigurationError, match=r"from http://127\.0\.0\.1:9: .*refused"):
+        with pytest.raises(ConfigurationError, match=f"from http://{CLOSED_ADDRESS}: .*refused"):
             jars.class_path()
 
     def test_jar_directory_can_be_configured(
