@@ -37,6 +37,7 @@ async def leave_in_doubt(harness: CrashHarness, plan: Plan, processes: int, each
     return account_ids
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("who", "processes"), [("recover", 2), ("sweeper", 1), long("recover", 5), long("sweeper", 2)]
 )

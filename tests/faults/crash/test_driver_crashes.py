@@ -24,6 +24,7 @@ async def test_driver_kills_preserve_invariants(crash_harness, driver):
     (await Batch(crash_harness, KILLS, driver=driver).run()).check()
 
 
+@pytest.mark.long
 async def test_driver_commit_that_records_the_decision_survives_kills(crash_harness, driver):
     cases = [Case(Scenario.KEYED, f"carry:{when}", 1, Fault.KILLED) for when in ("before", "after")]
     log = f"{crash_harness.direct['ledger']}?schema=log_{secrets.token_hex(4)}"

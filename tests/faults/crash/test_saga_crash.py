@@ -133,6 +133,7 @@ async def test_saga_check_detects_unstable_idempotency_key(
     assert "reserve had 2 keys" in read_effects(crash_harness.direct)[order].wrong(completed=False)
 
 
+@pytest.mark.long
 async def test_saga_torture_completes_all_sagas(crash_harness: CrashHarness) -> None:
     """A short run of `python -m tests.faults.torture.sagas`."""
     load = sagas.Load(sagas=24, kills=3, processes=2, at_once=4)

@@ -58,6 +58,7 @@ def colocated_cases(*scenarios: Scenario, fault: Fault = Fault.KILLED) -> list[C
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "cases",
     [

@@ -36,6 +36,7 @@ async def order_with_approval(programs: ServiceProcesses) -> None:
         assert (await until(final_progress))["result"] == "placed, approved by ada"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kills", [3, long(6)])
 def test_shop_stays_consistent_under_kills(
     tmp_path: Path, postgres_servers: tuple[EmbeddedServer, EmbeddedServer], kills: int

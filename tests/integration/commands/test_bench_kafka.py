@@ -63,6 +63,7 @@ def test_kafka_bench_measures_every_case(
         assert f"throughput of {name} vs. baseline, 32 clients" in target_names
 
 
+@pytest.mark.long
 def test_kafka_bench_table_shows_selected_case(
     reuse_test_servers: None, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -46,6 +46,7 @@ def check_targets(bars: dict[str, Any]) -> None:
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("clients", [2, long(32)])
 def test_saga_bench_measures_every_case(
     clients: int, databases: None, capsys: pytest.CaptureFixture[str]

@@ -34,6 +34,7 @@ async def test_floor_takes_five_round_trips_and_records_decision(databases: Benc
         assert connection.execute("SELECT count(*) FROM decision").fetchone() == (1,)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("reuse_test_servers")
 def test_bench_compares_sequential_cases_with_floor(capsys: pytest.CaptureFixture[str]) -> None:
     assert bench("--json", "--clients", "2", "--only", ",".join(SEQUENTIAL)) == 0

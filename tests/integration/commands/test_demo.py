@@ -128,6 +128,7 @@ def running_demo(temp_root: Path, has_kafka: bool) -> Iterator[subprocess.Popen[
         process.communicate()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("has_kafka", "number", "code", "said"),
     [

@@ -115,6 +115,7 @@ def test_drain_waits_for_lra(postgres_server, drain):
     assert code == 3 and "unfinished LRAs (1)" in output
 
 
+@pytest.mark.long
 def test_drain_finds_paxos_member_in_participant_database(paxos, drain):
     name = new_database(paxos[1]).partition("?")[0].rpartition("/")[2]
     for server in (paxos[0], paxos[2]):

@@ -23,6 +23,7 @@ SLOW_KINDS = [long(kind) for kind in ("etcd", "consul", "zookeeper")]
 SAGAS = 300
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql", "paxos", "optimistic", *SLOW_KINDS])
 async def test_saga_search_across_small_windows(kind, request, monkeypatch):
     monkeypatch.setattr(sqlite_search, "WINDOW_RUNS", 5)

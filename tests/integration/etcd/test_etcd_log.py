@@ -179,6 +179,7 @@ async def test_silent_etcd_times_out_proposals(etcd: EmbeddedEtcd) -> None:
         await harness.close()
 
 
+@pytest.mark.long
 async def test_leader_failover_changes_no_decision(
     etcd_three: EmbeddedEtcd, monkeypatch: pytest.MonkeyPatch
 ) -> None:

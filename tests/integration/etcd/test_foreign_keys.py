@@ -121,6 +121,7 @@ async def test_damaged_incident_can_be_reported_again(harness: LogHarness, url: 
     assert await log.incidents() == [incident]
 
 
+@pytest.mark.long
 def test_recovery_ignores_foreign_keys_and_check_names_them(
     url: str, stage: DatabaseEnvironment, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -118,6 +118,7 @@ def test_flask_worker_rejects_coordinator_opened_in_parent(shop: Shop) -> None:
     assert shop.entries() == {}
 
 
+@pytest.mark.long
 def test_flask_worker_reopens_coordinator_closed_in_parent(shop: Shop) -> None:
     (shop.folder / "early.py").write_text(USES_IT_FIRST)
     (shop.folder / "gunicorn.conf.py").write_text(

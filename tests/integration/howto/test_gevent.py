@@ -46,6 +46,7 @@ def test_gevent_synchronous_api(shop: Shop, postgres_servers, patched: str, log:
     assert "Traceback" not in result.stderr, result.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", [["--preload"], pytest.param([], marks=LONG)], ids=str)
 def test_gevent_gunicorn_requests_contend_for_one_row(shop: Shop, options: list[str]) -> None:
     with serving(shop, [*command("gevent"), *options], socket_option=BIND) as server:

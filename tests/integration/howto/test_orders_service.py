@@ -144,6 +144,7 @@ def wait_for_status(client, response, status):
     until_blocking(lambda: client.get(path).json()["status"] == status)
 
 
+@pytest.mark.long
 def test_orders_service_has_exactly_once_effects_across_kill(service, payments):
     with serve(service, graceful=False) as (process, client):
         with ThreadPoolExecutor(4) as threads:

@@ -89,6 +89,7 @@ async def test_paused_producer_is_fenced_after_rollback(
     assert await read_values(broker, factory) == []
 
 
+@pytest.mark.long
 async def test_branches_survive_broker_crash(broker: Brokers, factory: BranchFactory) -> None:
     """Open branches can be found and completed, also by pending calls; outcomes are final."""
     kept, dropped = await factory.written(b"kept"), await factory.written(b"dropped")

@@ -43,6 +43,8 @@ from tests.support.participants.kafka.sending import SendingService
 from tests.support.servers.kafka import new_topic, read_committed, stable_offset_lag
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.long  # starts three brokers
+
 BROKERS = 3
 FAILOVER_TIMEOUT = 90.0
 
@@ -195,7 +197,6 @@ async def _lost_markers(servers: str) -> list[Finding]:
     return [finding for finding in findings if finding.subject == "lost markers"]
 
 
-@pytest.mark.long
 async def test_transaction_survives_leader_failover(three: Brokers, database: str) -> None:
     topic = await asyncio.to_thread(new_topic, three, 3)
     store = SendingService(three.bootstrap_servers, topic, (database,))
@@ -303,7 +304,6 @@ class RetryingProxy:
         return call_with_retries
 
 
-@pytest.mark.long
 async def test_outcomes_while_markers_are_pending(
     stuck: tuple[Brokers, BranchFactory, int],
 ) -> None:

@@ -111,6 +111,7 @@ def silent_port() -> Iterator[int]:
         yield server.getsockname()[1]
 
 
+@pytest.mark.long
 async def test_check_notes_single_broker(broker: Brokers, topic: str) -> None:
     findings = await run_check(broker.bootstrap_servers)
     assert must_change(findings) == set()
@@ -123,6 +124,7 @@ async def test_check_notes_single_broker(broker: Brokers, topic: str) -> None:
     assert "rights" not in findings and "settings" not in findings
 
 
+@pytest.mark.long
 async def test_check_names_unsafe_settings_with_working_fixes(misconfigured: Brokers) -> None:
     findings = await run_check(misconfigured.bootstrap_servers)
     assert must_change(findings) == {

@@ -22,6 +22,7 @@ __all__ = ["databases", "keep_heap_frozen", "reuse_test_servers"]
 CASES = [f"{FLAVOR}-{kind}" for kind in ("floor", "syncpoint-database-log", "syncpoint-file-log")]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("reuse_test_servers")
 def test_bench_table_compares_cases_with_xa_floor(capsys: pytest.CaptureFixture[str]) -> None:
     assert bench("--only", FLAVOR, "--clients", "2") == 0

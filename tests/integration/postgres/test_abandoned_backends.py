@@ -85,6 +85,7 @@ async def can_open(store_url):
     return False
 
 
+@pytest.mark.long
 async def test_log_sessions_terminate_abandoned_lock_waits(urls):
     url, routed = urls
     with psycopg.connect(url) as locker:

@@ -55,6 +55,7 @@ def timers() -> int:
 # Traffic of a managed connection.
 
 
+@pytest.mark.long
 async def test_payload_larger_than_socket_buffer(accounts: PostgreSQL) -> None:
     async with open_branch(accounts) as (transaction, connection):
         for size in (MEGABYTE, 24 * MEGABYTE, 1):

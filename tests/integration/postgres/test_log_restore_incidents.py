@@ -84,6 +84,7 @@ def test_timeline_history_names_only_recent_recovery_targets():
     assert find_recovery_target(history, 2) == ""
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("option", "kind", "exit_code"), [("", "restored", 4), long(LOSSLESS, "promoted", 0)]
 )

@@ -72,6 +72,7 @@ async def test_saga_ids_are_counted_once_per_purge(
     await harness.close()
 
 
+@pytest.mark.long
 async def test_paxos_log_avoids_full_scans(paxos: several.Servers) -> None:
     url = several.new_log(paxos)
     schema = url.partition("schema=")[2]

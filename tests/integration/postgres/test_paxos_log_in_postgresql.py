@@ -272,6 +272,7 @@ def from_a_dump(server: EmbeddedServer, schema: str) -> Callable[[], None]:
     return restore
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("prepare", [from_a_base_backup, long(from_a_dump), long(from_a_standby)])
 async def test_restored_database_is_resynchronized(
     prepare: Callable[[EmbeddedServer, str], Callable[[], None]], paxos: Servers, url: str
@@ -319,6 +320,7 @@ async def test_member_is_replaced_under_load(
             await writers.stop_and_verify(other)
 
 
+@pytest.mark.long
 async def test_two_restored_databases_need_operator(paxos: Servers, url: str) -> None:
     async with with_writers(url) as (writers, log, log_harness):
         undecided = log_harness.draw()
@@ -335,6 +337,7 @@ async def test_two_restored_databases_need_operator(paxos: Servers, url: str) ->
         assert isinstance(await log.propose(Proposal(undecided, COMMIT)), BelowHorizon)
 
 
+@pytest.mark.long
 async def test_old_versions_and_deletions_are_dropped(
     paxos: Servers, url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -190,6 +190,7 @@ async def test_restore_of_all_members_seen_by_one_process_is_remembered(cluster)
         assert isinstance(await log.propose(Proposal(transaction, ABORT)), BelowHorizon)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("take_copy", [cold_backup, long(template_copy)])
 async def test_older_copy_of_follower_changes_no_decision_when_all_restart(cluster, take_copy):
     restore = await asyncio.to_thread(take_copy, cluster, cluster.member(is_primary=False))

@@ -152,6 +152,7 @@ async def test_concurrent_applies_create_the_tables_once(app):
     assert sorted(results) == [False, False, False, True]
 
 
+@pytest.mark.long
 def test_paxos_log_is_applied_on_every_server(app, paxos, capsys):
     for server in paxos:
         query(server.url(), f"CREATE ROLE paxos_{app.role} LOGIN PASSWORD 'secret'")

@@ -127,6 +127,7 @@ def test_dashboard_follows_saga_compensation_and_escapes_text(
         assert dashboard_service.ARGUMENT not in page.inner_text("main")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("paths", [("/", "/needs"), long(PAGES)], ids=["sample", "all"])
 def test_dashboard_fits_mobile_viewport_and_hides_actions_from_reader(
     paths: tuple[str, ...],

@@ -136,6 +136,7 @@ def expect_audited_and_healthy(page: Page, *entries: tuple[str, ...]) -> None:
     expect(page.locator(".verdict .state")).to_have_text("Healthy")
 
 
+@pytest.mark.long
 def test_incident_of_failing_pivot_ends_with_stock_and_lock_released(
     config: Path, stage: DatabaseEnvironment, running: Daemon, browser: Browser
 ) -> None:

@@ -174,6 +174,7 @@ def test_manifest_resources_refer_to_each_other() -> None:
     assert f"--uid {POD['securityContext']['runAsUser']} " in dockerfile
 
 
+@pytest.mark.long
 def test_probes_and_scrapes_may_address_the_pod(cluster: Cluster, capsys) -> None:
     token = cluster.token("prometheus", "reader", capsys)
     for replica in cluster.replicas:

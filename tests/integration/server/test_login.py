@@ -64,6 +64,7 @@ def test_expired_login_link_offers_token_login(running: Daemon, browser: Browser
         page.wait_for_url(f"{running.url}/")
 
 
+@pytest.mark.long
 def test_cross_site_link_keeps_session(running: Daemon, browser: Browser) -> None:
     """Browsers withhold the cookie from navigations started by another site, such as a chat."""
     target = f"{running.url}/transactions?state=in-doubt"
@@ -85,6 +86,7 @@ def test_cross_site_link_keeps_session(running: Daemon, browser: Browser) -> Non
         page.get_by_role("heading", name="Transactions").wait_for()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("reload_starts", ["before", "after"])
 def test_logout_is_not_interrupted_by_live_reload(
     running: Daemon, browser: Browser, reload_starts: str

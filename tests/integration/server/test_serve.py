@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 from docgen.metrics import render
 from syncpoint._demo.apps.transfer import BETWEEN_COMMITS
 from syncpoint._demo.kill import kill_at
@@ -87,6 +89,7 @@ def test_daemon_recovers_killed_service_and_exports_metrics(
     assert [record["what"] for record in running.records()][-2:] == ["closed", "stopped"]
 
 
+@pytest.mark.long
 def test_two_daemons_coexist_and_survivor_recovers(
     config: Path, stage: DatabaseEnvironment
 ) -> None:
@@ -142,6 +145,7 @@ def test_daemon_exits_immediately_on_second_signal(
         assert running.stop() == -signal.SIGTERM
 
 
+@pytest.mark.long
 def test_daemon_recovers_database_unreachable_at_start(
     config: Path, stage: DatabaseEnvironment
 ) -> None:

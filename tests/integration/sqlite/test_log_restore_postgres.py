@@ -68,6 +68,7 @@ class Service:
         return finished
 
 
+@pytest.mark.long
 def test_restore_completes_earlier_commits_and_quarantines_later_ones(
     stage: DatabaseEnvironment, config: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -49,6 +49,7 @@ async def sweep_with_clock_ahead(url, participants, monkeypatch):
             return engine.clock.now_ms()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["postgresql", "paxos", "etcd"])
 async def test_log_created_with_clock_ahead_is_usable(kind, request, monkeypatch):
     url = new_log_url(kind, request)

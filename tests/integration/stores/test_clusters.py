@@ -14,6 +14,7 @@ from tests.support.servers.etcd import new_prefix
 from tests.support.servers.zookeeper import EmbeddedZooKeeper
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kills", [1, long(2)])
 @pytest.mark.parametrize("kind", [EmbeddedConsul, EmbeddedZooKeeper])
 async def test_server_kill_loses_no_decision(

@@ -48,6 +48,7 @@ async def test_job_cost_is_independent_of_log_size(store, request):
             assert large.bytes <= small.bytes * 1.2 + 3000, job
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("store", LISTING_STORES)
 @pytest.mark.parametrize("table", ["runs", "runs_by_end_time"])
 async def test_range_reads_see_keys_that_others_add_anywhere(harness, table):

@@ -64,6 +64,7 @@ async def open_and_read(url: str, generator: object, agreement: object) -> list[
         await log.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("agreement", [log_calls, journal_calls], ids=["decisions", "journals"])
 def test_log_copy_round_trip_through_postgresql_and_paxos(
     agreement: object, tmp_path: Path, postgres_server: EmbeddedServer, paxos: Servers

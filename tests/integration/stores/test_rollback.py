@@ -153,6 +153,7 @@ async def test_consul_snapshot_is_recorded_by_an_idle_process(consul, caplog):
     await harness.close()
 
 
+@pytest.mark.long
 async def test_zookeeper_backup_is_recorded_through_a_new_session(tmp_path):
     with EmbeddedZooKeeper() as zookeeper:
         server, url = zookeeper[0], zookeeper.url()

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.marks import long
 from tests.support.tools import run_tool
 
 HERE = Path(__file__).parent
@@ -49,7 +50,7 @@ def marked_lines() -> set[tuple[str, int]]:
     }
 
 
-@pytest.mark.parametrize("check", [mypy, pyright], ids=lambda check: check.__name__)
+@pytest.mark.parametrize("check", [mypy, long(pyright)], ids=lambda check: check.__name__)
 def test_type_checker_reports_exactly_the_marked_mistakes(
     check: Callable[[], dict[tuple[str, int], str]],
 ) -> None:
