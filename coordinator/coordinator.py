@@ -31,7 +31,7 @@ from .passwords import redacted_repr
 from .runtime import asyncio_compat, fork, greenlets, process_hooks
 from .runtime.log_setup import log_event
 from .runtime.payloads import PayloadCodec, Payloads, import_codec
-from .runtime.tasks import stop_tasks
+from .runtime.tasks import run_concurrently, stop_tasks
 from .runtime.watchdog import LoopWatchdog
 from .transaction.context import (
     active_transaction,
@@ -280,13 +280,7 @@ class Coordinator:
     async def _run_recovery(self) -> None:
         engine, registry, recovery = self._engine, self._registry, self._recovery
         assert engine is not None and registry is not None and recovery is not None
-        loops = recovery.run(), registry.retry_unreachable(engine.add_participant)
-        tasks = [asyncio.create_task(coroutine) for coroutine in loops]
-        try:
-            await asyncio.gather(*tasks)
-        except asyncio.CancelledError:
-            await stop_tasks(tasks)  # `gather` returns as soon as the first has ended
-            raise
+        await run_concurrently(recovery.run(), registry.retry_unreachable(engine.add_participant))
 
     def _member_count(self) -> int:
         return 1 if self._engine is None else self._engine.member_count

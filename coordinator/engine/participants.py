@@ -16,6 +16,7 @@ from ..log.base import Log
 from ..participant import CloneDetector, Participant, ParticipantBinding
 from ..passwords import redacted_repr
 from ..runtime.log_setup import log_event
+from ..runtime.tasks import run_concurrently
 from .engine import now_ms
 
 logger = logging.getLogger("syncpoint.coordinator")
@@ -179,7 +180,7 @@ class ParticipantRegistry:
             for participant in self._participants
             if participant.name in self.unreachable
         ]
-        await asyncio.gather(*(self._retry_open(participant, on_opened) for participant in skipped))
+        await run_concurrently(*(self._retry_open(each, on_opened) for each in skipped))
 
     async def _retry_open(
         self, participant: Participant, on_opened: Callable[[Participant], None]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Coroutine, Iterable
 from typing import Any
 
 RECANCEL_SECONDS = 1.0
@@ -37,3 +37,17 @@ async def stop_tasks(tasks: Iterable[asyncio.Future[Any]], *, grace: float = 0.0
         await asyncio.gather(*own, return_exceptions=True)
     finally:
         timer.cancel()
+
+
+async def run_concurrently(*coroutines: Coroutine[Any, Any, None]) -> None:
+    """Run the coroutines in tasks. If the caller is cancelled, wait until all have ended.
+
+    A cancelled `asyncio.gather` returns as soon as the first has ended.
+    """
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        await asyncio.gather(*tasks)
+    except asyncio.CancelledError:
+        # `gather` has cancelled them. Another cancellation now would interrupt their cleanup.
+        await stop_tasks(tasks, grace=RECANCEL_SECONDS)
+        raise

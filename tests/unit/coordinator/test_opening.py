@@ -12,6 +12,7 @@ from syncpoint import ConfigurationError, Coordinator, TransactionError
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.participants.memory import Memory
 from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
 
 pytestmark = virtual_clock
 
@@ -31,6 +32,22 @@ class FailsToOpen(Memory):
 
     async def open(self, binding: ParticipantBinding) -> str:
         raise ConfigurationError("its settings are wrong")
+
+
+class OpensLate(TracksClose):
+    """Participant that is unreachable at first, and takes some time to close."""
+
+    is_reachable = False
+    closing_seconds = 0.0
+
+    async def open(self, binding: ParticipantBinding) -> str:
+        if not self.is_reachable:
+            raise ConfigurationError("connection refused")
+        return await super().open(binding)
+
+    async def close(self) -> None:
+        await asyncio.sleep(self.closing_seconds)
+        await super().close()
 
 
 async def test_failed_open_closes_opened_participants(tmp_path: Path) -> None:
@@ -54,3 +71,24 @@ async def test_concurrent_open_is_rejected_without_side_effects() -> None:
         await stock.put("a", 1)
     await coordinator.close()
     assert coordinator.is_closed and stock.committed == {"a": 1}
+
+
+async def test_close_waits_for_participants_that_were_being_registered(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stock, ledger = OpensLate("stock"), OpensLate("ledger")
+    coordinator = Coordinator("memory:", cluster="shop", participants=[stock, ledger])
+    await coordinator.open(tolerate_unreachable=True)
+    registering = []
+
+    async def hang(name: str, *_: object) -> None:
+        registering.append(name)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(coordinator.engine().log, "register", hang)
+    for participant, seconds in ((stock, 0.1), (ledger, 0.5)):
+        participant.is_reachable, participant.is_closed = True, False
+        participant.closing_seconds = seconds
+    await until(lambda: len(registering) == 2)
+    await coordinator.close()
+    assert stock.is_closed and ledger.is_closed
