@@ -19,6 +19,7 @@ import uvicorn
 from ..coordinator import Coordinator
 from ..errors import LogUnavailable
 from ..runtime.log_setup import log_event
+from ..runtime.tasks import stop_tasks
 from .access.authenticator import Authenticator
 from .access.http_protocol import KEEP_ALIVE_SECONDS, PROXY_KEEP_ALIVE_SECONDS, LimitedH11Protocol
 from .access.limits import MAX_HEADER_BYTES
@@ -87,9 +88,8 @@ async def run(
                 raise
         finally:
             health.unready_reason = "it is stopping"
-            for background_task in background:
-                background_task.cancel()
-            await asyncio.wait(background)
+            # asyncio still reports the exception of a task that has failed earlier.
+            await stop_tasks(each for each in background if not each.done())
             if lra is not None:
                 await lra.stop()
             await context.audit.publish_changes()  # the state directory may not outlive the daemon

@@ -21,6 +21,7 @@ from ..errors import ConfigurationError
 from ..events import Decided, Event
 from ..runtime import failpoint
 from ..runtime.loop_thread import run_on_loop
+from ..runtime.tasks import stop_tasks
 from ..transaction.context import ensure_no_running_loop
 
 POINTS = tuple(
@@ -222,9 +223,7 @@ class Crash:
 
     async def _clean_up(self, engine: TransactionEngine, tasks: set[asyncio.Future[Any]]) -> None:
         """Release connections and locks, as the operating system does for a dead process."""
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await stop_tasks(tasks)
         await engine.members.leave()
         await self._coordinator._release()
         self._cleaned_up.set_result(None)

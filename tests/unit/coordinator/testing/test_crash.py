@@ -18,8 +18,9 @@ from syncpoint.testing import (
     crash_at,
 )
 from tests.support.coordinator.memory_shop import Shop
+from tests.support.lost_cancellation import LosesCancellation
 from tests.support.virtual_time import virtual_clock
-from tests.support.waiting import until
+from tests.support.waiting import PATIENCE, until
 
 pytestmark = virtual_clock
 
@@ -46,6 +47,18 @@ async def test_crash_at_each_point_is_recovered_atomically(shop: Shop, point: st
     async with shop.coordinator:
         await shop.sell()
     assert shop.sold
+
+
+async def test_crash_stops_task_that_loses_the_cancellation(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with shop.coordinator:
+        request = LosesCancellation()
+        monkeypatch.setattr(shop.coordinator.engine().members, "send_heartbeat", request)
+        await until(lambda: request.callers)
+        async with asyncio.timeout(PATIENCE), crash_at(shop.coordinator, "decide:after"):
+            await shop.sell()
+        assert all(task.cancelled() for task in request.callers)
 
 
 async def test_crash_at_second_occurrence(shop: Shop) -> None:
