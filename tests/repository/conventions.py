@@ -3,9 +3,10 @@
     python -m tests.repository.conventions tests/integration/kafka
 
 Code on the virtual clock is exempt from the timing rules: a function decorated with `@virtual` or
-`@virtual_clock`, or a module that sets `pytestmark = virtual_clock`. Elsewhere a statement is
-exempt if a comment `# timing: <reason>` on it, or on the line above, explains why a slow machine
-cannot fail it.
+`@virtual_clock`, or a module that sets `pytestmark = virtual_clock`. That marker does not cover a
+synchronous test or a rerun on uvloop, which have the real clock. Elsewhere a statement is exempt if
+a comment `# timing: <reason>` on it, or on the line above, explains why a slow machine cannot fail
+it.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ EXEMPT = {
 
 _REASON = re.compile(r"# timing: \S+ \S+")
 _ELAPSED = re.compile(r"\b(time\.time|monotonic|perf_counter)\(\)|\b(elapsed|took)\b")
+_VIRTUAL_MODULE = re.compile(r"^pytestmark = (?!.*on_uvloop).*\bvirtual_clock\b", re.MULTILINE)
 _WAIT_HELPER = re.compile(r"_?(wait_)?until|eventually")
 
 
@@ -51,7 +53,7 @@ def check_source(source: str, name: str, module: ast.Module) -> list[tuple[int, 
     """Return the line and message of each violation in the module with the relative path `name`."""
     found = list(_imported_test_modules(module))
     if not name.startswith(tuple(EXEMPT)):
-        virtual = re.search(r"^pytestmark = .*\bvirtual_clock\b", source, re.MULTILINE)
+        is_virtual = bool(_VIRTUAL_MODULE.search(source))
         lines = source.splitlines()
         found += [
             (node.lineno, f"define no `{node.name}`: use tests.support.waiting")
@@ -61,7 +63,7 @@ def check_source(source: str, name: str, module: ast.Module) -> list[tuple[int, 
         ]
         found += [
             (node.lineno, message)
-            for node, statement in (() if virtual else _real_time_nodes(module))
+            for node, statement in _real_time_nodes(module, is_virtual)
             if (message := _timing_violation(node)) and not _has_reason(lines, node, statement)
         ]
     return sorted(found)
@@ -96,15 +98,26 @@ def _is_in_test_module(name: str) -> bool:
 
 
 def _real_time_nodes(
-    parent: ast.AST, enclosing: ast.stmt | None = None
+    parent: ast.AST, is_parent_virtual: bool, enclosing: ast.stmt | None = None
 ) -> Iterator[tuple[ast.AST, ast.stmt]]:
     """Yield each node that is not on the virtual clock, and the statement that contains it."""
     for node in ast.iter_child_nodes(parent):
-        decorators = map(ast.unparse, getattr(node, "decorator_list", ()))
-        if {"virtual", "virtual_clock"}.isdisjoint(decorators):
-            statement = node if isinstance(node, ast.stmt) else enclosing
+        is_virtual = _is_virtual(node, is_parent_virtual)
+        statement = node if isinstance(node, ast.stmt) else enclosing
+        if not is_virtual:
             yield node, statement
-            yield from _real_time_nodes(node, statement)
+        if not is_virtual or isinstance(node, ast.ClassDef):
+            yield from _real_time_nodes(node, is_virtual, statement)
+
+
+def _is_virtual(node: ast.AST, is_parent_virtual: bool) -> bool:
+    decorators = set(map(ast.unparse, getattr(node, "decorator_list", ())))
+    if "virtual" in decorators:
+        return True
+    is_sync_test = isinstance(node, ast.FunctionDef) and node.name.startswith("test")
+    if is_sync_test or any("on_uvloop" in each for each in decorators):
+        return False
+    return is_parent_virtual or "virtual_clock" in decorators
 
 
 def _timing_violation(node: ast.AST) -> str | None:

@@ -93,6 +93,11 @@ def test_allowed_code_is_not_reported(source):
         (f"{REASON}\nwith timeout(1):\n    sleep(1)", (3, SLEEP)),
         (f"with timeout(1):\n    {REASON}\n    sleep(1)", (1, TIMEOUT)),
         ("@virtual\ndef one(): ...\ndef other(): sleep(1)", (3, SLEEP)),
+        ("pytestmark = virtual_clock\ndef test(): sleep(1)", (2, SLEEP)),
+        ("pytestmark = virtual_clock\nclass Test:\n    def test(self): sleep(1)", (3, SLEEP)),
+        ("@virtual_clock\ndef test(): sleep(1)", (2, SLEEP)),
+        ("pytestmark = virtual_clock\n@on_uvloop\nasync def test(): sleep(1)", (3, SLEEP)),
+        ("pytestmark = [virtual_clock, long_on_uvloop]\nasync def test(): sleep(1)", (2, SLEEP)),
         (f"pytestmark = virtual_clock\n{TEST_IMPORT}", (2, IMPORT)),
     ],
 )

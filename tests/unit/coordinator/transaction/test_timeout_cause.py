@@ -112,7 +112,7 @@ def test_busy_thread_reports_source_line(shop: Coordinator) -> None:
     def write() -> None:
         running.append(current())
         while not running[0].has_ended:  # `until_blocking` would be the reported line
-            time.sleep(0.001)
+            time.sleep(0.001)  # timing: polls for the condition
 
     with ThreadPoolExecutor(1) as threads, shop.blocking:
         threads.submit(lambda: expire(until_blocking(lambda: running)[0]))

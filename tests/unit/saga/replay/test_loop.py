@@ -187,7 +187,7 @@ def test_dropped_runner_unwinds_tasks_silently() -> None:
 
         async with asyncio.timeout(5), asyncio.TaskGroup() as group:
             group.create_task(patient())
-            group.create_task(asyncio.sleep(3))
+            group.create_task(asyncio.sleep(3))  # timing: a saga timer, which never fires
             group.create_task(asyncio.Event().wait())
             await asyncio.gather(patient(), patient())
 

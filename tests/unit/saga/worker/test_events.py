@@ -243,6 +243,7 @@ def test_sync_saga_function_waits_for_events() -> None:
     def approve(order: str) -> str:
         first = sagas.blocking.event("approved", Approval)
         try:
+            # timing: no second event is ever sent
             sagas.blocking.event("approved", Approval, timeout=0.001)
         except TimeoutError:
             return first.by
