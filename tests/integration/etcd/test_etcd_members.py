@@ -18,6 +18,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.members.base import Heartbeat, Membership
 from syncpoint.coordinator.members.kv import MIN_FAILURE_TIMEOUT
 from syncpoint.coordinator.model import MemberId
+from syncpoint.coordinator.runtime.tasks import stop_tasks
 from syncpoint.coordinator.stores.operations import Get
 from tests.support.servers.etcd import connected, new_prefix
 from tests.support.servers.signals import suspend_process
@@ -115,23 +116,38 @@ async def test_paused_member_rejoins(process: subprocess.Popen[str], watcher: Me
 async def test_etcd_outage_declares_no_member_dead(
     etcd_is: str, process: subprocess.Popen[str], watcher: Membership, etcd: EmbeddedEtcd
 ) -> None:
-    await until_it_sees(watcher, {ONE, OTHER})
+    """The watcher counts silence only when it writes, so the test makes each of its writes."""
+    await stop_tasks([watcher._keepalive_task])
+
+    async def sends_heartbeat() -> bool:
+        with suppress(LogUnavailable):
+            await watcher.send_heartbeat(FIRST)
+            return True
+        return False
+
+    async def sees_other() -> bool:
+        with suppress(LogUnavailable):
+            return OTHER in await watcher.alive()
+        return False
+
+    await until(sees_other)
+    suspend_process(process.pid)  # so that no heartbeat of its own can save it
     stop: dict[str, Callable[[], None]] = {"paused": etcd[0].pause, "killed": etcd[0].kill}
     clock = asyncio.get_running_loop().time
     stop[etcd_is]()
     started = clock()
-    with pytest.raises(LogUnavailable):
-        while True:
-            await watcher.send_heartbeat(FIRST)
+    assert not await sends_heartbeat()
     await until(lambda: clock() > started + 2 * MIN_FAILURE_TIMEOUT)  # beyond any member's timeout
     etcd[0].resume()
     await asyncio.to_thread(etcd.start)
-    views = []
+    await until(sends_heartbeat)
+    other = watcher._detector._members[watcher._key(OTHER)]
+    assert other.silent_seconds == 0 and not other.is_dead
+    await until(sees_other)
 
-    async def observe() -> bool:
-        with suppress(LogUnavailable):
-            views.append(set(await watcher.alive()))
-        return len(views) == 50
+    async def other_has_written() -> bool:
+        await sees_other()
+        return watcher._detector._members[watcher._key(OTHER)].pair != other.pair
 
-    await until(observe)
-    assert views == [{ONE, OTHER}] * 50
+    process.send_signal(signal.SIGCONT)
+    await until(other_has_written)
