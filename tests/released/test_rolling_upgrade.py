@@ -12,12 +12,29 @@ from typing import Any
 
 import pytest
 
-from tests.released.versions import FIRST, TIMEOUT, command, environment, run
+from tests.released.versions import TIMEOUT, command, environment, run
 from tests.support.marks import long
 from tests.support.servers.postgres import gids, new_database, query
 from tests.support.waiting import until_blocking
 
 BOOKINGS = "CREATE TABLE booking (name text PRIMARY KEY, amount int)"
+
+# Runs the recorded program, and lists the prepared branches just before it kills itself. Afterwards
+# the other process may resolve them before the test can look.
+WORKER = """
+import os, pathlib, runpy, sys
+import bank
+
+def list_and_kill(pid, number, kill=os.kill):
+    if pid == os.getpid() and number:
+        query = "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"
+        rows = bank.ask(bank.ACCOUNTS, query) + bank.ask(bank.LEDGER, query)
+        pathlib.Path(f"in doubt {sys.argv[-1]}").write_text("\\n".join(gid for gid, in rows))
+    kill(pid, number)
+
+os.kill = list_and_kill
+runpy.run_module("moving", run_name="__main__")
+"""
 
 
 class Deployment:
@@ -27,6 +44,7 @@ class Deployment:
         self.folder = folder
         self.urls = accounts, ledger
         self.variables = {"SYNCPOINT_LOG": log, "ACCOUNTS_URL": accounts, "LEDGER_URL": ledger}
+        (folder / "worker.py").write_text(WORKER)
         for url in self.urls:
             query(url, BOOKINGS)
 
@@ -35,7 +53,7 @@ class Deployment:
         """Start a worker, and kill it at the end of the block if it still runs."""
         with (self.folder / f"{name}.txt").open("w") as output:
             process = subprocess.Popen(
-                command(FIRST / "programs/moving.py", name),
+                command(self.folder / "worker.py", name),
                 cwd=self.folder,
                 env=environment(version, **self.variables),
                 stdin=subprocess.PIPE,
@@ -61,7 +79,9 @@ class Deployment:
         """Kill a process after it logs a decision, and wait until others resolve its branches."""
         (self.folder / f"die {name}").touch()
         assert process.wait(TIMEOUT) == -signal.SIGKILL
-        in_doubt = set(self.prepared())  # empty if the other process has resolved them already
+        in_doubt = set((self.folder / f"in doubt {name}").read_text().splitlines())
+        assert in_doubt, "it died between its decision and its commits"
+        in_doubt.update(self.prepared())
         until_blocking(lambda: not in_doubt & set(self.prepared()))
 
     def prepared(self) -> list[str]:
