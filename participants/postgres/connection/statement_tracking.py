@@ -30,10 +30,10 @@ _TRANSACTION_SCOPED = re.compile(r"\b(?:local|true)\b", re.IGNORECASE)
 _MAY_END = re.compile(r"[;/\n\r][ \t\f\v]*+(?:commit|end|prepare|rollback|abort)\b")
 _MAY_SET_MODES = re.compile(r"isolation|read(?:\s+only|\s*[/-][*-])|transaction_read_only")
 _LETTER = r"a-z_\x80-\U0010ffff"
-_ESCAPE_STRING = r"(?:'(?:[^'\\]|\\.)*+'(?:\s|--[^\n\r]*+)*+)++"
+_ESCAPE_STRING = r"(?:'(?:[^'\\]|\\.?)*+'?(?:\s|--[^\n\r]*+)*+)++"
 _TOKEN = re.compile(
     rf"""--[^\n\r]*+|/\*|[eE]{_ESCAPE_STRING}|'[^']*+'|"[^"]*+"|[;(]"""
-    rf"|(\$(?:[A-Z{_LETTER}][A-Z0-9{_LETTER}]*+)?\$).*?\1|[A-Z{_LETTER}][A-Z0-9${_LETTER}]*+",
+    rf"|(\$(?:[A-Z{_LETTER}][A-Z0-9{_LETTER}]*+)?\$).*?(?:\1|\Z)|[A-Z{_LETTER}][A-Z0-9${_LETTER}]*+",
     re.DOTALL,
 )
 _LEGACY_TOKEN = re.compile(f"{_ESCAPE_STRING}|{_TOKEN.pattern}", re.DOTALL)
@@ -75,10 +75,8 @@ def find_transaction_end(query: object, *, standard_strings: bool) -> str:
             case ["rollback" | "abort", *rest] if "to" not in rest:
                 found = "ROLLBACK"
             case ["create", *rest] if "function" in rest[:3] or "procedure" in rest[:3]:
-                is_in_body = ("begin", "atomic") in pairwise(rest) and rest[-2:] != [
-                    "atomic",
-                    "end",
-                ]
+                is_empty = rest[-3:] == ["begin", "atomic", "end"]
+                is_in_body = ("begin", "atomic") in pairwise(rest) and not is_empty
     return found
 
 

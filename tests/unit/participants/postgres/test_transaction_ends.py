@@ -41,6 +41,9 @@ HARMLESS = [
     "DO $$ BEGIN PERFORM 1; END $$",
     "CREATE PROCEDURE p() LANGUAGE plpgsql AS $body$ BEGIN PERFORM $$;$$; COMMIT; END; $body$",
     f"{FUNCTION} SELECT CASE WHEN true THEN 1 END; SELECT 2; END; SELECT 3",
+    f"{FUNCTION} SELECT CASE WHEN true THEN atomic END; END",
+    "SELECT $a$ unterminated; COMMIT",  # a search for each missing end would take quadratic time
+    "SELECT E'unterminated; COMMIT",
     "PREPARE transaction AS SELECT 1",
     "PREPARE transaction (int) AS SELECT $1",
     "ROLLBACK TO a; ROLLBACK WORK TO SAVEPOINT b",
