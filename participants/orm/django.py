@@ -22,6 +22,7 @@ from django.conf import settings
 from django.db import Error, connections
 from django.db.backends.base.base import NO_DB_ALIAS, BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
+from django.db.backends.utils import CursorWrapper
 from django.db.transaction import atomic
 from django.utils.connection import ConnectionProxy
 
@@ -33,8 +34,8 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .interface import ORMBranch, Statement, StatementHistory
 
-_OWN_SAVEPOINT = re.compile(r"[A-Z ]*SAVEPOINT .s\d+_x\d+.")
-"""A statement of `atomic()`. `_Block` creates its savepoint again after the branch."""
+_OWN_SAVEPOINT = re.compile(r"([A-Z ]*)SAVEPOINT .(s\d+_x\d+).")
+"""A statement of `atomic()` or `savepoint()`. `_Block` creates it again after the branch."""
 _COMMITTED: set[str] = set()
 """In place of its savepoints, marks a callback whose global transaction has committed."""
 _aliases: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
@@ -91,7 +92,7 @@ def _on_connect(connection: Any, **_: object) -> None:
         connection.execute_wrappers.append(_close_before_drop)
     elif connection.alias in list(_aliases.values()):
         hooks = _get_hooks(connection)
-        hooks.history = StatementHistory()
+        hooks.history, hooks.savepoints = StatementHistory(), {}
         try:
             hooks.find_block()
         except TransactionError:
@@ -126,10 +127,13 @@ class _ConnectionHooks:
         self.is_paused = False
         is_idle = connection.autocommit or connection.connection is None
         self.history = StatementHistory("" if is_idle else "began before its participant existed")
+        self.savepoints = dict.fromkeys(filter(None, connection.savepoint_ids))
         connection.syncpoint_hooks = self
         connection.ensure_connection = self._ensure_connection
         for method in ("commit", "rollback"):
             setattr(connection, method, partial(self._end_transaction, method))
+        for method in ("make_cursor", "make_debug_cursor"):
+            setattr(connection, method, partial(self._make_cursor, getattr(connection, method)))
         connection.execute_wrappers.insert(0, self._execute)  # a wrapper's block pops the last one
 
     def find_block(self) -> _Block | None:
@@ -158,13 +162,28 @@ class _ConnectionHooks:
             block.join()
         type(self.connection).ensure_connection(self.connection)
 
+    def _make_cursor(self, make: Callable[[Any], Any], cursor: Any) -> Any:
+        wrapper = make(cursor)
+        wrapper.callproc = partial(self._call_procedure, cursor)  # it skips `execute_wrappers`
+        return wrapper
+
+    def _call_procedure(self, cursor: Any, procname: str, *args: Any, **options: Any) -> Any:
+        call = partial(CursorWrapper(cursor, self.connection).callproc, procname, *args, **options)
+        statement = f"CALL {procname}()"
+        return self._execute(lambda *_: call(), statement, None, False, {"cursor": cursor})
+
     def _execute(
         self, execute: Callable[..., Any], statement: Any, params: Any, many: bool, call: Any
     ) -> Any:
         if block := self.find_block():
             block.join()
-        elif not (self.connection.autocommit or _OWN_SAVEPOINT.fullmatch(str(statement))):
-            self.history.record(statement, [None if many else params])
+        elif not self.connection.autocommit:
+            if not (own := _OWN_SAVEPOINT.fullmatch(str(statement))):
+                self.history.record(statement, [None if many else params])
+            elif not own[1]:
+                self.savepoints[own[2]] = None
+            elif own[1] == "RELEASE ":
+                self.savepoints.pop(own[2], None)
         if block is None or block.branch is None:
             return execute(statement, params, many, call)
         self.connection.validate_no_broken_transaction()
@@ -182,7 +201,7 @@ class _ConnectionHooks:
         connection = self.connection
         kept = [entry for entry in connection.run_on_commit if entry[0] is _COMMITTED]
         getattr(type(connection), method)(connection)
-        self.history = StatementHistory()
+        self.history, self.savepoints = StatementHistory(), {}
         if kept and method == "rollback":
             connection.run_on_commit, connection.run_commit_hooks_on_set_autocommit_on = kept, True
 
@@ -212,6 +231,7 @@ class _Block:
         self._is_test = any(block._from_testcase for block in connection.atomic_blocks)
         self._test_savepoint: str | None = None
         self._settings: Sequence[Statement] = ()
+        self._savepoints = list(hooks.savepoints)
         self._is_taken = False
         """True once the surrounding code is known to have no work on the server's session."""
         self._is_lost = self._is_request_over = False
@@ -255,8 +275,11 @@ class _Block:
             for statement in () if self.branch else self._settings:
                 connection.cursor().execute(*statement)
             self.branch, self._is_taken = branch, True
-        except TransactionAborted:  # as for a dead connection, which Django has not noticed
-            self._is_lost |= self._is_taken and self.branch is None
+        except Exception as error:
+            if self.branch is None:  # an abort may be for a dead connection, unnoticed by Django
+                self._is_lost |= self._is_taken and isinstance(error, TransactionAborted)
+                if not self._is_explicit:  # catching it must not commit the other databases
+                    inner.update(needs_rollback=True, rollback_exc=error)
             raise
         finally:
             self._outer, self._hooks.is_paused = self._swap(inner), False
@@ -327,7 +350,7 @@ class _Block:
                 connection.set_autocommit(False)  # replaces a lost connection
                 for statement in self._settings:
                     connection.cursor().execute(*statement)
-                for name in filter(None, outer["savepoint_ids"]):
+                for name in self._savepoints:
                     connection.cursor().execute(connection.ops.savepoint_create_sql(name))
             except Error:
                 outer["needs_rollback"] = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import copy_context
+from functools import partial
 from wsgiref.simple_server import make_server
 
 import httpx
@@ -267,6 +268,38 @@ class Committing(Common, TransactionTestCase):
 
         self.request(work)
         assert committed() == (["early"], [])
+
+    def test_caught_rejection_aborts(self):
+        def read():
+            with suppress(ConfigurationError):
+                Order.objects.count()
+
+        with transaction.atomic():
+            Order.objects.create(name="early")
+            with pytest.raises(TransactionAborted, match="marked for rollback"):
+                run(read, lambda: Entry.objects.create(name="half"))
+        assert committed() == (["early"], [])
+
+    def test_procedure_call_counts_as_statement(self):
+        insert = f"INSERT INTO {Order._meta.db_table} (name) VALUES ('called')"
+        function = f"FUNCTION put() RETURNS void LANGUAGE sql AS $${insert}$$"
+        execute(f"CREATE PROCEDURE put() {insert}" if IS_MYSQL else f"CREATE {function}")
+        with connection.cursor() as cursor:
+            with pytest.raises(KeyError, match="mine"):
+                run(lambda: cursor.callproc("put"), fail)
+            with pytest.raises(ConfigurationError, match="transaction that"), transaction.atomic():
+                cursor.callproc("put")
+                run(place)
+        assert committed() == NOTHING
+
+    def test_manual_savepoint_outlasts_the_branch(self):
+        with transaction.atomic():
+            savepoint = transaction.savepoint()
+            for name in ("desk", "lamp"):
+                run(partial(place, name))
+            place("undone")
+            transaction.savepoint_rollback(savepoint)
+        assert committed()[0] == ["desk", "lamp"]
 
     def test_local_setting_of_the_view_is_kept(self):
         def read():
