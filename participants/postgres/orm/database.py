@@ -8,6 +8,7 @@ and the Kafka outbox use the connection that the transaction already has.
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 import threading
 from collections.abc import Callable, Collection, Coroutine
@@ -21,7 +22,7 @@ import psycopg
 from psycopg.rows import tuple_row
 from psycopg.types.hstore import register_hstore
 
-from syncpoint.adapter import ConfigurationError, Transaction, run_in_thread
+from syncpoint.adapter import ConfigurationError, Transaction, log_event, run_in_thread
 from syncpoint.coordinator.extras import install_command
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
@@ -53,6 +54,8 @@ if TYPE_CHECKING:
 
     from ...orm.sessions import SQLAlchemyIntegration
     from ..participant import PostgreSQL
+
+logger = logging.getLogger("syncpoint.postgres")
 
 _TAKES_NO_SNAPSHOT = re.compile(
     r"(?:\s|--[^\n]*+|/\*.*?\*/)*+(?:SET|SHOW|LOCK)\b[^;]*+;?\s*", re.IGNORECASE | re.DOTALL
@@ -91,6 +94,7 @@ class PostgresDatabase(PostgresInspector):
         self._borrowing_engines: dict[bool, tuple[Engine, Any]] = {}
         """For each API, the engine of sessions on `connection()`, and the database's hstore."""
         self._lock = threading.Lock()
+        self._has_warned = False
         if factory.engine is not None or auto_enlist:
             self._load_sqlalchemy(factory.engine, auto_enlist=auto_enlist)
             from ...orm.sessions import get_modes
@@ -148,6 +152,7 @@ class PostgresDatabase(PostgresInspector):
             sqlalchemy = self._load_sqlalchemy()
             if engine.dialect.driver in OTHER_DRIVERS:
                 sqlalchemy.require_no_checkout_listeners("a postgresql+psycopg:// url")
+                self._warn_of_own_pool()
             elif sqlalchemy.uses_engine(transaction):
                 sqlalchemy.connect(transaction, lock)
             else:
@@ -156,6 +161,16 @@ class PostgresDatabase(PostgresInspector):
         if transaction.blocking:
             return manager.get_sync_connection(transaction, lock)
         return run_coroutine(transaction, manager.get_connection(transaction, lock))
+
+    def _warn_of_own_pool(self) -> None:
+        if not self._has_warned:
+            self._has_warned, name = True, self._name
+            message = (
+                "participant %s runs this transaction on psycopg 3, in a pool of its own, so its "
+                "engine's listeners and pool do not apply. Use session() in a function that is "
+                "asynchronous exactly if the engine is, or give it an engine on psycopg"
+            )
+            log_event(logger, logging.WARNING, "engine-pool", message, name, participant=name)
 
     def _connect_through_other_api(
         self, transaction: GlobalTransaction, lock: LockHandle | None

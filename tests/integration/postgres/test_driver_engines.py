@@ -138,7 +138,17 @@ async def test_exhausted_engine_pool_aborts_retryably(database, caplog):
             async with coordinator.transaction():
                 await accounts.session()
     assert raised.value.retryable
-    assert "does not share its engine's pool" not in caplog.text
+    assert "in a pool of its own" not in caplog.text
+
+
+async def test_connection_that_bypasses_the_engine_warns_once(database, caplog):
+    async with opened(asyncpg_engine(database)) as (coordinator, accounts):
+        for _ in range(2):
+            async with coordinator.transaction():
+                await accounts.connection()
+    assert (
+        caplog.text.count("accounts runs this transaction on psycopg 3, in a pool of its own") == 1
+    )
 
 
 async def test_own_connections_use_the_connect_args_of_asyncpg(database):
