@@ -59,6 +59,10 @@ class TransactionHooks:
 
     transaction: TransactionId | None = None
     """The transaction's id, for log records."""
+    is_called = False
+    """True in a called service."""
+    joined_blocks = 0
+    """The number of open blocks that have joined the transaction."""
     join_observer: JoinObserver | None = None
     """Set by the test kit. Without it, a block with an idempotency key cannot join."""
     before_retry: RetryCallbacks | None = None
@@ -66,6 +70,8 @@ class TransactionHooks:
 
     def __init__(self) -> None:
         self.before_commit: list[BeforeCommitCallback] = []
+        self.after_return: list[Callable[[], None]] = []
+        """Called when a block that would have committed ends in a called service or a test."""
         self.after_end: list[AfterCompletionCallback] = []
         self.outside_work_checks: list[Callable[[], Awaitable[None]]] = []
         self.unknown_outcomes: dict[str, OutcomeUnknown] = {}

@@ -106,7 +106,7 @@ class CalleeTransaction(GlobalTransaction):
         driver.description, driver.payloads = driver.name.description, engine.payloads
         super().__init__(engine, driver, seconds, blocking=bool(blocking))
         self._is_mode_fixed = blocking is not None
-        self._has_voted = False
+        self._has_voted, self.hooks.is_called = False, True
         self.expire_at_the_deadline()
 
     @property

@@ -120,6 +120,7 @@ class TransactionScope:
                     await observer.reserve(options.key)
                 self._join_exit = observer.enter(options.key, options.fingerprint)
             _add_joined_labels(joined, options)
+            joined.hooks.joined_blocks += 1
             self._transaction = joined
             return joined
         task = asyncio.current_task()
@@ -232,6 +233,7 @@ class BlockingTransactionScope:
                     joined.run(observer.reserve(options.key))
                 self._join_exit = observer.enter(options.key, options.fingerprint)
             _add_joined_labels(joined, options)
+            joined.hooks.joined_blocks += 1
             self._transaction = joined
             return joined
         stall_timeout = options.timeout + GRACE_SECONDS
@@ -406,8 +408,13 @@ def _exit_joined(
     """Finish a block that joined a transaction. The outer scope commits or aborts it."""
     if join_exit is not None:
         join_exit(error)
+    hooks = transaction.hooks
+    hooks.joined_blocks -= 1
     if error is None:
         transaction.was_joined = True
+        if not hooks.joined_blocks and (hooks.is_called or hooks.join_observer is not None):
+            for call in hooks.after_return:
+                call()
     else:
         transaction.doom(_abort_cause_for(error, transaction))
 

@@ -9,6 +9,7 @@ A session joins without I/O, because `AsyncSession.add` cannot wait; its connect
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -20,7 +21,13 @@ from sqlalchemy import Connection, Dialect, Engine, Pool, event
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm import ORMExecuteState, Session, SessionTransaction
 
-from syncpoint.adapter import ConfigurationError, Transaction, TransactionAborted, lend_slot
+from syncpoint.adapter import (
+    ConfigurationError,
+    Transaction,
+    TransactionAborted,
+    TransactionError,
+    lend_slot,
+)
 from syncpoint.coordinator.transaction.context import active_transaction
 
 from . import sqlalchemy_compat
@@ -32,6 +39,7 @@ from .guard import (
     get_scope,
     guards,
     other_transaction_error,
+    reject_interrupted,
 )
 from .handover import SessionCheckpoint, apply_settings, hand_over_connection
 from .interface import SQLDatabase, run_coroutine
@@ -62,6 +70,7 @@ def register(engine: Engine, get_database: Callable[[], SQLDatabase]) -> None:
         if not event.contains(Session, "after_begin", _on_session_begin):
             event.listen(Session, "after_begin", _on_session_begin, insert=True)
             event.listen(Session, "after_transaction_create", _on_session_transaction)
+            event.listen(Session, "before_attach", _on_session_use)
             event.listen(Session, "before_flush", _on_session_use)
             event.listen(Session, "do_orm_execute", _on_session_execute, insert=True)
             event.listen(Engine, "engine_connect", _on_connect)
@@ -96,6 +105,11 @@ def _find(dialect: Dialect) -> tuple[Transaction, SQLDatabase] | None:
 
 
 def _require_api(transaction: Transaction, database: SQLDatabase, dialect: Dialect) -> Scope:
+    is_on_loop = False
+    with suppress(RuntimeError):
+        is_on_loop = asyncio.get_running_loop().is_running()
+    with suppress(TransactionError):  # in a called service, the first use chooses the API
+        cast(Any, transaction).refuse_unless_of("", blocking=not is_on_loop)
     if dialect.is_async == transaction.blocking:
         kind = "asynchronous" if dialect.is_async else "synchronous"
         raise ConfigurationError(
@@ -165,9 +179,22 @@ def _set_mode(original: Callable[..., None], option: str, connection: Any, value
 # Connections.
 
 
+class _JoiningConnection(Connection):
+    """Joins in the method that fires no event. An override on the instance could not keep a
+    temporary object alive for the call, except by a cycle that would delay its checkin.
+    """
+
+    def exec_driver_sql(self, *args: Any, **options: Any) -> Any:
+        join_connection(self)
+        return super().exec_driver_sql(*args, **options)
+
+
+_JoiningConnection.__name__ = "Connection"  # as messages call it
+
+
 def _on_connect(connection: Connection) -> None:
-    if connection.dialect in participants:
-        _join_before(connection, join_connection, "exec_driver_sql")
+    if connection.dialect in participants and type(connection) is Connection:
+        connection.__class__ = _JoiningConnection
 
 
 def _on_execute(connection: Connection, *_: object) -> None:
@@ -193,6 +220,7 @@ def _join_before(target: object, join: Callable[[Any], object], *methods: str) -
 
 def join_connection(connection: Connection, lock: Any = None) -> ConnectionGuard | None:
     """Enlist a connection if its engine's work must join a transaction, and return its guard."""
+    reject_interrupted(connection)
     if connection in guards or (found := _find(connection.dialect)) is None:
         return cast("ConnectionGuard | None", guards.get(connection))
     transaction, database = found
@@ -286,6 +314,7 @@ def join_session(
     Returns:
         The session's guard, or None if it is not enlisted.
     """
+    reject_interrupted(session)
     transaction, known = active_transaction(), cast("SessionGuard | None", guards.get(session))
     if transaction is None or not participants or (known and known.transaction is transaction):
         return known
@@ -329,6 +358,8 @@ def join_session(
     guard = SessionGuard(scope, session)
     guard.is_automatic = guard.flush_on_commit = True
     guard.on_enter, guard.on_end = enter, end
+    for connection in connections:
+        guard.reject_outside_writes(connection)
     return guard
 
 
@@ -364,3 +395,5 @@ def _on_session_begin(session: Session, _: object, connection: Connection) -> No
         if join_session(session, connection.dialect) is None:
             _join_before(session, join_session, "begin", "commit")
             _join_before(session, _join_with_connections, "connection")
+    if connection not in guards and isinstance(guard := guards.get(session), SessionGuard):
+        guard.reject_outside_writes(connection)

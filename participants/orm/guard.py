@@ -14,7 +14,8 @@ import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
+from weakref import WeakKeyDictionary, ref
 
 from sqlalchemy import Connection, Engine, event
 from sqlalchemy.engine import ExceptionContext
@@ -23,7 +24,11 @@ from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
 from syncpoint.adapter import Outcome, Transaction, TransactionAborted, TransactionError
-from syncpoint.coordinator.transaction.context import active_transaction, suspended_transaction
+from syncpoint.coordinator.transaction.context import (
+    active_transaction,
+    current,
+    suspended_transaction,
+)
 
 from . import sqlalchemy_compat
 from .expiry import (
@@ -54,6 +59,8 @@ _WRITE = re.compile(
 guards: dict[object, Guard] = {}
 """The guard of each session and connection that is enlisted in an active transaction."""
 _scopes: dict[Transaction, Scope] = {}
+_interrupted: WeakKeyDictionary[object, ref[Transaction]] = WeakKeyDictionary()
+"""For a session or connection of `auto_enlist`, the last transaction that discarded its work."""
 _lock = threading.Lock()
 
 
@@ -75,6 +82,15 @@ def other_transaction_error(target: object) -> TransactionError:
         f"the {type(target).__name__} is already enlisted in another transaction: use a new one "
         "in each transaction, and in a function with propagation='not_supported'"
     )
+
+
+def reject_interrupted(target: object) -> None:
+    """Keep a task that has outlived an abort from committing the rest of its work."""
+    if (transaction := current()) is not None and _interrupted.get(target) == ref(transaction):
+        raise TransactionError(
+            f"the {type(target).__name__} cannot be used: its transaction has aborted while this "
+            "task or thread continued. End all tasks before the function does, as TaskGroup does"
+        )
 
 
 def get_scope(transaction: Transaction) -> Scope:
@@ -108,6 +124,12 @@ class Scope:
         """Runs last, to return connections to their pools."""
         self._locks: dict[object, TransactionLock] = {}
         transaction.after_end(partial(self.run, self._end))
+        cast(Any, transaction).hooks.after_return.append(self._keep_work)
+
+    def _keep_work(self) -> None:
+        """Let a framework close the sessions between the function's return and the commit."""
+        for guard in (*self.sessions, *self.connections):
+            guard.is_explicit = True
 
     def lock(self, *key: object) -> TransactionLock:
         return self._locks.setdefault(key, TransactionLock(self.transaction))
@@ -123,6 +145,8 @@ class Scope:
                 shared.is_over = True
             for guard in reversed([*self.sessions, *self.connections]):
                 guard.is_over = True
+                if guard.is_automatic and outcome is not Outcome.COMMITTED:
+                    stack.callback(_interrupted.__setitem__, guard._target, ref(self.transaction))
                 stack.callback(guard.end, outcome is Outcome.COMMITTED)
 
 
@@ -250,6 +274,7 @@ class ConnectionGuard(Guard):
         self.connection, self.handle, self.shared = connection, handle, handle.shared
         self._suffix = f"_{len(scope.connections)}" if scope.connections else ""
         self._runner: object = None
+        self._writer: asyncio.Task[Any] | None = None
         self._had_writes: dict[str, bool] = {}
         """The handle's `has_uncommitted_writes` at each open savepoint."""
         self._is_interleaved = self._holds_lock = False
@@ -264,6 +289,7 @@ class ConnectionGuard(Guard):
         for name, listener, options in (
             ("before_cursor_execute", self._before_execute, {"retval": True}),
             ("after_cursor_execute", self._after_execute, {}),
+            ("after_execute", self._note_result, {}),
         ):
             event.listen(connection, name, listener, **options)
             self._undo.callback(event.remove, connection, name, listener)
@@ -281,6 +307,7 @@ class ConnectionGuard(Guard):
     def _close_later(self) -> None:
         if self.is_automatic and self.handle.has_uncommitted_writes:
             self._abort_unfinished()
+        self.handle.abandon_stream()
         super()._close_later()
 
     def _begin(self) -> Any:
@@ -304,9 +331,15 @@ class ConnectionGuard(Guard):
         if self.is_over:
             raise TransactionError("this connection cannot be used: its transaction is over")
         if self.is_automatic:
-            current = active_transaction()
-            if current is not self.transaction and (current or suspended_transaction()):
+            active = active_transaction()
+            if active is not self.transaction and (active or suspended_transaction()):
                 raise other_transaction_error(self.connection)
+        owner, result = self.shared.stream or (self.handle, None)
+        if owner is not self.handle and getattr(result, "cursor", None) is not None:
+            raise TransactionError(
+                "another session or connection is streaming a result on the transaction's "
+                "connection, and would lose its remaining rows: fetch them first, or close it"
+            )
         branch = self.shared.require_branch()
         if savepoint := _SAVEPOINT.fullmatch(statement):
             statement += self._suffix  # each Connection counts its savepoints from 1
@@ -353,6 +386,19 @@ class ConnectionGuard(Guard):
         if self.shared.branch is not None:
             self.shared.branch.after_statement(statement, cursor.rowcount)
 
+    def _note_result(self, connection: Connection, *event_arguments: Any) -> None:
+        result = event_arguments[-1]
+        options = getattr(getattr(result, "context", None), "execution_options", {})
+        if options.get("stream_results") and connection.dialect.name != "postgresql":
+            self.shared.stream = self.handle, result
+
+    def _reject_running_writer(self) -> None:
+        writer = self._writer
+        is_running = writer not in (None, asyncio.current_task()) and not cast(Any, writer).done()
+        if is_running and self.handle.has_uncommitted_writes and not self.is_explicit:
+            reason = "a task that is still running has uncommitted changes: await it first"
+            self.transaction.doom(TransactionAborted(reason))
+
     def _track_writes(self, statement: str) -> None:
         handle = self.handle
         if savepoint := _SAVEPOINT.match(statement):
@@ -363,6 +409,10 @@ class ConnectionGuard(Guard):
                 handle.has_uncommitted_writes = False
         elif _WRITE.match(statement):
             handle.has_uncommitted_writes = True
+            if not self.transaction.blocking:
+                if self._writer is None:
+                    self.transaction.before_commit(self._reject_running_writer)
+                self._writer = asyncio.current_task()
 
     def note_error(self, error: BaseException) -> None:
         self._unlock()
@@ -466,6 +516,20 @@ class SessionGuard(Guard):
 
         self.override(self.session, get_bind=get_connection)
 
+    def reject_outside_writes(self, connection: Connection) -> None:
+        """Allow only reads unless the connection joins: its commit could fail after the outcome."""
+
+        def check(_: object, __: object, statement: str, *___: object) -> None:
+            if connection not in guards and _WRITE.match(statement):
+                raise TransactionError(
+                    f"an enlisted session cannot write to {connection.engine.url!r} outside its "
+                    "transaction: use another session for an engine without auto_enlist, and run "
+                    "a thread in contextvars.copy_context()"
+                )
+
+        event.listen(connection, "before_cursor_execute", check)
+        self._undo.callback(event.remove, connection, "before_cursor_execute", check)
+
     def enter(self) -> None:
         on_enter, self.on_enter = self.on_enter, lambda: None
         on_enter()
@@ -520,6 +584,8 @@ class SessionGuard(Guard):
         if not self.is_automatic:
             super()._close_later()
             return
+        for handle in self._list_own_handles():
+            handle.abandon_stream()
         has_changes = session.new or session.deleted or any(map(session.is_modified, session.dirty))
         if has_changes or any(each.has_uncommitted_writes for each in self._list_own_handles()):
             self._abort_unfinished()

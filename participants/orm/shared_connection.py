@@ -134,6 +134,8 @@ class SharedConnection:
         self.is_over = False
         self.last_error: BaseException | None = None
         """The error of the latest statement, if it failed."""
+        self.stream: tuple[ConnectionHandle, Any] | None = None
+        """The latest streaming result and its handle, if another statement would cut it short."""
         self.statement_lock = threading.RLock()
         """Serializes threads, which some drivers do not. SQLAlchemy itself serializes tasks."""
         self._begin_lock = TransactionLock(transaction)
@@ -251,6 +253,10 @@ class ConnectionHandle(BaseProxy):
         if not self.is_valid:
             self.shared.require_branch()
         return self.target
+
+    def abandon_stream(self) -> None:
+        if self.shared.stream is not None and self.shared.stream[0] is self:
+            self.shared.stream = None
 
     def commit(self) -> None:
         self.has_uncommitted_writes = False

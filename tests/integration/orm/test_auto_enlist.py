@@ -11,7 +11,9 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 
+import httpx
 import pytest
+from fastapi import Depends, FastAPI
 from sqlalchemy import String, create_engine, event, func, insert, select, text, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
@@ -19,6 +21,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sess
 from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted, TransactionError
+from syncpoint.http import Services, TransactionMiddleware
 from syncpoint.mysql import MySQL
 from syncpoint.participants.postgres.sql import fence_table
 from syncpoint.postgres import PostgreSQL
@@ -483,3 +486,119 @@ async def test_transactions_that_use_two_small_pools_in_opposite_orders_all_comm
         await asyncio.gather(*map(work, [1, -1] * 6))
     for engine in engines:
         await engine.dispose()
+
+
+@on("psycopg")
+async def test_temporary_connection_runs_driver_sql(app):
+    def work():
+        with app.engine.connect().exec_driver_sql("SELECT 1").context.root_connection:
+            pass
+
+    await app.outside(work)
+    await app.run(work)
+
+
+@on("psycopg")
+async def test_session_that_has_read_is_retried_after_it_joined_by_adding(app):
+    session, attempts = app.sessions(), []
+    await app.outside(partial(count, session))
+
+    def work():
+        session.add(Note(id=1))
+        attempts.append(None)
+        if len(attempts) == 1:
+            raise TransactionAborted("again", retryable=True)
+
+    await app.run(work, attempts=2)
+    assert app.stored == [1]
+
+
+@on("pymysql", among=["pymysql", "aiomysql", "asyncmy"])
+async def test_other_session_cannot_cut_a_streaming_result_short(app):
+    app.query("INSERT INTO note VALUES (1, ''), (2, ''), (3, '')")
+
+    def work():
+        with app.sessions() as session:
+            keys = session.scalars(select(Note.id).execution_options(yield_per=1))
+            with app.sessions() as other, pytest.raises(TransactionError, match="streaming"):
+                count(other)
+            assert keys.all() == [1, 2, 3]
+            app.add(4)
+
+    await app.run(work)
+    assert app.stored == [1, 2, 3, 4]
+
+
+@on("psycopg", among=["psycopg"])
+async def test_enlisted_session_only_reads_from_another_engine(app):
+    other = create_engine("sqlite://")
+
+    def work():
+        with app.sessions() as session:
+            assert session.scalar(select(1), bind_arguments={"bind": other}) == 1
+            session.execute(text("CREATE TABLE t (id int)"), bind_arguments={"bind": other})
+
+    def run():
+        with pytest.raises(TransactionError, match="cannot write to sqlite"):
+            app.call(work)
+        other.dispose()
+
+    await app.outside(run)
+
+
+@on("psycopg_async", among=ASYNC_DRIVERS)
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("kind", ["session", "connection"])
+async def test_task_that_outlives_the_function_cannot_commit_half_of_its_work(app, kind, fails):
+    has_written, has_ended = asyncio.Event(), asyncio.Event()
+    connect = async_sessionmaker(app.given) if kind == "session" else app.given.connect
+
+    async def write_both():
+        async with connect() as target:
+            await target.execute(insert(Note), {"id": 1})
+            has_written.set()
+            await has_ended.wait()
+            await target.execute(insert(Note), {"id": 2})
+            await target.commit()
+
+    with pytest.raises(KeyError if fails else TransactionAborted):
+        async with app.coordinator.transaction():
+            task = asyncio.create_task(write_both())
+            await has_written.wait()
+            if fails:
+                raise KeyError
+    has_ended.set()
+    with pytest.raises(TransactionError, match="has aborted"):
+        await task
+    assert app.stored == []
+
+
+@on("psycopg", among=["psycopg"])
+async def test_called_service_reads_before_its_function_and_closes_before_its_vote(
+    app, second_database
+):
+    secret, service = "s" * 40, FastAPI()
+    services = Services("services", ["http://notes"], secret=secret)
+    notes = PostgreSQL("notes", app.given, auto_enlist=True)
+    callee = Coordinator(second_database, cluster="calls", participants=[notes])
+    service.add_middleware(TransactionMiddleware, coordinator=callee, secret=secret)
+    transport = services.transport(httpx.ASGITransport(service))
+
+    def get_session():
+        with app.sessions() as session:
+            count(session)
+            yield session
+
+    dependency = Depends(get_session, scope="function")
+
+    @service.post("/")
+    @callee.transactional(propagation="mandatory")
+    def add(session=dependency):
+        session.add(Note(id=1))
+
+    caller = Coordinator(second_database, cluster="calls", participants=[services])
+    async with callee, caller, httpx.AsyncClient(transport=transport) as client:
+        with pytest.raises(KeyError):
+            async with caller.transaction():
+                assert (await client.post("http://notes/")).status_code == 200
+                raise KeyError
