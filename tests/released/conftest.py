@@ -14,7 +14,7 @@ from tests.support.servers import paxos, postgres
 from tests.support.servers.etcd import new_prefix
 
 PRINT_SCHEMA = """
-from syncpoint.participants.postgres.sql import barrier_table, fence_table
+from syncpoint.participants.postgres import barrier_table, fence_table
 bookings = "CREATE TABLE booking (name text, amount int)"
 print(bookings, barrier_table.CREATE, fence_table.CREATE, sep=";")
 """
