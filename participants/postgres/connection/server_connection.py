@@ -262,7 +262,7 @@ class ServerConnection:
             raise DatabaseUnavailable(f"could not return to the login role: {reply}")
         yield
         if self.is_connected and not needed_reset:  # a pinned session's reset may have failed
-            self.needs_reset = not (await self.execute(self.set_role)).succeeded
+            self.needs_reset = not (await self.execute(self.set_role or b"RESET ROLE")).succeeded
 
     def set_handlers(
         self, notices: NoticeHandler | None, notifications: NotifyHandler | None

@@ -423,6 +423,11 @@ def rollback_prepared(xid: Xid) -> bytes:
     return f"ROLLBACK PREPARED '{format_gid(xid)}'".encode()
 
 
+def become_owner(xid: Xid) -> bytes:
+    source = f"pg_prepared_xacts WHERE gid = '{format_gid(xid)}'"
+    return f"SELECT set_config('role', owner, false) FROM {source}".encode()
+
+
 def same_server(server_info: PostgresServerInfo) -> str:
     """Build a condition that holds only on the given server, until it restarts or crashes.
 

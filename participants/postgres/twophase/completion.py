@@ -160,7 +160,9 @@ class BranchCompleter:
             if token is not None:
                 self.incarnations.record_prepared(token)
             statement = statements.commit_prepared(branch.xid)
-            reply = await self._execute_as_owner(connection, statement, checks_settings=True)
+            reply = await self._execute_as_owner(
+                connection, branch.xid, statement, checks_settings=True
+            )
             response = classify_completion(reply, "COMMIT PREPARED")
             if response is ResponseClass.GONE:
                 await self.identify(connection)
@@ -174,12 +176,17 @@ class BranchCompleter:
         return FINISHED
 
     async def _execute_as_owner(
-        self, connection: ServerConnection, statement: bytes, *, checks_settings: bool = False
+        self,
+        connection: ServerConnection,
+        xid: Xid,
+        statement: bytes,
+        *,
+        checks_settings: bool = False,
     ) -> PostgresReply:
         """Complete a branch, which only the role that prepared it may do.
 
         That is the login role even if `configure` has set another, unless the server assigns the
-        other at login.
+        other at login, or a deferred trigger has set a role within PREPARE.
         """
         preferred = self._needs_login_role
         for as_login_role in (preferred, not preferred) if connection.set_role else (False,):
@@ -188,7 +195,12 @@ class BranchCompleter:
                 reply = await connection.execute(statement)
             if reply.sqlstate != INSUFFICIENT_PRIVILEGE:
                 self._needs_login_role = as_login_role
-                break
+                return reply
+        if not connection.is_pooled:  # a pooler would pass the role on to other clients
+            async with connection.use_login_role():
+                if (await connection.execute(statements.become_owner(xid))).succeeded:
+                    connection.checks_settings = checks_settings
+                    reply = await connection.execute(statement)
         return reply
 
     async def identify(self, connection: AnySession) -> None:
@@ -268,7 +280,7 @@ class BranchCompleter:
             if isinstance(in_doubt, PostgresServerInfo):
                 await self._terminate_session(connection, branch, in_doubt)
             reply = await self._execute_as_owner(
-                connection, statements.rollback_prepared(branch.xid)
+                connection, branch.xid, statements.rollback_prepared(branch.xid)
             )
             response = classify_completion(reply, "ROLLBACK PREPARED")
             if response is ResponseClass.GONE:
