@@ -156,7 +156,7 @@ def _check_out(engine: Engine, pool: Pool) -> Any:
 
 def _release(shared: SharedConnection) -> None:
     shared.is_over = True
-    if shared.proxy.is_valid and shared.branch is not None and shared.branch.is_lost:
+    if shared.proxy.is_valid and shared.is_lost:
         shared.proxy.invalidate()
     elif shared.proxy.is_valid:
         shared.proxy.close()

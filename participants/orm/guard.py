@@ -435,7 +435,7 @@ class ConnectionGuard(Guard):
         finally:
             if own is not None and own.is_valid:
                 sqlalchemy_compat.replace_proxy(connection, own)
-                if own is shared.proxy and shared.branch is not None and shared.branch.is_lost:
+                if own is shared.proxy and shared.is_lost:
                     connection.invalidate()  # or its pool would log a failed rollback
             elif own is not None and not connection.closed:
                 connection.invalidate()

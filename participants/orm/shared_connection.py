@@ -131,7 +131,7 @@ class SharedConnection:
         self.branch: ORMBranch | None = None
         self.modes: dict[str, Any] = {}
         """The execution options among `MODES` that the branch is known to have."""
-        self.is_over = False
+        self.is_over = self._is_interrupted = False
         self.last_error: BaseException | None = None
         """The error of the latest statement, if it failed."""
         self.stream: tuple[ConnectionHandle, Any] | None = None
@@ -141,6 +141,11 @@ class SharedConnection:
         self._begin_lock = TransactionLock(transaction)
         self._settings: Sequence[Statement] = ()
 
+    @property
+    def is_lost(self) -> bool:
+        """True if the pool must discard the connection. An interrupted `begin` may close it."""
+        return self._is_interrupted or (self.branch is not None and self.branch.is_lost)
+
     def end_listeners_work(self, pool: Pool) -> None:
         """Prepare a connection that was just checked out from `pool`."""
         self._settings = end_listeners_work(pool, self.dialect, self.proxy, self.database)
@@ -148,7 +153,11 @@ class SharedConnection:
     def begin(self, lock: Any = None) -> ORMBranch:
         """Begin the branch unless it has begun, and check the fencing token of `lock`."""
         with self._begin_lock:
-            self.branch = self.database.begin(self.transaction, self.dbapi_connection, lock)
+            try:
+                self.branch = self.database.begin(self.transaction, self.dbapi_connection, lock)
+            except BaseException as error:
+                self._is_interrupted |= not isinstance(error, Exception)
+                raise
             settings, self._settings = self._settings, ()
             for statement, parameters in settings:
                 with closing(self.proxy.cursor()) as cursor:

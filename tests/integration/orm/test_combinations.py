@@ -17,6 +17,7 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 from syncpoint import Coordinator, SagaCompensated, Sagas
 from syncpoint.kafka import Kafka
+from syncpoint.participants.postgres.orm.database import PostgresDatabase
 from syncpoint.participants.postgres.sql import barrier_table, fence_table
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
@@ -239,3 +240,31 @@ async def test_branch_commits_if_a_deferred_trigger_sets_the_role(
                 await (await other.connection()).execute("SELECT pg_current_xact_id()")
     assert gids(database) == []
     assert query(database, "SELECT who FROM audited") == [(member_url.username,)] * 3
+
+
+class Interrupt(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("auto_enlist", [False, True])
+async def test_interrupted_begin_discards_the_engines_connection(
+    database, auto_enlist, monkeypatch, caplog
+):
+    app = App(database, "psycopg", auto_enlist=auto_enlist)
+    begin = PostgresDatabase.begin
+
+    def begin_and_interrupt(self, transaction, connection, lock=None):
+        begin(self, transaction, connection, lock)
+        connection.pgconn.finish()  # as when the event loop still holds the session
+        raise Interrupt
+
+    @app.coordinator.transactional
+    def work():
+        app.memos.blocking.session().execute(INSERT)
+
+    monkeypatch.setattr(PostgresDatabase, "begin", begin_and_interrupt)
+    async with app.opened():
+        with pytest.raises(Interrupt):
+            await asyncio.to_thread(work)
+        assert app.engine.pool.checkedout() == 0
+    assert "Exception during reset" not in caplog.text
