@@ -365,6 +365,8 @@ async def test_participants_own_methods_share_the_branch(app):
             else:
                 app.notes.blocking.enlist(other)
             other.add(Note(id=2))
+            if app.is_async:  # without enlist(), closing with uncommitted changes aborts
+                other.commit()
 
     await app.run(work)
     assert app.stored == [1, 2]
