@@ -133,7 +133,7 @@ def _without(database: SQLDatabase) -> tuple[_Watched, ...]:
 
 
 def _add_listeners() -> None:
-    """Listen once and for good: SQLAlchemy raises in a thread whose listeners change mid-event."""
+    """Add permanent listeners: SQLAlchemy raises in a thread whose listeners change mid-event."""
     from sqlalchemy import Engine, event
     from sqlalchemy.orm import InstrumentedAttribute, Session
 

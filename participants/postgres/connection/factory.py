@@ -385,7 +385,7 @@ def explain_connect_error(dsn: PostgresDSN, message: str) -> tuple[str, str]:
 
 
 def find_incompatibility(version: int, in_recovery: bool) -> tuple[str, str, str] | None:
-    """Return subject, problem and fix if the server cannot take part in transactions, else None.
+    """Return subject, problem and fix if the server cannot join transactions, else None.
 
     `version` is in libpq's format.
     """
