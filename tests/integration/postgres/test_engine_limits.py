@@ -68,7 +68,8 @@ async def read_backend(coordinator, participant):
 
 
 async def test_engine_limit_bounds_connections(database):
-    engine = create_async_engine(sqlalchemy_url(database), pool_size=1, max_overflow=1)
+    # Without overflow, whose connections SQLAlchemy closes on return and opens again.
+    engine = create_async_engine(sqlalchemy_url(database), pool_size=2, max_overflow=0)
     accounts = PostgreSQL("accounts", engine)
     async with Coordinator("memory:", cluster="shop", participants=[accounts]) as coordinator:
         backends = await asyncio.gather(*(read_backend(coordinator, accounts) for _ in range(12)))
