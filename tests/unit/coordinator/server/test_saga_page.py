@@ -117,11 +117,17 @@ def test_failing_pivot_is_explained_without_its_secrets(tmp_path, capsys):
 async def test_retries_keep_their_recorded_time_and_store_one_traceback(tmp_path):
     shop = FailingShop(tmp_path, backoff=0.01)
     async with shop.coordinator, asyncio.timeout(60):
-        delays, executor = [], shop.sagas.running.executor
-        pause = executor.clock.pause
-        executor.clock.pause = lambda seconds: delays.append(seconds) or pause(0)
+        delays, repaired = [], asyncio.Event()
+
+        async def skip_backoff(seconds):
+            delays.append(seconds)
+            if len(delays) == 30:
+                await repaired.wait()
+
+        shop.sagas.running.executor.clock.pause = skip_backoff
         handle = await shop.start(failures=30)
         shop.is_failing = False
+        repaired.set()
         while "operator" not in str(await handle.doing()):
             await asyncio.sleep(0.01)
         viewer = Viewer(tmp_path, shop.coordinator)
@@ -130,7 +136,7 @@ async def test_retries_keep_their_recorded_time_and_store_one_traceback(tmp_path
     failures = [e for entry in entries for e in entry.events if isinstance(e, AttemptFailed)]
     assert [event.backoff_ms for event in failures] == [round(1000 * delay) for delay in delays]
     assert sum(bool(event.traceback.text) for event in failures) == 1
-    assert text(page).count(f"Failed {len(failures)} times first at") == 1
+    assert text(page).count("Failed 30 times first at") == 1
     assert "its function raised an exception after the point of no return" in text(page)
     assert saga["line"]["traceback"].endswith("KeyError: 'no courier for **********'")
     assert "in place_order" in page and SECRETS[1] not in page
