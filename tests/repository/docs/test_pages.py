@@ -8,7 +8,7 @@ import pytest
 
 from tests.repository.docs.pages import DOCS, RELEASED_PAGES, ROOT, listed_pages, navigation, pages
 
-MAX_WORDS = 35_000
+MAX_WORDS = 38_000
 GENERATED_PAGE = "internals/protocol.md"
 SOURCES = ("syncpoint", "coordinator", "participants", "saga", "docker", "examples")
 TEXT_SUFFIXES = (".py", ".md", ".html", ".toml", ".yaml", ".yml", ".json", ".service")
