@@ -53,7 +53,7 @@ def is_child(run: SagaRun, parent_run: RunId, link: ChildLinked) -> bool:
     parent = get_parent_link(run)
     if parent is not None:
         return (parent.run, parent.step) == (parent_run, link.step)
-    # Release 0.2.0 and deleted journals name no parent, but an idempotency key identifies it.
+    # 0.2.0, and ids that 0.3.0 purged, name no parent, but an idempotency key identifies it.
     return run.start.run == link.run or f"{parent_run}/{link.step}/" in link.saga
 
 

@@ -32,9 +32,12 @@ from ..core.model import (
 )
 from ..core.state import SagaJournalState
 from ..journal import codec
+from ..journal.retention import read_start_record
 from ..journal.store import catch_up, find_run, get_service
 from ..worker.clock import WorkerClock
 from .relatives import is_child
+
+_STATES_WITHOUT_SKIPS = (SagaState.COMPLETED, SagaState.COMPENSATED)
 
 
 class _Descendant(msgspec.Struct):
@@ -111,7 +114,12 @@ class ChildStopper:
 
     async def _advance(self, saga: _Descendant) -> bool:
         run = await find_run(self._journal, saga.link.saga) or await self._prevent_start(saga)
-        if run is None or run.is_forgotten or not is_child(run, saga.parent.run, saga.link):
+        if run is None or not is_child(run, saga.parent.run, saga.link):
+            return True
+        if run.is_forgotten:
+            if read_start_record(run.start).state not in _STATES_WITHOUT_SKIPS:
+                step = StepId(f"a step of child saga {run.start.saga}")
+                self.skipped.append(CompensationSkipped(step, "an operator", "details were purged"))
             return True
         saga.run, state = run, saga.state
         while True:
@@ -126,7 +134,7 @@ class ChildStopper:
             entry = self._encode(request, run.start.run, state.entries)
             recorded = await self._journal.append(run.start.run, state.entries, entry)
             if recorded is None:
-                return True
+                return False  # purged meanwhile; the next call reads the state kept with its id
             saga.is_cancel_requested |= recorded == entry
 
     def _cancellation(self, saga: _Descendant) -> JournalEvent | None:
@@ -162,7 +170,7 @@ class ChildStopper:
             link.start is ChildStart.WITH_TRANSACTION and saga.step_succeeded
         )
         if is_decided or not saga.cancel:
-            return None
+            return await self._journal.forgotten_saga(link.saga)  # `find_run` can miss a purge
         body = codec.SagaStartRecord(
             b"",
             "",

@@ -823,8 +823,12 @@ class SagaStateMachine:
     def _compensate_after_skip(self, skipped: CompensationSkipped) -> None:
         """The skipped step's effect remains, so the saga must not complete normally."""
         if self.phase is SagaPhase.FORWARD:
-            cause = CompensationCause("Skipped", f"{skipped.by}: {skipped.reason}")
-            self._start_compensation(cause)
+            self._start_compensation(_skip_cause(skipped))
+
+    def _can_compensate(self) -> bool:
+        """Return True unless the start of a pivot that has not failed may be in the journal."""
+        pivot = self.journal_state.pivot
+        return pivot is None or pivot.started in self._pending
 
     def _stop_compensating(self, step: StepState) -> None:
         if step.compensation is not None and isinstance(step.compensation.in_flight, CallStep):
@@ -854,6 +858,8 @@ class SagaStateMachine:
                 self._handle_step_command(command, [command])
             elif self._history:
                 self._replay_next()
+            elif self.journal_state.children.skipped and self._can_compensate():
+                self._compensate_after_skip(self.journal_state.children.skipped[0])
             elif self._outcome is None and self._must_time_out():
                 self._time_out()
             elif self._awaited and (arrival := self._next_deliverable_event()):
@@ -1087,6 +1093,9 @@ class SagaStateMachine:
         """Return the saga's final event if no work remains, or None."""
         if self.phase is SagaPhase.FORWARD and isinstance(self._outcome, FunctionReturned):
             if not self.journal_state.open and self._unobserved_failure is None:
+                if skipped := tuple(self.journal_state.children.skipped):  # past the pivot
+                    cause = _skip_cause(skipped[0])
+                    return SagaFinished(SagaState.FAILED_TO_COMPENSATE, b"", cause, skipped)
                 return SagaFinished(SagaState.COMPLETED, self._outcome.value)
         elif self.phase is SagaPhase.BACKWARD and self.journal_state.is_undone:
             skipped = (*self.journal_state.skipped, *self.journal_state.children.skipped)
@@ -1137,6 +1146,10 @@ def _is_deadline_cancellation(event: JournalEvent) -> bool:
 
 def _cancellation_cause(request: CancelRequested) -> CompensationCause:
     return CompensationCause("Cancelled", f"{request.by}: {request.reason}")
+
+
+def _skip_cause(skipped: CompensationSkipped) -> CompensationCause:
+    return CompensationCause("Skipped", f"{skipped.by}: {skipped.reason}")
 
 
 def _format_cause(cause: CompensationCause) -> str:

@@ -187,4 +187,5 @@ def purge_start(start: SagaStart, state: str) -> bytes:
 
 def _purged_body(body: codec.SagaStartRecord, state: str) -> codec.SagaStartRecord:
     service = body.service and replace(body.service, participants=())
-    return codec.SagaStartRecord(b"", body.digest, service, state, without_values(body.context))
+    context = without_values(body.context)
+    return codec.SagaStartRecord(b"", body.digest, service, state, context, body.parent)

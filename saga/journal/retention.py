@@ -22,15 +22,19 @@ from . import codec, envelopes
 
 
 def build_tombstone(run: SagaRun, last: bytes) -> bytes | None:
-    """Return the data to retain with a purged saga's id; None to drop a generated id."""
+    """Return the data to retain with a purged saga's id; None to drop the id.
+
+    A generated id is kept only if the saga failed to compensate, which a parent has to learn.
+    """
     start = run.start
-    if start.saga == start.run:
-        return None
+    is_generated = start.saga == start.run
     try:
         outline = envelopes.outline_entry(last, start.run, run.entries - 1)
+        if is_generated and outline.state is not SagaState.FAILED_TO_COMPENSATE:
+            return None
         return envelopes.purge_start(start, "" if outline.ended_ms is None else str(outline.state))
     except ValueError:
-        return b""
+        return None if is_generated else b""
 
 
 def read_start_record(start: SagaStart) -> codec.SagaStartRecord:

@@ -18,7 +18,8 @@ from syncpoint import (
     StepFailed,
     TransactionError,
 )
-from syncpoint.saga.core import interventions
+from syncpoint.saga.core import interventions, marks
+from syncpoint.saga.journal.retention import build_tombstone
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.testing import QUICK
@@ -348,3 +349,106 @@ async def test_step_can_start_child_while_the_coordinator_closes(tmp_path):
     successor = ParentChildSagas(log)
     async with successor.coordinator:
         assert await successor.sagas.handle("order").status() is SagaState.COMPLETED
+
+
+async def terminate(family, saga):
+    journal = family.sagas.engine().journal
+    await intervene(journal, saga, lambda state: marks.terminate(state, "ann", "stuck"))
+
+
+async def purge(family):
+    journal = family.sagas.engine().journal
+    assert await journal.forget_sagas(9, ended_before_ms=2**60, keep=build_tombstone)
+
+
+@pytest.mark.parametrize("position", ["before", "pivot", "after"])
+async def test_parent_cannot_complete_over_a_skip_in_its_child(family, position):
+    sagas, calls = family.sagas, family.calls
+    family.unpack_fails = True
+
+    class Refused(Exception): ...
+
+    @sagas.step(errors=(Refused,), **{"pivot" if position == "pivot" else "harmless": True})
+    async def try_first() -> None:
+        await family.shipping.with_id("child").start("plain")
+        await family.until_doing("child", "waits for event go")
+        raise Refused
+
+    @sagas.step(pivot=True)
+    async def pay() -> None:
+        calls.append("pay")
+
+    @sagas.step(pivot=position != "after", harmless=position == "after")
+    async def try_second() -> None:
+        calls.append("second")
+
+    @sagas.saga
+    async def restock() -> None:
+        if position == "after":
+            await pay()
+        with suppress(Refused):
+            await try_first()
+        await try_second()
+
+    parent = await restock.start()
+    await until(lambda: "pack" in calls)
+    await family.until_state("child", SagaState.FAILED_TO_COMPENSATE)
+    await intervene(
+        sagas.engine().journal, "child", lambda state: interventions.skip(state, "pack", "ann", "x")
+    )
+    with pytest.raises(CompensationFailed, match="of child saga child was skipped by ann"):
+        await parent.result()
+    assert calls == (["pay", "pack", "second"] if position == "after" else ["pack"])
+
+
+@pytest.mark.parametrize("how", ["start", "transactional", "transaction"])
+async def test_purged_child_that_failed_to_compensate_fails_its_parent(family, how):
+    parent = await family.place(how)
+    await terminate(family, family.child_id)
+    await purge(family)
+    await parent.cancel("withdrawn")
+    with pytest.raises(CompensationFailed, match=f"child saga {family.child_id}"):
+        await parent.result()
+    assert family.calls == ["reserve", "pack", "unship", "release"]
+
+
+@pytest.mark.parametrize("how", ["start", "transactional"])
+async def test_purged_child_that_completed_lets_its_parent_compensate(family, how):
+    parent = await family.place(how)
+    await family.sagas.send(family.child_id, "go")
+    await family.until_state(family.child_id, SagaState.COMPLETED)
+    await purge(family)
+    await cancel(parent)
+
+
+async def test_purged_saga_that_already_had_the_id_does_not_fail_the_parent(family):
+    await family.shipping.with_id("child").start("plain")
+    parent = await family.place("start")
+    await terminate(family, "child")
+    await purge(family)
+    await cancel(parent)
+
+
+async def test_purged_child_of_a_second_attempt_is_recognized(family):
+    sagas = family.sagas
+
+    @sagas.step(harmless=True, attempts=2)
+    async def start_twice() -> None:
+        family.calls.append("attempt")
+        async with family.coordinator.transaction():
+            await family.shipping.with_id("child").start("plain")
+            if family.calls == ["attempt"]:
+                raise OSError("the first start is rolled back")
+
+    @sagas.saga
+    async def restock() -> None:
+        await start_twice()
+        await sagas.event("approved")
+
+    parent = await restock.start()
+    await until(lambda: "pack" in family.calls)
+    await terminate(family, "child")
+    await purge(family)
+    await parent.cancel("withdrawn")
+    with pytest.raises(CompensationFailed, match="child saga child"):
+        await parent.result()
