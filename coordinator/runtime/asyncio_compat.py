@@ -38,6 +38,7 @@ def verify() -> None:
         "asyncio.futures._set_result_unless_cancelled": asyncio.futures,
         "asyncio.Handle._run": asyncio.Handle,
         "asyncio.Task._log_traceback": asyncio.Task,
+        "asyncio.Task._fut_waiter": asyncio.Task,
         "asyncio.AbstractEventLoop._timer_handle_cancelled": asyncio.AbstractEventLoop,
     }
     require({name: hasattr(owner, name.rpartition(".")[2]) for name, owner in owners.items()})
@@ -71,6 +72,11 @@ def run_handle(handle: asyncio.Handle) -> None:
 def is_sleep_callback(callback: object) -> bool:
     """Return True if a timer with this callback belongs to `asyncio.sleep`, not to a timeout."""
     return callback is vars(asyncio.futures)["_set_result_unless_cancelled"]
+
+
+def awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
+    """Return the future at which the task is suspended, if any."""
+    return task._fut_waiter  # type: ignore[attr-defined, no-any-return]
 
 
 def has_unretrieved_exception(task: asyncio.Task[Any]) -> bool:

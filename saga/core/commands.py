@@ -11,6 +11,7 @@ from __future__ import annotations
 import msgspec
 
 from .model import (
+    CancellationRaised,
     CompensationCause,
     DeclaredError,
     EventRejected,
@@ -68,16 +69,16 @@ class AbandonCommand(msgspec.Struct, frozen=True, gc=False):
     """No task waits for this step, timer or event any longer.
 
     A step responds with `StepAbandoned` once it is undone. A pivot or retriable step defers the
-    cancellation and responds normally. A timer or event gets no response.
+    cancellation and responds normally; see `StepEnded`. A timer or event gets no response.
     """
 
     key: StepId
 
 
 class RecordCommand(msgspec.Struct, frozen=True, gc=False):
-    """Record an optional event in the journal. There is no response."""
+    """Record an event that a replay does not compare. There is no response."""
 
-    event: ProgressReported | EventRejected | EventValidated
+    event: ProgressReported | EventRejected | EventValidated | CancellationRaised
 
 
 SagaCommand = (

@@ -163,6 +163,7 @@ class ResumeFunction(msgspec.Struct, frozen=True, gc=False):
     key: StepId
     response: CommandResponse
     clock_ms: int
+    defers_cancellation: bool = False
 
 
 class AppendEntry(msgspec.Struct, frozen=True, gc=False):

@@ -217,12 +217,19 @@ class AttemptFailed(msgspec.Struct, frozen=True, array_like=True, tag="failed", 
     traceback: RecordedTraceback | None = None
 
 
-class StepEnded(msgspec.Struct, frozen=True, array_like=True, tag="ended", gc=False):
-    """A step's outcome, at the position and time at which the saga function received it."""
+class StepEnded(
+    msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, tag="ended", gc=False
+):
+    """A step's outcome, at the position and time at which the saga function received it.
+
+    With `defers_cancellation`, the step ran to its end although its task was cancelled, and that
+    task's next wait raises the cancellation. Releases up to 0.3.0 discarded it, and never set this.
+    """
 
     step: StepId
     outcome: StepOutcome
     clock_ms: int
+    defers_cancellation: bool = False
 
 
 class TimerSpec(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -320,6 +327,10 @@ class SagaParked(msgspec.Struct, frozen=True, array_like=True, tag="parked", gc=
 
 class FormatMarker(msgspec.Struct, frozen=True, array_like=True, tag="format 2", gc=False):
     """Stops releases up to 0.2.0, which would continue this saga wrongly: they cannot read it."""
+
+
+class CancellationRaised(msgspec.Struct, frozen=True, array_like=True, tag="raised", gc=False):
+    """A deferred cancellation was raised. Stops releases up to 0.3.0, which would discard it."""
 
 
 class SagaCompensating(msgspec.Struct, frozen=True, array_like=True, tag="compensating", gc=False):
@@ -547,6 +558,7 @@ RequiredEvent = (
     | CompensationSkipped
     | SagaParked
     | FormatMarker
+    | CancellationRaised
     | SagaCompensating
     | CompensationStarted
     | CompensationEnded

@@ -89,6 +89,7 @@ from .model import (
     MARK_GUARD,
     AttemptFailed,
     AttemptRetried,
+    CancellationRaised,
     CancelRequested,
     ChildLinked,
     CompensationCause,
@@ -192,6 +193,8 @@ class SagaStateMachine:
         self._follows_event = False
         self._held_pivots: dict[StepId, StepCommand] = {}
         """Pivots that wait for overdue timeouts to fire, since a started pivot ignores them."""
+        self._deferring: set[StepId] = set()
+        """The steps that run to their end although their task was cancelled."""
         self._sent_ms: dict[SentEventId, int] = {}
         self._timers = TimerTracker()
         self._is_owner = False
@@ -296,7 +299,7 @@ class SagaStateMachine:
         """Replay the next event, delivering it to the saga function if it is a response."""
         event = self._history.popleft()
         match event:
-            case StepEnded(step, response, clock_ms):
+            case StepEnded(step, response, clock_ms, defers):
                 if (
                     isinstance(response, StepAbandoned)
                     and not self.journal_state.touch_step(step).is_abandoned
@@ -304,7 +307,7 @@ class SagaStateMachine:
                     return self._park_diverged(event)
                 self.journal_state.apply(event, durable=True)
                 self._timers.next_turn()
-                return self._deliver(step, response, clock_ms)
+                return self._deliver(step, response, clock_ms, defers=defers)
             case TimerFired():
                 return self._replay_firing(event)
             case EventReceived(awaited, sent, clock_ms):
@@ -399,7 +402,11 @@ class SagaStateMachine:
                 self._handle_version_command(key, name, newest)
             case AbandonCommand(key):
                 self._abandon(key)
-            case RecordCommand(event):
+            case RecordCommand(CancellationRaised() as marker):
+                is_live = self._peek_function_event() is None and self.phase is SagaPhase.FORWARD
+                if is_live and not self.journal_state.has_raised_cancellation:
+                    self._record(marker)
+            case RecordCommand(ProgressReported() | EventRejected() | EventValidated() as event):
                 self._record_optional(event)
 
     def _handle_step_command(self, command: StepCommand, batch: Sequence[StepCommand]) -> None:
@@ -481,19 +488,23 @@ class SagaStateMachine:
             self._ready.pop(key, None)
             if self._started_timers.pop(key, None) is not None:
                 self._emit(CancelOperation(key))
-        elif not defers_cancellation(self.journal_state, step):
+        elif defers_cancellation(self.journal_state, step):
+            self._deferring.add(key)
+        else:
             step.is_abandoned = True
             self._ready.pop(key, None)
 
     # Responses to the saga function.
 
-    def _deliver(self, key: StepId, response: CommandResponse, time_ms: int) -> None:
+    def _deliver(
+        self, key: StepId, response: CommandResponse, time_ms: int, *, defers: bool = False
+    ) -> None:
         self._time_ms = max(self._time_ms, time_ms)
         if not isinstance(response, VersionResponse | StepRejected):
             self._follows_event = isinstance(response, EventDelivered)
         if self._outcome is None:
             self.phase = SagaPhase.IN_FUNCTION
-            self._emit(ResumeFunction(key, response, self._time_ms))
+            self._emit(ResumeFunction(key, response, self._time_ms, defers))
         elif isinstance(response, StepFailure):
             self._unobserved_failure = self._unobserved_failure or CompensationCause(
                 response.error, response.message
@@ -516,8 +527,8 @@ class SagaStateMachine:
             self._record(TimerFired(key, time_ms, fired.origin))
         else:
             self._timers.next_turn()
-            self._record(StepEnded(key, response, time_ms))
-        self._deliver(key, response, time_ms)
+            self._record(StepEnded(key, response, time_ms, key in self._deferring))
+        self._deliver(key, response, time_ms, defers=key in self._deferring)
 
     def _next_deliverable_event(self) -> tuple[StepId, EventSent] | None:
         """Return the earliest awaited event and its wait, unless a timer was due before it."""

@@ -20,6 +20,7 @@ from .events import SagaAction
 from .model import (
     AttemptFailed,
     AttemptRetried,
+    CancellationRaised,
     CancelRequested,
     ChildBlocked,
     ChildEnded,
@@ -234,6 +235,7 @@ class SagaJournalState:
         self.tracebacks = TracebackIndex()
         self.entries = 0
         """The number of entries that `apply_entries` has read."""
+        self.has_raised_cancellation = False
         self.has_marker = False
         self.is_marker_written = False
         self._position = 0
@@ -376,6 +378,8 @@ class SagaJournalState:
                 self.progress = value
             case SagaIdle():
                 self.idle = event
+            case CancellationRaised():
+                self.has_raised_cancellation = True
             case EventRejected(sent):
                 self.rejected.add(sent)
             case (

@@ -27,8 +27,8 @@ from typing import Any, NoReturn, TypeAlias, TypeVar, TypeVarTuple, Unpack
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime import asyncio_compat
 
-from ..core.commands import AbandonCommand, SagaCommand, TimerCommand
-from ..core.model import StepId
+from ..core.commands import AbandonCommand, RecordCommand, SagaCommand, TimerCommand
+from ..core.model import CancellationRaised, StepId
 
 
 def get_as_completed_batch(coroutine: object, function: str) -> Sequence[Coroutine[Any, Any, Any]]:
@@ -85,6 +85,8 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
         self.is_paused = False
         """While set, no ready callback runs."""
         self.is_dropped = False
+        self.has_deferred_cancellation = False
+        """This activation follows a step that ran to its end although its task was cancelled."""
         self.io_violation = ""
         """Describes the first I/O attempted outside a step; set by `io_detection`."""
         self._ready: deque[asyncio.Handle] = deque()
@@ -191,6 +193,15 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
         finally:
             _restore_loop(outer)
 
+    def raise_deferred_cancellation(self) -> None:
+        """Raise the cancellation that is due in the current task, if any, in place of a command."""
+        if (task := self._task_due_for_cancellation()) is not None:
+            task.raise_cancellation()
+
+    def _task_due_for_cancellation(self) -> _DeterministicTask[Any] | None:
+        task = asyncio.current_task(self) if self.has_deferred_cancellation else None
+        return task if isinstance(task, _DeterministicTask) and task.is_cancellation_due else None
+
     # The event loop interface.
 
     def time(self) -> float:
@@ -273,6 +284,8 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
         task: _DeterministicTask[_T] = _DeterministicTask(
             coroutine, number, loop=self, name=name, **options
         )
+        if (creator := self._task_due_for_cancellation()) is not None:
+            creator.late_tasks.append(task)
         self._tasks.append(task)
         if len(self._tasks) > self._prune_threshold:
             self._tasks = [
@@ -333,10 +346,22 @@ class _DeterministicTask(asyncio.Task[_T]):
 
     `asyncio.wait` and `TaskGroup` iterate over sets of tasks, and the default hash is a memory
     address.
+
+    asyncio regards a cancellation as delivered once the awaited future accepts it. If a step then
+    runs to its end, the task gets the outcome, and the cancellation is due at its next wait. Before
+    that, `uncancel` withdraws it, as at the end of a timeout's block. If the task ends first, it
+    keeps its result, and a cancelled task that awaits it takes the cancellation over.
     """
 
     def __init__(self, coroutine: Any, number: int, **options: Any) -> None:
         self._number = number
+        self._saga_loop: DeterministicLoop = options["loop"]
+        self._accepted_by: asyncio.Future[Any] | None = None
+        self._requests = 0
+        """The cancellations that `_accepted_by` has accepted, less those that were withdrawn."""
+        self._message: object = None
+        self.late_tasks: list[asyncio.Task[Any]] = []
+        """Created while a cancellation was due. Unless that is withdrawn, they never start."""
         context: Context | None = options.pop("context", None)
         self.own_context = copy_context() if context is None else context
         """The same as `get_context()`, which Python 3.11 lacks."""
@@ -344,6 +369,67 @@ class _DeterministicTask(asyncio.Task[_T]):
 
     def __hash__(self) -> int:
         return self._number
+
+    def cancel(self, msg: object = None) -> bool:
+        if self.done():
+            return super().cancel(msg)
+        self._message = msg
+        if asyncio.current_task(self._saga_loop) is self:  # its next future gets the cancellation
+            self._saga_loop.call_soon(self._watch_awaited, 1)
+        else:
+            self._watch_awaited(1)
+        return super().cancel(msg)
+
+    def uncancel(self) -> int:
+        self._requests = max(self._requests - 1, 0)
+        return super().uncancel()
+
+    @property
+    def is_cancellation_due(self) -> bool:
+        """True if the task has been resumed without the cancellation that a step deferred."""
+        future = self._accepted_by
+        if future is None or not self._requests or not future.done() or future.cancelled():
+            return False
+        if isinstance(future, _DeterministicTask):  # it may have caught the cancellation instead
+            return future.is_cancellation_due
+        return self._saga_loop.has_deferred_cancellation and not isinstance(
+            future.exception(), asyncio.CancelledError
+        )
+
+    def raise_cancellation(self) -> NoReturn:
+        """Raise the cancellation that is due. Called by the task itself."""
+        self._begin_cancellation()
+        self._requests = 0
+        raise asyncio.CancelledError(*(() if self._message is None else (self._message,)))
+
+    def _watch_awaited(self, requests: int) -> None:
+        future = asyncio_compat.awaited_future(self)
+        if future is None or future.done():  # asyncio itself raises it when the task resumes
+            self._requests = 0
+        elif future is self._accepted_by:
+            self._requests += requests
+        else:
+            self._accepted_by, self._requests = future, requests
+            future.add_done_callback(self._after_resuming)  # directly follows the task's own
+
+    def _after_resuming(self, future: asyncio.Future[Any]) -> None:
+        if not self.is_cancellation_due:
+            self.late_tasks.clear()
+            if future is self._accepted_by:
+                self._accepted_by = None
+        elif not self.done():
+            self._begin_cancellation()
+            self._accepted_by = None
+            self._watch_awaited(self._requests)
+            super().cancel(self._message)
+            super().uncancel()  # the request has been counted before
+        elif self.late_tasks:
+            self._begin_cancellation()
+
+    def _begin_cancellation(self) -> None:
+        self._saga_loop.commands.append(RecordCommand(CancellationRaised()))
+        while self.late_tasks:
+            self.late_tasks.pop().cancel()
 
 
 _OuterLoop: TypeAlias = tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None]

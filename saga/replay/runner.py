@@ -155,14 +155,20 @@ class FunctionRunner(DeterministicLoop):
         self._main = self.create_task(function(), name=self.saga_function, context=context)
         return self._activate()
 
-    def resume(self, key: StepId, response: CommandResponse, clock_ms: int) -> list[SagaCommand]:
+    def resume(
+        self, key: StepId, response: CommandResponse, clock_ms: int, defers: bool = False
+    ) -> list[SagaCommand]:
         """Deliver one response at `clock_ms` and return the new commands.
+
+        `defers` is the value of `StepEnded.defers_cancellation`.
 
         Raises:
             ProtocolError: The function does not wait for `key`.
             TransactionError: The function performed I/O outside a step.
         """
         self.clock_ms = max(self.clock_ms, clock_ms)
+        if not self.is_paused:  # a version query continues the activation
+            self.has_deferred_cancellation = defers
         if isinstance(response, TimerElapsed):
             is_awaited = self.fire_timer(key, is_early=response.is_early)
         elif isinstance(response, EventDelivered):
@@ -261,6 +267,7 @@ class FunctionRunner(DeterministicLoop):
                 f"step {step.name} was defined with another Sagas object, and {self.saga_function} "
                 "cannot run it: make one `Sagas(coordinator)`, and import it everywhere"
             )
+        self.raise_deferred_cancellation()
         call = f"{step.name}:{digest}"
         key = StepId(f"{call}:{self._next_occurrence(call)}")
         call_site = copy_context() if self.thread is None else self.thread.context
@@ -297,6 +304,7 @@ class FunctionRunner(DeterministicLoop):
         """Wait for the named event. One with an invalid value is rejected and skipped."""
         while True:
             self._check_not_dropped()
+            self.raise_deferred_cancellation()
             key = StepId(f"event:{name}:{self._next_occurrence(f'event:{name}')}")
             self.commands.append(EventCommand(key, name, expected.schema))
             listener = self._listening[key] = _EventFuture(key, self)

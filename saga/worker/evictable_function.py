@@ -121,4 +121,6 @@ class EvictableFunction:
         # An empty context, so that a missing `await` is not attributed to the saga's caller.
         if isinstance(action, StartFunction):
             return Context().run(runner.start, action.clock_ms)
-        return Context().run(runner.resume, action.key, action.response, action.clock_ms)
+        return Context().run(
+            runner.resume, action.key, action.response, action.clock_ms, action.defers_cancellation
+        )

@@ -104,8 +104,8 @@ class SimulatedWorker:
                         tuple(self._function.start(clock_ms)), self._function.outcome
                     )
                     pending.extendleft(reversed(self._core.step(activation)))
-                case ResumeFunction(key, response, clock_ms):
-                    commands = self._function.resume(key, response, clock_ms)
+                case ResumeFunction(key, response, clock_ms, defers):
+                    commands = self._function.resume(key, response, clock_ms, defers)
                     activation = ActivationCompleted(tuple(commands), self._function.outcome)
                     pending.extendleft(reversed(self._core.step(activation)))
                 case AppendEntry(number, events):

@@ -12,6 +12,7 @@ from syncpoint.coordinator.model import MemberId, RunId, TransactionId
 from syncpoint.saga.core.model import (
     AttemptFailed,
     AttemptRetried,
+    CancellationRaised,
     CancelRequested,
     ChildBlocked,
     ChildEnded,
@@ -78,6 +79,7 @@ EVENTS: tuple[JournalEvent, ...] = (
     StepEnded(STEP, StepResult(b"{}"), 1),
     StepEnded(STEP, DeclaredError(b"[17]"), 2),
     StepEnded(STEP, FAILURE, 3),
+    StepEnded(STEP, FAILURE, 3, defers_cancellation=True),
     StepEnded(STEP, StepAbandoned(), 4),
     TimerFired(STEP, 5),
     TimerFired(STEP, 5, TimerOrigin(2, TimerSpec("sleep", 1000), 1)),
@@ -91,6 +93,7 @@ EVENTS: tuple[JournalEvent, ...] = (
     EventReceived(STEP, ("approved", "7"), 6),
     ChildLinked(STEP, "shipping-1", RunId(RUN), "shipping"),
     FormatMarker(),
+    CancellationRaised(),
     ChildBlocked(STEP, "shipping-1", "child saga shipping-1 failed to compensate"),
     ChildEnded(STEP, "shipping-1"),
     SagaIdle(("approved",), 7),
