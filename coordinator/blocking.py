@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
 from .engine.engine import TransactionEngine
 from .engine.recovery import SweepResult
-from .errors import ConfigurationError, TransactionError
+from .errors import ConfigurationError, CoordinatorClosed, TransactionError
 from .locks.lock import BlockingLock, LockCoordinator
 from .model import Status
 from .runtime.greenlets import CooperativeLock, is_gevent_active
@@ -156,7 +156,7 @@ class BlockingCoordinator:
             return current_loop
         with self._lock:
             if self._closed:
-                raise TransactionError(
+                raise CoordinatorClosed(
                     "the coordinator was closed: open it again with coordinator.blocking.open()"
                 )
             if self._was_forked:

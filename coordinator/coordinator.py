@@ -19,7 +19,7 @@ from .engine.metadata import LogBackedMetadata
 from .engine.participants import ParticipantRegistry, find_by_name, index_by_name
 from .engine.recovery import RecoveryLoop, SweepResult
 from .engine.stats import CoordinatorStats
-from .errors import ConfigurationError, TransactionError
+from .errors import ConfigurationError, CoordinatorClosed, TransactionError
 from .locks.lock import AsyncLock, check_seconds
 from .log import open_log
 from .log.base import CLOSE_SECONDS, Log, LogIdentity
@@ -404,7 +404,7 @@ class Coordinator:
                 loop.
         """
         if self._engine is None:
-            raise TransactionError(
+            raise CoordinatorClosed(
                 "the coordinator is not open: use it inside `async with coordinator:`"
             )
         if self._fork_generation != fork.number:
@@ -714,5 +714,5 @@ class Coordinator:
         """
         self.engine()
         if self._recovery is None:
-            raise TransactionError("the coordinator is not open")
+            raise CoordinatorClosed("the coordinator is not open")
         return await self._recovery.sweep(progress, dry_run=dry_run)

@@ -354,6 +354,10 @@ class SagaEnded(TransactionError):
         self.saga = saga
 
 
+class CoordinatorClosed(TransactionError):
+    """The coordinator is closing or is not open. Applications catch it as `TransactionError`."""
+
+
 class AuditUnavailable(TransactionError):
     """The audit log cannot be written, so the action to be audited must not be performed."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Coroutine
 from contextvars import ContextVar
 from typing import Any, TypeVar, overload
@@ -12,6 +13,7 @@ from syncpoint.coordinator.barrier import BarrierProvider
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import (
     ConfigurationError,
+    CoordinatorClosed,
     LockTimeout,
     PayloadCodecError,
     TransactionError,
@@ -313,12 +315,17 @@ class Sagas(SagaRegistry, SagaListing):
             self.engine()
 
     async def closing(self) -> None:
-        """Drain and stop the saga engine. Called when the coordinator is about to close."""
+        """Drain and stop the saga engines. Called when the coordinator is about to close.
+
+        All `Sagas` of the coordinator stop together, because a step of one may use another.
+        """
+        group = [other for other in self._coordinator.companions if isinstance(other, Sagas)]
         try:
-            if self._engine is not None:
-                await self._engine.stop()  # steps that drain still use it, to start children
+            await asyncio.gather(*(sagas._engine.drain() for sagas in group if sagas._engine))
         finally:
-            self._engine = None
+            for sagas in group:
+                sagas.died(CoordinatorClosed("the coordinator is closing"))
+                sagas._engine = None
 
     @property
     def running(self) -> SagaEngine | None:

@@ -30,10 +30,10 @@ from ..config import Settings
 from ..description import AbortCause, AbortReason, TransactionDescription
 from ..errors import (
     ConfigurationError,
+    CoordinatorClosed,
     LogFull,
     LogUnavailable,
     TransactionAborted,
-    TransactionError,
 )
 from ..events import AbortRequested, Published
 from ..log.base import CLOSE_SECONDS, ColocatedLog, CompletionMark, Log, LogIdentity, Recorded
@@ -311,7 +311,7 @@ class TransactionEngine:
                 horizon that the log would reject the decision.
         """
         if self._closing:
-            raise TransactionError("the coordinator is closing: no transaction can begin")
+            raise CoordinatorClosed("the coordinator is closing: no transaction can begin")
         if self.log.full:
             raise LogFull(f"no transaction can begin: {self.log.full}")
         if self._heartbeat_error is not None:

@@ -139,7 +139,10 @@ class FunctionReturned(msgspec.Struct, frozen=True, gc=False):
 
 
 class FunctionRaised(msgspec.Struct, frozen=True, gc=False):
+    """The function raised. If `parks` is set, the saga is parked instead of compensated."""
+
     cause: CompensationCause
+    parks: bool = False
 
 
 FunctionOutcome = FunctionReturned | FunctionRaised

@@ -64,6 +64,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
         is_final: The failure would recur at every retry, such as a result that cannot be recorded.
         backoff_ms: After a failure, the delay before the next attempt.
         result_schema: After a step's failure, the JSON schema of its result.
+        parks: The step's failure is a configuration error, which parks the saga.
     """
 
     step: StepId
@@ -75,6 +76,7 @@ class CallCompleted(msgspec.Struct, frozen=True, gc=False):
     backoff_ms: int | None = None
     traceback: CapturedTraceback | None = None
     result_schema: bytes = b""
+    parks: bool = False
 
 
 class CallDeferred(msgspec.Struct, frozen=True, gc=False):

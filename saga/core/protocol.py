@@ -575,6 +575,9 @@ class SagaStateMachine:
             self._park(
                 f"{step.started.name} would be retried indefinitely: {event.outcome.message}"
             )
+        elif event.parks and is_forward and will_retry(self.journal_state, step):
+            assert isinstance(event.outcome, StepFailure)
+            self._park(f"{step.started.name} raised {event.outcome.error}: {event.outcome.message}")
         self._advance()
 
     def _apply_call_outcome(self, step: StepState, event: CallCompleted) -> None:
@@ -900,6 +903,8 @@ class SagaStateMachine:
                 "past the pivot nothing is compensated, but the saga function raised "
                 f"{_format_cause(cause)}"
             )
+        elif isinstance(outcome, FunctionRaised) and outcome.parks:
+            self._park(f"the saga function raised {_format_cause(cause)}")
         else:
             self._start_compensation(cause)
 

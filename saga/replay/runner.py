@@ -63,7 +63,7 @@ from ..core.tracebacks import CapturedTraceback
 from ..definition.signature import InstanceRegistry
 from ..log_records import log_saga
 from ..serialization.event_values import EventType
-from ..serialization.exceptions import DeclaredErrorCodec, to_cause
+from ..serialization.exceptions import DeclaredErrorCodec, ErrorKind, classify_error, to_cause
 from ..serialization.tracebacks import capture_traceback
 from ..serialization.values import RecordedByNewerCode, RecordedValueCodec
 from . import io_detection
@@ -202,7 +202,7 @@ class FunctionRunner(DeterministicLoop):
             self.run_until_blocked()
             self.outcome = self._check_outcome()
         except ConfigurationError as error:
-            self.outcome = FunctionRaised(to_cause(error, ()))
+            self.outcome = FunctionRaised(to_cause(error, ()), parks=True)
         except SystemExit:  # escapes the loop, although its task has also stored it
             return self._activate()
         commands, self.commands = self.commands, []
@@ -253,7 +253,9 @@ class FunctionRunner(DeterministicLoop):
         fields = {"error": type(error).__name__, "place": format_traceback_locations(error)}
         self._log(logging.INFO, "raised", "its function raised %s at %s", **fields)
         self.traceback = capture_traceback(error, self._arguments, with_message=True)
-        return FunctionRaised(to_cause(error, self._error_codecs.items()))
+        cause = to_cause(error, self._error_codecs.items())
+        parks = not cause.step and classify_error(error) is ErrorKind.CONFIGURATION
+        return FunctionRaised(cause, parks)
 
     def _log(self, level: int, what: str, message: str, **fields: str) -> None:
         log_saga(level, what, self.saga_id, self._run_id, message, **fields)

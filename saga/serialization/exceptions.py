@@ -15,8 +15,9 @@ import inspect
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
+from enum import Enum, auto
 from types import MemberDescriptorType
-from typing import Any, NoReturn, get_type_hints
+from typing import Any, NoReturn, TypeGuard, get_type_hints
 from uuid import UUID
 
 import msgspec
@@ -190,6 +191,65 @@ Two subclasses are definite: `SagaCompensated`, which is final for its saga id, 
 _decoder = msgspec.json.Decoder(ExceptionPayload)
 
 
+class ErrorKind(Enum):
+    """The meaning of an exception that leaves a step or a saga function."""
+
+    RESULT = auto()
+    """It describes the work: the attempt counts, and the saga may be compensated."""
+    CONDITION = auto()
+    """It describes this worker or a server: the saga waits or is handed over, at no attempt."""
+    CONFIGURATION = auto()
+    """Only a deploy or an operator can correct it: the saga is parked."""
+
+
+ERROR_KINDS = {
+    ErrorKind.RESULT: (
+        *("TransactionError", "TransactionAborted", "LockTimeout", "LockLost", "AlreadyDecided"),
+        *("HeuristicOutcome", "IdempotencyKeyConflict", "SagaCompensated", "CompensationFailed"),
+        *("SagaTerminated", "StepFailed", "NoSuchSaga", "SagaEnded", "ResultNotRecorded"),
+        *("NeverAwaited", "SessionOver", "ActionRefused", "PossibleDuplicate", "ServerError"),
+        *("RequestRefused", "GroupMembershipLost"),
+    ),
+    ErrorKind.CONDITION: (
+        *("CoordinatorClosed", "EventLoopBlocked", "ResourceExhausted", "OutcomeUnknown"),
+        *("RecordedByNewerCode", "StepUnavailable", "PayloadCodecError", "AuditUnavailable"),
+        *("LogUnavailable", "LogFull", "RecordUnreadable", "SagaUndecided", "KeysLocked"),
+        *("ReplicationUnconfirmed", "SessionRefused", "StoreRolledBack", "KafkaUnavailable"),
+        *("DatabaseUnavailable", "ServerUnresponsive"),
+    ),
+    ErrorKind.CONFIGURATION: ("ConfigurationError", "LogCreationDenied", "ProtocolError"),
+}
+"""Syncpoint's exceptions that can reach a step or a saga function.
+
+They are named because this package cannot import the participants or the worker.
+"""
+
+_KIND_BY_NAME = {name: kind for kind, names in ERROR_KINDS.items() for name in names}
+
+
+def classify_error(error: BaseException) -> ErrorKind:
+    """Return the meaning of an exception. A group is a result if any of its members is.
+
+    An application's exception is a result, unless it was raised `from` a condition.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        kinds = set(map(classify_error, error.exceptions))
+        order = ErrorKind.RESULT, ErrorKind.CONFIGURATION, ErrorKind.CONDITION
+        return next(kind for kind in order if kind in kinds)
+    cause, seen = error, {id(error)}
+    while (kind := _find_kind(cause)) is None:
+        if cause.__cause__ is None or id(cause := cause.__cause__) in seen:
+            return ErrorKind.RESULT
+        seen.add(id(cause))
+    return kind if cause is error or kind is ErrorKind.CONDITION else ErrorKind.RESULT
+
+
+def _find_kind(error: BaseException) -> ErrorKind | None:
+    """Return the kind of the nearest base class that is in `ERROR_KINDS`, if any."""
+    own = (cls for cls in type(error).__mro__ if cls.__module__.startswith("syncpoint."))
+    return next(filter(None, (_KIND_BY_NAME.get(cls.__qualname__) for cls in own)), None)
+
+
 class DeclaredErrorCodec:
     """Codec for the exceptions that one step declares in `errors`."""
 
@@ -205,6 +265,10 @@ class DeclaredErrorCodec:
                     "happened, perhaps at an earlier attempt. Declare exceptions that say that it "
                     "did not; after any other the step is compensated"
                 )
+
+    def declares(self, error: BaseException) -> TypeGuard[Exception]:
+        """Return whether the step declares this error. `ValueError` does not cover a condition."""
+        return isinstance(error, self.classes) and _find_kind(error) is not ErrorKind.CONDITION
 
     def encode(self, error: Exception) -> bytes:
         """Encode an exception; only its message if it is too large or cannot be reconstructed."""

@@ -305,8 +305,8 @@ def _describe_value(value: object, codec: ValueCodec) -> str:
     return f"a {type(value).__name__} ({value!r:.80})"
 
 
-def _incompatible_error(subject: str, error: Exception) -> TransactionError:
-    return TransactionError(
+def _incompatible_error(subject: str, error: Exception) -> ConfigurationError:
+    return ConfigurationError(
         f"{subject} was recorded by an older program and does not fit its annotation any more: "
         f"{error}. Give new fields a default, and keep old ones until older sagas have ended"
     )

@@ -163,8 +163,8 @@ class SagaEngine:
             loop.create_task(run_census(self, self._definitions.functions)),
         ]
 
-    async def stop(self) -> None:
-        """Let running steps end within the drain timeout, then release all sagas."""
+    async def drain(self) -> None:
+        """Let running steps end within the drain timeout. Call `abort` afterwards."""
         await stop_tasks(self._background)
         drivers = list(self.drivers.values())
         if drivers:
@@ -172,7 +172,6 @@ class SagaEngine:
             await asyncio.wait(draining, timeout=self.engine.settings.drain_timeout)
             for task in draining:
                 task.cancel()
-        self.abort(TransactionError("the coordinator is closing"))
 
     def abort(self, error: BaseException) -> None:
         """Stop immediately, and raise `error` in every caller that waits for a saga."""

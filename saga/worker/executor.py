@@ -1,7 +1,8 @@
 """Execute steps and compensations according to their mode, and fence attempts in progress.
 
-Any exception from a function becomes an outcome. An outage of the log or of a participant says
-nothing about the step, and does not use up an attempt.
+Any exception from a function becomes an outcome, according to `classify_error`. A condition of the
+worker, such as an outage of the log or of a participant, says nothing about the step and does not
+use up an attempt. Neither does a configuration error, which parks the saga.
 
 An error caused by the network or by a temporarily busy or unavailable server says nothing about the
 request itself, so the step is retried before the saga is compensated.
@@ -34,9 +35,6 @@ from syncpoint.coordinator.barrier import (
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import (
     ConfigurationError,
-    LogUnavailable,
-    OutcomeUnknown,
-    PayloadCodecError,
     TransactionAborted,
     TransactionError,
 )
@@ -57,7 +55,7 @@ from ..definition.registry import SagaRegistry
 from ..definition.signature import UserFunction
 from ..definition.step import StepFunction
 from ..log_records import log_saga
-from ..serialization.exceptions import safe_str, to_step_failure
+from ..serialization.exceptions import ErrorKind, classify_error, safe_str, to_step_failure
 from ..serialization.tracebacks import capture_traceback
 from .clock import WorkerClock
 from .format_marker import MarkerWriter
@@ -235,14 +233,17 @@ class StepExecutor:
         except (StepUnavailable, asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # sys.exit() would otherwise kill each worker in turn
-            if call.operation is OperationKind.STEP and isinstance(error, step.errors.classes):
+            if call.operation is OperationKind.STEP and step.errors.declares(error):
                 return completed(DeclaredError(step.errors.encode(error)), self.clock.now_ms())
             self.report_failure(run, call, error)
             if is_resource_exhaustion(error) and (
                 call.failures < MAX_SHORTAGE_RETRIES or call.operation is OperationKind.COMPENSATION
             ):
                 return CallDeferred(call.started.step, call.operation)
-            counts = not (self._is_outage(error) or _is_transient(call, step, error))
+            kind = classify_error(error)
+            parks = kind is ErrorKind.CONFIGURATION and call.operation is OperationKind.STEP
+            is_condition = kind is ErrorKind.CONDITION or self._is_database_condition(error)
+            counts = not (parks or is_condition or _is_transient(call, step, error))
             is_final = isinstance(error, PERMANENT_ERRORS)
             failures = call.failures + 1
             delay = backoff_delay(step.options.backoff, failures)
@@ -254,6 +255,7 @@ class StepExecutor:
                 backoff_ms=round(1000 * delay * _jitter_factor(run, call, failures)),
                 traceback=capture_traceback(error, call.started.arguments),
                 result_schema=step.result.schema if call.operation is OperationKind.STEP else b"",
+                parks=parks,
             )
 
     def report_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
@@ -419,9 +421,9 @@ class StepExecutor:
             raise TransactionAborted(f"{name} cannot be reached yet", retryable=True)
         raise no_barriers_error(name)
 
-    def _is_outage(self, error: BaseException) -> bool:
-        outages = LogUnavailable, OutcomeUnknown, PayloadCodecError
-        if isinstance(error, outages) or is_retryable(error):
+    def _is_database_condition(self, error: BaseException) -> bool:
+        """Return whether the error reports a retryable abort, or a participant's outage."""
+        if is_retryable(error):
             return True
         participants = self._coordinator.engine().participants.values()
         return any(

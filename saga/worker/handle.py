@@ -3,7 +3,8 @@
 A handle either refers to a run that this process started, or looks a saga up by its id.
 
 A waiting caller gets `CompensationFailed` for a parked compensation although the saga has not
-ended, because only an operator can change that.
+ended, because only an operator can change that. A saga that is parked, or cannot continue in this
+process, raises an error too, except in a step: that would compensate the step's own saga.
 """
 
 from __future__ import annotations
@@ -121,7 +122,8 @@ class RunHandle:
                     state.cause, (*remaining, *state.children.blocked.values())
                 )
             reason = engine.explain_blocked(self._run, state.entries) if driver is None else ""
-            if reason or (driver is None and self._saga is None and state.parked):
+            is_blocked = reason or (driver is None and self._saga is None and state.parked)
+            if is_blocked and ((step := current_step()) is None or step.has_returned):
                 raise self._blocked_error(
                     f"it is parked, {state.parked}" if state.parked else reason
                 )
