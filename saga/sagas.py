@@ -587,8 +587,11 @@ def _check_same_saga(recorded_start: SagaStart, start: SagaStart, foreign_reason
             "service=...), which gives it its own ids; if they are one service, use "
             f"Sagas(coordinator, formerly=[{existing.service.short_name!r}])"
         )
-    if is_encoded(recorded_start.body) and not existing.state:
-        raise PayloadCodecError(f"saga {start.saga} exists already; it {NOT_DECODED}")
+    if is_encoded(recorded_start.body):
+        raise PayloadCodecError(
+            f"saga {start.saga} exists already, and its arguments cannot be compared; it "
+            f"{NOT_DECODED}, or give a new saga a new id"
+        )
     digest = existing.digest or requested.digest
     undigested = [stored.secrets_and_extras(body.arguments) for body in (existing, requested)]
     differs = stored.is_exact(existing.arguments) and undigested[0] != undigested[1]

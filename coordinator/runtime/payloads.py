@@ -40,8 +40,8 @@ class PayloadCodec(Protocol):
 
     Without the key, a repeated call with a committed idempotency key raises `PayloadCodecError` and
     does not run again. `syncpoint sagas export` writes journals still encoded, and `syncpoint sagas
-    replay` needs the key. The ids of forgotten sagas stay reserved after their key is removed, but
-    their arguments can no longer be compared.
+    replay` needs the key. The ids of forgotten sagas stay reserved after their key is removed.
+    Their arguments can no longer be compared, so starting one again raises `PayloadCodecError`.
     """
 
     def encode(self, data: bytes) -> bytes:

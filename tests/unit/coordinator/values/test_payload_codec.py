@@ -133,10 +133,28 @@ async def test_saga_forgotten_without_key_keeps_its_state_and_digest(tmp_path):
     async with clinic.coordinator:
         with pytest.raises(TransactionError, match="give a new saga a new id"):
             await clinic.treat.with_id("t1").start("private Bo")
-    for later in (clinic, Clinic(tmp_path, aes_codec(NEW_KEY))):
+        handle = await clinic.treat.with_id("t1").start("private Ann")
+        assert await handle.status() == "COMPLETED"
+    for later in (Clinic(tmp_path), Clinic(tmp_path, aes_codec(NEW_KEY))):
         async with later.coordinator:
-            handle = await later.treat.with_id("t1").start("private Ann")
-            assert await handle.status() == "COMPLETED"
+            with pytest.raises(PayloadCodecError, match="cannot be compared"):
+                await later.treat.with_id("t1").start("private Bo")
+            assert await later.sagas.handle("t1").status() == "COMPLETED"
+
+
+async def test_idempotency_key_with_other_arguments_raises_after_key_rotation(tmp_path):
+    def define(clinic):
+        @clinic.coordinator.transactional(idempotency_key=lambda cents: "payout")
+        async def pay(cents: int) -> None: ...
+
+        return pay
+
+    first, later = Clinic(tmp_path, aes_codec(OLD_KEY)), Clinic(tmp_path, aes_codec(NEW_KEY))
+    async with first.coordinator:
+        await define(first)(100)
+    async with later.coordinator:
+        with pytest.raises(PayloadCodecError, match="'payout' has committed"):
+            await define(later)(999)
 
 
 async def test_context_variables_and_child_sagas_are_encoded(tmp_path):
