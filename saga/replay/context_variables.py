@@ -3,10 +3,13 @@
 The start record holds the caller's values of the declared variables. A `StepStarted` event holds
 the changes that the saga function had made when it called the step, because a saga that is being
 compensated is not replayed. Undeclared variables are never recorded, only reported.
+
+The `decimal` context is recorded in the same way if it differs from `decimal.DefaultContext`.
 """
 
 from __future__ import annotations
 
+import decimal
 import logging
 from collections.abc import Iterable, Mapping
 from contextvars import Context, ContextVar, copy_context
@@ -53,7 +56,11 @@ FRAMEWORK_NAMES = frozenset(
         "thread_sensitive_context",  # asgiref
     }
 )
-"""Variables that libraries set for their own use. They are neither passed on nor reported."""
+"""Variables that libraries set for their own use. They are not reported."""
+
+DECIMAL_CONTEXT = "decimal.getcontext()"
+"""The name under which the `decimal` context is recorded. 0.3.0 leaves such a saga to others."""
+_DECIMAL_OPTIONS = ("prec", "rounding", "Emin", "Emax", "capitals", "clamp")
 
 MAX_WARNINGS = 1000
 """Bounds the memory and the log output of a program that generates variable names."""
@@ -160,6 +167,9 @@ class ContextVariables:
             else:
                 fingerprint = digest(declaration.codec.decode(data))
             recorded[name] = ContextValue(data, fingerprint)
+        settings = _encode_decimal(context.run(decimal.getcontext))
+        if settings != _encode_decimal(decimal.DefaultContext):
+            recorded[DECIMAL_CONTEXT] = ContextValue(settings, None)
         size = sum(len(entry.value or b"") for entry in recorded.values())
         _check_size(size, f"the context variables of saga {saga}")
         return recorded
@@ -183,6 +193,9 @@ class ContextVariables:
             TransactionError: A variable is not declared here, or its value does not fit its type.
         """
         for name, data in values.items():
+            if name == DECIMAL_CONTEXT:
+                decimal.setcontext(_decode_decimal(data))
+                continue
             declaration = self.declared.get(name)
             if declaration is None:
                 raise TransactionError(
@@ -253,6 +266,10 @@ class SagaContext:
             for name, declaration in self._variables.declared.items()
             if (data := declaration.encode(context)) is not None and data != self._initial.get(name)
         }
+        settings = _encode_decimal(context.copy().run(decimal.getcontext))
+        initial = self._initial.get(DECIMAL_CONTEXT) or _encode_decimal(decimal.DefaultContext)
+        if settings != initial:
+            values[DECIMAL_CONTEXT] = settings
         undeclared = self._variables.find_undeclared(context)
         if not values and not undeclared:
             return b""
@@ -303,6 +320,17 @@ def find_conflict(stored: RecordedContext, requested: RecordedContext) -> str | 
 def without_values(recorded: RecordedContext) -> dict[str, ContextValue]:
     """Return only the digests, which are retained with the id of a purged saga."""
     return {name: ContextValue(None, entry.digest) for name, entry in recorded.items()}
+
+
+def _encode_decimal(context: decimal.Context) -> bytes:
+    """Encode the settings of a `decimal` context. Its flags are results, and are omitted."""
+    traps = sorted(signal.__name__ for signal, is_set in context.traps.items() if is_set)
+    return msgspec.json.encode([{name: getattr(context, name) for name in _DECIMAL_OPTIONS}, traps])
+
+
+def _decode_decimal(data: bytes) -> decimal.Context:
+    options, traps = msgspec.json.decode(data)
+    return decimal.Context(**options, flags=[], traps=[getattr(decimal, name) for name in traps])
 
 
 def _check_size(size: int, subject: str) -> None:

@@ -307,3 +307,71 @@ async def test_secret_value_is_restored_and_compared():
         token.set(SecretStr("another"))
         with pytest.raises(TransactionError, match="context variable 'token'"):
             await measure.with_id("order")()
+
+
+def define_rounding(service):
+    """Define a saga whose code appends the `decimal` settings that it sees to `service.seen`."""
+    sagas = service.sagas
+
+    def observe(place):
+        context = decimal.getcontext()
+        service.seen.append((place, context.rounding, context.prec, context.traps[decimal.Inexact]))
+
+    @sagas.step
+    async def tax(place: str) -> None:
+        observe(place)
+        decimal.getcontext().prec = 3
+
+    @tax.compensation
+    def untax(result: Unknown | None, place: str) -> None:
+        observe(f"undo {place}")
+
+    @sagas.step(harmless=True)
+    def round_in_thread() -> None:
+        observe("thread")
+
+    @sagas.saga
+    def invoice_sync() -> None:
+        observe("sync child")
+        round_in_thread()
+
+    @sagas.step(harmless=True)
+    def start_invoice() -> None:
+        invoice_sync.with_id("child")()
+
+    @sagas.saga
+    async def invoice() -> None:
+        with decimal.localcontext(decimal.DefaultContext):
+            await tax("local")
+        await sagas.event("go")
+        observe("function")
+        await tax("step")
+        await start_invoice()
+        raise ValueError
+
+    return invoice
+
+
+async def test_decimal_context_of_caller_reaches_all_code_after_takeover(log, caplog):
+    first, second = Billing(log), Billing(log)
+    define_rounding(second)
+    with decimal.localcontext(rounding=decimal.ROUND_HALF_UP, prec=9, traps=[decimal.Inexact]):
+        await start_and_stop(first, define_rounding(first), 1)
+    async with second.coordinator:
+        await second.sagas.send("order", "go")
+        with pytest.raises(SagaCompensated, match="ValueError"):
+            await second.sagas.handle("order").result()
+    seen = {place: tuple(settings) for place, *settings in first.seen + second.seen}
+    inherited = ["function", "step", "sync child", "thread", "undo step"]
+    assert seen == {
+        **dict.fromkeys(inherited, (decimal.ROUND_HALF_UP, 9, True)),
+        **dict.fromkeys(["local", "undo local"], (decimal.ROUND_HALF_EVEN, 28, False)),
+    }
+    assert logged_warnings(caplog) == []
+
+
+async def test_default_decimal_context_is_not_recorded():
+    variables = Billing(declare=False).sagas.context_variables
+    with decimal.localcontext() as context:
+        context.flags[decimal.Inexact] = True
+        assert variables.record("invoice") == {}
