@@ -191,14 +191,6 @@ def decode_description(
     )
 
 
-def get_error_message(error: BaseException) -> str:
-    """Return `str(error)`, or a placeholder if that fails, so that the rollback still happens."""
-    try:
-        return str(error)
-    except Exception:
-        return "<str() failed>"
-
-
 def shorten_message(message: str, limit: int = MAX_MESSAGE_CHARACTERS) -> str:
     """Return a message as valid text on one line, with passwords masked, of bounded length."""
     text = " ".join(mask_passwords(message[:_MASKED_CHARACTERS]).split())

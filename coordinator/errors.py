@@ -32,7 +32,7 @@ from typing import Any
 
 from .model import Branch, BranchOutcome, Outcome, TransactionId
 from .passwords import mask_passwords
-from .sanitize import escape_text, shell_quote
+from .sanitize import escape_text, get_error_message, shell_quote
 
 
 def one_line(text: object) -> str:
@@ -41,7 +41,7 @@ def one_line(text: object) -> str:
     Args:
         text: A string, or an object such as an exception, which is converted with `str`.
     """
-    return " ".join(str(text).split())
+    return " ".join(get_error_message(text).split())
 
 
 def did_you_mean(word: str, known: Collection[str]) -> str:

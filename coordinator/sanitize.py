@@ -77,3 +77,11 @@ def _affects_shaping(before: str, character: str, after: str) -> bool:
         chosen = before > _LAST_NON_JOINING or (before != "" and before in "0123456789#*©®")
         return chosen and _INVISIBLE.match(before) is None
     return False
+
+
+def get_error_message(error: object) -> str:
+    """Return `str(error)`, or a placeholder if the application's `__str__` fails."""
+    try:
+        return str(error)
+    except Exception:
+        return "<str() failed>"

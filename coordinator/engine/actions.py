@@ -61,6 +61,7 @@ from ..participant import (
 from ..protocol import TransactionStateMachine
 from ..runtime import failpoint
 from ..runtime.retry import RetryAbandoned, RetryMode, retry_with_backoff
+from ..sanitize import get_error_message
 from .described import Described
 from .driver_context import DriverContext
 from .transaction_logging import LOG_TARGET, DebugTransactionLogger, TransactionLogger
@@ -128,7 +129,7 @@ class ActionExecutor(Described):
     def _vote_for_error(self, branch: Branch, error: Exception) -> Vote:
         """Treat a failed prepare as a no. Rollback or recovery removes whatever was prepared."""
         self.event_logger.prepare_failed(branch, error)
-        reason = f"{branch.participant} did not answer prepare: {error}"
+        reason = f"{branch.participant} did not answer prepare: {get_error_message(error)}"
         return Vote(VoteKind.ABORTED, reason=reason, retryable=True)
 
     async def _decide(self, action: Decide) -> Event:

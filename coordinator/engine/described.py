@@ -19,7 +19,6 @@ from ..description import (
     AbortReason,
     TransactionDescription,
     encode_description,
-    get_error_message,
 )
 from ..errors import LockLost, TransactionError
 from ..events import AbortRequested, ClaimConflict, Decided, Event, NotRecorded, ProposalRejected
@@ -29,6 +28,7 @@ from ..model import ABORT, TransactionId
 from ..protocol import TransactionStateMachine
 from ..runtime.log_setup import describe_error_type
 from ..runtime.payloads import Payloads
+from ..sanitize import get_error_message
 from .names import RegisteredName
 
 ABORT_FLUSH_SECONDS = 1.0

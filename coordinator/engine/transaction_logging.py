@@ -44,6 +44,7 @@ from ..runtime.log_setup import (
     log_transaction,
     retry_level,
 )
+from ..sanitize import get_error_message
 
 logger = logging.getLogger("syncpoint.driver")
 
@@ -96,8 +97,8 @@ class TransactionLogger:
         """Log a failed request to a participant or the log, which will be retried."""
         level = retry_level(attempt)
         message = "%s did not answer, attempt %d: %s"
-        fields = {"asked": target, "attempt": attempt, "error": str(error)}
-        self.log(level, "retry", message, target, attempt, error, **fields)
+        fields = {"asked": target, "attempt": attempt, "error": get_error_message(error)}
+        self.log(level, "retry", message, *fields.values(), **fields)
 
     def heuristic(self, branch: Branch, ending: BranchOutcome) -> None:
         message = "%s ended with a %s: %s"

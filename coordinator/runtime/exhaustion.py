@@ -10,6 +10,7 @@ import errno
 from collections.abc import Iterator
 
 from ..errors import TransactionError
+from ..sanitize import get_error_message
 
 _ERRNOS = {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
 _MESSAGES = (
@@ -51,5 +52,5 @@ def _indicates_exhaustion(error: BaseException) -> bool:
         return True
     if isinstance(error, TransactionError):
         return False  # its text may describe another process, or an old failure
-    text = str(error).lower()
+    text = get_error_message(error).lower()
     return any(message in text for message in _MESSAGES)

@@ -7,6 +7,7 @@ from enum import Enum
 from typing import TypeVar
 
 from ..errors import ProtocolError
+from ..sanitize import get_error_message
 from .backoff import Backoff
 
 _T = TypeVar("_T")
@@ -56,7 +57,7 @@ async def retry_with_backoff(
             raise
         except Exception as error:
             if mode is RetryMode.ONCE:
-                raise RetryAbandoned(f"{description}: {error}") from error
+                raise RetryAbandoned(f"{description}: {get_error_message(error)}") from error
             failures += 1
             on_failure(description, failures, error)
         failure = None

@@ -19,6 +19,7 @@ from syncpoint.saga.worker.retry_observer import RetryObserver
 from ..coordinator import Coordinator
 from ..errors import ConfigurationError
 from ..model import RunId
+from ..sanitize import get_error_message
 from .clock import SagaClock
 
 DEFAULT_MAX_ATTEMPTS = 25
@@ -143,7 +144,8 @@ class _RetryLimiter(RetryObserver):
             self._fail(f"step {action.started.name} would wait forever for its barrier", error)
 
     def _fail(self, problem: str, error: BaseException) -> None:
-        exceeded = RetryLimitExceeded(f"{problem}; last exception: {type(error).__name__}: {error}")
+        last = f"{type(error).__name__}: {get_error_message(error)}"
+        exceeded = RetryLimitExceeded(f"{problem}; last exception: {last}")
         exceeded.__cause__ = error
         self.errors.append(exceeded)
         self._is_stopping = True

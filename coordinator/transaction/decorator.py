@@ -13,7 +13,7 @@ import inspect
 import random
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
 import msgspec
@@ -424,10 +424,12 @@ def _is_mysql_conflict(error: BaseException) -> bool:
 
 def is_stale_plan_error(error: BaseException) -> bool:
     """Return True if a prepared statement predates a schema change and must be prepared again."""
-    return _STALE_PLAN_FUNCTION in (
-        getattr(getattr(error, "diag", None), "source_function", None),
-        getattr(error, "server_source_function", None),  # asyncpg
-    )
+    with suppress(Exception):  # the exception's own `__getattr__` may raise anything
+        return _STALE_PLAN_FUNCTION in (
+            getattr(getattr(error, "diag", None), "source_function", None),
+            getattr(error, "server_source_function", None),  # asyncpg
+        )
+    return False
 
 
 def backoff_delay(attempt: int) -> float:
@@ -447,8 +449,9 @@ def walk_causes(error: BaseException) -> Iterator[BaseException]:
         seen.add(id(cause))
         yield cause
         pending += [cause.__cause__, cause.__context__]
-        original = getattr(cause, "orig", None)  # SQLAlchemy keeps the driver's error there
-        pending.append(original if isinstance(original, BaseException) else None)
+        with suppress(Exception):  # the exception's own `__getattr__` may raise anything
+            original = getattr(cause, "orig", None)  # SQLAlchemy keeps the driver's error there
+            pending.append(original if isinstance(original, BaseException) else None)
         if isinstance(cause, BaseExceptionGroup):
             pending += cause.exceptions
 

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from .. import tracing
-from ..description import get_error_message
 from ..engine.driver import TransactionDriver
 from ..engine.names import NameKind
 from ..errors import ConfigurationError, TransactionAborted, TransactionError
@@ -25,6 +24,7 @@ from ..log.base import CompletionMark, Log, Proposal
 from ..model import Branch, BranchId, Decision, Phase, SagaStart, TransactionId, Vote, VoteKind, Xid
 from ..protocol import TransactionStateMachine
 from ..runtime.timers import get_deadline_timer
+from ..sanitize import get_error_message
 from .transaction import GRACE_SECONDS, GlobalTransaction
 
 if TYPE_CHECKING:

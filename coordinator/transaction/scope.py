@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 import msgspec
 
-from ..description import get_error_message
 from ..engine.engine import TransactionEngine
 from ..engine.names import NameKind
 from ..errors import OutcomeUnknown, TransactionAborted, TransactionError
@@ -25,6 +24,7 @@ from ..locks.lock import current_locks
 from ..model import Claim, Phase, TransactionId
 from ..runtime.log_setup import log_transaction
 from ..runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked, run_or_undo
+from ..sanitize import get_error_message
 from . import idempotency
 from .context import (
     active_transaction,

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
-from ..description import AbortCause, AbortReason, get_error_message
+from ..description import AbortCause, AbortReason
 from ..engine.limiter import ConcurrencySlot
 from ..errors import (
     ConfigurationError,
@@ -52,6 +52,7 @@ from ..runtime import asyncio_compat, fork
 from ..runtime.log_setup import describe_error_type
 from ..runtime.loop_thread import run_on_loop
 from ..runtime.mutex import Mutex
+from ..sanitize import get_error_message
 from . import timeout_cause
 from .hooks import AfterCompletionCallback, BeforeCommitCallback, TransactionHooks
 from .labels import check_labels

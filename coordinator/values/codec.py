@@ -172,7 +172,14 @@ class ValueCodec:
             copy = msgspec.json.decode(data, type=self.annotation, dec_hook=restore_model)
         except msgspec.ValidationError as error:
             if error.__cause__ is None and not self._has_pydantic_dataclass:
-                raise CodecError(str(error)) from None
+                # JSON has `null` for NaN and infinity, so check the value without JSON.
+                try:
+                    node = msgspec.to_builtins(value, str_keys=True, enc_hook=hold_model)
+                    msgspec.convert(node, self.annotation, str_keys=True, dec_hook=restore_model)
+                except msgspec.ValidationError as mismatch:
+                    raise CodecError(str(mismatch)) from None
+                except Exception:
+                    raise CodecError(str(error)) from None
             return None
         except Exception:  # __post_init__ may reject a value that it accepted earlier
             return None

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import astuple
 
+from ..sanitize import get_error_message
 from . import records, scalars
 from .errors import UnknownToThisCode
 from .hints import UnionMember, describe, field_annotations, is_typed_dict, reachable_classes
@@ -75,7 +76,7 @@ def explain(error: BaseException) -> str:
                 f"{item['msg']} - at `{'.'.join([root, *map(str, item['loc'])])}`"
                 for item in candidate.errors()  # type: ignore[union-attr]
             )
-    return str(error)
+    return get_error_message(error)
 
 
 def is_identical(value: Any, copy: Any) -> bool:

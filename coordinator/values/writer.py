@@ -11,6 +11,7 @@ from uuid import UUID
 
 import msgspec
 
+from ..sanitize import get_error_message
 from . import imports, objects, plain, records, scalars, stored
 from .classes import COLLECTIONS, MAPPINGS, name_class
 from .errors import CodecError
@@ -77,7 +78,7 @@ class ValueWriter:
         except CodecError:
             raise
         except (ValueError, TypeError, OverflowError) as error:
-            raise CodecError(str(error), path) from error
+            raise CodecError(get_error_message(error), path) from error
 
     def write_tagged(self, value: object) -> Any:
         """Return the JSON node of a value without an annotation, which may hold any record."""

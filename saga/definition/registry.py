@@ -224,7 +224,11 @@ class SagaRegistry:
         def decorate(target: Any) -> StepFunction[..., Any, Any]:
             step_options = StepOptions(**options).with_defaults(self._defaults, options)
             definition: StepFunction[..., Any, Any] = StepFunction(
-                target, step_options, self._instances, name
+                target,
+                step_options,
+                self._instances,
+                name,
+                lambda: {key: step.errors for key, step in self.steps.items()},
             )
             return self._add(self.steps, definition)
 

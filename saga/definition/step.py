@@ -6,7 +6,7 @@ opens or the step is first called.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
@@ -41,11 +41,12 @@ class StepFunction(RecordedFunction, Generic[P, R, C]):
         options: StepOptions,
         objects: InstanceRegistry,
         name: str | None = None,
+        get_error_codecs: Callable[[], Mapping[str, DeclaredErrorCodec]] = dict,
     ) -> None:
         """Raise `ConfigurationError` if the function or the options are invalid."""
         super().__init__(function, objects, name)
         self.options = options.validate(self.display_name)
-        self.errors = DeclaredErrorCodec(options.errors, self.display_name)
+        self.errors = DeclaredErrorCodec(options.errors, self.display_name, get_error_codecs)
         self.policy = options.to_policy(compensatable=False)
         self.compensator: CompensationFunction | None = None
         self._is_checked = False

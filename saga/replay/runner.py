@@ -63,7 +63,13 @@ from ..core.tracebacks import CapturedTraceback
 from ..definition.signature import InstanceRegistry
 from ..log_records import log_saga
 from ..serialization.event_values import EventType
-from ..serialization.exceptions import DeclaredErrorCodec, ErrorKind, classify_error, to_cause
+from ..serialization.exceptions import (
+    DeclaredErrorCodec,
+    ErrorKind,
+    classify_error,
+    safe_str,
+    to_cause,
+)
 from ..serialization.tracebacks import capture_traceback
 from ..serialization.values import RecordedByNewerCode, RecordedValueCodec
 from . import io_detection
@@ -231,7 +237,7 @@ class FunctionRunner(DeterministicLoop):
         if isinstance(error, ResourceExhausted):
             raise error
         if error is not None and self.can_retry_on_shortage and is_resource_exhaustion(error):
-            raise ResourceExhausted(str(error) or type(error).__name__) from error
+            raise ResourceExhausted(safe_str(error) or type(error).__name__) from error
         if error is None and self._waiting:
             if not self._has_warned:
                 self._has_warned = True

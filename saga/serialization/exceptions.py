@@ -12,7 +12,8 @@ text is stored, and using it raises an error that explains this.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, auto
@@ -21,6 +22,7 @@ from typing import Any, NoReturn, TypeGuard, get_type_hints
 from uuid import UUID
 
 import msgspec
+from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import (
     ConfigurationError,
@@ -29,6 +31,7 @@ from syncpoint.coordinator.errors import (
     StepFailed,
     TransactionError,
 )
+from syncpoint.coordinator.sanitize import get_error_message
 from syncpoint.coordinator.values.plain import read_model, write_model
 
 from ..core.model import CompensationCause, StepFailure
@@ -53,12 +56,16 @@ class ExceptionPayload(msgspec.Struct, omit_defaults=True):
         error: The name of its class.
         kinds: For each part that its annotation would not restore, the name of a built-in type or
             `_TEXT_ONLY`. The keys are attribute names, and "0", "1", ... for arguments.
+        cause: The `__cause__` of a `SagaCompensated`.
+        step: In a cause, a step that declares its class.
     """
 
     error: str
     args: list[msgspec.Raw]
     fields: dict[str, msgspec.Raw]
     kinds: dict[str, str] = {}
+    cause: ExceptionPayload | None = None
+    step: str = ""
 
     @property
     def text(self) -> str:
@@ -120,12 +127,9 @@ def from_payload(kind: type[Exception], payload: ExceptionPayload) -> Exception:
 
 def safe_str(value: object) -> str:
     """Return a truncated, encodable `str(value)`, including the members of an exception group."""
-    try:
-        text = str(value)
-        if isinstance(value, BaseExceptionGroup):
-            text += ": " + "; ".join(f"{type(e).__name__}: {safe_str(e)}" for e in value.exceptions)
-    except Exception as error:
-        text = f"str() failed: {error!r}"
+    text = get_error_message(value)
+    if isinstance(value, BaseExceptionGroup):
+        text += ": " + "; ".join(f"{type(e).__name__}: {safe_str(e)}" for e in value.exceptions)
     text = text.encode("utf-8", "backslashreplace").decode()  # file names may contain surrogates
     return text if len(text) <= MAX_TEXT_CHARACTERS else text[: MAX_TEXT_CHARACTERS - 1] + "…"
 
@@ -251,10 +255,19 @@ def _find_kind(error: BaseException) -> ErrorKind | None:
 
 
 class DeclaredErrorCodec:
-    """Codec for the exceptions that one step declares in `errors`."""
+    """Codec for the exceptions that one step declares in `errors`.
 
-    def __init__(self, classes: Iterable[type[Exception]], step: str) -> None:
+    `get_codecs` returns the codecs of all steps by name, for the cause of a child saga's failure.
+    """
+
+    def __init__(
+        self,
+        classes: Iterable[type[Exception]],
+        step: str,
+        get_codecs: Callable[[], Mapping[str, DeclaredErrorCodec]] = dict,
+    ) -> None:
         """Raise `ConfigurationError` for a class that leaves the step's effect unknown."""
+        self._get_codecs = get_codecs
         self.classes = tuple(classes)
         for cls in self.classes:
             if not (isinstance(cls, type) and issubclass(cls, Exception)):
@@ -272,27 +285,45 @@ class DeclaredErrorCodec:
 
     def encode(self, error: Exception) -> bytes:
         """Encode an exception; only its message if it is too large or cannot be reconstructed."""
-        data = msgspec.json.encode(to_payload(error))
-        if len(data) <= MAX_VALUE_BYTES and isinstance(self.decode(data), type(error)):
-            return data
-        text = msgspec.Raw(msgspec.json.encode(safe_str(error)))
-        return msgspec.json.encode(ExceptionPayload(type(error).__name__, [text], {}))
+        payload = to_payload(error)
+        candidates = [payload]
+        if isinstance(error, SagaCompensated) and isinstance(error.__cause__, Exception):
+            candidates.insert(0, replace(payload, cause=self._encode_cause(error.__cause__)))
+        for data in map(msgspec.json.encode, candidates):
+            if len(data) <= MAX_VALUE_BYTES and isinstance(self.decode(data), type(error)):
+                return data
+        return msgspec.json.encode(_to_text_payload(type(error).__name__, safe_str(error)))
+
+    def _encode_cause(self, error: Exception) -> ExceptionPayload:
+        for step, codec in self._get_codecs().items():
+            if isinstance(error, codec.classes):
+                return replace(_decoder.decode(codec.encode(error)), step=step)
+        cause = to_cause(error, ())
+        return _to_text_payload(cause.error, cause.message)
 
     def decode(self, data: bytes) -> Exception:
         """Reconstruct an exception with its class, arguments and attributes.
 
         Return `StepFailed` instead if the class is no longer declared or reconstruction fails.
         """
-        payload = _decoder.decode(data)
+        return self._rebuild(_decoder.decode(data))
+
+    def _rebuild(self, payload: ExceptionPayload) -> Exception:
         kind = next(
             (cls for cls in _with_subclasses(self.classes) if cls.__name__ == payload.error), None
         )
-        try:
+        error: Exception = StepFailed(payload.error, payload.text)
+        with suppress(Exception):  # the exception's own code may raise
             if kind is not None:
-                return from_payload(kind, payload)
-        except Exception:  # the exception's own code may raise
-            pass
-        return StepFailed(payload.error, payload.text)
+                error = from_payload(kind, payload)
+            if (cause := payload.cause) is not None:
+                codec = self._get_codecs().get(cause.step) or DeclaredErrorCodec((), "")
+                error.__cause__ = codec._rebuild(cause)
+        return error
+
+
+def _to_text_payload(error: str, message: str) -> ExceptionPayload:
+    return ExceptionPayload(error, [msgspec.Raw(msgspec.json.encode(message))], {})
 
 
 def _is_indefinite(kind: type[Exception]) -> bool:

@@ -300,9 +300,10 @@ def _check_size(data: bytes, subject: str) -> bytes:
 
 
 def _describe_value(value: object, codec: ValueCodec) -> str:
-    if any(map(records.is_secret, codec.classes)):  # a dict for a model has them in clear text
-        return f"a {type(value).__name__}"
-    return f"a {type(value).__name__} ({value!r:.80})"
+    if not any(map(records.is_secret, codec.classes)):  # a dict for a model has them in clear text
+        with suppress(Exception):  # the application's `__repr__` may raise anything
+            return f"a {type(value).__name__} ({value!r:.80})"
+    return f"a {type(value).__name__}"
 
 
 def _incompatible_error(subject: str, error: Exception) -> ConfigurationError:

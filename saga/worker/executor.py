@@ -105,11 +105,12 @@ def _matches(error: BaseException) -> bool:
 
 def _get_http_status(error: BaseException) -> object:
     """Return the HTTP status of an httpx, requests, aiohttp or urllib error, or None."""
-    response = getattr(error, "response", error)
-    for name in ("status_code", "status", "code"):
-        status = getattr(response, name, None)
-        if type(status) is int:
-            return status
+    with suppress(Exception):  # a property of the application's exception may raise anything
+        response = getattr(error, "response", error)
+        for name in ("status_code", "status", "code"):
+            status = getattr(response, name, None)
+            if type(status) is int:
+                return status
     return None
 
 
@@ -209,7 +210,9 @@ class StepExecutor:
         try:
             result = self._definitions.steps[action.started.name].result.encode_input(mark.result)
         except Exception as error:  # the application's validators may raise anything
-            return MarkValidated(mark.step, mark.number, None, safe_str(error) or repr(error))
+            return MarkValidated(
+                mark.step, mark.number, None, safe_str(error) or type(error).__name__
+            )
         return MarkValidated(mark.step, mark.number, result)
 
     async def _attempt(

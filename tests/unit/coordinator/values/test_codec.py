@@ -267,6 +267,8 @@ EXAMPLES = [
         (dict[tuple[int, int], Size], {(1, 2): Size.SMALL}),
         (str, Size.SMALL),
         (float | None, float("nan")),
+        (float, float("nan")),
+        (dict[int, list[float]], {1: [float("inf"), float("-inf")]}),
         (Any, [Corner.ORIGIN, Corner.NOWHERE, Counter("aab"), deque([1], 3), b"", Decimal("1.0")]),
     ],
     ids=lambda case: getattr(case, "__name__", type(case).__name__),

@@ -452,3 +452,32 @@ async def test_purged_child_of_a_second_attempt_is_recognized(family):
     await parent.cancel("withdrawn")
     with pytest.raises(CompensationFailed, match="child saga child"):
         await parent.result()
+
+
+@pytest.mark.parametrize("is_declared", [True, False])
+async def test_parent_sees_the_cause_of_its_childs_failure(family, is_declared):
+    sagas, causes = family.sagas, []
+
+    class OutOfStock(Exception): ...
+
+    @sagas.step(harmless=True, errors=(OutOfStock,) if is_declared else (), attempts=1)
+    async def pick() -> None:
+        raise OutOfStock("chair")
+
+    @sagas.step(harmless=True, errors=(SagaCompensated,))
+    async def descend(depth: int) -> None:
+        await level.with_id(sagas.idempotency_key())(depth - 1)
+
+    @sagas.saga
+    async def level(depth: int) -> None:
+        try:
+            await (descend(depth) if depth else pick())
+        except SagaCompensated as error:
+            causes.append(error.__cause__)
+            raise
+
+    with pytest.raises(SagaCompensated) as raised:
+        await level(2)
+    expected = OutOfStock("chair") if is_declared else StepFailed("OutOfStock", "chair")
+    seen = [causes[0], causes[1].__cause__, raised.value.__cause__.__cause__.__cause__]
+    assert list(map(repr, seen)) == [repr(expected)] * 3

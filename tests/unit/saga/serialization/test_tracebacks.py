@@ -54,7 +54,7 @@ def test_traceback_survives_a_cycle_and_a_broken_str():
 
     first, second = Broken(), KeyError("k")
     first.__cause__, second.__cause__ = second, first
-    assert "Broken: str() failed" in capture_traceback(first, b"", with_message=True).text
+    assert "Broken: <str() failed>" in capture_traceback(first, b"", with_message=True).text
 
 
 def record_all(captured):

@@ -119,7 +119,9 @@ def test_unsupported_type_is_rejected_at_definition(kind: Any) -> None:
     ("kind", "value", "why"),
     [
         (int, "one", "Expected `int`, got `str`"),
-        (float, float("nan"), "Expected `float`, got `null`"),
+        (float, None, "Expected `float`, got `null`"),
+        (int, float("nan"), "Expected `int`, got `float`"),
+        (tuple[float, int], (float("nan"), "a"), "Expected `int`, got `str`"),
         (Any, ORDER, "annotate Order"),
         (Item, msgspec.structs.replace, "plain values"),
         (str, "x" * MAX_VALUE_BYTES, f"at most {MAX_VALUE_BYTES}: pass an id"),
@@ -324,7 +326,7 @@ class Mute(Exception):
 
 
 def test_safe_str_handles_broken_and_long_messages() -> None:
-    assert safe_str(Mute()) == "str() failed: RuntimeError('no')"
+    assert safe_str(Mute()) == "<str() failed>"
     assert len(safe_str(ValueError("x" * 10_000))) == 2000
 
 

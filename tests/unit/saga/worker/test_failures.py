@@ -230,3 +230,40 @@ async def test_saga_does_not_start_when_log_is_full(
     assert not shop.sagas.engine().drivers
     monkeypatch.undo()
     await greet()
+
+
+class Unprintable(Exception):
+    def __str__(self):
+        raise Unprintable
+
+    __repr__ = __str__
+
+    def __getattr__(self, name):
+        raise AttributeError(name) if name.startswith("_") else KeyError(name)
+
+
+@pytest.mark.parametrize("place", ["step", "declared", "function", "result", "compensation"])
+async def test_exception_without_text_is_an_ordinary_failure(shop: Shop, place: str) -> None:
+    failures = [Unprintable()] if place == "compensation" else []
+
+    @shop.sagas.step(errors=(Unprintable,) if place == "declared" else (), attempts=1)
+    async def book() -> int:
+        if place in ("step", "declared"):
+            raise Unprintable(Unprintable())
+        return 1
+
+    @book.compensation
+    async def unbook(result: int | Unknown) -> None:
+        if failures:
+            raise failures.pop()
+
+    @shop.sagas.saga
+    async def trip() -> int:
+        await book()
+        if place == "result":
+            return Unprintable()
+        raise Unprintable
+
+    with pytest.raises(SagaCompensated, match="Unprintable"):
+        await asyncio.wait_for(trip(), PATIENCE)
+    assert not failures
