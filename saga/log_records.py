@@ -3,15 +3,27 @@
 from __future__ import annotations
 
 import logging
+import textwrap
 from typing import Any
 
 from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.sanitize import escape_text
 
 logger = logging.getLogger("syncpoint.sagas")
 
 
-def log_saga(level: int, what: str, saga: str, run: str, message: str, **fields: Any) -> None:
-    """Log the event `what`. The fields fill in the message, in order."""
+class MaskedTraceback(Exception):
+    """The `exc_info` of a record, in place of an exception whose text and frames hold secrets."""
+
+    def __str__(self) -> str:
+        return textwrap.indent("\n".join(map(escape_text, ["", *self.args[0].split("\n")])), "  ")
+
+
+def log_saga(
+    level: int, what: str, saga: str, run: str, message: str, traceback: str = "", **fields: Any
+) -> None:
+    """Log the event `what`. The fields fill in the message, in order. `traceback` is masked."""
     arguments = (saga, run, *fields.values())
     message = f"saga %s (run %s): {message}"
+    fields["exc_info"] = MaskedTraceback(traceback) if traceback else None
     log_event(logger, level, what, message, *arguments, saga=saga, run=run, **fields)

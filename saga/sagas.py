@@ -31,7 +31,13 @@ from .child_sagas.linking import link_to_parent
 from .core.failing import FailureThreshold
 from .core.model import LOCK_STEP
 from .core.service import ServiceResolver
-from .definition.options import DEFAULT_BACKOFF, MAX_STEP_SECONDS, StepOptions
+from .definition.options import (
+    DEFAULT_BACKOFF,
+    MAX_STEP_SECONDS,
+    StepOptions,
+    UndeclaredErrors,
+    check_undeclared_errors,
+)
 from .definition.registry import SagaRegistry, check_unique_saga_names
 from .definition.saga import SagaFunction
 from .handles import BlockingHandle, Handle
@@ -169,6 +175,7 @@ class Sagas(SagaRegistry, SagaListing):
         backoff: The default delay in seconds before a step's first retry; see `step`.
         timeout: The default timeout of a step; see `step`.
         compensation_attempts: The default number of attempts of a compensation; see `step`.
+        undeclared_errors: The default response to a bug in a saga function; see `saga`.
 
     Raises:
         ConfigurationError: An argument is invalid.
@@ -188,6 +195,7 @@ class Sagas(SagaRegistry, SagaListing):
         backoff: float = DEFAULT_BACKOFF,
         timeout: float | None = None,
         compensation_attempts: int | None = None,
+        undeclared_errors: UndeclaredErrors = "compensate",
     ) -> None:
         defaults = StepOptions(
             attempts=attempts,
@@ -196,6 +204,7 @@ class Sagas(SagaRegistry, SagaListing):
             compensation_attempts=compensation_attempts,
         )
         super().__init__(self, defaults.validate("Sagas(...)"))
+        self._undeclared_errors = check_undeclared_errors(undeclared_errors, "Sagas(...)")
         if not isinstance(coordinator, Coordinator):
             raise ConfigurationError(
                 f"Sagas({coordinator!r:.80}): give the Coordinator that your transactions use"

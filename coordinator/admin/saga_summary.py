@@ -117,6 +117,10 @@ class SagaExplainer(msgspec.Struct, frozen=True, kw_only=True):
             cause = f", because the compensation of {_join(names)} used up its attempts"
         elif line.traceback and line.parked.startswith("past the pivot"):
             cause = ", because its function raised an exception after the point of no return"
+        elif line.parked.startswith("the saga function raised"):
+            next_step = "It continues when a process with corrected code starts."
+            status = f"It stopped{since}, because its function raised an undeclared exception."
+            return SagaSummary(status, next_step, "error")
         return SagaSummary(
             f"It stopped{since}{cause}.", "It does not continue until an operator acts.", "error"
         )

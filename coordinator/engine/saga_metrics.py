@@ -207,6 +207,16 @@ SAGA_METRICS = (
         _finished,
     ),
     SagaMetric(
+        "counter",
+        "saga_undeclared_errors",
+        "Sagas that this process has compensated or parked because their function raised an "
+        "undeclared exception",
+        ("function",),
+        lambda stats: {
+            (name,): stats.totals.undeclared.get(name, 0) for name in [*stats.functions]
+        },
+    ),
+    SagaMetric(
         "histogram",
         "saga_duration_seconds",
         "Time from the start to the end of sagas that this process has finished",
@@ -261,6 +271,13 @@ SAGA_METRICS = (
         "Failed attempts in any member, according to heartbeats",
         ("operation",),
         _cluster_failures,
+    ),
+    SagaMetric(
+        "counter",
+        "cluster_saga_undeclared_errors",
+        "Undeclared exceptions of saga functions in any member, according to heartbeats",
+        (),
+        lambda stats: {(): sum(stats.cluster.undeclared.values())} if stats.cluster else {},
     ),
     SagaMetric(
         "histogram",

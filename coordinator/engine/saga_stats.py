@@ -133,6 +133,7 @@ class SagaStats:
     def heartbeat_counters(self) -> SagaCounters | None:
         """Return a copy of the totals to publish, or None if this process has counted nothing."""
         finished, failures = dict(self.totals.finished), dict(self.totals.failures)
-        if not (finished or failures):
+        undeclared, durations = dict(self.totals.undeclared), self.durations
+        if not (finished or failures or undeclared):
             return None
-        return SagaCounters(finished, failures, [*self.durations.counts], self.durations.seconds)
+        return SagaCounters(finished, failures, [*durations.counts], durations.seconds, undeclared)

@@ -20,7 +20,8 @@ every formatter. The fields of a record, and the message in Syncpoint's JSON for
 Log records contain no statements, parameters, rows or results. For an exception from user code, a
 user's statement or a vote, they have its class, SQLSTATE and source location, but not its text,
 which may quote a row. The same applies to the reason given with a vote. Errors of the protocol's
-own statements contain no user data and are logged in full.
+own statements contain no user data and are logged in full. The exception to this rule is the event
+`undeclared`: its traceback includes messages, in which secrets are masked.
 
 Idempotency keys and labels are logged, so keep secrets out of them. A transaction id is enough to
 request that transaction's abort. Passwords in URLs are masked in records, errors and `repr`, even

@@ -113,6 +113,19 @@ groups:
           description: They keep their locks until an operator acts. `syncpoint sagas list --state parked` names them.
           runbook: docs/operations/troubleshooting.md#syncpointsagaparked
 
+      # The second term covers errors before a process's first scrape, and the third a setup that scrapes only daemons.
+      - alert: SyncpointSagaBug
+        expr: >-
+          sum by (function) (
+          increase(syncpoint_saga_undeclared_errors_total[15m]) > 0
+          or (syncpoint_saga_undeclared_errors_total > 0 unless syncpoint_saga_undeclared_errors_total offset 15m))
+          or on () max(increase(syncpoint_cluster_saga_undeclared_errors_total[15m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ or $labels.function "A saga function" }} raises undeclared exceptions'
+          description: Its sagas are compensated or parked. The service's log event `undeclared` has the traceback.
+          runbook: docs/operations/troubleshooting.md#syncpointsagabug
+
       - alert: SyncpointSagaUnowned
         expr: max by (function) (syncpoint_sagas_unowned) > 0
         for: 2m

@@ -139,10 +139,18 @@ class FunctionReturned(msgspec.Struct, frozen=True, gc=False):
 
 
 class FunctionRaised(msgspec.Struct, frozen=True, gc=False):
-    """The function raised. If `parks` is set, the saga is parked instead of compensated."""
+    """The saga function ended with an exception.
+
+    Attributes:
+        parks: Park the saga instead of compensating it.
+        is_undeclared: The exception is probably a bug; see `is_undeclared`.
+        place: The source locations of its traceback.
+    """
 
     cause: CompensationCause
     parks: bool = False
+    is_undeclared: bool = False
+    place: str = ""
 
 
 FunctionOutcome = FunctionReturned | FunctionRaised

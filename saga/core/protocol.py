@@ -139,7 +139,7 @@ from .next_action import (
 )
 from .state import SagaJournalState, StepOperation, StepState
 from .timers import TimerMismatch, TimerTracker
-from .tracebacks import CapturedTraceback
+from .tracebacks import CapturedTraceback, is_same_park
 
 MAX_EVENTS_PER_ENTRY = 12
 """Each event can hold a value of 64 KiB, and an entry is limited to a megabyte."""
@@ -208,8 +208,8 @@ class SagaStateMachine:
         self._pending: list[JournalEvent] = []
         self._appending: tuple[JournalEvent, ...] = ()
         self._history: deque[JournalEvent] = deque()
-        self._last_park_reason = ""
-        """The journal's latest reason for parking the saga function."""
+        self._last_park: SagaParked | None = None
+        """The record that parked the saga function, unless the saga has continued since."""
         self._immediate_responses: deque[tuple[StepId, CommandResponse]] = deque()
         self._ready: dict[StepId, StepOutcome | TimerElapsed] = {}
         self._timers_to_start: dict[StepId, int] = {}
@@ -271,9 +271,9 @@ class SagaStateMachine:
             return
         for recorded in self._history:
             if isinstance(recorded, SagaParked) and recorded.step is None:
-                self._last_park_reason = recorded.reason
+                self._last_park = recorded
             elif isinstance(recorded, OwnerChanged | SagaResumed):
-                self._last_park_reason = ""
+                self._last_park = None
         self._pending.append(OwnerChanged(self._member))
         self._recorded_count = 1
         if not any(isinstance(recorded, SagaCompensating) for recorded in self._history):
@@ -976,7 +976,7 @@ class SagaStateMachine:
 
     def _park(self, reason: str) -> None:
         self._history.clear()
-        if self._last_park_reason == reason and not self._is_owner:
+        if not self._is_owner and is_same_park(self._last_park, reason, self._traceback):
             return self._release(reason)  # the journal already records this reason
         traceback = self.journal_state.tracebacks.to_record(self._traceback)
         self._record(SagaParked(reason, traceback=traceback))

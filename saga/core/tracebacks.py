@@ -1,6 +1,6 @@
 """Decide which tracebacks a journal stores, so that repeated failures do not repeat their text.
 
-Tracebacks are for display only: no decision of the state machine depends on them.
+No outcome of a saga depends on a traceback.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from collections import defaultdict
 
 import msgspec
 
-from .model import RecordedTraceback
+from .model import RecordedTraceback, SagaParked
 
 MAX_TRACEBACKS = 100
 """Limit for the different tracebacks of one saga."""
@@ -29,6 +29,18 @@ class CapturedTraceback(msgspec.Struct, frozen=True, gc=False):
     text: str
     site: int
     is_from_step: bool = False
+
+
+def is_same_park(last: SagaParked | None, reason: str, raised: CapturedTraceback | None) -> bool:
+    """Return whether parking for `reason` would only repeat the record `last`.
+
+    An exception's message may differ between replays, for example by an object's address. Workers
+    that compared only the reasons would then park the saga in turn, indefinitely.
+    """
+    if last is None or last.reason == reason:
+        return last is not None
+    is_same_site = last.traceback and raised and last.traceback.site == raised.site
+    return bool(is_same_site) and last.reason.partition(": ")[0] == reason.partition(": ")[0]
 
 
 class TracebackIndex:

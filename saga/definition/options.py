@@ -1,8 +1,9 @@
-"""Step options, their limits and their validation."""
+"""Step and saga options, their limits and their validation."""
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import Literal, get_args
 
 import msgspec
 
@@ -18,6 +19,8 @@ DEFAULT_BACKOFF = 0.5
 MAX_STEP_SECONDS = 24 * 3600.0
 MAX_SAGA_SECONDS = 10 * 365 * 24 * 3600.0
 MAX_EVENT_NAME_CHARACTERS = 200
+
+UndeclaredErrors = Literal["compensate", "park"]
 
 
 class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -108,6 +111,15 @@ class StepOptions(msgspec.Struct, frozen=True, kw_only=True):
 def is_duration(seconds: object, maximum: float) -> bool:
     """Return whether `seconds` is a number above 0 and at most `maximum`."""
     return type(seconds) in (int, float) and 0 < seconds <= maximum  # type: ignore[operator]
+
+
+def check_undeclared_errors(value: UndeclaredErrors, subject: str) -> UndeclaredErrors:
+    """Return the option `undeclared_errors`, or raise `ConfigurationError` if it is invalid."""
+    if value not in get_args(UndeclaredErrors):
+        raise ConfigurationError(
+            f"{subject}: undeclared_errors is {value!r:.80}: give 'compensate' or 'park'"
+        )
+    return value
 
 
 def check_event_name(name: object) -> None:

@@ -11,7 +11,7 @@ from syncpoint.coordinator.participant import Participant
 from ..handles import BlockingHandle, Handle
 from ..replay import context
 from .compensation import Unknown
-from .options import StepOptions
+from .options import StepOptions, UndeclaredErrors
 from .saga import SagaFunction, SagaRunner
 from .signature import InstanceRegistry, RecordedFunction, UserFunction
 from .step import StepFunction
@@ -91,6 +91,7 @@ class SagaRegistry:
         """The saga functions."""
         self._instances = InstanceRegistry()
         self._runner = runner
+        self._undeclared_errors: UndeclaredErrors = "compensate"
         self._defaults = defaults or StepOptions()
 
     @overload
@@ -244,11 +245,25 @@ class SagaRegistry:
 
     @overload
     def saga(
-        self, function: None = None, /, *, name: str | None = None, timeout: float | None = None
+        self,
+        function: None = None,
+        /,
+        *,
+        name: str | None = None,
+        timeout: float | None = None,
+        errors: tuple[type[Exception], ...] = (),
+        undeclared_errors: UndeclaredErrors | None = None,
     ) -> SagaDecorator: ...
 
     def saga(
-        self, function: Any = None, /, *, name: str | None = None, timeout: float | None = None
+        self,
+        function: Any = None,
+        /,
+        *,
+        name: str | None = None,
+        timeout: float | None = None,
+        errors: tuple[type[Exception], ...] = (),
+        undeclared_errors: UndeclaredErrors | None = None,
     ) -> Any:
         """Register a function as a saga: a call either completes, or all its steps are undone.
 
@@ -267,6 +282,12 @@ class SagaRegistry:
                 compensated. A running pivot is awaited, and if it succeeds the saga is completed
                 regardless. A parked saga is compensated when it is resumed. A changed value also
                 applies to running sagas.
+            errors: Exception types that the function raises on purpose, to compensate the saga.
+                `StepFailed`, `TimeoutError`, `CancelledError` and the declared errors that its
+                steps have raised need no entry. Any other exception is logged at ERROR and counted.
+            undeclared_errors: The response to such an exception before the pivot: `"compensate"`,
+                or `"park"` until a process with corrected code continues the saga. Default: the
+                option of `Sagas`.
 
         Returns:
             The saga function, or a decorator that creates it.
@@ -276,8 +297,9 @@ class SagaRegistry:
         """
 
         def decorate(target: Any) -> SagaFunction[..., Any, Any]:
+            action = self._undeclared_errors if undeclared_errors is None else undeclared_errors
             definition: SagaFunction[..., Any, Any] = SagaFunction(
-                target, self._instances, self._runner, name, timeout
+                target, self._instances, self._runner, name, timeout, errors, action
             )
             return self._add(self.functions, definition)
 

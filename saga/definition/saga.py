@@ -13,7 +13,8 @@ from syncpoint.coordinator.transaction.context import active_transaction
 from ..handles import Handle
 from ..replay.runner import FunctionRunner
 from ..replay.static_check import check_deterministic
-from .options import MAX_SAGA_SECONDS, is_duration
+from ..serialization.exceptions import DeclaredErrorCodec
+from .options import MAX_SAGA_SECONDS, UndeclaredErrors, check_undeclared_errors, is_duration
 from .signature import InstanceRegistry, RecordedFunction
 
 P = ParamSpec("P")
@@ -128,15 +129,23 @@ class SagaFunction(RecordedFunction, Generic[P, R, H]):
         runner: SagaRunner,
         name: str | None = None,
         timeout: float | None = None,
+        errors: tuple[type[Exception], ...] = (),
+        undeclared_errors: UndeclaredErrors = "compensate",
     ) -> None:
-        """Raise `ConfigurationError` if the function or the timeout is invalid."""
+        """Raise `ConfigurationError` if the function or an option is invalid."""
         super().__init__(function, instances, name)
         if timeout is not None and not is_duration(timeout, MAX_SAGA_SECONDS):
             raise ConfigurationError(
                 f"{self.display_name}: timeout is {timeout!r}: give seconds above 0 and up to "
                 f"{MAX_SAGA_SECONDS:.0f}, or leave it out"
             )
+        if not isinstance(errors, tuple | list):
+            raise ConfigurationError(
+                f"{self.display_name}: errors is {errors!r}: give a tuple of exception classes"
+            )
         self.timeout = timeout
+        self.errors = DeclaredErrorCodec(errors, self.display_name, is_saga=True)
+        self.undeclared_errors = check_undeclared_errors(undeclared_errors, self.display_name)
         check_deterministic(self.function, self.display_name)
         self._runner = runner
 

@@ -60,6 +60,7 @@ from ..core.model import (
     StepResult,
 )
 from ..core.tracebacks import CapturedTraceback
+from ..definition.options import UndeclaredErrors
 from ..definition.signature import InstanceRegistry
 from ..log_records import log_saga
 from ..serialization.event_values import EventType
@@ -67,6 +68,7 @@ from ..serialization.exceptions import (
     DeclaredErrorCodec,
     ErrorKind,
     classify_error,
+    is_undeclared,
     safe_str,
     to_cause,
 )
@@ -83,6 +85,8 @@ class SagaDefinition(Protocol):
 
     display_name: str
     is_coroutine: bool
+    errors: DeclaredErrorCodec
+    undeclared_errors: UndeclaredErrors
     instances: InstanceRegistry
 
     @property
@@ -125,6 +129,8 @@ class FunctionRunner(DeterministicLoop):
         """The step calls made, to detect one that is stored in a variable and never awaited."""
         self._saga = saga
         self._arguments = arguments
+        self._seen_values = [arguments]
+        """The stored values whose secrets an exception's message could quote."""
         self.saga_id = run
         """The saga's id, for log records."""
         self._run_id = run
@@ -208,7 +214,7 @@ class FunctionRunner(DeterministicLoop):
             self.run_until_blocked()
             self.outcome = self._check_outcome()
         except ConfigurationError as error:
-            self.outcome = FunctionRaised(to_cause(error, ()), parks=True)
+            self.outcome = self._to_outcome(error)
         except SystemExit:  # escapes the loop, although its task has also stored it
             return self._activate()
         commands, self.commands = self.commands, []
@@ -256,12 +262,20 @@ class FunctionRunner(DeterministicLoop):
                 return FunctionReturned(self._saga.result.encode(main.result()))
             except TransactionError as encoding_error:
                 error = encoding_error
-        fields = {"error": type(error).__name__, "place": format_traceback_locations(error)}
+        return self._to_outcome(error)
+
+    def _to_outcome(self, error: BaseException) -> FunctionRaised:
+        """Classify the exception that ended the function, and capture its traceback."""
+        place = format_traceback_locations(error)
+        fields = {"error": type(error).__name__, "place": place}
         self._log(logging.INFO, "raised", "its function raised %s at %s", **fields)
-        self.traceback = capture_traceback(error, self._arguments, with_message=True)
-        cause = to_cause(error, self._error_codecs.items())
-        parks = not cause.step and classify_error(error) is ErrorKind.CONFIGURATION
-        return FunctionRaised(cause, parks)
+        self.traceback = capture_traceback(error, *self._seen_values, with_message=True)
+        codecs = {**self._error_codecs, "": self._saga.errors}
+        cause = to_cause(error, codecs.items())
+        is_misconfigured = not cause.step and classify_error(error) is ErrorKind.CONFIGURATION
+        is_bug = is_misconfigured or is_undeclared(error, codecs.values())
+        parks = is_misconfigured or (is_bug and self._saga.undeclared_errors == "park")
+        return FunctionRaised(cause, parks, is_bug, place)
 
     def _log(self, level: int, what: str, message: str, **fields: str) -> None:
         log_saga(level, what, self.saga_id, self._run_id, message, **fields)
@@ -281,8 +295,10 @@ class FunctionRunner(DeterministicLoop):
         call_site = copy_context() if self.thread is None else self.thread.context
         context = self._context.capture(key, arguments, call_site)
         command = StepCommand(key, step.name, arguments, step.policy, self.missing_await, context)
+        self._seen_values.append(arguments)
         match await self._issue(key, command):
             case StepResult(value):
+                self._seen_values.append(value)
                 try:
                     return step.result.decode(value)
                 except RecordedByNewerCode as error:
@@ -331,8 +347,10 @@ class FunctionRunner(DeterministicLoop):
 
     def _read_event(self, delivered: EventDelivered, expected: EventType) -> Any:
         if isinstance(delivered.outcome, EventValidated):
+            self._seen_values.append(delivered.outcome.value)
             return expected.codec.decode(delivered.outcome.value)
         value, validated = expected.read(delivered.value, delivered.awaited_schema)
+        self._seen_values.append(validated or delivered.value)
         if validated is not None:
             self.commands.append(RecordCommand(EventValidated(delivered.sent, validated)))
         return value

@@ -11,6 +11,7 @@ text is stored, and using it raises an error that explains this.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -255,7 +256,7 @@ def _find_kind(error: BaseException) -> ErrorKind | None:
 
 
 class DeclaredErrorCodec:
-    """Codec for the exceptions that one step declares in `errors`.
+    """Codec for the exceptions that one step or saga function declares in `errors`.
 
     `get_codecs` returns the codecs of all steps by name, for the cause of a child saga's failure.
     """
@@ -265,14 +266,16 @@ class DeclaredErrorCodec:
         classes: Iterable[type[Exception]],
         step: str,
         get_codecs: Callable[[], Mapping[str, DeclaredErrorCodec]] = dict,
+        *,
+        is_saga: bool = False,
     ) -> None:
-        """Raise `ConfigurationError` for a class that leaves the step's effect unknown."""
+        """Raise `ConfigurationError` for a class that leaves a step's effect unknown."""
         self._get_codecs = get_codecs
         self.classes = tuple(classes)
         for cls in self.classes:
             if not (isinstance(cls, type) and issubclass(cls, Exception)):
                 raise ConfigurationError(f"errors of {step}: {cls!r} is not an exception class")
-            if _is_indefinite(cls):
+            if not is_saga and _is_indefinite(cls):
                 raise ConfigurationError(
                     f"errors of {step}: after {cls.__name__} it is not known whether the step "
                     "happened, perhaps at an earlier attempt. Declare exceptions that say that it "
@@ -353,7 +356,7 @@ def to_cause(
     """Convert a saga function's exception to a compensation cause.
 
     `declaring` holds the names and codecs of the steps that have raised declared errors in this
-    run.
+    run, and the saga function's own codec under an empty name.
     """
     error = _unwrap_group(error)
     if isinstance(error, StepFailed):
@@ -364,6 +367,16 @@ def to_cause(
                 type(error).__name__, safe_str(error), step, declared.encode(error)
             )
     return CompensationCause(type(error).__name__, safe_str(error))
+
+
+def is_undeclared(error: BaseException, codecs: Iterable[DeclaredErrorCodec]) -> bool:
+    """Return whether a saga function's exception, or a member of its group, is probably a bug.
+
+    A step's failure, a timeout and a cancelled task are ordinary ways for a saga to end.
+    """
+    declared = (cls for codec in codecs for cls in codec.classes)
+    expected = (StepFailed, TimeoutError, asyncio.CancelledError, *declared)
+    return BaseExceptionGroup("", [error]).split(expected)[1] is not None
 
 
 def _unwrap_group(error: BaseException) -> BaseException:

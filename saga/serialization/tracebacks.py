@@ -30,13 +30,13 @@ _MEMBER = "\nThe above exception is a member of an exception group below:\n"
 
 
 def capture_traceback(
-    error: BaseException, arguments: bytes, *, with_message: bool = False
+    error: BaseException, *values: bytes, with_message: bool = False
 ) -> CapturedTraceback | None:
     """Format an exception's traceback after those of its causes, as Python does.
 
     Args:
         error: The exception.
-        arguments: The stored arguments of the function that raised it. Their secrets are masked.
+        *values: The stored values that the failed function has seen. Their secrets are masked.
         with_message: Include the last line, with the exception's own class and message.
 
     Returns:
@@ -44,9 +44,10 @@ def capture_traceback(
     """
     with suppress(Exception):  # a diagnostic must not change the outcome of a step
         masker = SecretMasker()
-        masker.learn_stored(arguments)
-        with suppress(ValueError):
-            masker.learn(to_plain(arguments))
+        for value in values:
+            masker.learn_stored(value)
+            with suppress(ValueError):
+                masker.learn(to_plain(value))
         while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
             error = error.exceptions[0]
         lines, site = [], 0

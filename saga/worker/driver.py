@@ -40,6 +40,7 @@ from syncpoint.coordinator.runtime.log_setup import (
 from syncpoint.coordinator.runtime.retry import RetryMode, retry_with_backoff
 
 from ..child_sagas.supervisor import ChildSupervisor
+from ..core.commands import FunctionRaised
 from ..core.events import (
     ActivationCompleted,
     ActivationFailed,
@@ -66,7 +67,15 @@ from ..core.events import (
     StopChild,
     TimerDue,
 )
-from ..core.model import JournalEntry, SagaFinished, StepAbandoned, StepId, WriterToken
+from ..core.model import (
+    JournalEntry,
+    SagaCompensating,
+    SagaFinished,
+    SagaParked,
+    StepAbandoned,
+    StepId,
+    WriterToken,
+)
 from ..core.protocol import SagaStateMachine
 from ..definition.saga import SagaFunction
 from ..journal import codec
@@ -139,6 +148,7 @@ class SagaDriver:
         self._saga = saga
         self._context = context
         self._function: EvictableFunction | None = None
+        self._has_reported_bug = False
         self._events: deque[SagaInput] = deque()
         self._is_posting = False
         self._tasks: set[asyncio.Future[Any]] = set()
@@ -243,11 +253,38 @@ class SagaDriver:
     def post(self, event: SagaInput) -> None:
         """Feed an input to the state machine and start the resulting actions."""
         self._stats.observe(event)
+        if isinstance(event, EntryRecorded) and event.entry.token == self.token:
+            self._report_undeclared_error(event.entry)
         self._events.append(event)
         if not (
             self._is_posting or ACTIVATION_RETRY in self._timers
         ):  # otherwise it is processed later
             self._process_events()
+
+    def _report_undeclared_error(self, entry: JournalEntry) -> None:
+        """Log and count the function's bug when its effect is recorded, so not at every replay."""
+        function = self._function
+        if function is None or not isinstance(raised := function.outcome, FunctionRaised):
+            return
+        kinds = {type(event) for event in entry.events if getattr(event, "step", None) is None}
+        is_recorded = kinds & {SagaParked, SagaCompensating}
+        if raised.is_undeclared and is_recorded and not self._has_reported_bug:
+            self._has_reported_bug = True
+            self._stats.count_undeclared_error()
+            # Messages that the journal encrypts must not appear in plain text here.
+            traceback = None if self._host.engine.payloads.codec is not None else function.traceback
+            log_saga(
+                logging.ERROR,
+                "undeclared",
+                self.saga_id,
+                self.run,
+                "it is %s because %s raised %s, which it does not declare, at %s",
+                traceback.text if traceback else "",
+                action="parked" if SagaParked in kinds else "compensated",
+                function=self._saga.name,
+                error=raised.cause.error,
+                place=raised.place,
+            )
 
     def _process_events(self, deferred: StartFunction | ResumeFunction | None = None) -> None:
         self._is_posting = True

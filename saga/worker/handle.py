@@ -241,12 +241,14 @@ class RunHandle:
         return error
 
     def _rebuild_exception(self, cause: CompensationCause | None) -> Exception | None:
-        """Return the exception that caused compensation, as its own class if a step declares it."""
+        """Return the exception that caused compensation, as its own class if it is declared."""
         if cause is None:
             return None
         step = self._definitions.steps.get(cause.step)
         if step is not None:
             return step.errors.decode(cause.value)
+        if cause.value and not cause.step and self._saga is not None:
+            return self._saga.errors.decode(cause.value)
         if not cause.error:  # a declared error, of a step that this process does not have
             name, _, text = format_declared_error(cause.value).partition(": ")
             return StepFailed(name, text)

@@ -72,6 +72,11 @@ class SagaRecorder:
             for entry in event.entries:
                 self._read_entry(entry)
 
+    def count_undeclared_error(self) -> None:
+        """Count an exception that the saga function does not declare."""
+        counts = self._stats.totals.undeclared
+        counts[self._function] = counts.get(self._function, 0) + 1
+
     def _read_entry(self, entry: JournalEntry) -> None:
         is_own, clock_ms = entry.token == self._token, entry.clock_ms
         if is_own and not self._next_entry:

@@ -5,7 +5,9 @@ Built from the latest poll, without any I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from urllib.parse import urlencode
 
 from ...admin.snapshot import TransactionView, TransactionViewState, format_age
 from ...coordinator import Coordinator
@@ -16,7 +18,7 @@ from ...log.incidents import incident_kind, is_restore
 from ...model import id_time_ms
 from ...participant import PreparedSlotReporter
 from ..monitor.poller import ClusterPoller, PollResult
-from ..monitor.timeseries import quantile
+from ..monitor.timeseries import TimeBucket, quantile
 from .attention import saga_page
 from .members import list_members
 from .saga_overview import FailingSaga, build_saga_overview
@@ -28,6 +30,7 @@ SLOW_LOG_SECONDS = 0.5
 IN_DOUBT_ALERT_SECONDS = 60.0
 MAX_LONGEST_WAITING = 6
 MAX_FAILING_SAGAS = 5
+UNDECLARED_ALERT_MINUTES = 15
 MAX_POLL_AGE_SECONDS = 30.0
 
 
@@ -43,6 +46,7 @@ def build_overview(coordinator: Coordinator, poller: ClusterPoller, obstacle: st
         *_daemon_alerts(stale),
         *_transaction_alerts(poll),
         *_saga_alerts(poll),
+        *_undeclared_error_alerts(poller.history.spans),
         *_participant_alerts(summaries),
         *_log_alerts(log),
     ]
@@ -179,6 +183,18 @@ def _saga_alerts(poll: PollResult) -> Iterator[Alert]:
     if count := len(stuck) - len(failing):
         text = f"{count:,} saga{'s have' if count > 1 else ' has'} work due and no live process"
         yield Alert("no worker", text, "/needs", grave=True)
+
+
+def _undeclared_error_alerts(buckets: Iterable[TimeBucket]) -> Iterator[Alert]:
+    since_ms = now_ms() - UNDECLARED_ALERT_MINUTES * 60_000
+    recent = (Counter(bucket.undeclared_errors) for bucket in buckets if bucket.at_ms >= since_ms)
+    for function, count in sum(recent, Counter[str]()).most_common(MAX_FAILING_SAGAS):
+        text = (
+            f"{function} raised an undeclared exception in {count:,} saga{'s' * (count > 1)} "
+            f"in the last {UNDECLARED_ALERT_MINUTES} minutes"
+        )
+        query = urlencode({"function": function, "ended": "true", "order": "newest"})
+        yield Alert("saga bug", text, f"/sagas?{query}", grave=True)
 
 
 def _participant_alerts(summaries: list[ParticipantSummary]) -> Iterator[Alert]:

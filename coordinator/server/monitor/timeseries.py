@@ -43,6 +43,8 @@ class TimeBucket(msgspec.Struct):
     """The peak number of sagas that were parked, kept failing or had no worker."""
     sampled: bool = False
     """False if the daemon could not read the cluster during this interval."""
+    undeclared_errors: dict[str, int] = {}
+    """The undeclared exceptions of saga functions, by function."""
 
     def quantile(self, fraction: float) -> float | None:
         """Return the latency quantile in seconds, or None if the bucket is empty."""
@@ -101,6 +103,9 @@ def _add_saga_delta(
     bucket.step_failures += failures.total()
     totals.finished = dict(finished + Counter(totals.finished))
     totals.failures = dict(failures + Counter(totals.failures))
+    undeclared = Counter(now.undeclared) - Counter(before.undeclared)
+    bucket.undeclared_errors = dict(undeclared + Counter(bucket.undeclared_errors))
+    totals.undeclared = dict(undeclared + Counter(totals.undeclared))
     counts = zip_longest(totals.durations, now.durations, before.durations, fillvalue=0)
     totals.durations = [total + max(new - old, 0) for total, new, old in counts]
     totals.seconds += max(now.seconds - before.seconds, 0)

@@ -86,6 +86,7 @@ CAUSES = {
     "SyncpointNoSweep": ("sweep_seconds_count", "7x10", "0+1x10"),
     "SyncpointSagaFailing": (f"saga_steps_failing{STEP}", "1x10", "0x8 1 1"),
     "SyncpointSagaParked": ('sagas_unfinished{function="order",state="parked"}', "1x10", "0x10"),
+    "SyncpointSagaBug": ('saga_undeclared_errors_total{function="order"}', "0x8 1 1", "0x10"),
     "SyncpointSagaUnowned": ('sagas_unowned{function="order"}', "1x10", "0x9 1"),
     "SyncpointSagaStepSlow": (f"saga_step_oldest_age_seconds{STEP}", "1500+60x10", "0+60x10"),
     "SyncpointSagaScanStale": ("saga_scan_timestamp_seconds", "0x10", "0+60x10"),
@@ -120,6 +121,14 @@ def test_saga_alert_fires_once_for_all_replicas_and_not_for_waiting_sagas(tmp_pa
     }
     cases = (HEALTHY | failing, ["SyncpointSagaFailing"]), (HEALTHY | waiting, [])
     assert check_alerts(tmp_path, *cases) == ""
+
+
+def test_bug_alert_fires_once_from_a_service_or_a_daemon(tmp_path):
+    service = {'syncpoint_saga_undeclared_errors_total{function="order"}': "_x8 1 1"}
+    daemon = {"syncpoint_cluster_saga_undeclared_errors_total": "0x8 1 1"}
+    cases = [(HEALTHY | each, ["SyncpointSagaBug"]) for each in (service, daemon, service | daemon)]
+    restarted = dict.fromkeys(daemon, "3x5 0x5")
+    assert check_alerts(tmp_path, *cases, (HEALTHY | restarted, [])) == ""
 
 
 def test_prometheus_configurations_are_valid():

@@ -174,6 +174,21 @@ async def test_failing_pivot_is_reported_everywhere_until_it_ends(shop, tmp_path
     assert totals["cluster_saga_duration_seconds_count"] == 1
 
 
+async def test_bug_in_saga_function_reaches_metrics_and_overview(shop):
+    await shop.until_sample('saga_undeclared_errors_total{function="order"}', 0)
+    async with asyncio.timeout(60):  # the daemon counts from the first heartbeat that it reads
+        while len((overview := (await shop.poll())[0])["members"]) < 2:
+            pass
+    await shop.order.with_id("order-1").start("bug")
+    await shop.until_sample('saga_undeclared_errors_total{function="order"}', 1)
+    async with asyncio.timeout(60):
+        while not (alerts := [a for a in overview["alerts"] if a["name"] == "saga bug"]):
+            overview, _ = await shop.poll()
+    assert alerts[0]["text"].startswith("order raised an undeclared exception in 1 saga ")
+    assert "order-1" in (await shop.get(alerts[0]["page"])).text
+    assert parse((await shop.get("/metrics")).text)["cluster_saga_undeclared_errors_total"] == 1
+
+
 async def test_failing_compensation_and_parked_saga_are_listed_by_the_command(shop, tmp_path):
     await shop.order.with_id("order-\x1b[2J").start("declined")
     await shop.order.with_id("order-2").start("bug")

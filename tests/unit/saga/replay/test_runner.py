@@ -98,7 +98,8 @@ def test_undeclared_exception_keeps_name_and_message() -> None:
 
     played = ManualRun(sagas, careless)
     played.failed("book", "ValueError", "no such room")
-    assert played.outcome == FunctionRaised(CompensationCause("ValueError", "no such room"))
+    assert isinstance(played.outcome, FunctionRaised)
+    assert played.outcome.cause == CompensationCause("ValueError", "no such room")
 
 
 def test_declared_error_that_ends_saga_is_decodable() -> None:
