@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterable, Sequence
+from datetime import UTC, datetime
 from typing import Literal
 
 import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import MemberId, SagaStart, TransactionId, id_time_ms
 
@@ -30,6 +32,7 @@ from .core.model import JournalEntry, WriterToken
 from .core.protocol import SagaPhase, SagaStateMachine
 from .core.service import ServiceIdentity
 from .core.state import SagaJournalState
+from .core.timers import TimerTracker, to_timeout_ms
 from .journal import codec, envelopes
 from .journal.export import StoredJournal
 from .replay.context_variables import SagaContext
@@ -40,17 +43,18 @@ from .worker.evictable_function import EvictableFunction
 from .worker.newer_code import explain_newer_step
 from .worker.thread_pool import SagaThreadPool
 
-ProblemKind = Literal["parked", "unclaimed", "fails", "unreadable"]
+ProblemKind = Literal["parked", "unclaimed", "fails", "unreadable", "moved", "expired"]
 
 
 class ReplayProblem(msgspec.Struct, frozen=True):
-    """A saga that the checked code could not continue.
+    """A saga that the checked code could not continue, or would continue at another time.
 
     Attributes:
         saga: The saga's id.
         function: The name of its saga function.
         kind: "parked" if a worker would park it, "unclaimed" if no worker would take it, "fails" if
-            its function raises on replay, or "unreadable" if its journal cannot be decoded.
+            its function raises on replay, "unreadable" if its journal cannot be decoded, "moved" if
+            a pending timer gets another due time, or "expired" if a new timeout would cancel it.
         reason: The explanation.
         already_parked: True if it is parked in the journal already.
     """
@@ -71,7 +75,7 @@ class ReplayReport(msgspec.Struct):
 
     Attributes:
         checked: The number of sagas that were checked, including those with a problem.
-        problems: The sagas that the code could not continue.
+        problems: The sagas that the code could not continue as recorded.
         skipped: The number of unchecked sagas of every other named service.
     """
 
@@ -141,7 +145,7 @@ def _check_journal(services: Sequence[Sagas], journal: StoredJournal, report: Re
     elif reason := _explain_unclaimed(sagas, journal.function, body.service, state):
         verdict = "unclaimed", reason
     else:
-        verdict = _replay(sagas, journal, body, entries, state) or _check_calls(sagas, state)
+        verdict = _replay(sagas, journal, body, entries, state)
     report.checked += 1
     if verdict is not None:
         problem = ReplayProblem(journal.saga, journal.function, *verdict, bool(state.parked))
@@ -193,9 +197,10 @@ def _replay(
     state: SagaJournalState,
 ) -> tuple[ProblemKind, str] | None:
     saga = sagas.functions[journal.function]
-    machine = SagaStateMachine(
-        WriterToken("0" * 16), MemberId("replay-check"), id_time_ms(TransactionId(journal.run))
-    )
+    started_ms = id_time_ms(TransactionId(journal.run))
+    read_ms = now_ms() if journal.exported_ms is None else journal.exported_ms
+    time_ms = max([read_ms, *(entry.clock_ms for entry in entries)])
+    machine = SagaStateMachine(WriterToken("0" * 16), MemberId("replay-check"), started_ms)
     context = SagaContext(sagas.context_variables, saga.name, body.context)
     try:
         context.check(step.started for step in state.steps_to_undo())
@@ -226,7 +231,50 @@ def _replay(
         cause = function.outcome.cause
         if machine.journal_state.cause == cause:
             return "fails", f"the function raises {cause.error or cause.step}: {cause.message}"
-    return None
+    verdict = _check_calls(sagas, state)
+    if verdict or machine.journal_state.cause is not None:
+        return verdict
+    fix = "; use `sagas.version` to keep the previous timers for running sagas"
+    if reason := machine.timers.explain_expired(time_ms):
+        return "expired", reason + fix
+    if state.pivot is None:
+        verdict = _check_deadline(machine.timers, state, saga.timeout, started_ms, time_ms)
+    reason = _explain_moved(machine, state, received_new_event=received_new_event)
+    return verdict or (("moved", reason + fix) if reason else None)
+
+
+def _check_deadline(
+    timers: TimerTracker, state: SagaJournalState, timeout: float | None, start_ms: int, at_ms: int
+) -> tuple[ProblemKind, str] | None:
+    """Compare the saga's timeout with that of its last owner, at the time `at_ms`."""
+    old_ms, new_ms = timers.recorded_timeout_ms, to_timeout_ms(timeout)
+    old, new = ("none" if ms is None else f"{ms / 1000:.10g} s" for ms in (old_ms, new_ms))
+    if state.idle is not None and not state.idle.events:  # nothing can end its sleep earlier
+        at_ms = max(at_ms, timers.earliest_due_ms() or 0)
+    if new_ms is not None and new_ms != old_ms and start_ms + new_ms < at_ms:
+        return "expired", (
+            f"the saga's timeout of {new} ends at {_format_time(start_ms + new_ms)}, so a "
+            "worker would compensate it; raise the timeout, or wait until the saga has ended"
+        )
+    moved = f"the saga's timeout changes from {old} to {new}, counted from its start"
+    return None if old_ms in (None, new_ms) else ("moved", moved)
+
+
+def _explain_moved(
+    machine: SagaStateMachine, state: SagaJournalState, *, received_new_event: bool
+) -> str:
+    """Compare the timers of a replayed function with those that the journal has as pending."""
+    old_ms, new_ms = state.idle.until_ms if state.idle else None, machine.timers.earliest_due_ms()
+    if old_ms is not None and old_ms != new_ms and not received_new_event:
+        new = "is not set at that point" if new_ms is None else f"is due at {_format_time(new_ms)}"
+        return f"its next timer was due at {_format_time(old_ms)}, and now {new}"
+    has_new_wait = machine.journal_state.event_schemas.keys() != state.event_schemas.keys()
+    has_new_step = machine.journal_state.steps.keys() != state.steps.keys()
+    return machine.timers.explain_moved(exceeds_journal=has_new_step or has_new_wait)
+
+
+def _format_time(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms // 1000, UTC).isoformat()
 
 
 def _check_calls(sagas: Sagas, state: SagaJournalState) -> tuple[ProblemKind, str] | None:

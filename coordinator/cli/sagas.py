@@ -179,11 +179,15 @@ def replay(
     config: ConfigFile = None,
     application: Application = None,
     json: Json = False,
+    allow_moved: Annotated[
+        bool, typer.Option("--allow-moved", help="List moved due times, but do not fail on them.")
+    ] = False,
 ) -> int:
     """Check before a deploy that the code of --app can continue all unfinished sagas.
 
-    Lists the sagas that would be parked, would fail, or that no function would take. No step runs,
-    nothing is written, and no participant is contacted.
+    Lists the sagas that would be parked, would fail, that no function would take, or that get a
+    moved due time or an expired timeout. No step runs, nothing is written, and no participant is
+    contacted.
 
     Exits 0, or 4 when it lists a saga.
     """
@@ -195,4 +199,5 @@ def replay(
             "the replay check needs the saga functions: name their coordinator, for example with "
             "--app shop.orders:coordinator"
         )
-    return saga_replay.replay(load_coordinator(config, application), journals, as_json=json)
+    coordinator = load_coordinator(config, application)
+    return saga_replay.replay(coordinator, journals, as_json=json, allow_moved=allow_moved)

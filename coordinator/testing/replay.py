@@ -25,7 +25,7 @@ async def check_replay(
         journals: A file from `syncpoint sagas export`. By default the coordinator's log is read.
 
     Returns:
-        The report. Its `problems` are the sagas that the code could not continue.
+        The report. Its `problems` are the sagas that the code could not continue as recorded.
 
     Raises:
         ConfigurationError: No saga is defined, or the file or the log is missing or invalid.
@@ -54,7 +54,7 @@ async def assert_replays(
     report = await check_replay(coordinator, journals)
     if report.problems:
         lines = "\n- ".join(escape_text(str(problem)) for problem in report.problems)
-        raise AssertionError(f"this code cannot continue these sagas:\n- {lines}")
+        raise AssertionError(f"this code cannot continue these sagas as recorded:\n- {lines}")
     return report
 
 

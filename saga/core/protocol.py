@@ -138,7 +138,7 @@ from .next_action import (
     will_retry,
 )
 from .state import SagaJournalState, StepOperation, StepState
-from .timers import TimerMismatch, TimerTracker
+from .timers import TimerMismatch, TimerTracker, to_timeout_ms
 from .tracebacks import CapturedTraceback, is_same_park
 
 MAX_EVENTS_PER_ENTRY = 12
@@ -244,6 +244,11 @@ class SagaStateMachine:
         return self._next_entry
 
     @property
+    def timers(self) -> TimerTracker:
+        """The saga function's timers, which the replay check compares with the journal."""
+        return self._timers
+
+    @property
     def is_written(self) -> bool:
         """True if everything in `journal_state` is durable."""
         return not self._appending and not self._pending
@@ -278,8 +283,10 @@ class SagaStateMachine:
         self._recorded_count = 1
         if not any(isinstance(recorded, SagaCompensating) for recorded in self._history):
             self.phase = SagaPhase.IN_FUNCTION
-            if self._timeout is not None and not any(map(_is_deadline_cancellation, self._history)):
-                self._deadline_ms = self._time_ms + round(self._timeout * 1000)
+            timeout_ms = to_timeout_ms(self._timeout)
+            self._timers.set_saga_timeout(timeout_ms)
+            if timeout_ms is not None and not any(map(_is_deadline_cancellation, self._history)):
+                self._deadline_ms = self._time_ms + timeout_ms
                 self._timers_to_start[DEADLINE] = self._deadline_ms
             self._emit(StartFunction(self._time_ms))
             return
@@ -472,6 +479,8 @@ class SagaStateMachine:
         if isinstance(expected, VersionChosen) and expected.key == key:
             self._history.popleft()
             number = expected.number
+        elif self._timers.is_turn_recorded:
+            pass  # a new path would restart the pending timers
         elif expected is None and self.phase is SagaPhase.FORWARD:
             number = newest
             self._record(VersionChosen(key, name, number))
@@ -985,7 +994,7 @@ class SagaStateMachine:
 
     def _schedule_work(self) -> None:
         """Emit the actions that are due and not yet in flight."""
-        if self._timers_to_start and self.phase is SagaPhase.FORWARD:
+        if self.phase is SagaPhase.FORWARD:
             self._save_timers()
             for sleep, due_ms in self._timers_to_start.items():
                 self._emit(StartTimer(sleep, due_ms))

@@ -45,6 +45,9 @@ MAX_EARLY_MS = 50
 MAX_EARLY_FRACTION = 0.001
 """Timers follow the monotonic clock, so a firing can be recorded slightly before it is due."""
 
+SAGA_TIMEOUT_TURN = -1
+"""The turn under which the saga's own timeout is recorded, for the replay check."""
+
 
 class TimerMismatch(Exception):
     """The journal's timers do not fit the function. The message is the reason for parking."""
@@ -112,6 +115,24 @@ class TimerTracker:
         """True if the current turn must confirm that the last firing went to the right timer."""
         return self._unconfirmed is not None
 
+    @property
+    def is_turn_recorded(self) -> bool:
+        """True if an earlier execution finished the current turn and then waited for a timer."""
+        evidence = self._evidence(self._turn)
+        return bool(evidence.versions) or evidence.until_ms is not None
+
+    @property
+    def recorded_timeout_ms(self) -> int | None:
+        """The saga's timeout under its last owner. Releases up to 0.3.0 do not record it."""
+        return next((timer.duration_ms for timer in self._evidence(SAGA_TIMEOUT_TURN).timers), None)
+
+    def set_saga_timeout(self, timeout_ms: int | None) -> None:
+        """Have `unsaved` return the saga's timeout, unless the journal has it."""
+        if timeout_ms != self.recorded_timeout_ms:
+            timers = [] if timeout_ms is None else [TimerSpec("timeout", timeout_ms)]
+            self._set[SAGA_TIMEOUT_TURN] = timers
+            self._unsaved.add(SAGA_TIMEOUT_TURN)
+
     def start(self, key: StepId, timer: TimerSpec, time_ms: int) -> int:
         """Register a timer that the function sets at `time_ms`, and return its due time."""
         origin = TimerOrigin(self._turn, timer, self._ranks[timer])
@@ -165,11 +186,32 @@ class TimerTracker:
         if not turns:
             return []
         records = []
-        for turn in sorted(turns & {timer.origin.turn for timer in self.open.values()}):
+        pending = {SAGA_TIMEOUT_TURN, *(timer.origin.turn for timer in self.open.values())}
+        for turn in sorted(turns & pending):
             timers, evidence = self._current(turn), self._evidence(turn)
             if timers != evidence.timers:
                 records.append(TimersSet(turn, timers))
         return records
+
+    def explain_expired(self, time_ms: int) -> str:
+        """Describe an open timeout that the journal lacks and that was due before `time_ms`."""
+        until_ms = self._evidence(self._turn).until_ms
+        for timer in self._unrecorded():
+            is_overdue = timer.due_ms < time_ms and timer.due_ms != until_ms
+            if is_overdue and timer.origin.timer.kind == "timeout":
+                return f"the function sets {_describe([timer.origin.timer])} that has expired"
+        return ""
+
+    def explain_moved(self, *, exceeds_journal: bool) -> str:
+        """Describe pending timers that have a new duration, or now follow a new step or event."""
+        added = {(timer.origin.turn, timer.origin.timer.kind) for timer in self._unrecorded()}
+        for turn, evidence in self._recorded.items():
+            missing = list(Counter(evidence.timers) - Counter(self._current(turn)))
+            is_delayed = exceeds_journal and turn == self._turn
+            if any(is_delayed or (turn, timer.kind) in added for timer in missing):
+                current = _describe(self._current(turn))
+                return f"the journal has {_describe(missing)} where the function sets {current}"
+        return ""
 
     def match(self, firing: TimerFired) -> StepId:
         """Return the key of the open timer to which a recorded firing belongs.
@@ -219,6 +261,11 @@ class TimerTracker:
                         f"the journal has {_describe([old])} where the function sets "
                         f"{_describe([new])}, and the function sets the former earlier"
                     )
+
+    def _unrecorded(self) -> list[OpenTimer]:
+        turns = {timer.origin.turn for timer in self.open.values()}
+        added = {turn: {*self._current(turn)} - {*self._evidence(turn).timers} for turn in turns}
+        return [each for each in self.open.values() if each.origin.timer in added[each.origin.turn]]
 
     def _missing_timers(self, fired: OpenTimer) -> Counter[TimerSpec]:
         """Return the timers that the first version of the code set in this turn, and this lacks."""
@@ -294,6 +341,11 @@ class TimerTracker:
 
     def _evidence(self, turn: int) -> _RecordedTurn:
         return self._recorded.get(turn) or _RecordedTurn()
+
+
+def to_timeout_ms(seconds: float | None) -> int | None:
+    """Convert a saga's timeout to milliseconds that a journal can store."""
+    return None if seconds is None else round(min(seconds * 1000, 2**62))
 
 
 def _read_turns(history: Iterable[JournalEvent]) -> dict[int, _RecordedTurn]:

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import msgspec
 
+from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.journal import Journal
@@ -23,18 +24,20 @@ from .store import ENTRIES_PER_READ
 FORMAT_VERSION = 1
 
 
-class StoredJournal(msgspec.Struct, frozen=True, tag="saga"):
-    """The encoded start record and entries of one saga."""
+class StoredJournal(msgspec.Struct, frozen=True, tag="saga", omit_defaults=True):
+    """The encoded start record and entries of one saga, and the time of their export, if any."""
 
     saga: str
     run: RunId
     function: str
     start: bytes
     entries: list[bytes]
+    exported_ms: int | None = None
 
 
 class _ExportHeader(msgspec.Struct, tag="syncpoint saga journals"):
     version: int
+    exported_ms: int = 0
 
 
 class _ExportTrailer(msgspec.Struct, tag="end"):
@@ -75,7 +78,7 @@ async def write_export(journals: AsyncIterable[StoredJournal], path: Path) -> in
         _check_overwrite(path)
         with tempfile.TemporaryDirectory(dir=path.parent) as directory:
             with tempfile.NamedTemporaryFile(dir=directory, delete=False) as file:
-                file.write(_encode_line(_ExportHeader(FORMAT_VERSION)))
+                file.write(_encode_line(_ExportHeader(FORMAT_VERSION, now_ms())))
                 async for journal in journals:
                     file.write(_encode_line(journal))
                     count += 1
@@ -97,8 +100,8 @@ async def read_export(path: Path) -> AsyncGenerator[StoredJournal, None]:
     count, trailer = 0, None
     try:
         with path.open("rb") as file:
-            version = msgspec.json.decode(file.readline(1024), type=_ExportHeader).version
-            if version != FORMAT_VERSION:
+            header = msgspec.json.decode(file.readline(1024), type=_ExportHeader)
+            if (version := header.version) != FORMAT_VERSION:
                 raise ConfigurationError(f"{path} has export format {version}: upgrade Syncpoint")
             for line in filter(bytes.strip, file):
                 record = decoder.decode(line)
@@ -106,7 +109,7 @@ async def read_export(path: Path) -> AsyncGenerator[StoredJournal, None]:
                     trailer = record
                 else:
                     count += 1
-                    yield record
+                    yield msgspec.structs.replace(record, exported_ms=header.exported_ms)
     except OSError as error:
         raise ConfigurationError(f"cannot read {path}: {error.strerror}; {fix}") from error
     except (msgspec.MsgspecError, UnicodeError) as error:

@@ -23,19 +23,24 @@ def define(parts):
     async def note(text: str) -> None:
         print(text)
 
-    @sagas.saga
+    @sagas.saga(timeout=90 * 86400 if "limited" in parts else None)
     async def trial() -> None:
         for part in parts:
+            if part == "tips" and not await sagas.version("tips"):
+                continue
             await (note(part) if isinstance(part, str) else asyncio.sleep(part))
 
     return coordinator, trial
 
-async def start(parts):
+async def start(parts, entries=2):
     coordinator, trial = define(parts)
     async with coordinator:
         await trial.with_id("t1").start()
-        while (await coordinator.engine().log.find_saga("t1")).entries < 2:
+        while (await coordinator.engine().log.find_saga("t1")).entries < entries:
             await asyncio.sleep(0.01)
+
+async def take_over(parts):
+    await start(parts, entries=4)
 
 async def finish(parts):
     coordinator, trial = define(parts)
@@ -79,3 +84,27 @@ def test_recorded_due_time_of_0_2_0_reveals_an_added_sleep(second, present, prog
 def test_release_replays_timers_of_the_present_code(release, present, program):
     program(present, "start", [0.1, TRIAL, "charge"])
     assert program(release, "finish", [0.1, 0.1, "charge"]) == "charge\n"
+
+
+@pytest.mark.parametrize("release", ["third", long("second")], indirect=True)
+def test_guarded_step_is_skipped_in_a_sleeping_saga_of_release(release, present, program):
+    program(release, "start", ["a", TRIAL])
+    versions = [["a", "tips", TRIAL], ["a", "b", TRIAL], ["a", TRIAL + 1]]
+    assert program(present, "check", versions).split() == ["ok", "moved", "moved"]
+    assert program(present, "finish", ["a", "tips", 0.1, "charge"]) == "charge\n"
+
+
+@pytest.mark.long
+def test_version_that_0_3_0_chose_before_a_pending_sleep_is_kept(third, present, program):
+    program(third, "start", ["a", TRIAL])
+    assert program(third, "take_over", ["a", "tips", TRIAL]) == "tips\n"
+    assert program(present, "check", [["a", "tips", TRIAL], ["a", TRIAL]]).split() == [
+        "ok",
+        "parked",
+    ]
+
+
+@pytest.mark.parametrize("release", [long("first"), long("second"), "third"], indirect=True)
+def test_release_ignores_the_recorded_saga_timeout(release, present, program):
+    program(present, "start", ["limited", TRIAL])
+    assert program(release, "finish", ["limited", 0.1, "charge"]) == "charge\n"

@@ -50,10 +50,13 @@ def export(coordinator: Coordinator, path: Path, *, as_json: bool) -> int:
     return 0
 
 
-def replay(coordinator: Coordinator, export_file: Path | None, *, as_json: bool) -> int:
+def replay(
+    coordinator: Coordinator, export_file: Path | None, *, as_json: bool, allow_moved: bool = False
+) -> int:
     """Run the check, print its report, and return the exit code."""
     report = asyncio.run(check(coordinator, export_file))
-    code = EXIT_PROBLEMS if report.problems else 0
+    is_accepted = all(allow_moved and problem.kind == "moved" for problem in report.problems)
+    code = 0 if is_accepted else EXIT_PROBLEMS
     if as_json:
         print_json({**msgspec.to_builtins(report), "exit_code": code})
         return code

@@ -8,6 +8,7 @@ from contextlib import suppress
 import pytest
 
 from syncpoint.saga.core.model import SagaState
+from syncpoint.testing import assert_replays
 from tests.support.saga.deploys import DAY, Deploys, script
 from tests.support.virtual_time import virtual_clock
 
@@ -127,6 +128,60 @@ async def test_version_keeps_a_removed_sleep_for_running_sagas():
     await deploys.run(script(5, TRIAL), DAY)
     assert not (await deploys.run(script(former_delay, TRIAL), DAY)).parked
     assert deploys.calls == []
+
+
+async def guarded_step(deploy):
+    if await deploy.sagas.version("tips") >= 1:
+        await deploy.note("tips")
+
+
+def in_task(*parts):
+    """Return a script part that runs `parts` in a task, beside another that ends earlier."""
+
+    async def task(deploy):
+        for part in parts:
+            await (asyncio.sleep(part) if isinstance(part, int) else part(deploy))
+
+    return lambda deploy: asyncio.gather(asyncio.sleep(TRIAL // 2), task(deploy))
+
+
+async def unanswered_event(deploy):
+    with suppress(TimeoutError):
+        await deploy.event("coupon", timeout=TRIAL)
+
+
+GUARDED = {
+    "sleep": lambda *added: ("a", *added, TRIAL),
+    "first sleep": lambda *added: (*added, TRIAL),
+    "timeout": lambda *added: (*added, limited(TRIAL, 2 * TRIAL)),
+    "event timeout": lambda *added: (*added, unanswered_event),
+    "task": lambda *added: (in_task(*added, TRIAL),),
+    "task after a step": lambda *added: (in_task(lambda d: d.note("a"), *added, TRIAL),),
+}
+
+
+@pytest.mark.parametrize("wait", GUARDED)
+async def test_guarded_step_keeps_the_due_time_of_a_pending_timer(wait):
+    old, new = script(*GUARDED[wait]()), script(*GUARDED[wait](guarded_step))
+    deploys = Deploys()
+    await deploys.run(old, DAY)
+    await assert_replays(deploys.define(new).coordinator)
+    for body in (new, old, new):
+        assert not (await deploys.run(body, DAY)).parked
+    async with deploys.running(new) as deploy:
+        await deploy.advance(TRIAL - 4 * DAY - 3600)
+        assert "charge" not in deploys.calls
+        await deploy.advance(7200)
+        assert (await deploy.course()).state is SagaState.COMPLETED
+    assert "tips" not in deploys.calls
+
+
+@pytest.mark.parametrize("days", [2, 3])
+async def test_guarded_step_after_a_pending_sleep_runs(days):
+    deploys = Deploys()
+    await deploys.run(script(2 * DAY, TRIAL), DAY)
+    await deploys.run(script(days * DAY, guarded_step, TRIAL), 3 * DAY)
+    assert deploys.calls == ["tips"]
 
 
 @pytest.mark.parametrize(("has_passed", "expected"), [(True, "0"), (False, "2")])

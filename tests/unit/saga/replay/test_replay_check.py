@@ -13,6 +13,7 @@ from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.cli.commands.saga_replay import read_log
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.saga.journal.export import write_export
 from syncpoint.testing import assert_replays, assert_replays_blocking, check_replay
 from tests.support.saga.deploys import DAY, Deploys, script
 from tests.support.virtual_time import virtual_clock
@@ -52,7 +53,7 @@ async def test_check_gives_the_reason_for_which_a_worker_parks(deploys, new):
 async def test_check_runs_no_step_and_writes_nothing(deploys):
     coordinator = deploys.define(script("a", 5)).coordinator  # a worker would charge now
     before = [journal async for journal in read_log(coordinator)]
-    assert (await assert_replays(coordinator)).checked == 1
+    assert (await check_replay(coordinator)).checked == 1
     assert [journal async for journal in read_log(coordinator)] == before
     assert deploys.calls == ["a"]
 
@@ -68,6 +69,107 @@ async def test_check_accepts_an_exception_after_an_undelivered_event():
     await deploys.run(body)
     await deploys.send("rejected", after=1)
     await assert_replays(deploys.define(body).coordinator)
+
+
+def approval(timeout=None):
+    return lambda deploy: deploy.event("approved", timeout=timeout)
+
+
+def beside_a_sleep(*parts):
+    return lambda deploy: asyncio.gather(asyncio.sleep(2 * DAY), script(*parts)(deploy))
+
+
+async def kinds(deploys, body, journals=None, **options):
+    report = await check_replay(deploys.define(body, **options).coordinator, journals)
+    return [problem.kind for problem in report.problems]
+
+
+MOVED = {
+    "sleep shortened": ((30 * DAY,), (20 * DAY,)),
+    "sleep lengthened": ((30 * DAY,), (40 * DAY,)),
+    "sleep removed": ((30 * DAY,), ()),
+    "step added": ((30 * DAY,), ("a", 30 * DAY)),
+    "sleep added": ((30 * DAY,), (2 * DAY, 30 * DAY)),
+    "event timeout changed": ((approval(9 * DAY),), (approval(8 * DAY),)),
+    "event timeout removed": ((approval(9 * DAY),), (approval(),)),
+    "later sleep changed": ((beside_a_sleep(9 * DAY),), (beside_a_sleep(8 * DAY),)),
+    "step added before a later sleep": (
+        (beside_a_sleep(9 * DAY),),
+        (beside_a_sleep("a", 9 * DAY),),
+    ),
+}
+
+
+@pytest.mark.parametrize("change", MOVED)
+async def test_check_reports_a_moved_due_time_until_it_is_deployed(change):
+    old, new = (script(*parts) for parts in MOVED[change])
+    deploys = Deploys()
+    await deploys.run(old, DAY)
+    assert await kinds(deploys, old) == []
+    assert await kinds(deploys, new) == ["moved"]
+    await deploys.run(new)
+    assert await kinds(deploys, new) == []
+
+
+async def test_check_accepts_a_changed_sleep_that_has_ended(deploys):
+    assert await kinds(deploys, script("a", 2, 30 * DAY)) == []
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        (None, 60, ["expired"]),
+        (9 * DAY, 60, ["expired"]),
+        (9 * DAY, 8 * DAY, ["moved"]),
+        (9 * DAY, None, ["moved"]),
+        (9 * DAY, 9 * DAY, []),
+        (None, 9 * DAY, []),
+    ],
+)
+async def test_check_reports_a_changed_saga_timeout(old, new, expected):
+    body = script(DAY - 1, approval())
+    deploys = Deploys()
+    await deploys.run(body, DAY, timeout=old)
+    assert await kinds(deploys, body, timeout=new) == expected
+    state = await deploys.run(body, timeout=new)
+    assert (state.cause is not None) == (expected == ["expired"])
+    assert await kinds(deploys, body, timeout=new) == []
+
+
+async def test_check_reports_a_new_saga_timeout_that_ends_before_the_sleep(deploys):
+    assert await kinds(deploys, OLD, timeout=9 * DAY) == ["expired"]
+    assert await kinds(deploys, OLD, timeout=31 * DAY) == []
+
+
+async def test_check_accepts_an_expired_saga_timeout_past_the_pivot():
+    body = script(lambda deploy: deploy.charge(), DAY - 1, approval())
+    deploys = Deploys()
+    await deploys.run(body, DAY)
+    assert await kinds(deploys, body, timeout=60) == []
+
+
+async def test_check_reports_an_added_timeout_that_has_expired():
+    body = script(DAY - 1, approval())
+    deploys = Deploys()
+    await deploys.run(body, DAY)
+    assert await kinds(deploys, lambda d: asyncio.wait_for(body(d), 60)) == ["expired"]
+    assert await kinds(deploys, lambda d: asyncio.wait_for(body(d), 9 * DAY)) == []
+
+
+async def test_check_judges_an_export_at_the_time_of_the_export(tmp_path):
+    body, path = script(approval()), tmp_path / "sagas.jsonl"
+    deploys = Deploys()
+    await deploys.run(body)
+    await write_export(read_log(deploys.define(body).coordinator), path)
+    header, rest = path.read_text().split("\n", 1)
+    assert await kinds(deploys, body, path, timeout=DAY) == []
+    later = json.loads(header)
+    later["exported_ms"] += 2 * DAY * 1000
+    path.write_text(f"{json.dumps(later)}\n{rest}")
+    assert await kinds(deploys, body, path, timeout=DAY) == ["expired"]
+    del later["exported_ms"]  # as written by 0.3.0
+    path.write_text(f"{json.dumps(later)}\n{rest}")
+    assert await kinds(deploys, body, path, timeout=DAY) == []
 
 
 async def test_check_reports_a_missing_function_or_step(deploys):
@@ -98,6 +200,7 @@ APPLICATION = """
 from tests.support.saga.deploys import DAY, Deploys, script
 same = Deploys("sqlite:///log.db").define(script("a", 5, 30 * DAY)).coordinator
 changed = Deploys("sqlite:///log.db").define(script("a", 30 * DAY)).coordinator
+shorter = Deploys("sqlite:///log.db").define(script("a", 5, 20 * DAY)).coordinator
 offline = Deploys("sqlite:///absent.db").define(script("a", 30 * DAY)).coordinator
 """
 
@@ -129,6 +232,14 @@ def test_replay_command_checks_the_log_and_its_export(command, tmp_path):
     assert stat.S_IMODE((tmp_path / "sagas.jsonl").stat().st_mode) == 0o600
     assert command("replay --json --journals sagas.jsonl", "offline") == (4, output)
     assert not (tmp_path / "absent.db").exists()
+
+
+def test_replay_command_lists_moved_due_times_and_can_allow_them(command):
+    code, output = command("replay", "shorter")
+    assert code == 4 and "t1 (trial): moved: its next timer was due at 20" in output
+    code, output = command("replay --json --allow-moved", "shorter")
+    assert (code, json.loads(output)["problems"][0]["kind"]) == (0, "moved")
+    assert command("replay --allow-moved", "changed")[0] == 4
 
 
 def test_replay_command_rejects_damaged_exports(command, tmp_path):
