@@ -1,4 +1,4 @@
-"""Release 0.2.0 and the present code finish each other's parent and child sagas."""
+"""Earlier releases and the present code finish each other's parent and child sagas."""
 
 from __future__ import annotations
 
@@ -54,3 +54,65 @@ def test_0_2_0_finishes_linked_parent_and_child(second, present, tmp_path):
 def test_child_that_0_2_0_started_is_cancelled_after_its_step_ran_again(second, present, tmp_path):
     run(second, "-c", PROGRAM, "crash", cwd=tmp_path)
     assert run(present, "-c", PROGRAM, "cancel", cwd=tmp_path) == "COMPENSATED COMPENSATED\n"
+
+
+ROUNDING = """
+import asyncio, decimal, os, sys
+from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError
+from syncpoint.testing import QUICK
+
+decimal.getcontext().rounding = sys.argv[2]
+coordinator = Coordinator("sqlite:///log.db", cluster="shop", settings=QUICK)
+sagas = Sagas(coordinator, service="shop")
+
+@sagas.saga
+async def shipping() -> None:
+    raise ValueError("no carrier")
+
+@sagas.step(harmless=True, errors=(SagaCompensated,))
+async def ship(amount: decimal.Decimal) -> None:
+    await shipping.with_id(sagas.idempotency_key())()
+
+@sagas.step(harmless=True)
+async def charge() -> None:
+    if sys.argv[1] == "crash":
+        os._exit(0)
+
+@sagas.saga
+async def order() -> str:
+    amount = decimal.Decimal("0.125").quantize(decimal.Decimal("0.01"))
+    try:
+        await ship(amount)
+    except SagaCompensated as error:
+        await charge()
+        return f"{amount} {error.__cause__}"
+
+async def main():
+    async with coordinator:
+        try:
+            print(await order.with_id("order")())
+        except TransactionError as error:
+            print(error)
+
+asyncio.run(main())
+"""
+
+
+def test_parent_that_0_3_0_started_replays_with_its_rounding(third, present, tmp_path):
+    run(third, "-c", ROUNDING, "crash", "ROUND_HALF_UP", cwd=tmp_path)
+    assert run(present, "-c", ROUNDING, "finish", "ROUND_HALF_UP", cwd=tmp_path) == "0.12 None\n"
+
+
+@pytest.mark.long
+def test_0_3_0_ignores_the_recorded_cause_of_a_child(third, present, tmp_path):
+    run(present, "-c", ROUNDING, "crash", "ROUND_HALF_EVEN", cwd=tmp_path)
+    assert run(third, "-c", ROUNDING, "finish", "ROUND_HALF_EVEN", cwd=tmp_path) == "0.12 None\n"
+
+
+@pytest.mark.long
+def test_0_3_0_leaves_a_parent_with_a_recorded_decimal_context(third, present, tmp_path):
+    run(present, "-c", ROUNDING, "crash", "ROUND_HALF_UP", cwd=tmp_path)
+    refusal = run(third, "-c", ROUNDING, "finish", "ROUND_HALF_UP", cwd=tmp_path)
+    assert "cannot continue in this process" in refusal
+    result = run(present, "-c", ROUNDING, "finish", "ROUND_HALF_EVEN", cwd=tmp_path)
+    assert result == "0.13 ValueError: no carrier\n"
