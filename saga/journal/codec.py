@@ -173,6 +173,10 @@ def frame(value: msgspec.Struct, location: str, version: int = FORMAT_VERSION) -
     return data
 
 
+class JournalUnreadable(ValueError):
+    """A journal is damaged, or a newer version of Syncpoint wrote it."""
+
+
 def unframe(
     data: bytes, decoder: msgspec.msgpack.Decoder[_T], location: str, newest: int = FORMAT_VERSION
 ) -> _T:
@@ -181,17 +185,17 @@ def unframe(
         raise PayloadCodecError(f"{location} {NOT_DECODED}")
     if not data or not FORMAT_VERSION <= data[0] <= newest:
         actual = f"format {data[0]}" if data else "no bytes"
-        raise ValueError(
+        raise JournalUnreadable(
             f"{location} has {actual}, and this version of Syncpoint reads format {newest}: it "
             "is damaged, or a newer version wrote it"
         )
     body = memoryview(data)[1 + _CHECKSUM_BYTES :]
     if data[1 : 1 + _CHECKSUM_BYTES] != _checksum(body, location):
-        raise ValueError(f"{location} is damaged: its checksum is wrong")
+        raise JournalUnreadable(f"{location} is damaged: its checksum is wrong")
     try:
         return decoder.decode(body)
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise ValueError(
+        raise JournalUnreadable(
             f"{location} cannot be read here ({error}): a newer version of Syncpoint wrote it, so "
             "let a process of that version continue the saga"
         ) from error

@@ -96,6 +96,8 @@ _T = TypeVar("_T")
 ACTIVATION_RETRY = StepId("held")
 """Timer key for retrying an activation after a resource shortage. Inputs queue meanwhile."""
 
+PARKED_REASON = "it is parked, and its journal says why"
+
 
 class DriverHost(Protocol):
     """The part of `SagaEngine` that a driver uses."""
@@ -337,7 +339,7 @@ class SagaDriver:
                 self._host.on_saga_finished(self.run, done)
                 self.drop()
             case ReleaseSaga(parked):
-                self.drop("it is parked, and its journal says why" if parked else "")
+                self.drop(PARKED_REASON if parked else "")
 
     def _cancel_call(self, call: CallStep, task: asyncio.Task[None], *, force: bool) -> None:
         self._host.executor.stop(task, force=force)

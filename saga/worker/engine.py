@@ -40,7 +40,7 @@ from syncpoint.coordinator.runtime.log_setup import (
 from syncpoint.coordinator.runtime.tasks import stop_tasks
 from syncpoint.coordinator.runtime.timers import wait_with_timeout
 
-from ..core.model import JournalEntry, SagaFinished
+from ..core.model import JournalEntry, SagaFinished, SagaParked
 from ..core.service import ServiceIdentity, ServiceResolver
 from ..core.state import SagaJournalState
 from ..definition.registry import SagaRegistry
@@ -52,7 +52,7 @@ from ..journal.store import read_entries, read_outline
 from ..log_records import log_saga
 from ..replay.context_variables import ContextVariables, SagaContext
 from .clock import WorkerClock
-from .driver import SagaDriver
+from .driver import PARKED_REASON, SagaDriver
 from .executor import StepExecutor, logger
 from .locks import release_ended_saga_locks
 from .newer_code import explain_newer_step, release_ownership
@@ -236,6 +236,7 @@ class SagaEngine:
         driver = self.drivers[run] = SagaDriver(self, saga_run.start, saga, context)
         self._inactivity.pop(run, None)
         self._undecoded.discard(run)
+        self._blocked.pop(run, None)
         driver.open(body.arguments, entries)
 
     def drive_when_started(self, saga: str) -> None:
@@ -491,7 +492,12 @@ class SagaEngine:
         """Drive a saga, unless it needs a step or a value that this process does not define."""
         steps = {step.started.name for step in state.steps_to_undo()}
         missing = steps - self._definitions.steps.keys()
-        if missing:
+        last = entries[-1].events[-1:] if entries else ()
+        was_parked_here = self._blocked.get(saga_run.start.run, (0, ""))[1] == PARKED_REASON
+        if was_parked_here and state.parked and any(isinstance(e, SagaParked) for e in last):
+            # Two workers would otherwise take turns calling the step that parks it.
+            self._blocked[saga_run.start.run] = len(entries), PARKED_REASON
+        elif missing:
             reason = f"this process has no step {', '.join(sorted(missing))}"
             self._mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
         elif reason := explain_newer_step(state, self._definitions.steps):

@@ -87,9 +87,9 @@ async def test_version_arguments_are_validated(shop: Shop, name: Any, newest: An
         return await shop.sagas.version(name, newest)
 
     handle = await order.start()
-    with pytest.raises(SagaCompensated, match="a whole number from 1 on"):
+    with pytest.raises(TransactionError, match=r"parked, .* a whole number from 1 on"):
         await handle.result()
-    assert await handle.status() is SagaState.COMPENSATED
+    assert await handle.status() is SagaState.RUNNING
 
 
 async def test_infinite_sleep_is_allowed(shop: Shop) -> None:
@@ -143,7 +143,9 @@ async def test_step_of_another_registry_is_rejected(shop: Shop) -> None:
     async def order(name: str) -> None:
         await weigh(name)
 
-    with pytest.raises(SagaCompensated, match=r"step weigh was defined with another Sagas object"):
+    with pytest.raises(
+        TransactionError, match=r"parked, .*step weigh was defined with another Sagas object"
+    ):
         await order("ada")
 
 
@@ -171,5 +173,5 @@ async def test_participant_use_outside_step_is_rejected(shop: Shop) -> None:
     async def peek(name: str) -> None:
         await shop.stock.get(name)
 
-    with pytest.raises(SagaCompensated, match=r"outside of a step.* Call it in a step"):
+    with pytest.raises(TransactionError, match=r"parked, .*outside of a step.* Call it in a step"):
         await peek("ada")

@@ -148,21 +148,21 @@ async def test_unawaited_call_prevents_pivot(orders: Orders) -> None:
         ship(order)
 
     for saga in (step, helper, sleep, version, swallows, at_the_end, keeps):
-        with pytest.raises(SagaCompensated, match=r"\(\) was called.* without `await`"):
+        with pytest.raises(TransactionError, match=r"parked, .*\(\) was called.* without `await`"):
             await saga("o1")
     kept.pop().close()
-    with pytest.raises(SagaCompensated, match="without `await`"):
+    with pytest.raises(TransactionError, match=r"parked, .* without `await`"):
         await asyncio.to_thread(ordinary, "o1")
     assert orders.did == []
 
     @sagas.saga
-    async def undoes(order: str) -> None:
+    async def twice(order: str) -> None:
         await charge(order)
         charge(order)
 
-    with pytest.raises(SagaCompensated, match=r"charge\(\) was called in undoes\(\), .*\.py:"):
-        await undoes("o1")
-    assert orders.did == ["charge", "refund"]
+    with pytest.raises(TransactionError, match=r"charge\(\) was called in twice\(\), .*\.py:"):
+        await twice("o1")
+    assert orders.did == ["charge"]
 
 
 async def test_unawaited_call_after_pivot_parks_saga(orders: Orders) -> None:
@@ -182,7 +182,7 @@ async def test_unawaited_call_after_pivot_parks_saga(orders: Orders) -> None:
 @pytest.mark.parametrize(
     ("held", "told", "did"),
     [
-        ("charge", "compensated: .* without `await`", ["charge", "refund"]),
+        ("charge", "parked, the saga function .* without `await`", ["charge"]),
         ("ship", "parked, past the pivot .* without `await`", ["ship"]),
     ],
 )

@@ -178,9 +178,11 @@ async def test_send_is_restricted_in_steps_transactions_and_saga_functions(offic
         await tell(saga, key)
 
     await office.collect.with_id("many").start(1)
-    with pytest.raises(SagaCompensated, match=r"may run again .* key=sagas.idempotency_key"):
+    with pytest.raises(
+        TransactionError, match=r"parked, .*may run again .* key=sagas.idempotency_key"
+    ):
         await forward("many", None)
-    with pytest.raises(SagaCompensated, match="send it in a step"):
+    with pytest.raises(TransactionError, match=r"parked, .*send it in a step"):
         await forward("many", None, True)
     async with office.coordinator.transaction():
         with pytest.raises(ConfigurationError, match="inside a transaction"):

@@ -48,7 +48,9 @@ async def test_saga_started_in_step_requires_id(shop: Shop) -> None:
         return await (order(name) if by_id else order_at_once(name))
 
     assert await shopping("ada", True) == "receipt for 1.5 kg"
-    with pytest.raises(SagaCompensated, match=r"order_at_once\(\), which may run again .* an id"):
+    with pytest.raises(
+        TransactionError, match=r"parked, .*order_at_once\(\), which may run again .* an id"
+    ):
         await shopping("bob", False)
     assert shop.did == ["reserve", "charge", "ship"]
 
@@ -71,7 +73,7 @@ async def test_step_may_declare_saga_compensated(shop: Shop) -> None:
     assert (await shopping("ada")).endswith("was compensated: SoldOut: no seats")
 
 
-async def test_step_limit_ends_endless_saga(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_step_limit_parks_endless_saga(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(next_action, "MAX_STEPS", 5)
 
     @shop.sagas.step(harmless=True)
@@ -83,7 +85,7 @@ async def test_step_limit_ends_endless_saga(shop: Shop, monkeypatch: pytest.Monk
         while True:
             await look(name)
 
-    with pytest.raises(SagaCompensated, match=r"look would exceed the limit of 5 steps"):
+    with pytest.raises(TransactionError, match=r"parked, .*look would exceed the limit of 5 steps"):
         await watch("ada")
     assert shop.did == ["look"] * 5
 

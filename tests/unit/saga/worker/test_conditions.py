@@ -1,0 +1,264 @@
+"""Conditions of the worker and configuration errors never compensate a saga."""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import builtins
+from pathlib import Path
+
+import msgspec
+import pytest
+
+import syncpoint
+from syncpoint import (
+    ConfigurationError,
+    Coordinator,
+    IdempotencyKeyConflict,
+    LogUnavailable,
+    PayloadCodecError,
+    SagaCompensated,
+    Sagas,
+    SagaState,
+    TransactionError,
+    Unknown,
+)
+from syncpoint.saga.core import interventions
+from syncpoint.saga.journal import codec
+from syncpoint.saga.journal.store import intervene
+from syncpoint.saga.serialization.exceptions import ERROR_KINDS, ErrorKind, classify_error
+from syncpoint.testing import QUICK
+from tests.support.saga.ordering import Order, Shop
+from tests.support.virtual_time import virtual_clock
+from tests.support.waiting import until
+
+pytestmark = virtual_clock
+
+INTERNAL = {
+    *("InvalidReason", "InvalidResult", "ResolveRejected", "UnreadableSaga", "HTTPProblem"),
+    *("_AccessRevoked", "LRAOwnershipLost", "LRARequestError", "PermanentFailure", "QueryFailed"),
+    *("OperationAlreadyFinished", "AlreadyApplied", "_ForceRollback", "RetryAbandoned"),
+    *("HorizonPassed", "RevisionUnavailable", "EtcdError", "_GuardFailed", "TransactionConflict"),
+    *("ReadFailed", "_AddressError", "UnsupportedClass", "CodecError", "UnknownToThisCode"),
+    *("CallRejected", "InvalidMessage", "BrokerConnectionLost", "UnsupportedApiVersion"),
+    *("_RowRejected", "ExchangeTimeout", "_ConnectStopped", "BeginUnconfirmed", "_Mismatch"),
+    *("_Intercepted", "BranchRejected", "TimerMismatch"),
+    *("Crashed", "AnswerLost", "RetryLimitExceeded", "_EndOfTest"),
+}
+"""Exceptions that Syncpoint translates or handles itself, or raises only in its tools."""
+
+
+def find_exception_classes() -> set[str]:
+    """Read the source, which also covers the modules whose optional dependency is missing."""
+    root = Path(syncpoint.__file__).parent
+    bases: dict[str, set[str]] = {}
+    for package in ("coordinator", "participants", "saga"):
+        for path in (root / package).resolve().rglob("*.py"):
+            for line in path.read_text().splitlines():
+                if line.lstrip().startswith("class ") and line.endswith("):"):
+                    node = ast.parse(f"{line.strip()} ...").body[0]
+                    names = {ast.unparse(base).rpartition(".")[2] for base in node.bases}
+                    bases.setdefault(node.name, set()).update(names)
+
+    def is_exception(name: str) -> bool:
+        if name in bases:
+            return any(map(is_exception, bases[name] - {name}))
+        builtin = getattr(builtins, name, None)
+        is_builtin = isinstance(builtin, type) and issubclass(builtin, BaseException)
+        return is_builtin or name.endswith(("Error", "Exception"))
+
+    return set(filter(is_exception, bases))
+
+
+def test_every_exception_class_is_classified() -> None:
+    classified = [name for names in (*ERROR_KINDS.values(), INTERNAL) for name in names]
+    assert len(classified) == len(set(classified))
+    assert set(classified) == find_exception_classes(), (
+        "add a new exception to ERROR_KINDS, or to INTERNAL if no step or saga function can see it"
+    )
+
+
+def caused(error: Exception, cause: Exception) -> Exception:
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        (type("ConfigurationError", (Exception,), {})(), ErrorKind.RESULT),
+        (IdempotencyKeyConflict("used"), ErrorKind.RESULT),
+        (caused(RuntimeError(), LogUnavailable()), ErrorKind.CONDITION),
+        (caused(RuntimeError(), ConfigurationError()), ErrorKind.RESULT),
+        (caused(SagaCompensated("child", ""), LogUnavailable()), ErrorKind.RESULT),
+        (caused(circular := RuntimeError(), circular), ErrorKind.RESULT),
+        (ExceptionGroup("", [LogUnavailable(), PayloadCodecError()]), ErrorKind.CONDITION),
+        (ExceptionGroup("", [LogUnavailable(), ConfigurationError()]), ErrorKind.CONFIGURATION),
+        (ExceptionGroup("", [LogUnavailable(), KeyError()]), ErrorKind.RESULT),
+    ],
+)
+def test_classification_follows_causes_and_groups(error: Exception, kind: ErrorKind) -> None:
+    assert classify_error(error) is kind
+
+
+async def use_closed_coordinator() -> None:
+    async with Coordinator("memory:", cluster="other").transaction():
+        pass
+
+
+async def read_newer_journal() -> None:
+    codec.decode_entry(b"\xfe", run="run", number=0)
+
+
+async def miss_key() -> None:
+    raise PayloadCodecError("no key")
+
+
+@pytest.mark.parametrize("condition", [use_closed_coordinator, read_newer_journal, miss_key])
+async def test_condition_uses_no_attempt_and_is_not_a_declared_error(condition) -> None:
+    shop, conditions = Shop(), [condition] * 2
+
+    @shop.sagas.step(harmless=True, attempts=1, errors=(ValueError,))
+    async def work() -> None:
+        if conditions:
+            await conditions.pop()()
+
+    @shop.sagas.saga
+    async def job() -> None:
+        await work()
+
+    async with shop.coordinator:
+        await job()
+    assert not conditions
+
+
+class Parcel(msgspec.Struct):
+    name: str
+
+
+class InsuredParcel(msgspec.Struct):
+    name: str
+    value: int = 0
+
+
+class Release:
+    """One release of a service whose parent and child sagas belong to two `Sagas` objects."""
+
+    def __init__(self, log: str, *, is_broken: bool = False, parcel: object = Parcel("box")):
+        self.coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+        self.shipments = shipments = Sagas(self.coordinator, service="shop")
+        self.orders = orders = Sagas(self.coordinator, service="shop")
+        self.calls: list[str] = []
+
+        async def pack():
+            self.calls.append("pack")
+            return parcel
+
+        pack.__annotations__["return"] = type(parcel)
+        pack = shipments.step(harmless=True)(pack)
+
+        @shipments.saga
+        async def shipping() -> None:
+            if is_broken:
+                await shipments.event("weighed")
+            await pack()
+            await shipments.event("collected")
+
+        @orders.step
+        async def ship() -> None:
+            self.calls.append("ship")
+            try:
+                await shipping.with_id("child")()
+            except TransactionError as error:  # the step must not even see the condition
+                raise RuntimeError(str(error)) from None
+
+        @ship.compensation
+        async def recall(_: Unknown | None) -> None:
+            self.calls.append("recall")
+
+        @orders.saga
+        async def order() -> None:
+            await ship()
+
+        self.order = order.with_id("parent")
+
+    async def start(self) -> None:
+        await self.order.start()
+        await until(lambda: "pack" in self.calls)
+        await asyncio.sleep(1)
+
+    async def finish(self) -> None:
+        await self.shipments.send("child", "collected")
+        await self.orders.handle("parent").result()
+        assert "recall" not in self.calls
+
+
+async def test_clean_shutdown_of_two_sagas_objects_leaves_parent_running() -> None:
+    release = Release("memory:two-objects")
+    async with release.coordinator:
+        await release.start()
+    assert release.shipments.running is None and release.orders.running is None
+    async with release.coordinator:
+        await release.finish()
+
+
+@pytest.mark.parametrize(
+    ("name", "good", "other"),
+    [
+        ("parked", {}, {"is_broken": True}),
+        ("older", {"parcel": InsuredParcel("box", 5)}, {}),
+    ],
+)
+async def test_parent_waits_for_child_that_cannot_continue_here(name, good, other) -> None:
+    first, second, third = (Release(f"memory:{name}-child", **kw) for kw in (good, other, good))
+    async with first.coordinator:
+        await first.start()
+    async with second.coordinator:
+        with pytest.raises(TransactionError, match="cannot continue in this process"):
+            await second.shipments.handle("child").result()
+        await until(lambda: second.calls)
+        await asyncio.sleep(5)
+        assert await second.orders.handle("parent").status() is SagaState.RUNNING
+    assert second.calls == ["ship"]
+    async with third.coordinator:
+        await third.finish()
+
+
+async def test_configuration_error_in_step_parks_until_resumed() -> None:
+    shops = Shop("memory:misconfigured"), Shop("memory:misconfigured")
+    for shop in shops:
+        shop.failing["reserve"] = ConfigurationError("no such queue")
+    async with shops[0].coordinator, shops[1].coordinator:
+        with pytest.raises(TransactionError, match="parked, reserve raised ConfigurationError: no"):
+            await shops[0].place_order.with_id("order")(Order("ada"))
+        await asyncio.sleep(5)
+        assert [shop.did for shop in shops] == [["reserve"], ["reserve"]], "each tries it once"
+        for shop in shops:
+            shop.failing.clear()
+        engine = shops[0].sagas.engine()
+        await intervene(
+            engine.journal,
+            "order",
+            lambda state: interventions.resume(state, "ada", "fixed"),
+            engine.clock.now_ms,
+        )
+        assert await shops[0].sagas.handle("order").result() == "receipt for 1.5 kg"
+
+
+async def test_configuration_error_in_function_parks_until_fixed_deploy() -> None:
+    def deploy(version: int):
+        shop = Shop("memory:fixed-deploy")
+
+        @shop.sagas.saga
+        async def job() -> int:
+            return await shop.sagas.version("gift", version)
+
+        return shop.coordinator, job.with_id("job")
+
+    coordinator, job = deploy(0)
+    async with coordinator:
+        with pytest.raises(TransactionError, match="parked, the saga function raised Conf"):
+            await job()
+    coordinator, job = deploy(1)
+    async with coordinator:
+        assert await job() == 1
