@@ -26,7 +26,8 @@ class Handle(Protocol[T]):
             SagaCompensated: The saga failed and all its steps were undone.
             CompensationFailed: A step could not be undone.
             TransactionError: The saga cannot continue in this process, usually because it is parked
-                and needs an operator. The result can be requested again later.
+                and needs an operator. The result can be requested again later. A step keeps
+                waiting instead.
         """
 
     async def status(self) -> SagaState:

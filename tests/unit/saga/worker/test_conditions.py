@@ -42,7 +42,8 @@ INTERNAL = {
     *("ReadFailed", "_AddressError", "UnsupportedClass", "CodecError", "UnknownToThisCode"),
     *("CallRejected", "InvalidMessage", "BrokerConnectionLost", "UnsupportedApiVersion"),
     *("_RowRejected", "ExchangeTimeout", "_ConnectStopped", "BeginUnconfirmed", "_Mismatch"),
-    *("_Intercepted", "BranchRejected", "TimerMismatch"),
+    *("_Intercepted", "BranchRejected", "TimerMismatch", "MaskedTraceback"),
+    *("StoreLockTimeout", "UnknownClass", "InvalidSignature"),
     *("Crashed", "AnswerLost", "RetryLimitExceeded", "_EndOfTest"),
 }
 """Exceptions that Syncpoint translates or handles itself, or raises only in its tools."""
