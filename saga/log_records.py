@@ -19,11 +19,8 @@ class MaskedTraceback(Exception):
         return textwrap.indent("\n".join(map(escape_text, ["", *self.args[0].split("\n")])), "  ")
 
 
-def log_saga(
-    level: int, what: str, saga: str, run: str, message: str, traceback: str = "", **fields: Any
-) -> None:
-    """Log the event `what`. The fields fill in the message, in order. `traceback` is masked."""
-    arguments = (saga, run, *fields.values())
+def log_saga(level: int, what: str, saga: str, run: str, message: str, **fields: Any) -> None:
+    """Log the event `what`. The fields, except `exc_info`, fill in the message, in order."""
+    arguments = (saga, run, *(value for name, value in fields.items() if name != "exc_info"))
     message = f"saga %s (run %s): {message}"
-    fields["exc_info"] = MaskedTraceback(traceback) if traceback else None
     log_event(logger, level, what, message, *arguments, saga=saga, run=run, **fields)

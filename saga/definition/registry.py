@@ -229,7 +229,10 @@ class SagaRegistry:
                 step_options,
                 self._instances,
                 name,
-                lambda: {key: step.errors for key, step in self.steps.items()},
+                lambda: (
+                    {key: step.errors for key, step in self.steps.items()}
+                    | {f"saga {key}": saga.errors for key, saga in self.functions.items()}
+                ),
             )
             return self._add(self.steps, definition)
 

@@ -58,7 +58,7 @@ class ExceptionPayload(msgspec.Struct, omit_defaults=True):
         kinds: For each part that its annotation would not restore, the name of a built-in type or
             `_TEXT_ONLY`. The keys are attribute names, and "0", "1", ... for arguments.
         cause: The `__cause__` of a `SagaCompensated`.
-        step: In a cause, a step that declares its class.
+        step: In a cause, a step or saga that declares its class.
     """
 
     error: str
@@ -258,7 +258,7 @@ def _find_kind(error: BaseException) -> ErrorKind | None:
 class DeclaredErrorCodec:
     """Codec for the exceptions that one step or saga function declares in `errors`.
 
-    `get_codecs` returns the codecs of all steps by name, for the cause of a child saga's failure.
+    `get_codecs` returns the codecs of all steps and sagas, for the cause of a child's failure.
     """
 
     def __init__(

@@ -80,7 +80,7 @@ from ..core.protocol import SagaStateMachine
 from ..definition.saga import SagaFunction
 from ..journal import codec
 from ..journal.store import read_entries
-from ..log_records import log_saga
+from ..log_records import MaskedTraceback, log_saga
 from ..replay.context_variables import SagaContext
 from ..serialization.exceptions import to_step_failure
 from ..serialization.values import RecordedByNewerCode
@@ -281,7 +281,7 @@ class SagaDriver:
                 self.saga_id,
                 self.run,
                 "it is %s because %s raised %s, which it does not declare, at %s",
-                traceback.text if traceback else "",
+                exc_info=traceback and MaskedTraceback(traceback.text),
                 action="parked" if SagaParked in kinds else "compensated",
                 function=self._saga.name,
                 error=raised.cause.error,

@@ -1,4 +1,4 @@
-"""0.2.0 reads the LRA entries and the heartbeats that carry failure counters."""
+"""Earlier releases read the LRA entries and the heartbeats that carry failure counters."""
 
 from __future__ import annotations
 
@@ -32,3 +32,16 @@ def test_release_0_2_0_ignores_failure_counters(second, tmp_path):
         "refused",
         "7",
     ]
+
+
+REWRITE = """
+import sys, msgspec
+from syncpoint.coordinator.members.saga_counters import SagaCounters
+print(msgspec.json.encode(msgspec.json.decode(sys.argv[1], type=SagaCounters)).decode())
+"""
+
+
+def test_release_0_3_0_ignores_undeclared_error_counters(third, tmp_path):
+    counters = msgspec.json.encode(SagaCounters({"completed": 1}, undeclared={"order": 2}))
+    rewritten = run(third, "-c", REWRITE, counters.decode(), cwd=tmp_path)
+    assert msgspec.json.decode(rewritten, type=SagaCounters) == SagaCounters({"completed": 1})

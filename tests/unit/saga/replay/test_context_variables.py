@@ -339,7 +339,7 @@ def define_rounding(service):
     def start_invoice() -> None:
         invoice_sync.with_id("child")()
 
-    @sagas.saga
+    @sagas.saga(errors=(ValueError,))
     async def invoice() -> None:
         with decimal.localcontext(decimal.DefaultContext):
             await tax("local")

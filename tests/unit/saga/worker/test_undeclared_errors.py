@@ -180,6 +180,23 @@ async def test_expected_exception_compensates_without_a_report(log, caplog, body
     assert body is not over_limit or raised.value.__cause__.limit == 100
 
 
+async def test_parent_receives_the_declared_error_of_its_child(log, caplog):
+    service = Service(log, over_limit, errors=(OverLimit,))
+
+    @service.sagas.step(harmless=True, errors=(SagaCompensated,))
+    async def delegate() -> None:
+        await service.run()
+
+    @service.sagas.saga
+    async def parent() -> int:
+        with pytest.raises(SagaCompensated) as raised:
+            await delegate()
+        return raised.value.__cause__.limit
+
+    async with service.coordinator:
+        assert (await parent(), errors(caplog)) == (100, [])
+
+
 async def test_bug_in_a_group_of_declared_errors_is_reported(log, caplog):
     options = {"errors": (OverLimit,), "default": "park", "undeclared_errors": "compensate"}
     service = Service(log, lambda _: fail_together(OverLimit(1), NameError("slip")), **options)
