@@ -8,7 +8,7 @@ Everything here is an immutable value, without clocks, randomness or I/O.
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import NewType
+from typing import Literal, NewType
 
 import msgspec
 
@@ -475,6 +475,16 @@ class ResultSchemaRecorded(msgspec.Struct, frozen=True, array_like=True, tag="sc
     schema: bytes
 
 
+TakeoverStage = Literal["started", "on trial", "survived", "closed"]
+
+
+class TakeoverNoted(msgspec.Struct, frozen=True, array_like=True, tag="takeover", gc=False):
+    """Evidence for detecting a saga that kills its process; see `worker.ownership`."""
+
+    member: MemberId
+    stage: TakeoverStage
+
+
 class ChildStart(StrEnum):
     """The moment at which a child saga starts."""
 
@@ -541,6 +551,7 @@ OptionalEvent = (
     | StepMarked
     | MarkValidated
     | ResultSchemaRecorded
+    | TakeoverNoted
 )
 
 RequiredEvent = (

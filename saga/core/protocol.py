@@ -125,6 +125,7 @@ from .model import (
     StepOutcome,
     StepResult,
     StepStarted,
+    TakeoverNoted,
     TimerFired,
     TimerSpec,
     VersionChosen,
@@ -1144,8 +1145,8 @@ _FUNCTION_EVENTS = (StepStarted, StepEnded, TimerFired, VersionChosen, EventAwai
 
 
 def _has_only_external_events(entry: JournalEntry) -> bool:
-    """Return whether the entry only sends events, and so comes from no owner or operator."""
-    return all(isinstance(event, EventSent) for event in entry.events)
+    """Return whether the entry has only sent events or notes, which any process may write."""
+    return all(isinstance(event, EventSent | TakeoverNoted) for event in entry.events)
 
 
 def _has_request(entry: JournalEntry) -> bool:

@@ -14,8 +14,8 @@ import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from math import inf
-from typing import Any
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -40,7 +40,14 @@ from syncpoint.coordinator.runtime.log_setup import (
 from syncpoint.coordinator.runtime.tasks import stop_tasks
 from syncpoint.coordinator.runtime.timers import wait_with_timeout
 
-from ..core.model import JournalEntry, SagaFinished, SagaParked
+from ..core.model import (
+    JournalEntry,
+    SagaFinished,
+    SagaParked,
+    TakeoverNoted,
+    TakeoverStage,
+    WriterToken,
+)
 from ..core.service import ServiceIdentity, ServiceResolver
 from ..core.state import SagaJournalState
 from ..definition.registry import SagaRegistry
@@ -48,7 +55,7 @@ from ..definition.saga import SagaFunction
 from ..journal import codec
 from ..journal.encoded import with_payload_codec
 from ..journal.retention import build_tombstone, purge_sagas, read_start_record
-from ..journal.store import read_entries, read_outline
+from ..journal.store import append_events, read_entries, read_outline
 from ..log_records import log_saga
 from ..replay.context_variables import ContextVariables, SagaContext
 from .clock import WorkerClock
@@ -56,7 +63,7 @@ from .driver import PARKED_REASON, SagaDriver
 from .executor import StepExecutor, logger
 from .locks import release_ended_saga_locks
 from .newer_code import explain_newer_step, release_ownership
-from .ownership import REQUEST_TIMEOUT, Ownership, find_owner
+from .ownership import REQUEST_TIMEOUT, Crashes, Ownership, find_crashes, find_owner, is_waiting
 from .stats import run_census
 from .thread_pool import SagaThreadPool
 
@@ -89,6 +96,13 @@ ORPHAN_WARNING_DELAY = 60.0
 
 FOREIGN_WARNING_DELAY = 10.0
 """The same delay for another service's saga whose function name is also defined here."""
+
+CLOSE_NOTE_TIMEOUT = 3.0
+"""Seconds for noting a clean shutdown in the journals of sagas that were taken over."""
+
+_T = TypeVar("_T")
+_Suspects = dict[RunId, tuple[Crashes, "SagaEngine", SagaRun, list[JournalEntry]]]
+_suspects = WeakKeyDictionary[object, _Suspects]()  # shared by the engines of a coordinator
 
 
 class JournalInactivity(msgspec.Struct):
@@ -148,6 +162,10 @@ class SagaEngine:
         """Sagas in `_blocked` that are read again, because the payload codec may recover."""
         self._to_retake: set[RunId] = set()
         """Sagas of this process that lost their driver and can be taken over immediately."""
+        self._noted: set[RunId] = set()
+        """Sagas in whose journal this process may have noted a takeover."""
+        self._taking: set[RunId] = set()  # while the note is being written
+        self._suspects = _suspects.setdefault(self.engine, {})
         self._background: list[asyncio.Task[None]] = []
         self._stop_error: BaseException | None = None
 
@@ -172,10 +190,15 @@ class SagaEngine:
             await asyncio.wait(draining, timeout=self.engine.settings.drain_timeout)
             for task in draining:
                 task.cancel()
+        noted = [] if self._stop_error else list(self._noted)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_NOTE_TIMEOUT):
+                await _run_in_batches(partial(self._update_note, "closed"), noted)
 
     def abort(self, error: BaseException) -> None:
         """Stop immediately, and raise `error` in every caller that waits for a saga."""
         self._stop_error = error
+        self._suspects.clear()
         for task in self._background:
             task.cancel()
         for driver in list(self.drivers.values()):
@@ -241,7 +264,10 @@ class SagaEngine:
 
     def drive_when_started(self, saga: str) -> None:
         """Drive, without waiting for a scan, a saga that a local commit may have started."""
-        task = asyncio.get_running_loop().create_task(self._drive_if_new(saga))
+        self._spawn(self._drive_if_new(saga))
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(coroutine)
         self._background.append(task)
         task.add_done_callback(self._background.remove)
 
@@ -389,6 +415,7 @@ class SagaEngine:
         self._blocked = {run: info for run, info in self._blocked.items() if run in seen}
         self._handed_over = {run: v for run, v in self._handed_over.items() if run in seen}
         self._undecoded &= self._blocked.keys()
+        self._noted &= seen
         self._to_retake -= to_retake - seen - self.drivers.keys()
 
     async def _list_members(self) -> Mapping[MemberId, Heartbeat]:
@@ -418,6 +445,8 @@ class SagaEngine:
             if saga_run.entries > driver.machine.next_entry:
                 await driver.poll_journal()
             return
+        if run in self._taking or run in self._suspects:
+            return
         if run in self._handed_over:
             with suppress(ValueError):  # an unreadable journal is reported below
                 await self._release_if_owned(saga_run, *self._handed_over[run])
@@ -438,10 +467,7 @@ class SagaEngine:
                 state = SagaJournalState.from_entries(entries)
                 if len(entries) != saga_run.entries:
                     return  # another process is working on it
-                if (
-                    state.idle is not None
-                    and (state.idle.until_ms or inf) > self.engine.clock.now_ms()
-                ):
+                if is_waiting(state, self.engine.clock.now_ms()):
                     idle_sagas.append(saga_run)
                 else:
                     self._take_over(saga_run, entries, state)
@@ -503,7 +529,70 @@ class SagaEngine:
         elif reason := explain_newer_step(state, self._definitions.steps):
             self._mark_blocked(saga_run.start.saga, saga_run.start.run, len(entries), reason)
         else:
-            self.drive(saga_run, entries)
+            self._resume(saga_run, entries, state)
+
+    def _resume(self, saga: SagaRun, entries: list[JournalEntry], state: SagaJournalState) -> None:
+        """Drive a saga now, try it later or park it, depending on the crashes that it has seen."""
+        run, crashes = saga.start.run, find_crashes(entries, self._alive)
+        if reason := crashes.explain_parking(state):
+            self._spawn(self._park(saga, state, reason))
+        elif not crashes.needs_note(state, self.engine.member, self.clock.now_ms()):
+            self.drive(saga, entries)
+        elif not crashes.is_suspect:
+            self._taking.add(run)
+            self._spawn(self._note_and_drive(saga, entries, "started"))
+        else:
+            if not self._suspects:
+                self._spawn(self._try_suspects())
+            self._suspects[run] = crashes, self, saga, entries
+            text = "%d processes died after taking it over, so it is resumed after a delay"
+            log_saga(logging.WARNING, "suspect", saga.start.saga, run, text, crashes=crashes.total)
+
+    async def _park(self, saga: SagaRun, state: SagaJournalState, reason: str) -> None:
+        if state.parked or await self._append(saga.start.run, saga.entries, SagaParked(reason)):
+            length = saga.entries + (not state.parked)
+            self._mark_blocked(saga.start.saga, saga.start.run, length, f"it is parked, {reason}")
+
+    async def _try_suspects(self) -> None:
+        """Back off, then resume the suspects one at a time, those with the most strikes first."""
+        suspects, clock = self._suspects, asyncio.get_running_loop().time
+        await asyncio.sleep(max((crashes.backoff for crashes, *_ in suspects.values()), default=0))
+        while suspects:
+            run = max(suspects, key=lambda run: suspects[run][0].strikes)
+            crashes, host, saga, entries = suspects[run]
+            if not self.engine.drain_state.current_order.drains:
+                await host._note_and_drive(saga, entries, "on trial")
+            began = clock()
+            while run in host.drivers and clock() - began < crashes.trial(len(suspects)):
+                await asyncio.sleep(min(crashes.trial(len(suspects)), EVENT_POLL_INTERVAL))
+            await self._update_note("survived", run)
+            suspects.pop(run, None)
+
+    async def _note_and_drive(
+        self, saga: SagaRun, entries: list[JournalEntry], stage: TakeoverStage
+    ) -> None:
+        """Note the takeover first, since a replay runs the saga function before it writes."""
+        run, note = saga.start.run, TakeoverNoted(self.engine.member, stage)
+        self._noted.add(run)
+        is_noted = await self._append(run, len(entries), note)
+        self._taking.discard(run)
+        if is_noted:  # the driver needs neither the token nor the time of this entry
+            self.drive(saga, [*entries, JournalEntry(WriterToken(""), 0, (note,))])
+
+    async def _update_note(self, stage: TakeoverStage, run: RunId) -> None:
+        """Note the new stage of this process's takeover, unless the saga has progressed since."""
+        note = TakeoverNoted(self.engine.member, stage)
+        with suppress(Exception):  # a lost note costs one crash or strike at most
+            entries = await read_entries(self.journal, run)
+            while note.member in find_crashes(entries, ()).members:
+                if await append_events(self.journal, run, len(entries), (note,), self.clock.now_ms):
+                    return
+                entries = await read_entries(self.journal, run)
+
+    async def _append(self, run: RunId, number: int, event: SagaParked | TakeoverNoted) -> bool:
+        with suppress(Exception):  # the next scan retries, and reports an outage
+            return await append_events(self.journal, run, number, (event,), self.clock.now_ms)
+        return False
 
     async def _release_if_owned(self, saga_run: SagaRun, checked: int, reason: str) -> None:
         """Release a saga that needs newer code, since others wait a long time for a live owner."""
@@ -565,7 +654,7 @@ class SagaEngine:
 
 
 async def _run_in_batches(
-    check: Callable[[SagaRun], Coroutine[Any, Any, None]], runs: Sequence[SagaRun]
+    check: Callable[[_T], Coroutine[Any, Any, None]], runs: Sequence[_T]
 ) -> None:
     """Check sagas in concurrent batches, which a loaded log serves as fast as a single read."""
     for first in range(0, len(runs), SCAN_CONCURRENCY):

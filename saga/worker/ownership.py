@@ -3,15 +3,25 @@
 A live owner may stay silent for ten to twenty minutes, and each successor for twice as long, so
 that two processes do not take over from each other indefinitely. A plain step that runs longer is
 thus called again, with the same key. A parked saga has no owner until an operator writes an entry.
+
+A member notes a takeover before it runs any code of the saga, and again if it closes cleanly. The
+other notes of dead members count as crashes until the saga makes progress. Every saga of a process
+collects the same crashes, so these only make it a suspect. Suspects are resumed one at a time, each
+for a trial period, and only a death in that period is a strike. Consecutive strikes park the saga.
+A trial that is survived clears them, and makes the next one longer, since a step may crash late.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
+from itertools import takewhile
+from math import inf
 from typing import NamedTuple
 
 from syncpoint.coordinator.model import MemberId
 
+from ..core import model
+from ..core.marks import list_active_steps
 from ..core.model import (
     CompensationEnded,
     CompensationSkipped,
@@ -23,9 +33,22 @@ from ..core.model import (
     StepId,
     StepMarked,
 )
+from ..core.state import SagaJournalState
 
 REQUEST_TIMEOUT = 5.0
 """Seconds in which a live owner must react to a retry or a mark. It doubles with each takeover."""
+
+SUSPECT_CRASHES = 2
+"""Crashes that make a suspect. The death of the last owner that made progress is not counted."""
+MAX_STRIKES = 3
+INITIAL_TRIAL_SECONDS = 5.0
+MAX_TRIAL_EXTENSIONS = 4
+
+_PROGRESS = (
+    *(model.StepStarted, model.StepEnded, model.AttemptFailed, model.SagaIdle, model.TimerFired),
+    *(model.EventReceived, model.SagaCompensating, model.CompensationStarted, model.SagaFinished),
+    *(CompensationEnded, CompensationSkipped, SagaResumed, StepMarked, model.CancelRequested),
+)
 
 
 class Ownership(NamedTuple):
@@ -67,3 +90,67 @@ def find_owner(entries: Iterable[JournalEntry]) -> Ownership:
     if is_unconfirmed or unfenced:
         return Ownership(owner, takeovers - at_request, has_request=True)
     return Ownership(owner, takeovers)
+
+
+class Crashes(NamedTuple):
+    """The takeovers since a saga's last progress: all `members`, and counts of the dead ones."""
+
+    members: Container[MemberId]
+    total: int
+    strikes: int
+    survived_trials: int
+
+    @property
+    def is_suspect(self) -> bool:
+        return self.total >= SUSPECT_CRASHES
+
+    @property
+    def backoff(self) -> float:
+        """Seconds before a trial, in which ordinary takeovers run first."""
+        return 3.0**self.strikes
+
+    def trial(self, suspects: int) -> float:
+        """Return the seconds of a trial. Without a strike it is short while other suspects wait."""
+        if suspects > 1 and not self.strikes:
+            return INITIAL_TRIAL_SECONDS / suspects
+        return INITIAL_TRIAL_SECONDS * 4.0 ** min(self.survived_trials, MAX_TRIAL_EXTENSIONS)
+
+    def needs_note(self, state: SagaJournalState, member: MemberId, now_ms: int) -> bool:
+        """Return whether a takeover would run code that no earlier owner has survived."""
+        is_stuck = state.parked or state.state is model.SagaState.FAILED_TO_COMPENSATE
+        return not (is_stuck or member in self.members or is_waiting(state, now_ms))
+
+    def explain_parking(self, state: SagaJournalState) -> str:
+        """Return why the saga must be parked, or an empty string."""
+        if self.strikes < MAX_STRIKES:
+            return ""
+        places = {
+            f"{'the compensation of' if step.compensation else 'step'} {step.started.name}"
+            for step in list_active_steps(state)
+        } | ({"the saga function"} if state.cause is None else set())
+        return (
+            f"{self.total} processes died after taking it over: look for a crash or an "
+            f"out-of-memory kill in {' or '.join(sorted(places)) or 'a compensation'}, fix it, "
+            "and run `syncpoint sagas resume`"
+        )
+
+
+def find_crashes(entries: Iterable[JournalEntry], alive: Container[MemberId]) -> Crashes:
+    """Return the crashes that a whole journal records."""
+    stages: dict[MemberId, model.TakeoverStage] = {}
+    for event in (event for entry in entries for event in entry.events):
+        if isinstance(event, _PROGRESS):
+            stages.clear()
+        elif isinstance(event, model.TakeoverNoted):
+            stages[event.member] = event.stage
+    stages = {member: stage for member, stage in stages.items() if stage != "closed"}
+    dead = [stage for member, stage in stages.items() if member not in alive]
+    strikes = len(list(takewhile(lambda stage: stage == "on trial", reversed(dead))))
+    return Crashes(stages, len(dead), strikes, dead.count("survived"))
+
+
+def is_waiting(state: SagaJournalState, now_ms: int) -> bool:
+    """Return whether the saga function waits for a time or an event that has not come yet."""
+    if state.idle is None or any(name in state.idle.events for name, _ in state.undelivered):
+        return False
+    return (state.idle.until_ms or inf) > now_ms

@@ -22,6 +22,7 @@ from ..core.model import (
     CompensationStarted,
     JournalEntry,
     OperationKind,
+    OwnerChanged,
     SagaFinished,
     StepEnded,
     StepFailure,
@@ -52,6 +53,7 @@ class SagaRecorder:
         self._token = token
         self._started_ms = started_ms
         self._next_entry = 0
+        self._has_had_owner = False
         self._names: dict[StepId, str] = {}
         self._running: dict[_Operation, tuple[int, StepStats]] = {}
         """The start time and the counters of each operation that has not ended."""
@@ -79,11 +81,13 @@ class SagaRecorder:
 
     def _read_entry(self, entry: JournalEntry) -> None:
         is_own, clock_ms = entry.token == self._token, entry.clock_ms
-        if is_own and not self._next_entry:
+        if is_own and not self._has_had_owner:
             self._stats.functions[self._function].started += 1
         self._next_entry += 1
         for event in entry.events:
-            if isinstance(event, StepStarted):
+            if isinstance(event, OwnerChanged):
+                self._has_had_owner = True
+            elif isinstance(event, StepStarted):
                 self._names[event.step] = event.name
                 self._begin((event.step, OperationKind.STEP), clock_ms)
             elif isinstance(event, StepEnded):
