@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import copy_context
 from hashlib import blake2b
 from random import Random
@@ -143,6 +144,7 @@ class FunctionRunner(DeterministicLoop):
         self._versions: dict[str, int] = {}
         self._random: Random | None = None
         self._has_warned = False
+        self._is_cancelled = False
         self._newer_code_error: RecordedByNewerCode | None = None
 
     # Used by the engine.
@@ -201,6 +203,15 @@ class FunctionRunner(DeterministicLoop):
             self.is_paused = False
             self.prioritize_last_ready()
         return self._activate()
+
+    def cancel(self) -> None:
+        """Cancel all tasks of a cancelled saga, and report the steps that their cleanup calls."""
+        self.is_dropped = self._is_cancelled = True
+        for task in self._tasks:
+            task.cancel()
+        with suppress(ConfigurationError, SystemExit):
+            self.run_until_blocked()
+        self.drop()
 
     def drop(self) -> None:
         """Abandon the execution. This happens automatically once the outcome is known."""
@@ -289,6 +300,15 @@ class FunctionRunner(DeterministicLoop):
                 f"step {step.name} was defined with another Sagas object, and {self.saga_function} "
                 "cannot run it: make one `Sagas(coordinator)`, and import it everywhere"
             )
+        if self._is_cancelled:
+            message = (
+                "%s called step %s in `finally` or `except` after the saga was cancelled. The step "
+                "was not run: move that work into the compensation of an earlier step"
+            )
+            self._log(
+                logging.ERROR, "step-rejected", message, function=self.saga_function, step=step.name
+            )
+            self._check_not_dropped()
         self.raise_deferred_cancellation()
         call = f"{step.name}:{digest}"
         key = StepId(f"{call}:{self._next_occurrence(call)}")

@@ -76,7 +76,7 @@ from ..core.model import (
     StepId,
     WriterToken,
 )
-from ..core.protocol import SagaStateMachine
+from ..core.protocol import SagaPhase, SagaStateMachine
 from ..definition.saga import SagaFunction
 from ..journal import codec
 from ..journal.store import read_entries
@@ -296,6 +296,8 @@ class SagaDriver:
             while self._events and not self.is_stopped and ACTIVATION_RETRY not in self._timers:
                 for action in self.machine.step(self._events.popleft()):
                     self._perform(action)
+                if self._function is not None and self.machine.phase is SagaPhase.BACKWARD:
+                    self._function.cancel()
         except Exception as error:
             self._handle_error(error)
         finally:

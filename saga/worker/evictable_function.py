@@ -6,6 +6,7 @@ another process.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from contextvars import Context
 from typing import Any
 
@@ -93,12 +94,25 @@ class EvictableFunction:
         if runner is not None and runner.outcome is None:
             Context().run(runner.drop)
 
+    def cancel(self) -> None:
+        """End the execution, if there is one, because the saga is being compensated."""
+        if self._history:
+            with suppress(TransactionError, ResourceExhausted):
+                Context().run(self._load().cancel)
+            self.drop()
+
     def drop(self) -> None:
         """Abandon the execution permanently."""
         self.evict()
         self._history.clear()
 
     def _activate(self, action: StartFunction | ResumeFunction) -> list[SagaCommand]:
+        runner = self._load()
+        commands = self._deliver(runner, action)
+        self.outcome, self.traceback = runner.outcome, runner.traceback
+        return commands
+
+    def _load(self) -> FunctionRunner:
         if not self._saga.is_coroutine:
             self._threads.reserve(self)
         if self._runner is None:
@@ -111,9 +125,7 @@ class EvictableFunction:
             self._runner.can_retry_on_shortage = self.failures < MAX_SHORTAGE_RETRIES
             for previous in self._history:
                 self._deliver(self._runner, previous)
-        commands = self._deliver(self._runner, action)
-        self.outcome, self.traceback = self._runner.outcome, self._runner.traceback
-        return commands
+        return self._runner
 
     def _deliver(
         self, runner: FunctionRunner, action: StartFunction | ResumeFunction
