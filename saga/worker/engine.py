@@ -549,7 +549,8 @@ class SagaEngine:
             log_saga(logging.WARNING, "suspect", saga.start.saga, run, text, crashes=crashes.total)
 
     async def _park(self, saga: SagaRun, state: SagaJournalState, reason: str) -> None:
-        if state.parked or await self._append(saga.start.run, saga.entries, SagaParked(reason)):
+        events = TakeoverNoted(self.engine.member, "closed"), SagaParked(reason)
+        if state.parked or await self._append(saga.start.run, saga.entries, *events):
             length = saga.entries + (not state.parked)
             self._mark_blocked(saga.start.saga, saga.start.run, length, f"it is parked, {reason}")
 
@@ -589,9 +590,9 @@ class SagaEngine:
                     return
                 entries = await read_entries(self.journal, run)
 
-    async def _append(self, run: RunId, number: int, event: SagaParked | TakeoverNoted) -> bool:
+    async def _append(self, run: RunId, number: int, *events: SagaParked | TakeoverNoted) -> bool:
         with suppress(Exception):  # the next scan retries, and reports an outage
-            return await append_events(self.journal, run, number, (event,), self.clock.now_ms)
+            return await append_events(self.journal, run, number, events, self.clock.now_ms)
         return False
 
     async def _release_if_owned(self, saga_run: SagaRun, checked: int, reason: str) -> None:

@@ -47,7 +47,7 @@ MAX_TRIAL_EXTENSIONS = 4
 _PROGRESS = (
     *(model.StepStarted, model.StepEnded, model.AttemptFailed, model.SagaIdle, model.TimerFired),
     *(model.EventReceived, model.SagaCompensating, model.CompensationStarted, model.SagaFinished),
-    *(CompensationEnded, CompensationSkipped, SagaResumed, StepMarked, model.CancelRequested),
+    *(CompensationEnded, CompensationSkipped, SagaParked, SagaResumed, StepMarked),
 )
 
 
@@ -138,11 +138,12 @@ class Crashes(NamedTuple):
 def find_crashes(entries: Iterable[JournalEntry], alive: Container[MemberId]) -> Crashes:
     """Return the crashes that a whole journal records."""
     stages: dict[MemberId, model.TakeoverStage] = {}
-    for event in (event for entry in entries for event in entry.events):
-        if isinstance(event, _PROGRESS):
-            stages.clear()
-        elif isinstance(event, model.TakeoverNoted):
-            stages[event.member] = event.stage
+    for entry in entries:
+        match entry.events:
+            case (model.TakeoverNoted(member, stage), *_):  # also precedes a park for crashes
+                stages[member] = stage
+            case events if any(isinstance(event, _PROGRESS) for event in events):
+                stages.clear()
     stages = {member: stage for member, stage in stages.items() if stage != "closed"}
     dead = [stage for member, stage in stages.items() if member not in alive]
     strikes = len(list(takewhile(lambda stage: stage == "on trial", reversed(dead))))

@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager
 import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, TransactionError, Unknown
-from syncpoint.saga.core import interventions
+from syncpoint.saga.core import interventions, model
 from syncpoint.saga.journal.store import intervene
+from syncpoint.saga.worker.ownership import find_crashes
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock
@@ -137,3 +138,10 @@ async def test_few_kills_and_clean_shutdowns_delay_no_takeover(start, kills, clo
             assert "b" in worker.uploads
             if number < kills - 1:
                 worker.kill()
+
+
+def test_owner_that_parks_a_saga_has_survived_it():
+    notes = [model.TakeoverNoted(member, "on trial") for member in "abc"]
+    entries = [model.JournalEntry("", 0, (event,)) for event in (*notes, model.SagaParked("bug"))]
+    assert find_crashes(entries[:-1], ()).strikes == 3
+    assert find_crashes(entries, ()).total == 0
