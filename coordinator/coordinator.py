@@ -346,7 +346,8 @@ class Coordinator:
         """Wait for transactions in phase two, then release all resources. Idempotent.
 
         Running saga steps, and then transactions, each have `Settings.drain_timeout` to finish. A
-        log that does not respond adds about 15 seconds at most. Recovery completes the rest.
+        log that does not respond adds about 15 seconds at most, and a participant 5. Recovery
+        completes the rest.
         """
         self._reset_after_fork()
         for companion in self.companions if self._engine is not None else ():

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from ..errors import ConfigurationError
-from ..log.base import Log
+from ..log.base import CLOSE_SECONDS, Log
 from ..participant import CloneDetector, Participant, ParticipantBinding
 from ..passwords import redacted_repr
 from ..runtime.log_setup import log_event
@@ -224,7 +224,8 @@ class ParticipantRegistry:
         while self._open:
             participant = self._open.pop()
             try:
-                await participant.close()
+                async with asyncio.timeout(CLOSE_SECONDS):
+                    await participant.close()
             except Exception as error:
                 name, message = participant.name, "closing %s failed"
                 fields: dict[str, Any] = {"participant": name, "exc_info": error}

@@ -129,13 +129,13 @@ class BrokerConnectionPool:
     async def close(self) -> None:
         """Close the pool permanently. Pending requests fail with `KafkaUnavailable`."""
         self._closed = True
-        for lock in list(self._connect_locks.values()):
-            async with lock:
-                pass  # the task that is connecting closes its own connection
         connections = [*chain.from_iterable(self._open.values()), *self._retired]
         closing = [connection.abort() for connection in connections]
         self._open.clear()
         self._retired.clear()
+        for lock in list(self._connect_locks.values()):
+            async with lock:
+                pass  # the task that is connecting closes its own connection
         if closing:
             await asyncio.wait(closing, timeout=_CLOSE_TIMEOUT)
         await asyncio.sleep(0)  # let a handshake that just failed finish closing

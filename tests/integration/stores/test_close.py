@@ -1,4 +1,4 @@
-"""A coordinator closes, and releases its sockets, whatever its log does."""
+"""A coordinator closes, and releases its sockets, whatever its log or a participant does."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from syncpoint.coordinator.log.sqlite import writer
 from syncpoint.coordinator.model import ABORT, BranchId
 from syncpoint.coordinator.runtime import tasks
 from syncpoint.coordinator.stores import retrying
-from syncpoint.testing import QUICK
+from syncpoint.testing import QUICK, Memory
 from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.servers.postgres import new_log
 from tests.support.waiting import PATIENCE, until
@@ -61,6 +61,22 @@ async def test_close_stops_tasks_whose_request_loses_the_cancellation(kind, requ
         await until(lambda: asyncio.all_tasks() <= running and open_sockets() <= sockets)
     finally:
         await tasks.stop_tasks(waiting)  # after a failure they would keep the loop from ending
+
+
+async def test_close_continues_after_participant_that_does_not_close(monkeypatch, caplog):
+    monkeypatch.setattr("syncpoint.coordinator.engine.participants.CLOSE_SECONDS", 0.05)
+    closing = []
+
+    class Stuck(Memory):
+        async def close(self):
+            closing.append(self.name)
+            await asyncio.Event().wait()
+
+    coordinator = Coordinator("memory:", cluster="shop", participants=[Stuck("a"), Stuck("b")])
+    await coordinator.open()
+    await asyncio.wait_for(coordinator.close(), PATIENCE)
+    assert sorted(closing) == ["a", "b"]
+    assert {"closing a failed", "closing b failed"} <= set(caplog.messages)
 
 
 @contextmanager
