@@ -15,6 +15,7 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from types import SimpleNamespace
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -132,6 +133,8 @@ class _ConnectionHooks:
         connection.ensure_connection = self._ensure_connection
         for method in ("commit", "rollback"):
             setattr(connection, method, partial(self._end_transaction, method))
+        for method in ("on_commit", "get_rollback", "set_rollback"):
+            setattr(connection, method, partial(self._call_in_block, method))
         for method in ("make_cursor", "make_debug_cursor"):
             setattr(connection, method, partial(self._make_cursor, getattr(connection, method)))
         connection.execute_wrappers.insert(0, self._execute)  # a wrapper's block pops the last one
@@ -155,6 +158,13 @@ class _ConnectionHooks:
                 "Asynchronous code calls that function with sync_to_async"
             )
         return None
+
+    def _call_in_block(self, method: str, *args: Any, **options: Any) -> Any:
+        """Under `not_supported`, let Django act as it does outside of any block."""
+        target = self.connection
+        if self.blocks and context.suspended_transaction() and not context.active_transaction():
+            target = SimpleNamespace(in_atomic_block=False, get_autocommit=lambda: True)
+        return getattr(type(self.connection), method)(target, *args, **options)
 
     def _ensure_connection(self) -> None:
         """Join before Django creates a cursor, since not all of its methods reach `_execute`."""

@@ -162,6 +162,19 @@ class Common:
         run(coordinator.transactional(propagation="requires_new")(lambda: None), place)
         assert names() == LAMP
 
+    def test_not_supported_leaves_callbacks_and_rollback_flag_alone(self):
+        calls = []
+
+        @coordinator.transactional(propagation="not_supported")
+        def outside():
+            transaction.on_commit(lambda: calls.append("callback"))
+            calls.append("returned")
+            with pytest.raises(transaction.TransactionManagementError, match="outside of an"):
+                transaction.set_rollback(True)
+
+        run(place, outside)
+        assert (calls, names()) == (["callback", "returned"], LAMP)
+
     def test_rolled_back_discards_work(self):
         with rolled_back_blocking(coordinator):
             run(place)
