@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import sys
-from functools import lru_cache
 from typing import Any
 
 from syncpoint.coordinator.errors import ConfigurationError
 
+from ..orm import is_from_package
 from .connections import (
     AsyncLocalConnection,
     AsyncpgLocalConnection,
@@ -24,21 +24,10 @@ def is_instance(value: object, module: str, name: str) -> bool:
     return cls is not None and isinstance(value, cls)
 
 
-def is_sqlalchemy_object(value: object) -> bool:
-    """Return True for an instance of a SQLAlchemy class, without importing SQLAlchemy."""
-    cls: type = type(value)
-    return _is_sqlalchemy_class(cls)
-
-
-@lru_cache(maxsize=32)
-def _is_sqlalchemy_class(cls: type) -> bool:
-    return any(base.__module__.startswith("sqlalchemy.") for base in cls.__mro__)
-
-
 def is_connection(value: Any) -> bool:
     """Return True if the value looks like a connection or session of a supported library."""
     return (
-        is_sqlalchemy_object(value)
+        is_from_package(value, "sqlalchemy")
         or is_instance(value, "psycopg2.extensions", "connection")
         or (hasattr(value, "transaction") and hasattr(value, "execute"))
     )
@@ -50,7 +39,7 @@ def adapt_async(connection: Any, barrier: str) -> AsyncLocalConnection:
     Raises:
         ConfigurationError: The object is synchronous or belongs to another library.
     """
-    if is_sqlalchemy_object(connection):
+    if is_from_package(connection, "sqlalchemy"):
         from .orm import SQLAlchemyAsyncLocalConnection
 
         return SQLAlchemyAsyncLocalConnection(connection)
@@ -64,7 +53,7 @@ def adapt_async(connection: Any, barrier: str) -> AsyncLocalConnection:
 
 def adapt_blocking(connection: Any, barrier: str) -> LocalConnection:
     """Adapt a synchronous connection or session; see `adapt_async`."""
-    if is_sqlalchemy_object(connection):
+    if is_from_package(connection, "sqlalchemy"):
         from .orm import SQLAlchemyLocalConnection
 
         return SQLAlchemyLocalConnection(connection)

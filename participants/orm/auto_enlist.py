@@ -40,16 +40,16 @@ from .guard import (
     guards,
     other_transaction_error,
     reject_interrupted,
+    reject_twophase,
 )
 from .handover import SessionCheckpoint, apply_settings, hand_over_connection
-from .interface import SQLDatabase, run_coroutine
+from .interface import SQLDatabase, reject_autocommit, run_coroutine
 from .shared_connection import (
     MODES,
     ConnectionHandle,
     SharedConnection,
     get_own_pool,
     is_autocommit,
-    reject_autocommit,
 )
 
 _SETTERS = dict(zip(("set_isolation_level", "set_readonly", "set_deferrable"), MODES, strict=True))
@@ -169,9 +169,8 @@ def _set_mode(original: Callable[..., None], option: str, connection: Any, value
         original(connection, value)
     elif shared.branch is not None:
         shared.require_modes({option: value})
-    elif value == "AUTOCOMMIT":
-        reject_autocommit()
     else:
+        reject_autocommit(value == "AUTOCOMMIT")
         original(connection, value)
         shared.modes[option] = value
 
@@ -256,8 +255,7 @@ def _join_earlier_connection(
     scope: Scope, database: SQLDatabase, connection: Connection, lock: Any
 ) -> ConnectionGuard:
     """Enlist a connection that was checked out before the transaction, and may have read."""
-    if is_autocommit(connection):
-        reject_autocommit()
+    reject_autocommit(is_autocommit(connection))
     checkpoint = _checkpoints.pop(connection, None)
     with scope.lock(database, "checkout"):
         settings = hand_over_connection(connection, database, keeps_settings=checkpoint is not None)
@@ -329,35 +327,18 @@ def join_session(
     is_nested = isinstance(bind, Connection) and bind in guards and bind.in_transaction()
     if is_nested and session.join_transaction_mode == "create_savepoint":
         return None  # it ends only a savepoint of a connection that has joined
-    if session.twophase:
-        raise ConfigurationError(
-            "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"
-        )
+    reject_twophase(session)
     scope = _require_api(*found, candidate)
     connections = [each for each in list_connections(session) if each not in guards]
     scope.transaction.has_external_connection |= bool(connections)
-    checkpoint = SessionCheckpoint(session, has_read=bool(connections), removed=removed)
+    checkpoint = SessionCheckpoint(session, candidate, has_read=bool(connections), removed=removed)
     _checkpoints.update(dict.fromkeys(connections, checkpoint))
-    if candidate.is_async and session.identity_map:
-        checkpoint.save_objects()
-        if (before_retry := cast(Any, found[0]).hooks.before_retry) is not None:
-            before_retry.append(partial(scope.run, _reload, session))
-    resume_block = sqlalchemy_compat.suspend_ended_block(session)
-
-    def enter() -> None:
-        if checkpoint.reload_objects() and candidate.is_async:
-            checkpoint.save_objects()
-
-    def end(is_committed: bool) -> None:
-        resume_block()
-        if not is_committed:
-            resume = sqlalchemy_compat.suspend_ended_block(session)
-            checkpoint.restore()
-            resume()
-
-    guard = SessionGuard(scope, session)
+    checkpoint.take_over()
+    before_retry = cast(Any, found[0]).hooks.before_retry
+    if candidate.is_async and session.identity_map and before_retry is not None:
+        before_retry.append(partial(scope.run, _reload, session))
+    guard = SessionGuard(scope, session, checkpoint.leave, checkpoint.enter)
     guard.is_automatic = guard.flush_on_commit = True
-    guard.on_enter, guard.on_end = enter, end
     for connection in connections:
         guard.reject_outside_writes(connection)
     return guard

@@ -23,7 +23,13 @@ from sqlalchemy.exc import InvalidRequestError
 from sqlalchemy.orm import Session
 from sqlalchemy.util import greenlet_spawn
 
-from syncpoint.adapter import Outcome, Transaction, TransactionAborted, TransactionError
+from syncpoint.adapter import (
+    ConfigurationError,
+    Outcome,
+    Transaction,
+    TransactionAborted,
+    TransactionError,
+)
 from syncpoint.coordinator.transaction.context import (
     active_transaction,
     current,
@@ -93,6 +99,13 @@ def reject_interrupted(target: object) -> None:
         )
 
 
+def reject_twophase(target: object) -> None:
+    if isinstance(target, Session) and target.twophase:
+        raise ConfigurationError(
+            "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"
+        )
+
+
 def get_scope(transaction: Transaction) -> Scope:
     """Return the transaction's SQLAlchemy objects."""
     with _lock:
@@ -140,7 +153,10 @@ class Scope:
 
     def _end(self, outcome: Outcome) -> None:
         del _scopes[self.transaction]
+        cast(Any, self.transaction).hooks.after_return.remove(self._keep_work)
         with self.cleanup as stack:  # every step runs, even if a listener raises
+            for each in (self.sessions, self.connections, self.savepoint_owners, self.expiring):
+                stack.callback(each.clear)  # cycles would leave every object to the collector
             for shared in self.shared.values():
                 shared.is_over = True
             for guard in reversed([*self.sessions, *self.connections]):
@@ -163,20 +179,23 @@ class Guard:
         """True after `enlist`, with which the work stays in the transaction after `close()`."""
         self._target, self._subject = target, type(target).__name__
         self.shared: SharedConnection
-        self._undo = ExitStack()
+        self._replaced: list[tuple[dict[str, Any], str, Any]] = []
         self.override(target, commit=self.commit, rollback=self._roll_back, close=self._close_later)
         guards[target] = self
-        self._undo.callback(guards.pop, target)
 
     def override(self, target: object, **methods: Callable[..., Any]) -> None:
         """Replace methods of an object until the transaction ends."""
         attributes = vars(target)
-        for name in methods:
-            if name in attributes:
-                self._undo.callback(attributes.__setitem__, name, attributes[name])
-            else:
-                self._undo.callback(attributes.pop, name, None)
+        self._replaced += [(attributes, name, attributes.get(name)) for name in methods]
         attributes.update(methods)
+
+    def _restore(self) -> None:
+        del guards[self._target]
+        while self._replaced:
+            attributes, name, previous = self._replaced.pop()
+            attributes.pop(name, None)
+            if previous is not None:
+                attributes[name] = previous
 
     def commit(self, **_: object) -> None:
         if not self.flush_on_commit:
@@ -286,13 +305,11 @@ class ConnectionGuard(Guard):
             invalidate=self._invalidate,
             execution_options=self._set_options,
         )
-        for name, listener, options in (
-            ("before_cursor_execute", self._before_execute, {"retval": True}),
-            ("after_cursor_execute", self._after_execute, {}),
-            ("after_execute", self._note_result, {}),
-        ):
-            event.listen(connection, name, listener, **options)
-            self._undo.callback(event.remove, connection, name, listener)
+        # Removing listeners is slow, so they stay. SQLAlchemy ignores a repeated registration.
+        event.listen(connection, "before_cursor_execute", _before_execute, retval=True)
+        event.listen(connection, "after_cursor_execute", _after_execute)
+        if connection.dialect.name != "postgresql":
+            event.listen(connection, "after_execute", _note_stream)
         with _lock:
             if not event.contains(connection.dialect, "handle_error", _on_error):
                 event.listen(connection.dialect, "handle_error", _on_error)
@@ -325,9 +342,7 @@ class ConnectionGuard(Guard):
         self.shared.set_modes({key: options.pop(key) for key in MODES if key in options})
         return Connection.execution_options(self.connection, **options)
 
-    def _before_execute(
-        self, _: object, __: object, statement: str, parameters: Any, *___: object
-    ) -> tuple[str, Any]:
+    def before_execute(self, statement: str) -> str:
         if self.is_over:
             raise TransactionError("this connection cannot be used: its transaction is over")
         if self.is_automatic:
@@ -354,7 +369,7 @@ class ConnectionGuard(Guard):
         except BaseException:
             self._unlock()
             raise
-        return statement, parameters
+        return statement
 
     @property
     def _seconds_left(self) -> float:
@@ -378,19 +393,13 @@ class ConnectionGuard(Guard):
         for session in list(self._scope.expiring) if savepoint is None else ():
             session.note_write(self.connection)
 
-    def _after_execute(self, _: object, cursor: Any, statement: str, *__: object) -> None:
+    def after_execute(self, statement: str, rowcount: int) -> None:
         self._unlock()
         self.shared.last_error = None
         if self.is_automatic:
             self._track_writes(statement)
         if self.shared.branch is not None:
-            self.shared.branch.after_statement(statement, cursor.rowcount)
-
-    def _note_result(self, connection: Connection, *event_arguments: Any) -> None:
-        result = event_arguments[-1]
-        options = getattr(getattr(result, "context", None), "execution_options", {})
-        if options.get("stream_results") and connection.dialect.name != "postgresql":
-            self.shared.stream = self.handle, result
+            self.shared.branch.after_statement(statement, rowcount)
 
     def _reject_running_writer(self) -> None:
         writer = self._writer
@@ -429,10 +438,10 @@ class ConnectionGuard(Guard):
     def end(self, is_committed: bool) -> None:
         connection, own, shared = self.connection, self.handle.own, self.shared
         try:
-            with self._undo:
-                if (root := connection.get_transaction()) is not None:
-                    root.commit() if is_committed and root.is_valid else root.rollback()
+            if (root := connection.get_transaction()) is not None:
+                root.commit() if is_committed and root.is_valid else root.rollback()
         finally:
+            self._restore()
             if own is not None and own.is_valid:
                 sqlalchemy_compat.replace_proxy(connection, own)
                 if own is shared.proxy and shared.is_lost:
@@ -467,6 +476,26 @@ def begin_guarded(
     return guard
 
 
+def _before_execute(
+    connection: Connection, _: object, statement: str, parameters: Any, *__: object
+) -> tuple[str, Any]:
+    if isinstance(guard := guards.get(connection), ConnectionGuard):
+        statement = guard.before_execute(statement)
+    return statement, parameters
+
+
+def _after_execute(connection: Connection, cursor: Any, statement: str, *_: object) -> None:
+    if isinstance(guard := guards.get(connection), ConnectionGuard):
+        guard.after_execute(statement, cursor.rowcount)
+
+
+def _note_stream(connection: Connection, *event_arguments: Any) -> None:
+    result, guard = event_arguments[-1], guards.get(connection)
+    options = getattr(getattr(result, "context", None), "execution_options", {})
+    if options.get("stream_results") and isinstance(guard, ConnectionGuard):
+        guard.shared.stream = guard.handle, result
+
+
 def _on_error(context: ExceptionContext) -> None:
     if isinstance(guard := guards.get(context.connection), ConnectionGuard):
         guard.note_error(context.original_exception)
@@ -475,16 +504,20 @@ def _on_error(context: ExceptionContext) -> None:
 class SessionGuard(Guard):
     """An enlisted `Session`.
 
-    Attributes:
-        on_enter: Called once before the session's first query.
+    Args:
         on_end: Called last, with True if the transaction has committed.
+        on_enter: Called once before the session's first query.
     """
 
-    def __init__(self, scope: Scope, session: Session) -> None:
+    def __init__(
+        self,
+        scope: Scope,
+        session: Session,
+        on_end: Callable[[bool], None],
+        on_enter: Callable[[], object] = lambda: None,
+    ) -> None:
         super().__init__(scope, session)
-        self.session = session
-        self.on_enter: Callable[[], object] = lambda: None
-        self.on_end: Callable[[bool], None] = lambda is_committed: None
+        self.session, self._on_end, self._on_enter = session, on_end, on_enter
         self._has_committed = self._is_stale = False
         scope.sessions.append(self)
         expire_deferred(session)
@@ -520,7 +553,7 @@ class SessionGuard(Guard):
         """Allow only reads unless the connection joins: its commit could fail after the outcome."""
 
         def check(_: object, __: object, statement: str, *___: object) -> None:
-            if connection not in guards and _WRITE.match(statement):
+            if self.session in guards and connection not in guards and _WRITE.match(statement):
                 raise TransactionError(
                     f"an enlisted session cannot write to {connection.engine.url!r} outside its "
                     "transaction: use another session for an engine without auto_enlist, and run "
@@ -528,10 +561,10 @@ class SessionGuard(Guard):
                 )
 
         event.listen(connection, "before_cursor_execute", check)
-        self._undo.callback(event.remove, connection, "before_cursor_execute", check)
+        self._scope.cleanup.callback(event.remove, connection, "before_cursor_execute", check)
 
     def enter(self) -> None:
-        on_enter, self.on_enter = self.on_enter, lambda: None
+        on_enter, self._on_enter = self._on_enter, lambda: None
         on_enter()
         self._has_committed = False
         self._watch_writes()
@@ -629,7 +662,7 @@ class SessionGuard(Guard):
     def end(self, is_committed: bool) -> None:
         session = self.session
         try:
-            self._undo.close()
+            self._restore()
             if not is_committed:
                 Session.rollback(session)
             elif self._can_lazy_load:
@@ -639,4 +672,4 @@ class SessionGuard(Guard):
         finally:
             if self.wants_close:
                 session.close()
-            self.on_end(is_committed)
+            self._on_end(is_committed)

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from sqlalchemy import Connection, Engine, event, inspect
+from sqlalchemy import Connection, Dialect, Engine, event, inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction
 from sqlalchemy.orm.attributes import set_committed_value
@@ -29,74 +29,6 @@ LocalSettings = Sequence[Statement]
 
 histories: WeakKeyDictionary[Connection, StatementHistory] = WeakKeyDictionary()
 """The open transactions that began while a participant was open; `unenlisted` records them."""
-
-
-class SessionHandover:
-    """The passage of one session into a branch.
-
-    A session that has only read keeps its SQLAlchemy transaction, its connection and its objects.
-    Only the server's transaction is replaced, so no session event fires and nothing expires.
-
-    Attributes:
-        connection: The connection on which the session has read, which the caller must close at the
-            end, or None if it has not begun.
-
-    Raises:
-        ConfigurationError: The session's transaction has done more than read. It is still open.
-    """
-
-    def __init__(self, session: Session, bind: Engine | Connection, database: SQLDatabase) -> None:
-        self._session = session
-        self._is_async = bind.dialect.is_async
-        self._has_entered = False
-        self._resume_block: Callable[[], None] = lambda: None
-        self.connection = _find_read_connection(session, bind)
-        self._checkpoint = SessionCheckpoint(session, has_read=self.connection is not None)
-        if self.connection is not None:
-            self._checkpoint.settings = _end_read(self.connection, database, keeps_settings=True)
-
-    def take_over(self) -> None:
-        """Keep the connection and the objects for the branch that has begun. Sends nothing."""
-        self._resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
-        if self._is_async:
-            self._checkpoint.save_objects()
-
-    def enter(self) -> None:
-        """Apply the local settings in the branch, and reload the objects after an abort."""
-        if self._has_entered:
-            return
-        self._has_entered = True
-        checkpoint = self._checkpoint
-        if self.connection is not None:
-            apply_settings(self.connection, checkpoint.settings)
-        elif checkpoint.settings:
-            self._session.connection()  # applies the deferred settings
-        if checkpoint.reload_objects() and self._is_async:
-            checkpoint.save_objects()
-
-    def cancel(self) -> None:
-        """Let the session continue on its own, because the branch could not begin."""
-        connection = self.connection
-        if connection is None:
-            return
-        if not connection.invalidated:
-            with suppress(DBAPIError):  # must not hide the reason for the cancellation
-                apply_settings(connection, self._checkpoint.settings)
-                return
-        if self._is_async:
-            self._checkpoint.save_objects()
-        self._session.rollback()
-        self.leave(restore=True)
-
-    def leave(self, *, restore: bool) -> None:
-        """Finish after the session's transaction has ended; `restore` prepares it for a retry."""
-        self._resume_block()
-        if restore:
-            resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
-            try:
-                self._checkpoint.restore()
-            finally:
-                resume_block()
 
 
 def _find_read_connection(session: Session, bind: Engine | Connection) -> Connection | None:
@@ -192,9 +124,12 @@ class SessionCheckpoint:
         ConfigurationError: An abort has discarded changes that preceded the previous `enlist`.
     """
 
-    def __init__(self, session: Session, *, has_read: bool, removed: object = None) -> None:
+    def __init__(
+        self, session: Session, dialect: Dialect, *, has_read: bool, removed: object = None
+    ) -> None:
         self.settings = _get_deferred_settings(session)
-        self._session = session
+        self._session, self._is_async = session, dialect.is_async
+        self._resume_block: Callable[[], None] = lambda: None
         self._values: dict[InstanceState[Any], dict[str, Any]] = {}
         self._instances: list[object] = []  # a state does not keep its object alive
         changed = (inspect(instance) for instance in session.dirty if session.is_modified(instance))
@@ -210,8 +145,13 @@ class SessionCheckpoint:
                 "and change objects inside the transactional function"
             )
 
-    def reload_objects(self) -> bool:
-        """Refresh the objects that the last abort restored; return False if there was no abort."""
+    def take_over(self) -> None:
+        """Keep the session's connections and objects for the transaction. Sends nothing."""
+        self._resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
+        self._save_objects()
+
+    def enter(self) -> None:
+        """Refresh the objects that the last abort restored."""
         session = self._session
         abort = _aborts.get(session)
         for state, names in abort.restored.items() if abort else ():
@@ -220,18 +160,31 @@ class SessionCheckpoint:
                 # The row may have been deleted. A flush would make changes look like loaded values.
                 with suppress(InvalidRequestError), session.no_autoflush:
                     session.refresh(instance, names)
-        return _aborts.pop(session, None) is not None
+        if _aborts.pop(session, None) is not None:
+            self._save_objects()
 
-    def save_objects(self) -> None:
+    def leave(self, is_committed: bool) -> None:
+        """Finish after the session's transaction has ended, and prepare a retry after an abort."""
+        self._resume_block()
+        if not is_committed:
+            resume_block = sqlalchemy_compat.suspend_ended_block(self._session)
+            try:
+                self._restore()
+            finally:
+                resume_block()
+
+    def _save_objects(self) -> None:
         """Remember the loaded attributes of the session's objects, as before any change."""
+        if not self._is_async:
+            return
         self._instances = list(self._session.identity_map.values())
         for state in self._session.identity_map.all_states():
             self._values.setdefault(state, {}).update(_copy_loaded(state))
 
-    def restore(self) -> None:
+    def _restore(self) -> None:
         """Restore the session after its rollback, without sending anything."""
         session = self._session
-        previous = _aborts.get(session)  # remains if the attempt ended in `reload_objects`
+        previous = _aborts.get(session)  # remains if the attempt ended in `enter`
         restored = {} if previous is None else previous.restored
         for state, values in self._values.items():
             if values and state.session is session and (instance := state.obj()) is not None:
@@ -243,6 +196,48 @@ class SessionCheckpoint:
             defer_expiry(session, list(restored))
         if self.settings:
             _defer_settings(session, self.settings)
+
+
+class SessionHandover(SessionCheckpoint):
+    """The passage of one session into a branch.
+
+    A session that has only read keeps its SQLAlchemy transaction, its connection and its objects.
+    Only the server's transaction is replaced, so no session event fires and nothing expires.
+
+    Attributes:
+        connection: The connection on which the session has read, which the caller must close at the
+            end, or None if it has not begun.
+
+    Raises:
+        ConfigurationError: The session's transaction has done more than read. It is still open.
+    """
+
+    def __init__(self, session: Session, bind: Engine | Connection, database: SQLDatabase) -> None:
+        self.connection = _find_read_connection(session, bind)
+        super().__init__(session, bind.dialect, has_read=self.connection is not None)
+        if self.connection is not None:
+            self.settings = _end_read(self.connection, database, keeps_settings=True)
+
+    def enter(self) -> None:
+        """Apply the local settings in the branch first."""
+        if self.connection is not None:
+            apply_settings(self.connection, self.settings)
+        elif self.settings:
+            self._session.connection()  # applies the deferred settings
+        super().enter()
+
+    def cancel(self) -> None:
+        """Let the session continue on its own, because the branch could not begin."""
+        connection = self.connection
+        if connection is None:
+            return
+        if not connection.invalidated:
+            with suppress(DBAPIError):  # must not hide the reason for the cancellation
+                apply_settings(connection, self.settings)
+                return
+        self._save_objects()
+        self._session.rollback()
+        self.leave(is_committed=False)
 
 
 def _is_only_change(state: Any, removed: object) -> bool:

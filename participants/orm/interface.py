@@ -10,7 +10,7 @@ import re
 from collections.abc import Collection, Coroutine, Iterable, Iterator, Sequence
 from typing import Any, ClassVar, Protocol, TypeVar
 
-from syncpoint.adapter import ConfigurationError, Participant, Transaction
+from syncpoint.adapter import ConfigurationError, Participant, Transaction, TransactionError
 
 _T = TypeVar("_T")
 
@@ -109,6 +109,15 @@ def run_coroutine(transaction: Transaction, coroutine: Coroutine[Any, Any, _T]) 
 
     wait = getattr(util, "await_", None) or util.await_only  # renamed in SQLAlchemy 2.1
     return wait(coroutine)
+
+
+def reject_autocommit(value: bool) -> None:
+    """Reject enabling autocommit. It also replaces a driver's setter."""
+    if value:
+        raise TransactionError(
+            "isolation level AUTOCOMMIT is not possible in a global transaction: do that work in a "
+            "function with propagation='not_supported'"
+        )
 
 
 def open_transaction_error(problem: str, fix: str) -> ConfigurationError:

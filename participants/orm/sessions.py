@@ -44,6 +44,7 @@ from .guard import (
     begin_guarded,
     find_guard,
     get_scope,
+    reject_twophase,
 )
 from .handover import SessionHandover, apply_settings, hand_over_connection
 from .interface import SQLDatabase, Statement, run_coroutine
@@ -166,11 +167,10 @@ class SQLAlchemyIntegration:
                 bind = AsyncConnection(AsyncEngine(connection.engine), connection)
                 session = _TrackedSession(bind, **options)
                 session.global_transaction, target = transaction, session.sync_session
-            guard = find_guard(target, transaction) or SessionGuard(scope, target)
+            guard = SessionGuard(scope, target, lambda _: vars(target).update(_REJECTIONS))
             guard.bind_to(connection)
-            guard.wants_close, guard.is_automatic = True, False
+            guard.wants_close = True
             guard.flush_on_commit = automatic.is_registered(connection.engine)
-            guard.on_end = lambda _: _reject_use(target)
             if not guard.flush_on_commit:
                 guard.override(target, begin=partial(_begin_nested_only, target))
             scope.provided[database] = session
@@ -249,10 +249,8 @@ class SQLAlchemyIntegration:
             if isinstance(target, Session):
                 guard = automatic.join_session(target, bind.dialect)
                 bind = next(iter(automatic.list_connections(target)), bind)
-            if isinstance(bind, Engine):
-                _begin(scope, database, _check_out(bind, transaction), lock, closes=True)
-            else:
-                _begin(scope, database, bind, lock)
+            joined = _begin(scope, database, bind, lock)
+            guard = guard or joined
         elif guard is not None:
             _begin(scope, database, bind, lock)
         elif isinstance(target, Session):
@@ -287,7 +285,9 @@ def _check_out(engine: Engine, transaction: Transaction) -> Connection:
 def _begin(
     scope: Scope, database: SQLDatabase, connection: Any, lock: Any, *, closes: bool = False
 ) -> ConnectionGuard:
-    """Begin the branch on a connection. With `closes`, a failure or the end closes it."""
+    """Begin the branch on a connection or engine. With `closes`, a failure or the end closes it."""
+    if isinstance(connection, Engine):
+        connection, closes = _check_out(connection, scope.transaction), True
     guard: ConnectionGuard | None = find_guard(connection, scope.transaction)
     try:
         if guard is None and automatic.is_registered(connection.engine):
@@ -315,22 +315,15 @@ def _enlist_session(
             "far would not be part of this one: commit it, or enlist before its first statement"
         )
     handover = SessionHandover(session, bind, database)
-    connection = handover.connection or bind
     try:
-        if isinstance(connection, Engine):
-            connection = _check_out(connection, transaction)
-            _begin(scope, database, connection, lock, closes=True)
-        else:
-            _begin(scope, database, connection, lock)
+        connection = _begin(scope, database, handover.connection or bind, lock).connection
     except BaseException:
         handover.cancel()
         raise
     expire_deferred(session)
     handover.take_over()
-    guard = SessionGuard(scope, session)
+    guard = SessionGuard(scope, session, handover.leave, handover.enter)
     guard.bind_to(connection)
-    guard.on_enter = handover.enter
-    guard.on_end = lambda is_committed: handover.leave(restore=not is_committed)
     return guard
 
 
@@ -365,10 +358,7 @@ def _unwrap(candidate: Any, *, blocking: bool) -> tuple[Any, Session | Connectio
 def _get_bind(target: Session | Connection, dialects: Collection[str]) -> Engine | Connection:
     """Return the engine or connection on which an object works, if that can be enlisted."""
     name = type(target).__name__
-    if isinstance(target, Session) and target.twophase:
-        raise ConfigurationError(
-            "the session has twophase=True, SQLAlchemy's own two-phase commit: create it without"
-        )
+    reject_twophase(target)
     try:
         bind = target.get_bind() if isinstance(target, Session) else target
     except exc.UnboundExecutionError as error:
@@ -396,15 +386,16 @@ def _get_bind(target: Session | Connection, dialects: Collection[str]) -> Engine
 # The sessions that `session()` provides.
 
 
-def _reject_use(session: Session) -> None:
-    def reject(*_: object, **__: object) -> NoReturn:
-        raise SessionOver(
-            "this session is permanently closed, since its transaction is over. Ask for a new one "
-            "inside a running transaction"
-        )
+def _reject_use(*_: object, **__: object) -> NoReturn:
+    raise SessionOver(
+        "this session is permanently closed, since its transaction is over. Ask for a new one "
+        "inside a running transaction"
+    )
 
-    methods = ("add", "add_all", "begin", "commit", "delete", "get_bind", "merge", "rollback")
-    vars(session).update(dict.fromkeys(methods, reject))
+
+_REJECTIONS = dict.fromkeys(
+    ("add", "add_all", "begin", "commit", "delete", "get_bind", "merge", "rollback"), _reject_use
+)
 
 
 def _begin_nested_only(session: Session, nested: bool = False) -> Any:

@@ -27,7 +27,7 @@ from syncpoint.adapter import (
 )
 from syncpoint.coordinator.transaction.decorator import is_retryable
 
-from .interface import ORMBranch, SQLDatabase, Statement, run_coroutine
+from .interface import ORMBranch, SQLDatabase, Statement, reject_autocommit, run_coroutine
 from .sqlalchemy_compat import BaseProxy, configured_isolation_level
 
 _ISOLATION_LEVELS = ("READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE")
@@ -69,13 +69,6 @@ def refuse(method: str, subject: str, *_: object) -> NoReturn:
         hint += ". For existing code, use auto_enlist=True or enlist(..., flush_on_commit=True)"
     raise TransactionError(
         f"{method}() on a {subject} of a global transaction is not possible: {hint}"
-    )
-
-
-def reject_autocommit() -> NoReturn:
-    raise TransactionError(
-        "isolation level AUTOCOMMIT is not possible in a global transaction: do that work in a "
-        "function with propagation='not_supported'"
     )
 
 
@@ -177,8 +170,7 @@ class SharedConnection:
         modes = [words[bool(options[key])] for key, words in _SWITCHES.items() if key in options]
         if "isolation_level" in options:
             level = options["isolation_level"].replace("_", " ").upper()
-            if level == "AUTOCOMMIT":
-                reject_autocommit()
+            reject_autocommit(level == "AUTOCOMMIT")
             if level not in _ISOLATION_LEVELS:
                 raise ArgumentError(f"isolation_level {level!r} is not one of {_ISOLATION_LEVELS}")
             modes.append(f"ISOLATION LEVEL {level}")

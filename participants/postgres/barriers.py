@@ -41,7 +41,7 @@ from syncpoint.coordinator.stores.postgresql.ddl import (
 )
 from syncpoint.coordinator.transaction.decorator import is_stale_plan_error, walk_causes
 
-from ..local.adapters import adapt_async, adapt_blocking, is_instance, is_sqlalchemy_object
+from ..local.adapters import adapt_async, adapt_blocking, is_instance
 from ..local.connections import (
     DECLARE_GUARD,
     AsyncLocalConnection,
@@ -49,6 +49,7 @@ from ..local.connections import (
     Row,
     ended_inside_block_error,
 )
+from ..orm import is_from_package
 from .connection.factory import ConnectionFactory
 from .connection.server_connection import is_transient
 from .diagnostics.read_only_session import open_read_only
@@ -319,7 +320,7 @@ class BarrierTransaction:
             raise TransactionError(f"the step's deadline passed before its barrier: {self._row}")
         limit_ms = max(int(remaining * 1000), 1)
         statements = self._table.enter_sql(self._row, self._marker, limit_ms)
-        if not local.rejects_commit and not is_sqlalchemy_object(self._connection):
+        if not local.rejects_commit and not is_from_package(self._connection, "sqlalchemy"):
             self._guard = f"syncpoint_{self._marker}"
             statements += f"; {DECLARE_GUARD.format(name=self._guard)}"
         return f"{statements}; {self._table.admit_sql(self._row, self._marker)}"

@@ -22,7 +22,7 @@ from syncpoint.coordinator.runtime.threads import run_in_thread
 from syncpoint.coordinator.urls.sources import URLSource
 from syncpoint.coordinator.urls.variables import mark_expanded
 
-from ...local.adapters import is_sqlalchemy_object
+from ...orm import is_from_package
 from ..sql.responses import DatabaseUnavailable, is_connection_limit, is_pooler_exhausted
 from . import capacity
 from .driver_session import OTHER_DRIVERS
@@ -256,7 +256,7 @@ def _record_setup(connection: Any, record: object) -> None:
 
 def create_factory(name: str, target: Any, configure: Configure | None) -> ConnectionFactory:
     """Return the factory for a URL or an engine; raise `ConfigurationError` for anything else."""
-    if not is_sqlalchemy_object(target) or hasattr(target, "render_as_string"):
+    if not is_from_package(target, "sqlalchemy") or hasattr(target, "render_as_string"):
         return UrlConnectionFactory(name, target, configure)
     from sqlalchemy import Engine
     from sqlalchemy.ext.asyncio import AsyncEngine

@@ -134,7 +134,8 @@ def belongs_to_pool(connection: object) -> bool:
 
     Such a connection refers to its pool, under a name that is private.
     """
-    module = sys.modules.get("psycopg_pool")
+    if (module := sys.modules.get("psycopg_pool")) is None:
+        return False
     pools = tuple(getattr(module, name, ()) for name in ("ConnectionPool", "AsyncConnectionPool"))
     return any(isinstance(value, pools) for value in tuple(vars(connection).values()))
 

@@ -602,7 +602,7 @@ def _create_rejection(method: str) -> Callable[..., None]:
 
 
 def as_coroutine_function(call: Callable[..., None]) -> Callable[..., Any]:
-    @wraps(call)
+    @wraps(call, ("__name__", "__qualname__"), ())
     async def awaited(*args: object, **options: object) -> None:
         call(*args, **options)
 
@@ -612,15 +612,6 @@ def as_coroutine_function(call: Callable[..., None]) -> Callable[..., Any]:
 REJECTIONS = {method: _create_rejection(method) for method in FORBIDDEN_METHOD_HINTS}
 """Replacements for those methods, on the class of a managed connection or on an enlisted object."""
 ASYNC_REJECTIONS = {method: as_coroutine_function(call) for method, call in REJECTIONS.items()}
-
-
-def reject_autocommit(value: bool) -> None:
-    """Reject enabling autocommit. SQLAlchemy calls the setter with each isolation level."""
-    if value:
-        raise TransactionError(
-            "isolation level AUTOCOMMIT is not possible in a global transaction: use an engine of "
-            "your own for work outside of it"
-        )
 
 
 def _start_cancel_request(managed: BaseManagedConnection[Any]) -> PGcancelConn | None:

@@ -28,6 +28,7 @@ from syncpoint.coordinator.model import Outcome
 from syncpoint.coordinator.runtime import log_setup
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from ...orm.interface import reject_autocommit
 from ..connection import psycopg_compat
 from ..connection.driver import Driver
 from ..connection.driver_session import find_driver
@@ -43,7 +44,6 @@ from .base import (
     BaseManagedConnection,
     as_coroutine_function,
     forbidden_method_message,
-    reject_autocommit,
     reject_method,
 )
 from .sync_connection import ManagedSyncConnection

@@ -29,7 +29,7 @@ from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.context import required, suspend_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from ...local.adapters import is_sqlalchemy_object
+from ...orm import is_from_package
 from ...orm.interface import ORMBranch, open_transaction_error, run_coroutine
 from ..connection.driver import ConnectionState
 from ..connection.driver_session import (
@@ -128,11 +128,12 @@ class PostgresDatabase(PostgresInspector):
 
         manager = self._get_manager()
         waits_for_locks = lock is not None or transaction.guarding
-        if self._engine is None or waits_for_locks or manager.find_open(transaction):
-            return await greenlet_spawn(function, transaction, lock)
-        await transaction.admit()
-        async with manager.limit_pooler_wait(transaction):
-            return await greenlet_spawn(function, transaction, lock)
+        if self._engine is not None and not waits_for_locks and not manager.find_open(transaction):
+            await transaction.admit()
+            if manager.pool.is_behind_pooler:
+                async with manager.limit_pooler_wait(transaction):
+                    return await greenlet_spawn(function, transaction, lock)
+        return await greenlet_spawn(function, transaction, lock)
 
     # The participant's `connection()` and `session()`.
 
@@ -258,7 +259,7 @@ class PostgresDatabase(PostgresInspector):
         self, transaction: GlobalTransaction, given: Any, lock: LockHandle | None, flush: bool
     ) -> None:
         """Enlist a connection or session in an asynchronous transaction."""
-        if is_sqlalchemy_object(given):
+        if is_from_package(given, "sqlalchemy"):
             from sqlalchemy.util import greenlet_spawn
 
             await greenlet_spawn(self.enlist_blocking, transaction, given, lock, flush)
@@ -271,7 +272,7 @@ class PostgresDatabase(PostgresInspector):
         self, transaction: GlobalTransaction, given: Any, lock: LockHandle | None, flush: bool
     ) -> None:
         """Like `enlist`, in the thread of a synchronous transaction."""
-        if is_sqlalchemy_object(given):
+        if is_from_package(given, "sqlalchemy"):
             self._load_sqlalchemy().enlist(transaction, given, lock, flush_on_commit=flush)
         elif (driver := check_candidate(given, blocking=True)) is not None:
             transaction.run(self._enlist_driver(transaction, DriverSession(driver), lock))

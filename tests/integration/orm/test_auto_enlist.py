@@ -6,7 +6,9 @@ Each body is written once, synchronously. With an asynchronous driver it runs in
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
+import weakref
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -16,7 +18,7 @@ import pytest
 from fastapi import Depends, FastAPI
 from sqlalchemy import String, create_engine, event, func, insert, select, text, update
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
+from sqlalchemy.ext.asyncio import AsyncConnection, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column, sessionmaker
 from sqlalchemy.util import await_only, greenlet_spawn
 
@@ -27,6 +29,7 @@ from syncpoint.participants.postgres.sql import fence_table
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long_except
 from tests.support.servers.postgres import query
+from tests.support.waiting import until
 
 ASYNC_DRIVERS = ["psycopg_async", "asyncpg", "aiomysql", "asyncmy"]
 DRIVERS = ["psycopg", "psycopg2", "pymysql", *ASYNC_DRIVERS]
@@ -604,3 +607,50 @@ async def test_called_service_reads_before_its_function_and_closes_before_its_vo
             async with caller.transaction():
                 assert (await client.post("http://notes/")).status_code == 200
                 raise KeyError
+
+
+@on("psycopg")
+async def test_unused_connection_can_be_enlisted_explicitly(app):
+    def work():
+        with app.engine.connect() as connection:
+            if app.is_async:
+                await_only(app.notes.enlist(AsyncConnection(app.given, connection)))
+            else:
+                app.notes.blocking.enlist(connection)
+            connection.execute(insert(Note), {"id": 1})
+
+    await app.run(work)
+    assert app.stored == [1]
+
+
+@on("psycopg", "pymysql")
+async def test_connection_serves_many_transactions_without_gaining_listeners(app):
+    def work():
+        with app.engine.connect() as connection:
+            sizes = set()
+            for key in range(3):
+                app.call(partial(connection.execute, insert(Note), {"id": key}))
+                sizes.add(len(connection.dispatch.before_cursor_execute))
+            connection.execute(insert(Note), {"id": 3})
+            connection.rollback()
+        return sizes
+
+    assert len(await app.outside(work)) == 1
+    assert app.stored == [0, 1, 2]
+
+
+@on("psycopg_async", among=ASYNC_DRIVERS)
+async def test_provided_session_is_freed_without_garbage_collection(make):
+    app = await make(auto_enlist=False)
+
+    def work():
+        session = await_only(app.notes.session()).sync_session
+        session.execute(insert(Note.__table__), {"id": 1})
+        return weakref.ref(session)
+
+    gc.disable()
+    try:
+        session = await app.run(work)
+        await until(lambda: session() is None)
+    finally:
+        gc.enable()
