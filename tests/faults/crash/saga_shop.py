@@ -1,7 +1,8 @@
 """An order saga over two databases, whose process is killed at one of its boundaries.
 
 It has a step of every mode. Each execution inserts a row with its idempotency key. The saga
-compensates if the payment is declined.
+compensates if the payment is declined. In the torture, some orders also have three child sagas,
+each with the steps of an order.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import os
 import signal
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -22,6 +23,7 @@ from syncpoint.coordinator.errors import SagaCompensated
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.postgres import PostgreSQL
 from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.handles import Handle
 
 if TYPE_CHECKING:
     from tests.faults.crash.fault_injection import ControlChannel
@@ -34,6 +36,8 @@ ONCE = {"pack", "unpack", "invoice", "credit", "pay"}
 """The steps that run at most once. All others may repeat, always with the same key."""
 COMPLETED = {"reserve", "pack", "invoice", "pay", "ship"}
 COMPENSATED = {"reserve", "release", "pack", "unpack", "invoice", "credit"}
+
+CHILDREN = ("awaited", "attached", "detached")
 
 
 class Declined(Exception):
@@ -126,15 +130,80 @@ class Shop:
         async def ship(saga: str) -> None:
             await self._plainly(saga, "ship")
 
-        @sagas.saga
-        async def order(saga: str, declined: bool) -> str:
+        async def prepare(saga: str) -> str:
             seat = await reserve(saga)
             await asyncio.gather(pack(saga), invoice(saga))
+            return seat
+
+        async def finish(saga: str, declined: bool) -> None:
             await pay(saga, declined)
             await ship(saga)
+
+        @sagas.saga
+        async def order(saga: str, declined: bool) -> str:
+            seat = await prepare(saga)
+            await finish(saga, declined)
             return seat
 
         self.order: Any = order
+        self._prepare, self._finish = prepare, finish
+
+
+class ShopWithChildren(Shop):
+    """Adds an order that awaits one child, and leaves two others running until it has paid.
+
+    If its payment is declined, the attached child is compensated and the detached one completes.
+    """
+
+    def _define(self) -> None:
+        super()._define()
+        sagas = self.sagas
+
+        @sagas.step(retriable=True, harmless=True)
+        async def notify(saga: str, event: str) -> None:
+            await sagas.send(saga, event, key=sagas.idempotency_key())
+
+        @sagas.saga
+        async def part(saga: str, parent: str) -> None:
+            await self._prepare(saga)
+            await notify(parent, "prepared")
+            await sagas.event("continue")
+            await self._finish(saga, False)
+
+        @sagas.step(harmless=True, errors=(SagaCompensated,))
+        async def await_child(child: str) -> None:
+            await self.order.with_id(child)(child, is_declined(child))
+
+        @sagas.step(transactional=True)
+        async def start_attached(saga: str, child: str) -> None:
+            await part.with_id(child).start(child, saga)
+
+        @start_attached.compensation
+        async def check_attached(started: None, saga: str, child: str) -> None:
+            if await sagas.handle(child).status() is not SagaState.COMPENSATED:
+                await self._plainly(saga, "a compensation before the child's end")
+
+        @sagas.step
+        async def start_detached(saga: str, child: str) -> None:
+            await part.detached().with_id(child).start(child, saga)
+
+        @start_detached.compensation
+        async def continue_detached(started: Unknown | None, saga: str, child: str) -> None:
+            await sagas.send(child, "continue", key=sagas.idempotency_key())
+
+        @sagas.saga
+        async def parent_order(saga: str, declined: bool) -> None:
+            awaited, attached, detached = list_children(saga)
+            await self._prepare(saga)
+            await asyncio.gather(start_attached(saga, attached), start_detached(saga, detached))
+            with suppress(SagaCompensated):
+                await await_child(awaited)
+            for _ in (attached, detached):
+                await sagas.event("prepared")
+            await self._finish(saga, declined)
+            await asyncio.gather(notify(attached, "continue"), notify(detached, "continue"))
+
+        self.parent_order: Any = parent_order
 
 
 class BoundaryCounter:
@@ -190,16 +259,23 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
     Placing them again after a crash attaches to the existing sagas. Until the test sends a line,
     the process also recovers other sagas, at the default interval.
     """
-    shop = Shop(plan.log, plan.accounts, plan.ledger, look_interval=Settings().sweep_interval)
+    shop = ShopWithChildren(plan.log, plan.accounts, plan.ledger, Settings().sweep_interval)
     orders = iter(plan.many)
+
+    async def wait_for_state(handle: Handle[Any]) -> SagaState:
+        try:
+            await handle.result()
+        except SagaCompensated:
+            return SagaState.COMPENSATED
+        return SagaState.COMPLETED
 
     async def customer() -> None:
         for name in orders:
-            try:
-                await shop.order.with_id(name)(name, is_declined(name))
-                wire.send_line("told", name, SagaState.COMPLETED)
-            except SagaCompensated:
-                wire.send_line("told", name, SagaState.COMPENSATED)
+            saga = shop.parent_order if list_children(name) else shop.order
+            state = await wait_for_state(await saga.with_id(name).start(name, is_declined(name)))
+            for child in list_children(name):
+                wire.send_line("told", child, await wait_for_state(shop.sagas.handle(child)))
+            wire.send_line("told", name, state)  # last, because the order is then not placed again
 
     async with shop.coordinator:
         wire.send_line("open", shop.coordinator.engine().member)
@@ -211,8 +287,18 @@ async def place_many(plan: Plan, wire: ControlChannel) -> None:
 
 
 def is_declined(name: str) -> bool:
-    """Return whether an order is declined, which every third one is."""
-    return int(name.rpartition("-")[2]) % 3 == 0
+    """Return whether a saga must be compensated.
+
+    Every third order is, with its attached child, and so is every second awaited child.
+    """
+    number, _, child = name.rpartition("-")[2].partition(".")
+    return child != "detached" and int(number) % (2 if child == "awaited" else 3) == 0
+
+
+def list_children(order: str) -> list[str]:
+    """Return the saga ids of an order's children. Every fifth order has some."""
+    has_children = int(order.rpartition("-")[2]) % 5 == 0
+    return [f"{order}.{child}" for child in CHILDREN if has_children]
 
 
 class Effects(msgspec.Struct, frozen=True):

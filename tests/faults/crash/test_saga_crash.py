@@ -139,5 +139,5 @@ async def test_saga_torture_completes_all_sagas(crash_harness: CrashHarness) -> 
     load = sagas.Load(sagas=24, kills=3, processes=2, at_once=4)
     orders, kills = await sagas.run(crash_harness, load)
     assert check(orders) == []
-    assert len(orders) == load.sagas
+    assert sorted(order.name for order in orders) == sorted(load.list_sagas())
     assert kills

@@ -3,10 +3,10 @@
     make torture-sagas SAGAS=10000 KILLS=200
 
 Several processes place orders on two PostgreSQL servers and a SQLite log. Each order is a saga of
-plain, barrier and transactional steps, and every third is declined and compensated. Processes are
-regularly killed with SIGKILL and replaced. The exit code is 1 unless every saga ends in the
-expected state, as reported to its callers, with the effects that `tests.faults.crash.saga_shop`
-checks.
+plain, barrier and transactional steps, and every third is declined and compensated. Every fifth
+also has an awaited, an attached and a detached child. Processes are regularly killed with SIGKILL
+and replaced. The exit code is 1 unless every saga ends in the expected state, as reported to its
+callers, with the effects that `tests.faults.crash.saga_shop` checks.
 """
 
 from __future__ import annotations
@@ -31,7 +31,14 @@ from syncpoint.saga.core.model import SagaState
 from tests.faults.crash.fork_server import ForkedProcess, ForkServer
 from tests.faults.crash.harness import CrashHarness, two_servers
 from tests.faults.crash.process import Plan
-from tests.faults.crash.saga_shop import EFFECTS, Effects, Shop, is_declined, read_effects
+from tests.faults.crash.saga_shop import (
+    EFFECTS,
+    Effects,
+    Shop,
+    is_declined,
+    list_children,
+    read_effects,
+)
 from tests.faults.torture.saga_evidence import (
     Kill,
     Order,
@@ -51,11 +58,21 @@ class Load(msgspec.Struct, frozen=True):
     """The size of the workload and the number of kills."""
 
     sagas: int
+    """The number of orders. Their children are additional."""
     kills: int
     processes: int = 4
     at_once: int = 8
     """Concurrent orders per process."""
     seed: int = 1
+
+    def list_orders(self, slot: int) -> list[str]:
+        """Return the orders that the processes of a slot place."""
+        return [f"order-{slot}-{number}" for number in range(slot, self.sagas, self.processes)]
+
+    def list_sagas(self) -> list[str]:
+        """Return the ids of all orders and children."""
+        orders = [order for slot in range(self.processes) for order in self.list_orders(slot)]
+        return orders + [child for order in orders for child in list_children(order)]
 
 
 class WorkerPool:
@@ -86,8 +103,7 @@ class WorkerPool:
 
     async def _run_slot(self, slot: int) -> None:
         """Keep a slot's process running, until one has no orders left."""
-        share = range(slot, self._load.sagas, self._load.processes)
-        orders = [f"order-{slot}-{number}" for number in share]
+        orders = self._load.list_orders(slot)
         while True:
             process = await self._harness.nursery.start(
                 Plan(
@@ -127,8 +143,9 @@ class WorkerPool:
         return False
 
     async def _kill_now_and_then(self) -> None:
+        sagas = len(self._load.list_sagas())
         for number in range(1, self._load.kills + 1):
-            due = number * self._load.sagas // (self._load.kills + 1)
+            due = number * sagas // (self._load.kills + 1)
             async with self._progress:
                 await self._progress.wait_for(lambda due=due: len(self.reported) >= due)
                 await self._progress.wait_for(lambda: self._at_work or self._all_are_idle)
@@ -195,11 +212,13 @@ def summary(orders: Sequence[Order], kills: Sequence[Kill], seconds: float) -> s
     compensated = sum(order.state is SagaState.COMPENSATED for order in orders)
     interrupted = sorted(o.since_kill_ms / 1000 for o in orders if o.since_kill_ms is not None)
     others = [order.took_ms / 1000 for order in orders if order.since_kill_ms is None]
-    twice = doubled(orders)
+    twice, children = doubled(orders), [order for order in orders if "." in order.name]
     lines = [
         f"{len(orders):,} sagas in {seconds:.0f} s, {len(orders) / seconds:.0f} a second; "
         f"{compensated:,} went back",
         f"{len(kills)} kills interrupted {len(interrupted):,} sagas",
+        f"{len(children):,} sagas were children, of which "
+        f"{sum(child.since_kill_ms is not None for child in children):,} were interrupted",
     ]
     if interrupted:
         p50, p99 = percentile(interrupted, 50), percentile(interrupted, 99)
@@ -230,8 +249,8 @@ def main() -> int:
         started = time.monotonic()
         orders, kills = asyncio.run(run(harness, load))
         violations = check(orders)
-        if len(orders) != load.sagas:
-            violations.append(f"{len(orders)} sagas are there of {load.sagas}")
+        if len(orders) != len(load.list_sagas()):
+            violations.append(f"the log has {len(orders)} sagas, not {len(load.list_sagas())}")
         print(summary(orders, kills, time.monotonic() - started))
         print("\n".join(violations[:50]) or "Nothing was wrong.")
         return int(bool(violations))
