@@ -46,8 +46,9 @@ log-scale: setup  ## LOGS=consul,etcd: measure the periodic jobs at 10,000 and 1
 exhaustive: setup  ## model-check the protocol core with larger bounds
 	@$(BIN)/python -m tests.models.exhaustive
 
-simulate: setup  ## SEED=7 replays one simulated history, SEEDS=1000 runs that many; SAGAS=1 simulates sagas
-	@$(BIN)/python -m tests.models.$(if $(SAGAS),saga_)simulation $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000))
+simulate: setup  ## SEED=7 replays one simulated history, SEEDS=1000 runs that many; SAGAS=1 simulates sagas, CHILDREN=1 child sagas and deploys
+	@$(BIN)/python -m tests.models.$(if $(CHILDREN),saga_simulation.children,$(if $(SAGAS),saga_)simulation) \
+	    $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000))
 
 ballots: setup  ## HISTORIES=100000: simulate the Paxos log under faults; SUITES=1 adds real databases
 	@$(BIN)/python -m tests.models.ballots --histories $(or $(HISTORIES),100000) $(if $(SUITES),--suites) \
@@ -66,7 +67,7 @@ partitions: setup  ## LOG=paxos MINUTES=2 PLANTED=1: drop packets between networ
 	@$(BIN)/python -m tests.faults.partitions --minutes $(or $(MINUTES),2) $(if $(LOG),--log $(LOG)) \
 	    $(if $(SEED),--seed $(SEED)) $(if $(PLANTED),--planted)
 
-torture-sagas: setup  ## SAGAS=10000 KILLS=200: check that sagas finish under random kills, and count their effects
+torture-sagas: setup  ## SAGAS=10000 KILLS=200: check that sagas and their children finish under random kills, and count their effects
 	@$(BIN)/python -m tests.faults.torture.sagas --sagas $(or $(SAGAS),10000) --kills $(or $(KILLS),200)
 
 torture-lras: setup  ## ACTIONS=1000 KILLS=30: check that LRAs close or cancel consistently under random kills

@@ -1,0 +1,186 @@
+"""The simulated service: one process of it, with saga functions that interpret the plans."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from enum import Enum
+from typing import TYPE_CHECKING, Any
+
+from syncpoint import Coordinator, SagaCompensated, Sagas, Settings, StepFailed, Unknown
+from tests.models.saga_simulation.children.plans import Action
+
+if TYPE_CHECKING:
+    from tests.models.saga_simulation.children.world import World
+
+
+class Release(Enum):
+    """The version of the service's code."""
+
+    FIRST = "first"
+    COMPATIBLE = "compatible"
+    """Adds a parameter with a default, and a step behind `sagas.version`."""
+    INCOMPATIBLE = "incompatible"
+    """Adds an unguarded step, which parks the children that are running."""
+
+
+class Declined(Exception):
+    """The declared error of the step `decline`."""
+
+
+class Process:
+    """A coordinator with one `Sagas` object, or with separate ones for orders and children."""
+
+    def __init__(self, world: World, name: str, release: Release) -> None:
+        self.world, self.name, self.release = world, name, release
+        settings = Settings(drain_timeout=world.drain_timeout, saga_retention=world.retention)
+        self.coordinator = Coordinator(f"memory:{name}", cluster="shop", settings=settings)
+        # A coordinator closes these in order, so either may outlive the other.
+        self.sagas = [Sagas(self.coordinator, service="shop") for _ in range(world.sagas_objects)]
+        for_orders, for_children = world.draw.sample(self.sagas * (3 - len(self.sagas)), 2)
+        order_steps = Steps(self, for_orders)
+        child_steps = order_steps if for_children is for_orders else Steps(self, for_children)
+
+        @for_orders.saga
+        async def order(saga: str) -> None:
+            await order_steps.run(saga, world.plans.by_saga[saga])
+
+        @for_children.saga
+        async def child(saga: str) -> None:
+            if release is Release.INCOMPATIBLE and saga in world.older_than_release:
+                await child_steps.lookup("unguarded", 0.0, False)
+            await child_steps.run(saga, world.plans.by_saga[saga])
+
+        self.order, self.child = order, child
+
+    def begin_call(self, text: str, is_late: bool = False) -> None:
+        """Note the start of a step or a compensation. A killed process has no further effects."""
+        if self.name in self.world.killed:
+            raise ConnectionError(f"{self.name} was killed")
+        self.world.note(f"{self.name} calls {text}")
+        if is_late:
+            self.world.checker.report("cancellation", f"{text} started after its timeout")
+
+
+class Steps:
+    """The steps of one `Sagas` object. `is_late` means that the caller's timeout had expired."""
+
+    def __init__(self, process: Process, sagas: Sagas) -> None:
+        self._process, self._sagas = process, sagas
+        self._define_work()
+        self._define_others()
+        self._define_children()
+
+    def _define_work(self) -> None:
+        process, world = self._process, self._process.world
+
+        async def work(saga: str, name: str, seconds: float, is_late: bool) -> None:
+            process.begin_call(name, is_late)
+            world.checker.apply_effect(saga, name)
+            await asyncio.sleep(seconds)
+
+        async def undo(
+            _: Unknown | None, saga: str, name: str, seconds: float, is_late: bool
+        ) -> None:
+            process.begin_call(f"the compensation of {name}")
+            world.checker.check_compensation_order(saga, name)
+            await asyncio.sleep(0.1)
+            if world.is_broken(name):
+                raise RuntimeError(f"{name} cannot be undone")
+            world.checker.undo_effect(saga, name)
+
+        async def new_work(
+            saga: str, name: str, seconds: float, is_late: bool, note: str = ""
+        ) -> None:
+            await work(saga, name, seconds, is_late)
+
+        async def new_undo(
+            _: Unknown | None, saga: str, name: str, seconds: float, is_late: bool, note: str = ""
+        ) -> None:
+            await undo(None, saga, name, seconds, is_late)
+
+        is_new = process.release is Release.COMPATIBLE
+        define = self._sagas.step(name="work", compensation_attempts=1)
+        self.work: Any = define(new_work if is_new else work)
+        self.work.compensation(new_undo if is_new else undo)
+
+    def _define_others(self) -> None:
+        process, sagas = self._process, self._sagas
+
+        @sagas.step(retriable=True, harmless=True)
+        async def lookup(name: str, seconds: float, is_late: bool) -> None:
+            process.begin_call(name, is_late)
+            await asyncio.sleep(seconds)
+
+        @sagas.step(harmless=True, errors=(Declined,))
+        async def decline(saga: str) -> None:
+            process.begin_call(f"decline of {saga}")
+            process.world.checker.declined.add(saga)
+            raise Declined
+
+        @sagas.step(pivot=True)
+        async def pivot(saga: str, name: str, seconds: float) -> None:
+            process.begin_call(name)
+            process.world.checker.apply_effect(saga, name)
+            await asyncio.sleep(seconds)
+
+        self.lookup, self.decline, self.pivot = lookup, decline, pivot
+
+    def _define_children(self) -> None:
+        process = self._process
+
+        @self._sagas.step(errors=(SagaCompensated,))
+        async def delegate(saga: str, name: str, kind: str, is_late: bool) -> None:
+            process.begin_call(f"{kind} {name}", is_late)
+            child = process.child.detached() if kind == "detach" else process.child
+            handle = await child.with_id(name).start(name)
+            if kind == "await":
+                await handle.result()
+
+        @delegate.compensation
+        async def recall(_: Unknown | None, saga: str, name: str, kind: str, is_late: bool) -> None:
+            process.begin_call(f"the compensation of the step for {name}")
+            process.world.checker.check_compensation_order(saga, name)
+
+        self.delegate = delegate
+
+    async def run(
+        self, saga: str, actions: tuple[Action, ...], timeout: asyncio.Timeout | None = None
+    ) -> None:
+        """Execute statements, within a saga function."""
+        checker = self._process.world.checker
+        for action in actions:
+            checker.timeouts[action.name] += [timeout] if timeout else []
+            is_late = timeout is not None and timeout.expired()
+            match action.kind:
+                case "work":
+                    await self._run_work(saga, action, is_late)
+                case "lookup":
+                    await self.lookup(action.name, action.seconds, is_late)
+                    if timeout is not None and timeout.expired():
+                        checker.seen["a retriable step outlasted its timeout"] += 1
+                case "sleep":
+                    await asyncio.sleep(action.seconds)
+                case "decline":
+                    await self.decline(saga)
+                case "pivot":
+                    await self.pivot(saga, action.name, action.seconds)
+                case "timeout":
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(action.seconds) as inner:
+                            await self.run(saga, action.body, inner)
+                case "gather":
+                    await asyncio.gather(*(self.run(saga, (each,)) for each in action.body))
+                case _:
+                    with suppress(*[SagaCompensated, StepFailed] * action.is_optional):
+                        await self.delegate(saga, action.name, action.kind, is_late)
+
+    async def _run_work(self, saga: str, action: Action, is_late: bool) -> None:
+        arguments = saga, action.name, action.seconds, is_late
+        is_new = self._process.release is Release.COMPATIBLE
+        is_first = action is self._process.world.plans.by_saga[saga][0]
+        if is_new and is_first and await self._sagas.version("notes") >= 1:
+            await self.work(*arguments, note="gift")
+            await self.lookup("guarded", 0.1, False)
+        else:
+            await self.work(*arguments)

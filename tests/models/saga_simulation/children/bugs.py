@@ -1,0 +1,85 @@
+"""Planted bugs, each with the invariant that must detect it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from syncpoint import Sagas, TransactionError
+from syncpoint.saga import sagas
+from syncpoint.saga.child_sagas import stopping
+from syncpoint.saga.core import protocol
+from syncpoint.saga.core.children import ChildSagaState
+from syncpoint.saga.core.model import SagaState
+from syncpoint.saga.core.protocol import SagaStateMachine
+from syncpoint.saga.worker import handle
+from tests.models.saga_simulation.planting import Bug
+
+_abandon, _apply, _link = SagaStateMachine._abandon, ChildSagaState.apply, sagas.link_to_parent
+
+
+def _abandon_without_deferring(self: Any, *args: Any) -> Any:
+    actions = _abandon(self, *args)
+    self._deferring.clear()
+    return actions
+
+
+async def _close_alone(self: Any) -> None:
+    if self._engine is not None:
+        await self._engine.drain()
+        self.died(TransactionError("the coordinator is closing"))
+        self._engine = None
+
+
+def _apply_without_skips(self: Any, *args: Any, **options: Any) -> None:
+    _apply(self, *args, **options)
+    self.skipped.clear()
+
+
+def _link_as_attached(*args: Any, detached: bool) -> Any:
+    return _link(*args, detached=False)
+
+
+BUGS = {
+    Bug(
+        "cancellation-is-lost",
+        "a cancellation during a retriable step is raised at the task's next wait",
+        ((SagaStateMachine, "_abandon", _abandon_without_deferring),),
+        first_seed=5,
+    ): "cancellation",
+    Bug(
+        "blocked-child-fails-step",
+        "a step keeps waiting for a child that is parked or needs newer code",
+        ((handle, "current_step", lambda: None),),
+        first_seed=10,
+    ): "health",
+    Bug(
+        "shutdown-fails-step",
+        "closing one `Sagas` object does not fail the steps of another",
+        ((Sagas, "closing", _close_alone),),
+        first_seed=11,
+    ): "health",
+    Bug(
+        "child-skip-is-hidden",
+        "a compensation that is skipped in a child counts in its parent",
+        ((ChildSagaState, "apply", _apply_without_skips),),
+        first_seed=11,
+    ): "disclosure",
+    Bug(
+        "purged-failure-is-hidden",
+        "a purged child that failed to compensate counts in its parent",
+        ((stopping, "_STATES_WITHOUT_SKIPS", tuple(SagaState)),),
+        first_seed=92,
+    ): "disclosure",
+    Bug(
+        "detached-child-is-cancelled",
+        "a parent does not cancel a detached child",
+        ((sagas, "link_to_parent", _link_as_attached),),
+    ): "health",
+    Bug(
+        "parent-compensates-first",
+        "a compensation waits for the children",
+        ((protocol, "waits_for_children", lambda *args: False),),
+    ): "order",
+}
+
+BY_NAME = {bug.name: bug for bug in BUGS}

@@ -1,0 +1,216 @@
+"""Check each journal entry and each effect of a tree of sagas, at the moment that it happens."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from syncpoint.coordinator.values.stored import to_plain
+from syncpoint.saga.core.model import ChildLinked, JournalEntry, SagaState, StepResult
+from syncpoint.saga.core.state import SagaJournalState, StepState
+
+INVARIANTS = {
+    "cancellation": "no step starts within a timeout that has expired",
+    "health": "a saga or a step is undone only for a reason in the application or from an operator",
+    "disclosure": "a saga fails to compensate exactly if it, or a child that it undid, left work",
+    "order": "children end before their parent compensates",
+    "effects": "the remaining effects match the saga's final state",
+    "termination": "every saga ends once the faults stop",
+    "error": "Syncpoint raises no unexpected exception",
+}
+
+
+class Violation(NamedTuple):
+    """An invariant does not hold. `name` is one of `INVARIANTS`."""
+
+    name: str
+    detail: str
+
+    def __str__(self) -> str:
+        return f"{self.name} ({INVARIANTS[self.name]}): {self.detail}"
+
+
+class Checker:
+    """Follows every journal, also after its purge, and keeps the first violation.
+
+    Attributes:
+        declined: The sagas whose step `decline` has run.
+        stopped: The sagas that an operator has cancelled or terminated, or whose step one failed.
+        overruled: The sagas in which an operator has skipped or marked a compensation.
+        timeouts: By action, the enclosing timeout in each execution of its saga function.
+        seen: How often each scenario was reached.
+    """
+
+    def __init__(self, detached: set[str]) -> None:
+        self.violation: Violation | None = None
+        self.seen = Counter[str]()
+        self.states: dict[str, SagaJournalState] = {}
+        self.effects: dict[str, set[str]] = defaultdict(set)
+        self.declined: set[str] = set()
+        self.stopped: set[str] = set()
+        self.overruled: set[str] = set()
+        self.purged: set[str] = set()
+        self.timeouts: dict[str, list[asyncio.Timeout]] = defaultdict(list)
+        self._detached = detached
+        self._parents: dict[str, tuple[str, ChildLinked]] = {}
+        self._failed: set[str] = set()
+        """The sagas that have been FAILED_TO_COMPENSATE at some time."""
+
+    def report(self, name: str, detail: str) -> None:
+        self.violation = self.violation or Violation(name, detail)
+
+    def list_unfinished(self) -> list[str]:
+        return [saga for saga, state in self.states.items() if state.done is None]
+
+    def list_awaited_children(self) -> list[str]:
+        """Return the unfinished children for which a step of their parent waits."""
+        return [
+            child
+            for child, (parent, link) in self._parents.items()
+            if child in self.list_unfinished() and link.step in self.states[parent].open
+        ]
+
+    def apply_effect(self, saga: str, name: str) -> None:
+        self.effects[saga].add(name)
+        if self.states[saga].done is not None and saga not in self.stopped | self.overruled:
+            self.report("effects", f"{name} took effect after the end of {saga}")
+
+    def undo_effect(self, saga: str, name: str) -> None:
+        self.effects[saga].discard(name)
+
+    def check_compensation_order(self, saga: str, name: str) -> None:
+        """Check that the compensation of the action `name` may start."""
+        if saga in self.stopped | self.overruled and self.states[saga].done is not None:
+            return
+        state = self.states[saga]
+        step = next(step for step in state.steps.values() if get_action_name(step) == name)
+        # A step that failed or was interrupted waits only for its own children.
+        is_rollback = state.cause is not None and isinstance(step.outcome, StepResult)
+        for link in self._list_attached(saga):
+            must_have_ended = is_rollback or link.step == step.id
+            is_running = self.states[link.saga].done is None
+            if must_have_ended and is_running and saga not in self.overruled:
+                self.report("order", f"{saga} compensates {name} while {link.saga} runs")
+
+    def observe(self, saga: str, entry: JournalEntry) -> None:
+        """Check an entry that the log has just stored."""
+        state = self.states.setdefault(saga, SagaJournalState())
+        had_cause, was_parked = state.cause is not None, bool(state.parked)
+        state.apply_entries([entry])
+        for link in state.children.links.values():
+            self._parents.setdefault(link.saga, (saga, link))
+        if state.state is SagaState.FAILED_TO_COMPENSATE:
+            self._failed.add(saga)
+        if state.parked and not was_parked and saga in self.list_awaited_children():
+            self.seen["an awaited child was parked"] += 1
+        cause = state.cause or (state.done and state.done.cause)
+        if cause and not had_cause and not self._has_reason_to_compensate(saga):
+            self.report("health", f"{saga} is compensated because of {cause}")
+        for step in state.steps.values():
+            if step.failure is not None and step.declared is None and step.compensation is not None:
+                self._check_failure(saga, step)
+        if state.done is not None:
+            self._check_end(saga, state.done.state)
+
+    def _check_failure(self, saga: str, step: StepState) -> None:
+        """Check a step that is undone after a failure, which its saga function may catch."""
+        is_stopped = self._is_interrupted(step) or self.states[saga].cause or saga in self.stopped
+        if not is_stopped and get_action_name(step) not in self._failed:
+            self.report("health", f"{step.id} of {saga} is undone because of {step.failure}")
+
+    def _has_reason_to_compensate(self, saga: str) -> bool:
+        children = (self.states[link.saga].state for link in self._list_attached(saga))
+        return (
+            saga in self.declined | self.stopped | self.overruled
+            or any(state in (SagaState.COMPENSATING, SagaState.COMPENSATED) for state in children)
+            or self._has_failed_descendant(saga)
+            or self._is_unwanted(saga)
+        )
+
+    def _has_failed_descendant(self, saga: str) -> bool:
+        children = [link.saga for link in self._list_attached(saga)]
+        return any(
+            child in self._failed or self._has_failed_descendant(child) for child in children
+        )
+
+    def _is_unwanted(self, saga: str) -> bool:
+        """Return whether an ancestor is undoing the step from which the saga descends."""
+        if saga not in self._parents:
+            return False
+        parent, link = self._parents[saga]
+        state = self.states[parent]
+        if saga in self._detached:
+            return False
+        if state.cause or self._is_interrupted(state.steps[link.step]) or parent in self.stopped:
+            return True
+        is_revocable = state.state is SagaState.COMPLETED and state.pivot is None
+        return is_revocable and self._is_unwanted(parent)
+
+    def _is_interrupted(self, step: StepState) -> bool:
+        """Return whether a timeout has cancelled the step, which the journal does not record."""
+        has_expired = any(timeout.expired() for timeout in self.timeouts[get_action_name(step)])
+        return has_expired and not isinstance(step.outcome, StepResult)
+
+    def _list_attached(self, saga: str) -> list[ChildLinked]:
+        links = self.states[saga].children.links.values()
+        return [link for link in links if link.saga in self.states.keys() - self._detached]
+
+    def _list_undone(self, saga: str) -> Iterator[str]:
+        """Yield the descendants that an ended saga had to stop."""
+        state = self.states[saga]
+        for link in self._list_attached(saga):
+            if state.cause is not None or state.steps[link.step].compensation is not None:
+                yield from self._list_subtree(link.saga)
+
+    def _list_subtree(self, saga: str) -> Iterator[str]:
+        yield saga
+        if self.states[saga].state is SagaState.COMPLETED and saga not in self.purged:
+            for link in self._list_attached(saga):
+                yield from self._list_subtree(link.saga)
+
+    def _check_end(self, saga: str, outcome: SagaState) -> None:
+        self._count_end(saga, outcome)
+        if outcome is SagaState.FAILED_TO_COMPENSATE:
+            if not (saga in self.stopped | self.overruled or self._has_failed_descendant(saga)):
+                self.report("disclosure", f"{saga} is {outcome}, although nothing failed")
+            return
+        state = self.states[saga]
+        for child in self._list_undone(saga):
+            done = self.states[child].done
+            if done is None and saga not in self.overruled:
+                self.report("order", f"{saga} is {outcome} while {child} runs")
+            elif done is not None and done.state is SagaState.FAILED_TO_COMPENSATE:
+                self.report("disclosure", f"{saga} is {outcome}, but {child} is {done.state}")
+        expected = {
+            get_action_name(step)
+            for step in state.steps.values()
+            if outcome is SagaState.COMPLETED
+            and step.started.name in ("work", "pivot")
+            and isinstance(step.outcome, StepResult)
+        }
+        if (remaining := self.effects[saga]) != expected:
+            detail = f"{saga} is {outcome} with {sorted(remaining)}, not {sorted(expected)}"
+            self.report("effects", detail)
+
+    def _count_end(self, saga: str, outcome: SagaState) -> None:
+        state, seen = self.states[saga], self.seen
+        seen[f"{'a child' if saga in self._parents else 'an order'} was {outcome}"] += 1
+        for child in self._list_undone(saga):
+            ended = self.states[child].state
+            is_purged = child in self.purged
+            seen[f"a parent undid a {'purged ' * is_purged}child that was {ended}"] += 1
+            if ended is SagaState.FAILED_TO_COMPENSATE and state.cause is None:
+                seen["a function returned after its child failed to compensate"] += 1
+            if self._parents[child][0] != saga:
+                seen["a parent undid the child of a completed child"] += 1
+        for link in state.children.links.values():
+            child_state = self.states.get(link.saga)
+            if link.detached and state.cause and child_state and child_state.done is None:
+                seen["a detached child outlived its compensated parent"] += 1
+
+
+def get_action_name(step: StepState) -> str:
+    """Return the name of the action for which the step was called, if it takes one."""
+    return to_plain(step.started.arguments).get("name", "")

@@ -1,0 +1,83 @@
+"""Simulated parents and children break no invariant, and each planted bug is detected.
+
+For more worlds, run `make simulate CHILDREN=1 SEEDS=10000`.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.models.saga_simulation.children.__main__ import COMMAND
+from tests.models.saga_simulation.children.bugs import BUGS, BY_NAME
+from tests.models.saga_simulation.children.world import World
+from tests.models.saga_simulation.planting import planted
+from tests.support.marks import long, long_except
+from tests.support.tools import ROOT
+
+MAX_SEEDS = 1_000
+STATES = ("COMPLETED", "COMPENSATED", "FAILED_TO_COMPENSATE")
+ACTIONS = ("cancel", "fail", "resume", "retry", "skip", "succeed", "terminate")
+
+SCENARIOS = {
+    *(f"{saga} was {state}" for saga in ("an order", "a child") for state in STATES),
+    *(
+        f"a parent undid a {kind} that was {s}"
+        for kind in ("child", "purged child")
+        for s in STATES
+    ),
+    *(f"an operator used {action}" for action in ACTIONS),
+    "a parent undid the child of a completed child",
+    "a detached child outlived its compensated parent",
+    "an awaited child was parked",
+    "a process was killed while a parent waited",
+    "a process with one Sagas object stopped while a parent waited",
+    "a process with two Sagas objects stopped while a parent waited",
+    "a rolling deploy began while a parent waited",
+    "a retriable step outlasted its timeout",
+    "the log lost a response",
+}
+
+
+@pytest.mark.parametrize("min_seeds", [20, long(500)])
+def test_child_invariants_hold_and_every_scenario_is_reached(min_seeds: int) -> None:
+    missing = set(SCENARIOS)
+    for seed in range(MAX_SEEDS):
+        checker = World(seed).run()
+        assert checker.violation is None, f"{checker.violation}; replay: {COMMAND} --seed {seed}"
+        missing -= checker.seen.keys()
+        if seed >= min_seeds and not missing:
+            break
+    assert not missing
+
+
+@pytest.mark.parametrize(
+    "name",
+    long_except(BY_NAME, "cancellation-is-lost", "shutdown-fails-step", "child-skip-is-hidden"),
+)
+def test_planted_child_bug_is_detected(name: str) -> None:
+    bug = BY_NAME[name]
+    with planted(bug):
+        seeds = range(bug.first_seed, bug.first_seed + MAX_SEEDS)
+        violations = (World(seed).run().violation for seed in seeds)
+        is_detected = any(found and found.name == BUGS[bug] for found in violations)
+    assert is_detected, f"{name} is not found in {MAX_SEEDS} seeds: {bug.rule}"
+
+
+@pytest.mark.parametrize("seed", long_except(range(10), 3))
+def test_child_history_is_the_same_in_another_process(seed: int) -> None:
+    World(seed + 1).run()  # an earlier world must leave nothing behind
+    trace: list[str] = []
+    World(seed, trace).run()
+    replay = subprocess.run(
+        [sys.executable, *COMMAND.split()[1:], "--seed", str(seed)],
+        env={**os.environ, "PYTHONHASHSEED": "1"},
+        cwd=ROOT,
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert replay.stdout.splitlines() == [*trace, "", "no invariant broke"]
