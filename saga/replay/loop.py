@@ -129,6 +129,14 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
             sys.set_asyncgen_hooks(*hooks)
             _restore_loop(outer)
 
+    def run_without_waiting(self) -> None:
+        """Like `run_until_blocked`, but skip ahead to a limited number of timers."""
+        for _ in range(MAX_CLOSE_ROUNDS):
+            self.run_until_blocked()
+            if not self._timers:
+                break
+            self.fire_timer(min(self._timers, key=lambda key: self._timers[key].when()))
+
     def prioritize_last_ready(self) -> None:
         """Move the callback that became ready last to the front of the queue."""
         self._ready.rotate(1)

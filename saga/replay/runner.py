@@ -210,7 +210,7 @@ class FunctionRunner(DeterministicLoop):
         for task in self._tasks:
             task.cancel()
         with suppress(ConfigurationError, SystemExit):
-            self.run_until_blocked()
+            self.run_without_waiting()
         self.drop()
 
     def drop(self) -> None:
@@ -336,6 +336,8 @@ class FunctionRunner(DeterministicLoop):
 
     async def version(self, name: str, newest: int) -> int:
         """Return the code version that this run follows at every check with this name."""
+        if self._is_cancelled:  # nothing is recorded, but cleanup steps are still reported
+            return self._versions.get(name, newest)
         if name not in self._versions:
             key = StepId(f"version:{name}")
             self.is_paused = True  # keeps the task order of a run that never checked the version

@@ -68,6 +68,7 @@ from ..core.events import (
     TimerDue,
 )
 from ..core.model import (
+    CancellationRaised,
     JournalEntry,
     SagaCompensating,
     SagaFinished,
@@ -257,6 +258,16 @@ class SagaDriver:
         self._stats.observe(event)
         if isinstance(event, EntryRecorded) and event.entry.token == self.token:
             self._report_undeclared_error(event.entry)
+            if CancellationRaised in map(type, event.entry.events):
+                message = (
+                    "%s was cancelled or timed out during a step that ran to its end, and its next "
+                    "wait raised that. If it was a step in `finally` or `except`, it was not run: "
+                    "move it out of the cancelled task or block, or into a compensation"
+                )
+                name = self._saga.display_name
+                log_saga(
+                    logging.WARNING, "deferred", self.saga_id, self.run, message, function=name
+                )
         self._events.append(event)
         if not (
             self._is_posting or ACTIVATION_RETRY in self._timers

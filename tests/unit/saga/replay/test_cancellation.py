@@ -145,6 +145,20 @@ async def test_cancellation_that_an_awaited_task_catches_is_not_raised_again():
     assert await Shop(body).run() == "paid"
 
 
+@pytest.mark.parametrize("wrap", [lambda call: call, asyncio.shield], ids=["plain", "shield"])
+async def test_cleanup_step_that_a_deferred_timeout_skips_is_reported_once(wrap, caplog):
+    async def look_up(shop):
+        try:
+            await shop.look_up()
+        finally:
+            await wrap(shop.charge())
+
+    shop = Shop(within_a_second(look_up))
+    assert (await shop.run(), shop.calls) == ("expired", ["look_up"])
+    (record,) = [record for record in caplog.records if "`finally`" in record.getMessage()]
+    assert record.levelname == "WARNING" and "compensation" in record.getMessage()
+
+
 async def clean_up_in_finally(shop):
     try:
         await shop.sagas.event("approved")
@@ -160,12 +174,31 @@ async def clean_up_in_except(shop):
         raise
 
 
+async def clean_up_after_sleep(shop):
+    try:
+        await shop.sagas.event("approved")
+    finally:
+        async with asyncio.timeout(60):
+            await asyncio.sleep(1)
+            await shop.look_up()
+
+
+async def clean_up_in_new_version(shop):
+    try:
+        await shop.sagas.event("approved")
+    finally:
+        if await shop.sagas.version("cleanup"):
+            await shop.look_up()
+
+
 def rejections(caplog):
     return [record for record in caplog.records if "step was not run" in record.getMessage()]
 
 
 @pytest.mark.parametrize("is_evicted", [False, True])
-@pytest.mark.parametrize("body", [clean_up_in_finally, clean_up_in_except])
+@pytest.mark.parametrize(
+    "body", [clean_up_in_finally, clean_up_in_except, clean_up_after_sleep, clean_up_in_new_version]
+)
 async def test_cleanup_step_of_cancelled_saga_is_rejected(body, is_evicted, caplog):
     shop = Shop(body)
     async with shop.coordinator:
