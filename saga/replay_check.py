@@ -29,7 +29,7 @@ from .core.events import (
     StartFunction,
 )
 from .core.model import JournalEntry, WriterToken
-from .core.protocol import SagaPhase, SagaStateMachine
+from .core.protocol import RAISED_BEFORE_TIMER, SagaPhase, SagaStateMachine
 from .core.service import ServiceIdentity
 from .core.state import SagaJournalState
 from .core.timers import TimerTracker, to_timeout_ms
@@ -225,7 +225,8 @@ def _replay(
     finally:
         function.drop()
     if parked or machine.phase is SagaPhase.PARKED:
-        return "parked", parked or machine.journal_state.parked
+        parked = parked or machine.journal_state.parked
+        return "fails" if parked.startswith(RAISED_BEFORE_TIMER) else "parked", parked
     # After an event that no worker has delivered yet, an exception may be the intended result.
     if isinstance(function.outcome, FunctionRaised) and entries and not received_new_event:
         cause = function.outcome.cause

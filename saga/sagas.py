@@ -601,20 +601,25 @@ def _check_same_saga(recorded_start: SagaStart, start: SagaStart, foreign_reason
             f"saga {start.saga} exists already, and its arguments cannot be compared; it "
             f"{NOT_DECODED}, or give a new saga a new id"
         )
+    kind, fix = TransactionError, "give a new saga a new id"
+    if existing.parent and existing.parent == requested.parent:
+        # Parks the parent, since a deploy that edits the step must not undo a healthy child.
+        kind = ConfigurationError
+        fix = "an earlier attempt of this step started it, so pass the same values in every attempt"
     digest = existing.digest or requested.digest
     undigested = [stored.secrets_and_extras(body.arguments) for body in (existing, requested)]
     differs = stored.is_exact(existing.arguments) and undigested[0] != undigested[1]
     differs = differs or stored.differs_in_fields_set(existing.arguments, requested.arguments)
     if differs or (recorded_start.definition, digest) != (start.definition, requested.digest):
         arguments = stored.to_text(existing.arguments) or "other arguments, which have been purged"
-        raise TransactionError(
+        raise kind(
             f"saga {start.saga} already exists as {recorded_start.definition} with "
             f"{arguments:.200}, "
             f"and was to be started as {start.definition} with "
-            f"{stored.to_text(requested.arguments):.200}: give a new saga a new id"
+            f"{stored.to_text(requested.arguments):.200}: {fix}"
         )
     if variable := find_conflict(existing.context, requested.context):
-        raise TransactionError(
+        raise kind(
             f"saga {start.saga} already exists with another value of the context variable "
-            f"{variable!r}: give a new saga a new id, or declare the variable with compare=False"
+            f"{variable!r}: {fix}, or declare the variable with compare=False"
         )

@@ -15,6 +15,7 @@ from ..sanitize import get_error_message
 _ERRNOS = {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
 _MESSAGES = (
     "can't start new thread",
+    "interpreter shutdown",  # an exiting process has no threads to offer, but the next one has
     "too many open files",
     "cannot allocate memory",
     "too many clients already",

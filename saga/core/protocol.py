@@ -142,6 +142,8 @@ from .state import SagaJournalState, StepOperation, StepState
 from .timers import TimerMismatch, TimerTracker, to_timeout_ms
 from .tracebacks import CapturedTraceback, is_same_park
 
+RAISED_BEFORE_TIMER = "the journal waits for a timer, but the changed saga function raised"
+
 MAX_EVENTS_PER_ENTRY = 12
 """Each event can hold a value of 64 KiB, and an entry is limited to a megabyte."""
 
@@ -915,6 +917,8 @@ class SagaStateMachine:
             )
         elif isinstance(outcome, FunctionRaised) and outcome.parks:
             self._park(f"the saga function raised {_format_cause(cause)}")
+        elif isinstance(outcome, FunctionRaised) and self._timers.is_turn_recorded:
+            self._park(f"{RAISED_BEFORE_TIMER} {_format_cause(cause)}")
         else:
             self._start_compensation(cause)
 

@@ -17,6 +17,8 @@ from functools import partial
 from inspect import CORO_CREATED, getcoroutinestate
 from typing import Any, Protocol, TypeVar, cast
 
+from msgspec.structs import replace
+
 from syncpoint.coordinator import tracing
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import (
@@ -575,6 +577,9 @@ class SagaDriver:
             return
         finally:
             del self._calls[step]
+        if self._is_draining and isinstance(completion, CallCompleted):
+            # An application that shuts down may already have closed what the call needs.
+            completion = replace(completion, counts=False)
         failpoint.reach("call:after", self)
         self.post(completion)
 

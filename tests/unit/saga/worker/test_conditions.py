@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import asyncio
 import builtins
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import msgspec
@@ -263,3 +264,88 @@ async def test_configuration_error_in_function_parks_until_fixed_deploy() -> Non
     coordinator, job = deploy(1)
     async with coordinator:
         assert await job() == 1
+
+
+class Declined(Exception):
+    pass
+
+
+def deploy_trial(log: str, action: Callable[[Sagas], Awaitable[object]], error=None):
+    """Return a saga that runs `action` in a step, raises `error` if given, and then sleeps."""
+    coordinator = Coordinator(log, cluster="shop", settings=QUICK)
+    sagas = Sagas(coordinator, service="shop")
+
+    @sagas.step(harmless=True, attempts=1)
+    async def work() -> None:
+        await action(sagas)
+
+    @sagas.saga
+    async def child(plan: int) -> None:
+        await asyncio.sleep(10)
+
+    @sagas.saga(errors=(Declined,))
+    async def trial() -> None:
+        await work()
+        if error is not None:
+            raise error
+        await asyncio.sleep(10)
+
+    return coordinator, trial.with_id("trial")
+
+
+async def do_nothing(sagas: Sagas) -> None: ...
+
+
+async def test_failure_during_a_shutdown_uses_no_attempt() -> None:
+    started = asyncio.Event()
+
+    async def lose_client(sagas: Sagas) -> None:
+        started.set()
+        await asyncio.sleep(QUICK.drain_timeout / 2)
+        raise RuntimeError("the client has been closed")
+
+    coordinator, trial = deploy_trial("memory:closed-client", lose_client)
+    async with coordinator:
+        await trial.start()
+        await started.wait()
+    coordinator, trial = deploy_trial("memory:closed-client", do_nothing)
+    async with coordinator:
+        await trial()
+
+
+async def test_exiting_interpreter_uses_no_attempt() -> None:
+    errors = [RuntimeError("cannot schedule new futures after interpreter shutdown")]
+
+    async def use_thread(sagas: Sagas) -> None:
+        if errors:
+            raise errors.pop()
+
+    coordinator, trial = deploy_trial("memory:exiting", use_thread)
+    async with coordinator:
+        await trial()
+
+
+def call_child(plan: int) -> Callable[[Sagas], Awaitable[object]]:
+    return lambda sagas: sagas.functions["child"].with_id(sagas.idempotency_key())(plan)
+
+
+@pytest.mark.parametrize(
+    ("name", "good", "bad", "reason"),
+    [
+        ("arguments", (call_child(1),), (call_child(2),), "earlier attempt of this step"),
+        ("typo", (do_nothing,), (do_nothing, NameError()), "waits for a timer.*NameError"),
+        ("declared", (do_nothing,), (do_nothing, Declined()), "waits for a timer.*Declined"),
+    ],
+)
+async def test_incompatible_deploy_parks_until_it_is_reverted(name, good, bad, reason) -> None:
+    coordinator, trial = deploy_trial(f"memory:reverted-{name}", *good)
+    async with coordinator:
+        await trial.start()
+        await asyncio.sleep(1)
+    coordinator, trial = deploy_trial(f"memory:reverted-{name}", *bad)
+    async with coordinator:
+        with pytest.raises(TransactionError, match=f"is parked, .*{reason}"):
+            await trial()
+    coordinator, trial = deploy_trial(f"memory:reverted-{name}", *good)
+    async with coordinator:
+        await trial()
