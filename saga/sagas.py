@@ -609,7 +609,7 @@ def _check_same_saga(recorded_start: SagaStart, start: SagaStart, foreign_reason
     digest = existing.digest or requested.digest
     undigested = [stored.secrets_and_extras(body.arguments) for body in (existing, requested)]
     differs = stored.is_exact(existing.arguments) and undigested[0] != undigested[1]
-    differs = differs or stored.differs_in_fields_set(existing.arguments, requested.arguments)
+    differs = differs or stored.differs_beyond_digest(existing.arguments, requested.arguments)
     if differs or (recorded_start.definition, digest) != (start.definition, requested.digest):
         arguments = stored.to_text(existing.arguments) or "other arguments, which have been purged"
         raise kind(

@@ -37,6 +37,8 @@ IMPORT = "$import"
 
 MASK = "**********"
 
+_NON_FINITE = [{TYPE: "float", VALUE: text} for text in ("nan", "inf", "-inf")]
+
 
 def is_exact(data: bytes) -> bool:
     """Return whether `data` is exact JSON, with either prefix."""
@@ -80,14 +82,16 @@ def secrets_and_extras(data: bytes) -> dict[str, Any]:
     return parts
 
 
-def differs_in_fields_set(first: bytes, second: bytes) -> bool:
-    """Return whether a model's field is set in one stored value and unset in the other.
+def differs_beyond_digest(first: bytes, second: bytes) -> bool:
+    """Return whether two stored values differ in a model's set fields, or in NaN and infinities.
 
-    Plain JSON does not record that, and a field that only one of the values has does not count.
+    Plain JSON records neither, and a field that only one of the values has does not count.
     """
     pending = [(parse(first), parse(second))] if is_exact(first) and is_exact(second) else []
     while pending:
         left, right = pending.pop()
+        if left in _NON_FINITE and right in _NON_FINITE and left != right:
+            return True
         if isinstance(left, list) and isinstance(right, list):
             pending += zip(left, right, strict=False)
         elif isinstance(left, dict) and isinstance(right, dict):

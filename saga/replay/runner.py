@@ -262,7 +262,7 @@ class FunctionRunner(DeterministicLoop):
                 calls = {"function": self.saga_function, "calls": ", ".join(self._waiting)}
                 self._log(logging.WARNING, "not-awaited", message, **calls)
             return None
-        error = error or self.unretrieved_exception()
+        error = self.unretrieved_exception() if error is None else error  # it may be falsy
         if error is None:
             missing_await = self.missing_await or (
                 "" if self.has_failed_task else self.issued_calls.describe_unawaited()

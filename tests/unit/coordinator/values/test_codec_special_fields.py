@@ -16,7 +16,7 @@ import pytest
 from pydantic import BaseModel, BeforeValidator, ImportString, SecretStr, WrapValidator
 
 from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, TransactionError
-from syncpoint.coordinator.values.stored import MASK, differs_in_fields_set
+from syncpoint.coordinator.values.stored import MASK, differs_beyond_digest
 from syncpoint.saga.serialization import schemas
 from syncpoint.saga.serialization.event_values import EventType, encode_event, explain_invalid_event
 from syncpoint.saga.serialization.masking import mask_by_schema
@@ -72,8 +72,8 @@ def test_fields_set_ignores_plain_json_and_added_fields():
         age: int = 0
 
     data = RecordedValueCodec(Patch, "v").encode(Patch())
-    assert not differs_in_fields_set(b'{"name":null}', data)
-    assert not differs_in_fields_set(RecordedValueCodec(Wider, "v").encode(Wider()), data)
+    assert not differs_beyond_digest(b'{"name":null}', data)
+    assert not differs_beyond_digest(RecordedValueCodec(Wider, "v").encode(Wider()), data)
 
 
 class Job(BaseModel):

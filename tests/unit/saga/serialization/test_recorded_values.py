@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import math
 from datetime import datetime
 from typing import Any
 from uuid import UUID, uuid4
@@ -215,3 +216,17 @@ async def test_old_worker_hands_its_waiting_saga_to_a_running_new_worker(log):
         await new.sagas.send("s", "go", new.order)
         await new.sagas.handle("s").result()
     assert (old.charged, new.charged) == ([], [3000])
+
+
+@pytest.mark.parametrize("other", [-math.inf, math.nan])
+async def test_same_saga_id_with_another_non_finite_float_is_rejected(log, other):
+    worker = Worker(log, Approval)
+
+    @worker.sagas.saga
+    async def limit(bounds: list[float]) -> None: ...
+
+    async with worker.coordinator:
+        for _ in range(2):
+            await limit.with_id("s")([math.nan, math.inf])
+        with pytest.raises(TransactionError, match="already exists"):
+            await limit.with_id("s")([math.nan, other])

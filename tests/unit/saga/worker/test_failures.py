@@ -267,3 +267,23 @@ async def test_exception_without_text_is_an_ordinary_failure(shop: Shop, place: 
     with pytest.raises(SagaCompensated, match="Unprintable"):
         await asyncio.wait_for(trip(), PATIENCE)
     assert not failures
+
+
+@pytest.mark.parametrize("place", ["declared", "function"])
+async def test_falsy_exception_is_an_ordinary_failure(shop: Shop, place: str) -> None:
+    class Violations(Exception):
+        def __len__(self):
+            return len(self.args)
+
+    @shop.sagas.step(harmless=True, errors=(Violations,))
+    async def validate() -> None:
+        if place == "declared":
+            raise Violations
+
+    @shop.sagas.saga
+    async def trip() -> None:
+        await validate()
+        raise Violations
+
+    with pytest.raises(SagaCompensated, match="Violations"):
+        await asyncio.wait_for(trip(), PATIENCE)
