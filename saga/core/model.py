@@ -475,7 +475,7 @@ class ResultSchemaRecorded(msgspec.Struct, frozen=True, array_like=True, tag="sc
     schema: bytes
 
 
-TakeoverStage = Literal["started", "on trial", "survived", "closed"]
+TakeoverStage = Literal["started", "in group", "on trial", "survived", "closed"]
 
 
 class TakeoverNoted(msgspec.Struct, frozen=True, array_like=True, tag="takeover", gc=False):

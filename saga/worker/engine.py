@@ -555,19 +555,41 @@ class SagaEngine:
             self._mark_blocked(saga.start.saga, saga.start.run, length, f"it is parked, {reason}")
 
     async def _try_suspects(self) -> None:
-        """Back off, then resume the suspects one at a time, those with the most strikes first."""
-        suspects, clock = self._suspects, asyncio.get_running_loop().time
+        """Back off, then resume half of the suspects at a time, the most suspected ones first."""
+        suspects = self._suspects
         await asyncio.sleep(max((crashes.backoff for crashes, *_ in suspects.values()), default=0))
+        most = max((crashes.failed_trials for crashes, *_ in suspects.values()), default=0)
         while suspects:
-            run = max(suspects, key=lambda run: suspects[run][0].strikes)
-            crashes, host, saga, entries = suspects[run]
+            runs = sorted(suspects, key=lambda run: -suspects[run][0].failed_trials)
+            runs = [run for run in runs if suspects[run][0].failed_trials >= most] or runs
+            group = {run: suspects[run] for run in runs[: len(runs) // 2 or 1]}
+            await self._run_trial(group)
+            for run in group:
+                suspects.pop(run, None)
+
+    async def _run_trial(self, group: _Suspects) -> None:
+        """Resume suspects together, and wait until their trial is over or none of them is busy."""
+        stage: TakeoverStage = "in group" if len(group) > 1 else "on trial"
+
+        async def resume(run: RunId) -> None:
+            _, host, saga, entries = group[run]
             if not self.engine.drain_state.current_order.drains:
-                await host._note_and_drive(saga, entries, "on trial")
-            began = clock()
-            while run in host.drivers and clock() - began < crashes.trial(len(suspects)):
-                await asyncio.sleep(min(crashes.trial(len(suspects)), EVENT_POLL_INTERVAL))
-            await self._update_note("survived", run)
-            suspects.pop(run, None)
+                await host._note_and_drive(saga, entries, stage)
+
+        def is_running() -> bool:
+            drivers = (host.drivers.get(run) for run, (_, host, *_) in group.items())
+            return any(driver is not None and driver.is_busy(()) for driver in drivers)
+
+        def seconds() -> float:
+            return least.trial(others_wait=len(self._suspects) > len(group))
+
+        least = min((crashes for crashes, *_ in group.values()), key=lambda c: c.survived_trials)
+        clock = asyncio.get_running_loop().time
+        await _run_in_batches(resume, list(group))
+        began = clock()
+        while is_running() and clock() - began < seconds():
+            await asyncio.sleep(EVENT_POLL_INTERVAL)
+        await _run_in_batches(partial(self._update_note, "survived"), list(group))
 
     async def _note_and_drive(
         self, saga: SagaRun, entries: list[JournalEntry], stage: TakeoverStage

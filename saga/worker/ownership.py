@@ -6,9 +6,11 @@ thus called again, with the same key. A parked saga has no owner until an operat
 
 A member notes a takeover before it runs any code of the saga, and again if it closes cleanly. The
 other notes of dead members count as crashes until the saga makes progress. Every saga of a process
-collects the same crashes, so these only make it a suspect. Suspects are resumed one at a time, each
-for a trial period, and only a death in that period is a strike. Consecutive strikes park the saga.
-A trial that is survived clears them, and makes the next one longer, since a step may crash late.
+collects the same crashes, so these only make it a suspect. Suspects are resumed half at a time,
+each group for a trial period. A death in that period makes the group the first to be halved next
+time, and is a strike if the group is a single saga. Consecutive strikes park the saga. A trial that
+is survived clears them, and makes the next one longer, since a step may crash late. A process that
+outlives the longest trial clears all crashes, so that the kills of separate deploys do not add up.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ SUSPECT_CRASHES = 2
 MAX_STRIKES = 3
 INITIAL_TRIAL_SECONDS = 5.0
 MAX_TRIAL_EXTENSIONS = 4
+MAX_TRIAL_SECONDS = INITIAL_TRIAL_SECONDS * 4.0**MAX_TRIAL_EXTENSIONS
 
 _PROGRESS = (
     *(model.StepStarted, model.StepEnded, model.AttemptFailed, model.SagaIdle, model.TimerFired),
@@ -97,6 +100,7 @@ class Crashes(NamedTuple):
 
     members: Container[MemberId]
     total: int
+    failed_trials: int  # consecutive ones, in a group or alone
     strikes: int
     survived_trials: int
 
@@ -109,11 +113,10 @@ class Crashes(NamedTuple):
         """Seconds before a trial, in which ordinary takeovers run first."""
         return 3.0**self.strikes
 
-    def trial(self, suspects: int) -> float:
+    def trial(self, *, others_wait: bool) -> float:
         """Return the seconds of a trial. Without a strike it is short while other suspects wait."""
-        if suspects > 1 and not self.strikes:
-            return INITIAL_TRIAL_SECONDS / suspects
-        return INITIAL_TRIAL_SECONDS * 4.0 ** min(self.survived_trials, MAX_TRIAL_EXTENSIONS)
+        limit = 1 if others_wait and not self.strikes else MAX_TRIAL_EXTENSIONS
+        return INITIAL_TRIAL_SECONDS * 4.0 ** min(self.survived_trials, limit)
 
     def needs_note(self, state: SagaJournalState, member: MemberId, now_ms: int) -> bool:
         """Return whether a takeover would run code that no earlier owner has survived."""
@@ -138,16 +141,22 @@ class Crashes(NamedTuple):
 def find_crashes(entries: Iterable[JournalEntry], alive: Container[MemberId]) -> Crashes:
     """Return the crashes that a whole journal records."""
     stages: dict[MemberId, model.TakeoverStage] = {}
+    cleared_at_ms = inf
     for entry in entries:
         match entry.events:
             case (model.TakeoverNoted(member, stage), *_):  # also precedes a park for crashes
+                if entry.clock_ms > cleared_at_ms:
+                    stages.clear()
                 stages[member] = stage
+                seconds = MAX_TRIAL_SECONDS if stage == "survived" else inf
+                cleared_at_ms = entry.clock_ms + seconds * 1000
             case events if any(isinstance(event, _PROGRESS) for event in events):
                 stages.clear()
     stages = {member: stage for member, stage in stages.items() if stage != "closed"}
     dead = [stage for member, stage in stages.items() if member not in alive]
     strikes = len(list(takewhile(lambda stage: stage == "on trial", reversed(dead))))
-    return Crashes(stages, len(dead), strikes, dead.count("survived"))
+    failed = len(list(takewhile(lambda stage: stage in ("in group", "on trial"), reversed(dead))))
+    return Crashes(stages, len(dead), failed, strikes, dead.count("survived"))
 
 
 def is_waiting(state: SagaJournalState, now_ms: int) -> bool:

@@ -119,12 +119,8 @@ async def test_crashing_saga_is_parked_until_it_is_resumed(start, fault):
             await (await worker.publish.with_id("faulty").start()).result()
 
 
-async def test_innocent_sagas_in_long_steps_are_not_parked(start):
-    assert await count_deaths(start, "step render", 0.1, innocents=4, lifetime=20) == 6
-
-
 async def test_late_crash_parks_only_its_own_saga(start):
-    await count_deaths(start, "step render", 7, innocents=1, lifetime=40)
+    await count_deaths(start, "step render", 7, innocents=1, lifetime=60)
 
 
 @pytest.mark.parametrize(("kills", "closes"), [(2, 0), (0, 8), (2, 8)])
@@ -145,3 +141,19 @@ def test_owner_that_parks_a_saga_has_survived_it():
     entries = [model.JournalEntry("", 0, (event,)) for event in (*notes, model.SagaParked("bug"))]
     assert find_crashes(entries[:-1], ()).strikes == 3
     assert find_crashes(entries, ()).total == 0
+
+
+async def test_crashing_saga_is_found_among_many_long_steps(start):
+    # Each death after the third at least halves the sagas that share the blame.
+    assert await count_deaths(start, "step render", 2, innocents=31, lifetime=300) <= 6 + 4
+
+
+@pytest.mark.parametrize(("minutes", "extensions"), [(1, 4), (60, 1)])
+def test_long_run_after_a_trial_clears_earlier_deaths(minutes, extensions):
+    entries = [
+        model.JournalEntry("", number * minutes * 60_000, (model.TakeoverNoted(member, stage),))
+        for number, member in enumerate("abcd")
+        for stage in ("on trial", "survived")
+    ]
+    assert find_crashes(entries, ()).survived_trials == extensions
+    assert find_crashes(entries[::2], ()).strikes == 4  # however slowly workers are restarted
