@@ -114,8 +114,8 @@ class Crashes(NamedTuple):
         return 3.0**self.strikes
 
     def trial(self, *, others_wait: bool) -> float:
-        """Return the seconds of a trial. Without a strike it is short while other suspects wait."""
-        limit = 1 if others_wait and not self.strikes else MAX_TRIAL_EXTENSIONS
+        """Return a trial's seconds. While others wait, it is at most 80, or 320 after a strike."""
+        limit = (3 if self.strikes else 2) if others_wait else MAX_TRIAL_EXTENSIONS
         return INITIAL_TRIAL_SECONDS * 4.0 ** min(self.survived_trials, limit)
 
     def needs_note(self, state: SagaJournalState, member: MemberId, now_ms: int) -> bool:
