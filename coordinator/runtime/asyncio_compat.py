@@ -39,6 +39,7 @@ def verify() -> None:
         "asyncio.Handle._run": asyncio.Handle,
         "asyncio.Task._log_traceback": asyncio.Task,
         "asyncio.Task._fut_waiter": asyncio.Task,
+        "asyncio.Task._must_cancel": asyncio.Task,
         "asyncio.AbstractEventLoop._timer_handle_cancelled": asyncio.AbstractEventLoop,
     }
     require({name: hasattr(owner, name.rpartition(".")[2]) for name, owner in owners.items()})
@@ -77,6 +78,11 @@ def is_sleep_callback(callback: object) -> bool:
 def awaited_future(task: asyncio.Task[Any]) -> asyncio.Future[Any] | None:
     """Return the future at which the task is suspended, if any."""
     return task._fut_waiter  # type: ignore[attr-defined, no-any-return]
+
+
+def has_cancelled_itself() -> bool:
+    """Return True if the current task will be cancelled when it next yields."""
+    return getattr(asyncio.current_task(), "_must_cancel", False)
 
 
 def has_unretrieved_exception(task: asyncio.Task[Any]) -> bool:

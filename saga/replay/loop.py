@@ -201,10 +201,14 @@ class DeterministicLoop(asyncio_compat.TimerAwareLoop):
         finally:
             _restore_loop(outer)
 
-    def raise_deferred_cancellation(self) -> None:
+    async def raise_deferred_cancellation(self) -> None:
         """Raise the cancellation that is due in the current task, if any, in place of a command."""
         if (task := self._task_due_for_cancellation()) is not None:
             task.raise_cancellation()
+        if self.has_deferred_cancellation and asyncio_compat.has_cancelled_itself():
+            # Since Python 3.13, this is how a failed TaskGroup passes an outer cancellation on.
+            self.commands.append(RecordCommand(CancellationRaised()))
+            await asyncio.sleep(0)
 
     def _task_due_for_cancellation(self) -> _DeterministicTask[Any] | None:
         task = asyncio.current_task(self) if self.has_deferred_cancellation else None

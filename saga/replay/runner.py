@@ -309,7 +309,7 @@ class FunctionRunner(DeterministicLoop):
                 logging.ERROR, "step-rejected", message, function=self.saga_function, step=step.name
             )
             self._check_not_dropped()
-        self.raise_deferred_cancellation()
+        await self.raise_deferred_cancellation()
         call = f"{step.name}:{digest}"
         key = StepId(f"{call}:{self._next_occurrence(call)}")
         call_site = copy_context() if self.thread is None else self.thread.context
@@ -350,7 +350,7 @@ class FunctionRunner(DeterministicLoop):
         """Wait for the named event. One with an invalid value is rejected and skipped."""
         while True:
             self._check_not_dropped()
-            self.raise_deferred_cancellation()
+            await self.raise_deferred_cancellation()
             key = StepId(f"event:{name}:{self._next_occurrence(f'event:{name}')}")
             self.commands.append(EventCommand(key, name, expected.schema))
             listener = self._listening[key] = _EventFuture(key, self)

@@ -135,6 +135,17 @@ async def test_task_that_cancels_itself_starts_no_step_after_the_retriable_one()
     assert (await shop.run(), shop.calls) == ("cancelled", ["look_up"])
 
 
+async def test_timeout_that_a_task_requests_again_starts_no_pivot():
+    async def request_again(shop):
+        await shop.look_up()
+        # As a TaskGroup with a failed task does since Python 3.13.
+        asyncio.current_task().uncancel()
+        asyncio.current_task().cancel()
+
+    shop = Shop(within_a_second(request_again, lambda shop: shop.charge()))
+    assert (await shop.run(), shop.calls) == ("expired", ["look_up"])
+
+
 async def test_cancellation_that_an_awaited_task_catches_is_not_raised_again():
     async def stubborn(shop):
         await shop.look_up()

@@ -16,6 +16,7 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
+from syncpoint.coordinator.runtime.asyncio_compat import has_cancelled_itself
 from syncpoint.saga.core import events
 from syncpoint.saga.core.model import (
     CancellationRaised,
@@ -113,19 +114,25 @@ async def interpret(program, step, retriable):
 
 def run_on_asyncio(program):
     """Return the second in which each step starts."""
-    started = {}
+    started, deferred_until = {}, set()
     loop = VirtualLoop()
     loop.now = 0.0
     loop.set_exception_handler(lambda *_: None)  # programs leave exceptions unretrieved
 
-    async def plain_step(name, seconds, fails):
+    async def start(name):
+        # Since Python 3.13, a failed TaskGroup makes its task request the cancellation again.
+        if loop.time() in deferred_until and has_cancelled_itself():
+            await asyncio.sleep(0)
         started[name] = round(loop.time())
+
+    async def plain_step(name, seconds, fails):
+        await start(name)
         await asyncio.sleep(seconds)  # timing: on a virtual clock
         if fails:
             raise Declined
 
     async def plain_retriable(name, seconds, fails):
-        started[name] = round(loop.time())
+        await start(name)
         end, cancellation = loop.time() + seconds, None
         while loop.time() < end:
             try:
@@ -133,6 +140,7 @@ def run_on_asyncio(program):
             except asyncio.CancelledError as error:
                 cancellation = error
         if cancellation is not None:
+            deferred_until.add(loop.time())
             raise cancellation
 
     with asyncio.Runner(loop_factory=lambda: loop) as runner:
