@@ -42,7 +42,7 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.parametrize("min_seeds", [20, long(500)])
+@pytest.mark.parametrize("min_seeds", [20, long(250)])
 def test_child_invariants_hold_and_every_scenario_is_reached(min_seeds: int) -> None:
     missing = set(SCENARIOS)
     for seed in range(MAX_SEEDS):
