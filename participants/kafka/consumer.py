@@ -10,6 +10,7 @@ offset.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable
@@ -62,6 +63,10 @@ class Consumer:
         group: The consumer group. Any number of processes may join it.
         timeout: Timeout of each transaction in seconds. Defaults to the coordinator's setting.
         start: Where a group without a committed offset starts: `earliest` or `latest`.
+        on_deserialization_error: Coroutine function that runs in place of the handler, in the same
+            transaction, if `key_deserializer` or `value_deserializer` raises. It takes the record,
+            with its key and value as bytes, and the exception. Returning skips the record. By
+            default `run` raises the exception, with a note that names the record's position.
         **options: Further options for `AIOKafkaConsumer`.
 
     Raises:
@@ -77,6 +82,8 @@ class Consumer:
         *,
         timeout: float | None = None,
         start: str = "earliest",
+        on_deserialization_error: Callable[[ConsumerRecord, Exception], Awaitable[object]]
+        | None = None,
         **options: Any,
     ) -> None:
         if events not in coordinator.participants:
@@ -107,6 +114,18 @@ class Consumer:
         }
         self._options |= _validate_options(options, self._options)
         self._options.setdefault("connections_max_idle_ms", int(MAX_IDLE_SECONDS * 1000))
+        # aiokafka would deserialize while fetching, where an error has no record to belong to.
+        self._deserializers = {
+            field: deserializer
+            for field in ("key", "value")
+            if (deserializer := self._options.pop(f"{field}_deserializer", None)) is not None
+        }
+        self._on_deserialization_error = on_deserialization_error
+        for function in (*self._deserializers.values(), on_deserialization_error):
+            if function is not None and not callable(function):
+                raise ConfigurationError(
+                    f"deserializers and on_deserialization_error must be functions: {function!r}"
+                )
         self._is_running = False
         self._membership: GroupMembership | None = None
         self._next_offsets: dict[TopicPartition, int | None] = {}
@@ -216,13 +235,7 @@ class Consumer:
         while membership is self._membership:
             try:
                 async with self._coordinator.transaction(timeout=self._timeout):
-                    handling: object = handle(record)
-                    if not inspect.isawaitable(handling):
-                        raise ConfigurationError(
-                            f"the record handler {handle!r} is not a coroutine function: write "
-                            "`async def`"
-                        )
-                    await handling
+                    await self._dispatch(handle, record)
                     await self._kafka.send_offsets({partition: record.offset + 1}, membership)
             except GroupMembershipLost as error:
                 failures += 1  # wait until the consumer notices that it lost the partition
@@ -239,6 +252,24 @@ class Consumer:
                 self._next_offsets[partition] = record.offset + 1
                 return
 
+    async def _dispatch(self, handle: RecordHandler, record: ConsumerRecord) -> None:
+        """Deserialize a record and run its handler, or the handler for deserialization errors."""
+        fields = {}
+        try:
+            for field, deserialize in self._deserializers.items():
+                fields[field] = deserialize(getattr(record, field))
+        except Exception as error:
+            error.add_note(
+                f"Group {self._group} cannot deserialize the {field} at offset {record.offset} of "
+                f"topic {record.topic}, partition {record.partition}. To skip or forward such "
+                "records, use Consumer(on_deserialization_error=...)"
+            )
+            if self._on_deserialization_error is None:
+                raise
+            await _call_handler(self._on_deserialization_error, record, error)
+        else:
+            await _call_handler(handle, dataclasses.replace(record, **fields) if fields else record)
+
     async def _back_off(
         self, partition: TopicPartition, failures: int, error: TransactionError | Exception
     ) -> None:
@@ -251,6 +282,15 @@ class Consumer:
         message = "group %s is retrying %s: %s"
         log_event(logger, level, "consumer-retries", message, *fields.values(), **fields)
         await asyncio.sleep(backoff_delay(failures))
+
+
+async def _call_handler(handler: Callable[..., object], *arguments: object) -> None:
+    handling = handler(*arguments)
+    if not inspect.isawaitable(handling):
+        raise ConfigurationError(
+            f"the record handler {handler!r} is not a coroutine function: write `async def`"
+        )
+    await handling
 
 
 def _validate_topics(topics: object) -> list[str]:
