@@ -23,6 +23,7 @@ import msgspec
 
 from .errors import ConfigurationError, did_you_mean
 from .passwords import MASK, is_secret_address, redacted_repr
+from .runtime.payloads import import_setting
 from .urls.variables import expand_variables, mark_expanded
 
 _Table = TypeVar("_Table", bound=msgspec.Struct)
@@ -654,10 +655,10 @@ def build(read: Config) -> list[Any]:
         ConfigurationError: The message names the file, the participant and the problem.
     """
     with errors_in_file(read.path):
-        return [_build_participant(participant) for participant in read.participants]
+        return [_build_participant(each, read.path.parent) for each in read.participants]
 
 
-def _build_participant(participant: ParticipantConfig) -> Any:
+def _build_participant(participant: ParticipantConfig, directory: Path) -> Any:
     kinds = _participant_kinds()
     prefix = f"participants.{participant.name}"
     if participant.kind not in kinds:
@@ -689,6 +690,8 @@ def _build_participant(participant: ParticipantConfig) -> Any:
         key: _coerce_number(f"{prefix}.{key}", value, signature.parameters.get(key))
         for key, value in participant.options.items()
     }
+    if isinstance(reference := options.get("partitioner"), str) and ":" in reference:
+        options["partitioner"] = import_setting(f"{prefix}.partitioner", reference, directory)
     try:
         return factory(participant.name, **options)
     except TypeError as error:

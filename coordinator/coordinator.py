@@ -30,7 +30,7 @@ from .participant import DependentParticipant, Participant, ParticipantBinding
 from .passwords import redacted_repr
 from .runtime import asyncio_compat, fork, greenlets, process_hooks
 from .runtime.log_setup import log_event
-from .runtime.payloads import PayloadCodec, Payloads, import_codec
+from .runtime.payloads import PayloadCodec, Payloads, import_setting
 from .runtime.tasks import run_concurrently, stop_tasks
 from .runtime.watchdog import LoopWatchdog
 from .transaction.context import (
@@ -151,7 +151,9 @@ class Coordinator:
             if loaded.service:
                 options["service"] = loaded.service
             if loaded.payload_codec:
-                options["payload_codec"] = import_codec(loaded.payload_codec, loaded.path.parent)
+                options["payload_codec"] = import_setting(
+                    "payload_codec", loaded.payload_codec, loaded.path.parent
+                )
             return cls(loaded.log, cluster=loaded.cluster, **options)
 
     if not TYPE_CHECKING:  # hidden so that type checkers still flag a plain `with`

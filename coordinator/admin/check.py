@@ -8,7 +8,7 @@ checked concurrently and independently.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import msgspec
 
@@ -19,7 +19,7 @@ from ..config import Settings
 from ..coordinator import Coordinator
 from ..engine.engine import generate_member_id
 from ..engine.participants import ensure_distinct_resource
-from ..engine.prepare_support import MOVE_LOG
+from ..engine.prepare_support import MOVE_LOG, ModeAdvisor
 from ..errors import ConfigurationError, one_line
 from ..log import open_log
 from ..log.base import Log
@@ -78,14 +78,21 @@ async def run_checks(coordinator: Coordinator) -> CheckReport:
     log, _ = open_log(coordinator.log_url)
     log_check = await _check_log(log, coordinator.settings)
     identity_findings: dict[str, list[Finding]] = {}
-    if coordinator.is_closed:  # an open coordinator has already compared them
+    engine = coordinator._engine
+    if engine is None:  # an open coordinator has already compared them
         log_id, member = log_check.log or LogId("0" * 16), generate_member_id()
         binding = ParticipantBinding(log_id, member, coordinator.cluster, is_check=True)
-        identity_findings = await _compare_identities(coordinator, binding, log_check.home)
+        identity_findings, unable = await _compare_identities(coordinator, binding, log_check)
+    else:
+        unable = engine.prepare_support.unable_with_log
     barrier_names = _barrier_participants(coordinator)
     checks = [
         _check_participant(
-            item, log_check.log, coordinator.settings, has_barriers=item.name in barrier_names
+            item,
+            log_check.log,
+            coordinator.settings,
+            unable,
+            has_barriers=item.name in barrier_names,
         )
         for item in coordinator.participants
     ]
@@ -97,9 +104,14 @@ async def run_checks(coordinator: Coordinator) -> CheckReport:
 
 
 async def _compare_identities(
-    coordinator: Coordinator, binding: ParticipantBinding, log_location: LogLocation | None
-) -> dict[str, list[Finding]]:
-    """Return findings for participants that share a resource with an earlier one or the log."""
+    coordinator: Coordinator, binding: ParticipantBinding, log_check: LogCheck
+) -> tuple[dict[str, list[Finding]], dict[str, bool]]:
+    """Return findings for participants that share a resource with an earlier one or the log.
+
+    Also return, for each participant that cannot prepare, whether the log is in its database.
+    """
+    unable: dict[str, bool] = {}
+    log_location = log_check.home if log_check.log else None  # rights need an existing log
     timeout, participants = coordinator.settings.scan_timeout, coordinator.participants
     identities = (_read_identity(member, binding, timeout) for member in participants)
     by_identity: dict[str, list[Participant]] = {}
@@ -117,8 +129,9 @@ async def _compare_identities(
                     Finding("identity", Level.MUST_CHANGE, message, fix)
                 )
             others.append(participant)
-            has_log = log_location is not None and identity == log_location.identity
+            has_log = log_check.home is not None and identity == log_check.home.identity
             if isinstance(participant, OptionalPrepare) and not participant.can_prepare:
+                unable[participant.name] = has_log
                 findings[participant.name] += await _list_without_prepare(
                     participant, log_location if has_log else None
                 )
@@ -128,7 +141,7 @@ async def _compare_identities(
                 )
     finally:
         await asyncio.gather(*(member.close() for member in participants), return_exceptions=True)
-    return findings
+    return findings, unable
 
 
 async def _list_without_prepare(
@@ -191,12 +204,22 @@ async def _check_log(log: Log, settings: Settings) -> LogCheck:
 
 
 async def _check_participant(
-    participant: Participant, log: LogId | None, settings: Settings, *, has_barriers: bool
+    participant: Participant,
+    log: LogId | None,
+    settings: Settings,
+    unable: Mapping[str, bool],
+    *,
+    has_barriers: bool,
 ) -> CheckResult:
     if not isinstance(participant, Checkable):
         return CheckResult(participant.name, [_no_check_finding()])
     try:
         findings = [*await participant.check(log, settings)]
+        if isinstance(participant, ModeAdvisor):
+            findings = [
+                msgspec.structs.replace(item, fix=participant._recommend_mode(item.fix, unable))
+                for item in (*findings, *participant._check_mode(unable))
+            ]
         if has_barriers and isinstance(participant, BarrierProvider):
             findings += filter(None, [await participant.barriers.check()])
     except Exception as error:

@@ -13,11 +13,12 @@ from typing import Any
 
 from ..errors import ConfigurationError
 from ..log.base import CLOSE_SECONDS, Log
-from ..participant import CloneDetector, Participant, ParticipantBinding
+from ..participant import CloneDetector, OptionalPrepare, Participant, ParticipantBinding
 from ..passwords import redacted_repr
 from ..runtime.log_setup import log_event
 from ..runtime.tasks import run_concurrently
 from .engine import now_ms
+from .prepare_support import ModeAdvisor
 
 logger = logging.getLogger("syncpoint.coordinator")
 
@@ -159,9 +160,16 @@ class ParticipantRegistry:
         """
         attempts = (self._connect(participant, seconds) for participant in self._participants)
         results = await asyncio.gather(*attempts, return_exceptions=True)
+        optional = (each for each in self._open if isinstance(each, OptionalPrepare))
+        unable = sorted(each.name for each in optional if not each.can_prepare)
         opened = {}
         for participant, result in zip(self._participants, results, strict=True):
             name = participant.name
+            if isinstance(result, ConfigurationError) and isinstance(participant, ModeAdvisor):
+                # Only now is it known which of the others can prepare.
+                result.args = tuple(
+                    participant._recommend_mode(str(a), unable) for a in result.args
+                )
             if isinstance(result, ConfigurationError) and tolerate_unreachable:
                 self.unreachable[name] = reason = str(result)
                 message = "%s cannot be opened and is left out: %s"

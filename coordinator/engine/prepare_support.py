@@ -10,12 +10,13 @@ It cannot be a last resource: its outcome would be looked up by an xid, which a 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from operator import attrgetter
+from typing import Protocol, runtime_checkable
 
 from ..errors import ConfigurationError, TransactionAborted
 from ..model import Branch, BranchId, Phase
-from ..participant import OptionalPrepare, Participant
+from ..participant import Finding, OptionalPrepare, Participant
 from ..protocol import TransactionStateMachine
 
 MOVE_LOG = "keep the decision log in that database"
@@ -34,6 +35,17 @@ _LAST_RESOURCE = (
     "give Kafka mode='outbox' or mode='prepared'",
 )
 _SEPARATE = "write to them in separate transactions, for example as the steps of a saga"
+
+
+@runtime_checkable
+class ModeAdvisor(Protocol):
+    """A participant whose usable modes depend on whether the other participants can prepare."""
+
+    def _recommend_mode(self, text: str, unable: Collection[str]) -> str:
+        """Fit the advice in an error or a fix to the participants that cannot prepare."""
+
+    def _check_mode(self, unable: Mapping[str, bool]) -> list[Finding]:
+        """Report a mode that cannot commit. See `PrepareSupport.unable_with_log` for `unable`."""
 
 
 class PrepareSupport:
@@ -61,6 +73,11 @@ class PrepareSupport:
     def unable(self) -> set[str]:
         """The names of the participants that cannot prepare at present."""
         return {name for name, resource in self._optional.items() if not resource.can_prepare}
+
+    @property
+    def unable_with_log(self) -> dict[str, bool]:
+        """For each participant that cannot prepare, whether the log is in its database."""
+        return {name: name in self._with_log for name in sorted(self.unable)}
 
     def must_stay_private(self, core: TransactionStateMachine) -> bool:
         """Return True if publishing the id could take away the transaction's only way to commit."""

@@ -7,7 +7,7 @@ import logging
 import sys
 from functools import reduce
 from pathlib import Path
-from typing import Any, Protocol, cast
+from typing import Any, Protocol
 
 from ..errors import ConfigurationError, PayloadCodecError
 from .log_setup import describe_error_type, format_traceback_locations, log_event
@@ -120,24 +120,24 @@ class Payloads:
         return None
 
 
-def import_codec(reference: str, directory: Path) -> PayloadCodec:
-    """Import the codec that `MODULE:ATTRIBUTE` names, with `directory` on the import path.
+def import_setting(setting: str, reference: str, directory: Path) -> Any:
+    """Import the object that `MODULE:ATTRIBUTE` names, with `directory` on the import path.
 
     Raises:
         ConfigurationError: The reference is malformed, or the import failed.
     """
     module, _, attribute = (part.strip() for part in reference.partition(":"))
     if not all(name.isidentifier() for name in f"{module}.{attribute}".split(".")):
-        raise ConfigurationError('payload_codec names an object, as in "shop.encryption:codec"')
+        raise ConfigurationError(f'{setting} names an object, as in "shop.encryption:codec"')
     if str(directory.resolve()) not in sys.path:
         sys.path.append(str(directory.resolve()))
-    codec: Any
+    found: Any
     try:
-        codec = reduce(getattr, attribute.split("."), importlib.import_module(module))
+        found = reduce(getattr, attribute.split("."), importlib.import_module(module))
     except Exception as error:
         raise ConfigurationError(
-            f"payload_codec: importing {reference} raised {type(error).__name__}: {error}"
+            f"{setting}: importing {reference} raised {type(error).__name__}: {error}"
         ) from error
-    if codec is None:
-        raise ConfigurationError(f"payload_codec: {reference} is None, so nothing would be encoded")
-    return cast(PayloadCodec, codec)
+    if found is None:
+        raise ConfigurationError(f"{setting}: {reference} is None, so it would have no effect")
+    return found

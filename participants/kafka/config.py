@@ -36,10 +36,13 @@ SECURITY_OPTIONS = {
 }
 _OTHER_OPTIONS = (
     "bootstrap_servers", "mode", "outbox", "request_timeout", "max_batch_size", "max_request_size",
-    "compression_type", "linger_ms",
+    "compression_type", "linger_ms", "partitioner",
 )  # fmt: skip
 """The participant's other options, used for suggestions when one is misspelled."""
 _EXAMPLE = "'broker1:9092,broker2:9092'"
+
+OTHER_MODES = "mode='outbox', or mode='last_resource' if the databases can prepare"
+"""The alternatives to mode `prepared`, until the other participants are known."""
 
 Address = tuple[str, int]
 

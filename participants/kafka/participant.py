@@ -36,6 +36,7 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.participant import (
     Finding,
+    Level,
     Participant,
     ParticipantBinding,
     ResourceBranchState,
@@ -49,12 +50,12 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from .blocking import BlockingKafka
 from .client import aiokafka_compat
 from .client.cluster import KafkaCluster, KafkaUnavailable
-from .config import REQUEST_TIMEOUT, KafkaConnectionConfig, KafkaMode
+from .config import OTHER_MODES, REQUEST_TIMEOUT, KafkaConnectionConfig, KafkaMode
 from .diagnostics.check import acl_commands, check_cluster
 from .diagnostics.show import describe_branches
-from .outbox import Outbox
+from .outbox import Outbox, OutboxDatabase
 from .producer.producer import BranchProducer
-from .producer.records import Batch, Headers, KafkaRecord, ProducerOptions
+from .producer.records import Batch, Headers, KafkaRecord, Partitioner, ProducerOptions
 from .resource_manager import KafkaResourceManager
 from .twophase.branch import READ_ONLY_TOKEN
 
@@ -87,6 +88,11 @@ class Kafka:
         max_request_size: Maximum size of one request, in bytes.
         compression_type: `gzip`, `snappy`, `lz4`, `zstd` or None.
         linger_ms: How long a record waits for others to batch with, unless the commit comes first.
+        partitioner: How keys map to partitions, by librdkafka's names: `murmur2_random` as in Java
+            and aiokafka, or `consistent_random` (CRC32) as in confluent-kafka. `murmur2` and
+            `consistent` also hash a missing key. A function takes `(key, all_partitions,
+            available_partitions)` and returns the partition; a configuration file names it as
+            `MODULE:FUNCTION`. In mode `outbox`, the relay's setting applies.
         **security: aiokafka's `security_protocol`, `ssl_*` and `sasl_*` options.
 
     Raises:
@@ -105,6 +111,7 @@ class Kafka:
         max_request_size: int = 1_048_576,
         compression_type: str | None = None,
         linger_ms: float = 5,
+        partitioner: Partitioner = "murmur2_random",
         **security: Any,
     ) -> None:
         self._name = check_name(name)
@@ -118,6 +125,7 @@ class Kafka:
             compression_type,
             linger_ms,
             replication_seconds=self.location.request_timeout * 0.8,
+            partitioner=partitioner,
         ).check(name)
         if self.mode is KafkaMode.OUTBOX:
             if outbox is None:
@@ -133,6 +141,7 @@ class Kafka:
         self.outbox = None if outbox is None else Outbox(name, outbox, self._options)
         """The outbox that stores records in mode `outbox`, otherwise None."""
         self._manager: KafkaResourceManager | None = None
+        self._possible_outboxes: list[str] = []
         self.blocking = BlockingKafka(self)
         """The synchronous API."""
 
@@ -167,7 +176,7 @@ class Kafka:
             topic: The topic name.
             value: The record value.
             key: The record key.
-            partition: The partition. By default it is chosen by key, as in other clients (murmur2).
+            partition: The partition. By default the `partitioner` chooses it by key.
             timestamp_ms: Milliseconds since the epoch. Defaults to the current time.
             headers: (name, value) pairs.
 
@@ -263,6 +272,9 @@ class Kafka:
             ConfigurationError: The outbox is misconfigured, or two participants conflict over one
                 cluster.
         """
+        self._possible_outboxes = [
+            name for name, other in participants.items() if isinstance(other, OutboxDatabase)
+        ]
         if self.outbox is None:
             return
         self.outbox.meet(participants)
@@ -548,6 +560,32 @@ class Kafka:
             KafkaUnavailable: The brokers are unreachable.
         """
         return (await self._connected_manager()).cluster
+
+    def _recommend_mode(self, text: str, unable: Collection[str]) -> str:
+        """See `ModeAdvisor._recommend_mode`."""
+        outboxes = sorted(self._possible_outboxes, key=lambda name: name not in unable)
+        outbox = f"mode='outbox' with outbox={outboxes[0]!r}" if outboxes else ""
+        if not unable:
+            advice = ", or ".join(filter(None, ("mode='last_resource'", outbox)))
+        else:
+            advice = (
+                f"{outbox or 'a saga'}, because {' and '.join(unable)} cannot prepare (a Consumer "
+                "that writes there needs mode='prepared' and the decision log in that database)"
+            )
+        return text.replace(OTHER_MODES, advice)
+
+    def _check_mode(self, unable: Mapping[str, bool]) -> list[Finding]:
+        """See `ModeAdvisor._check_mode`."""
+        is_prepared = self.mode is KafkaMode.PREPARED
+        names = [name for name, has_log in unable.items() if not (is_prepared and has_log)]
+        if self.mode is KafkaMode.OUTBOX or not names:
+            return []
+        message = (
+            f"in mode {self.mode}, a transaction that sends records and writes to "
+            f"{' or '.join(names)} cannot commit"
+        )
+        fix = f"use {OTHER_MODES}; or raise max_prepared_transactions"
+        return [Finding("mode", Level.MUST_CHANGE, message, fix)]
 
     async def _publish(self, topic: str, partition: int | None, record: KafkaRecord) -> None:
         """Send an outbox row's record in the relay's transaction. Raises like `send`."""

@@ -24,7 +24,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from .client.cluster import KafkaCluster, ProducerIdAndEpoch, RequestRefused
 from .client.requests import KafkaErrorCode
 from .client.schemas import LIST_TRANSACTIONS_KEY
-from .config import KafkaMode
+from .config import OTHER_MODES, KafkaMode
 from .producer.producer import SEND_AFTER_COMMIT, BranchProducer
 from .producer.records import ProducerOptions
 from .twophase.branch import KafkaBranch
@@ -42,8 +42,6 @@ PROBE_TIMEOUT = 20.0
 """Seconds. A cluster's first InitProducerId waits for `__transaction_state` to be created."""
 
 LAST_RESOURCE_TIMEOUTS_MS = (NO_TIMEOUT_MS, 3_600_000, DEFAULT_MAX_TIMEOUT_MS, 60_000, 10_000)
-
-_OTHER_MODES = "mode='last_resource', or mode='outbox', which need no such setting"
 
 
 def probe_id(log: LogId) -> str:
@@ -66,7 +64,7 @@ async def probe_max_timeout(name: str, cluster: KafkaCluster, mode: KafkaMode, l
     if mode is KafkaMode.PREPARED and max_version < 2:
         raise ConfigurationError(
             f"participant {name!r}: a broker is older than Kafka 4.1 and would abort a prepared "
-            f"branch by itself. Fix: upgrade it, or use {_OTHER_MODES}"
+            f"branch by itself. Fix: upgrade it, or use {OTHER_MODES}"
         )
     candidates = (NO_TIMEOUT_MS,) if mode is KafkaMode.PREPARED else LAST_RESOURCE_TIMEOUTS_MS
     for timeout_ms in candidates:
@@ -77,7 +75,7 @@ async def probe_max_timeout(name: str, cluster: KafkaCluster, mode: KafkaMode, l
             f"participant {name!r}: the brokers do not let a prepared branch wait for its "
             f"decision. Fix: set transaction.max.timeout.ms={NO_TIMEOUT_MS} in the "
             "server.properties "
-            f"of every broker and restart it, or use {_OTHER_MODES}"
+            f"of every broker and restart it, or use {OTHER_MODES}"
         )
     raise ConfigurationError(
         f"participant {name!r}: the brokers do not allow a transaction timeout of even "

@@ -65,7 +65,7 @@ async def check_log(location: PostgresURL, layout: Keyspace, settings: Settings)
     version = f"{location}: PostgreSQL {state.version // 10000}"
     server = Finding("place", Level.OK, version)
     findings = [server, *_check_durability(location, status), *_report_size(status), *contents]
-    return LogCheck(log, findings, state.home if log else None)
+    return LogCheck(log, findings, state.home)
 
 
 async def _check_table_contents(

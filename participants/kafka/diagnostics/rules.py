@@ -15,7 +15,7 @@ from syncpoint.coordinator.participant import Finding, Level
 
 from ..client.features import TRANSACTION_VERSION
 from ..client.schemas import LIST_TRANSACTIONS_KEY
-from ..config import KafkaMode
+from ..config import OTHER_MODES, KafkaMode
 from ..resource_manager import DEFAULT_MAX_TIMEOUT_MS, LAST_RESOURCE_TIMEOUTS_MS, NO_TIMEOUT_MS
 from ..twophase.transactional_ids import MIN_TRANSACTION_VERSION
 from .cluster_info import TRANSACTION_LOG, KafkaClusterInfo, OpenKafkaTransaction, TopicInfo
@@ -122,7 +122,7 @@ class KafkaCheckRules:
                 f"{_format_brokers_with_verb(old)} older than Kafka 4.1: there every "
                 "transaction is aborted after "
                 "24.8 days at the latest, whatever was decided",
-                'upgrade every broker to 4.1 or newer, or use mode="last_resource" or "outbox"',
+                f"upgrade every broker to 4.1 or newer, or use {OTHER_MODES}",
             )
             return
         if max_versions:
@@ -175,8 +175,7 @@ class KafkaCheckRules:
                 name,
                 f"{message}: a branch that waits longer for its decision is aborted by Kafka, even "
                 "if the decision is to commit",
-                f"{server_properties_hint(name, NO_TIMEOUT_MS)}; or use "
-                'mode="last_resource" or "outbox"',
+                f"{server_properties_hint(name, NO_TIMEOUT_MS)}; or use {OTHER_MODES}",
             )
         elif lowest < LAST_RESOURCE_TIMEOUTS_MS[-1]:
             fix = server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)

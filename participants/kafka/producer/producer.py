@@ -9,6 +9,7 @@ left to the process that knows the decision.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
@@ -25,6 +26,7 @@ from .records import (
     Batch,
     KafkaRecord,
     ProducerOptions,
+    call_partitioner,
     partition_for_key,
     validate_offsets,
     validate_partition,
@@ -273,18 +275,19 @@ class BranchProducer:
             raise TransactionAborted(str(error), retryable=True) from error
 
     def _choose_partition(self, topic: str, key: bytes | None, partitions: Sequence[int]) -> int:
-        """Partition by key (murmur2); without a key, keep one partition until a batch fills."""
-        if key is not None:
-            return partition_for_key(key, partitions)
-        chosen = self._sticky_partitions.get(topic)
-        if chosen is None or chosen not in partitions:
-            cluster = self._state.cluster
-            available = [
-                partition
-                for partition in partitions
-                if cluster.leader(topic, partition) is not None
-            ]
-            chosen = self._sticky_partitions[topic] = partition_for_key(
-                None, available or partitions
-            )
+        """Ask the partitioner. If any partition will do, keep one until a batch fills."""
+        partitioner = self._options.partitioner
+        if not isinstance(partitioner, str):
+            available = self._available(topic, partitions)
+            return call_partitioner(partitioner, key, list(partitions), available)
+        chosen = partition_for_key(key, partitions, partitioner)
+        if chosen is None:
+            chosen = self._sticky_partitions.get(topic)
+            if chosen is None or chosen not in partitions:
+                chosen = random.choice(self._available(topic, partitions) or partitions)
+                self._sticky_partitions[topic] = chosen
         return chosen
+
+    def _available(self, topic: str, partitions: Sequence[int]) -> list[int]:
+        leader = self._state.cluster.leader
+        return [partition for partition in partitions if leader(topic, partition) is not None]

@@ -7,7 +7,8 @@ quote keys or values.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+import zlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -18,6 +19,7 @@ from ..client import aiokafka_compat
 from ..client.cluster import TopicPartition
 
 Headers = Sequence[tuple[str, bytes | None]]
+Partitioner = str | Callable[[bytes | None, list[int], list[int]], int]
 
 _TOPIC_PATTERN = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _BYTES = (bytes, bytearray, memoryview)
@@ -25,7 +27,9 @@ _CODECS = {None: 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 """Kafka's protocol code for each compression type."""
 
 _estimate_size = aiokafka_compat.DefaultRecordBatchBuilder.estimate_size_in_bytes
-_partitioner = aiokafka_compat.DefaultPartitioner()
+_murmur2 = aiokafka_compat.DefaultPartitioner()
+_PARTITIONERS = ("murmur2_random", "murmur2", "consistent_random", "consistent")
+"""librdkafka's names. The first is the Java client's default, and the third is librdkafka's."""
 
 INT32_MAX = 2**31 - 1
 INT64_MAX = 2**63 - 1
@@ -33,7 +37,7 @@ MAX_LINGER_MS = 60_000
 
 
 class ProducerOptions(msgspec.Struct, frozen=True):
-    """Batching options. Sizes are in bytes.
+    """Batching and partitioning options. Sizes are in bytes.
 
     Attributes:
         max_batch_size: Limit for one partition's batch.
@@ -41,6 +45,7 @@ class ProducerOptions(msgspec.Struct, frozen=True):
         compression_type: Name of the compression codec, or None.
         linger_ms: How long a record waits for others, unless the commit comes first.
         replication_seconds: How long a broker waits for the in-sync replicas before it fails.
+        partitioner: One of `_PARTITIONERS`, or a function as aiokafka takes it.
     """
 
     max_batch_size: int = 16_384
@@ -48,6 +53,7 @@ class ProducerOptions(msgspec.Struct, frozen=True):
     compression_type: str | None = None
     linger_ms: float = 5
     replication_seconds: float = 4
+    partitioner: Partitioner = _PARTITIONERS[0]
 
     @property
     def codec(self) -> int:
@@ -72,6 +78,12 @@ class ProducerOptions(msgspec.Struct, frozen=True):
             raise ConfigurationError(
                 f"participant {name!r}: linger_ms must be a number of milliseconds up to "
                 f"{MAX_LINGER_MS}, not {linger!r}"
+            )
+        if not callable(self.partitioner) and self.partitioner not in _PARTITIONERS:
+            raise ConfigurationError(
+                f"participant {name!r}: partitioner is {self.partitioner!r}: expected one of "
+                f"{', '.join(_PARTITIONERS)}, or a function, which a configuration file names as "
+                "MODULE:FUNCTION"
             )
         kinds = ", ".join(kind for kind in _CODECS if kind)
         if self.compression_type not in _CODECS:
@@ -144,9 +156,38 @@ def validate_partition(partition: object) -> int:
     return partition
 
 
-def partition_for_key(key: bytes | None, partitions: Sequence[int]) -> int:
-    """Return the key's partition as other clients compute it (murmur2), or a random one if None."""
-    return int(_partitioner(key, sorted(partitions), list(partitions)))
+def partition_for_key(key: bytes | None, partitions: Sequence[int], partitioner: str) -> int | None:
+    """Return the partition that a named partitioner gives a key, or None if any will do."""
+    ordered = sorted(partitions)
+    if partitioner.startswith("murmur2"):
+        if key is None and partitioner == "murmur2_random":
+            return None
+        return int(_murmur2(key or b"", ordered, ordered))
+    if not key and partitioner == "consistent_random":  # unlike murmur2, also for an empty key
+        return None
+    return ordered[zlib.crc32(key or b"") % len(ordered)]
+
+
+def call_partitioner(
+    partitioner: Callable[..., Any], key: bytes | None, partitions: list[int], available: list[int]
+) -> int:
+    """Return the choice of an application's partitioner.
+
+    Its faults raise `TransactionError`, so that a relay holds back only the affected topic.
+    """
+    try:
+        chosen = partitioner(key, sorted(partitions), available)
+    except Exception as error:
+        raise TransactionError(
+            f"the partitioner raised {type(error).__name__}: it must accept (key, all_partitions, "
+            "available_partitions), also where the key is None"
+        ) from error
+    if not _is_int(chosen) or chosen not in partitions:
+        raise TransactionError(
+            f"the partitioner returned {chosen if _is_int(chosen) else _describe_type(chosen)}: "
+            f"it must return an int from 0 to {len(partitions) - 1}"
+        )
+    return int(chosen)
 
 
 def _validate_bytes(argument: str, value: object) -> bytes | None:

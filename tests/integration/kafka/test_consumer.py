@@ -55,6 +55,37 @@ async def test_consumer_resumes_at_failed_record(
     await check_resumes_at_failed_record(broker.bootstrap_servers, topic, billing)
 
 
+async def test_undeserializable_record_is_named_and_forwarded_atomically(
+    broker: Brokers, topic: str, billing: Billing
+) -> None:
+    servers, dead_letters = broker.bootstrap_servers, new_topic(broker)
+    await publish(servers, topic, ["1", "bad", "3"])
+
+    async def enter(record: ConsumerRecord) -> None:
+        conn = await billing.ledger.connection()
+        await conn.execute("INSERT INTO bill (note) VALUES (%s)", (str(record.value * 2),))
+
+    async def forward(record: ConsumerRecord, error: Exception) -> None:
+        await billing.events.send(dead_letters, record.value, record.key)
+
+    async def forward_and_fail(record: ConsumerRecord, error: Exception) -> None:
+        await forward(record, error)
+        raise error
+
+    consumer = partial(
+        billing.consumer, topic, key_deserializer=bytes.decode, value_deserializer=int
+    )
+    for on_error in (None, forward_and_fail):
+        with pytest.raises(ValueError, match=f"value at offset 1 of topic {topic}, partition 0"):
+            async with asyncio.timeout(PATIENCE):
+                await consumer(on_deserialization_error=on_error).run(enter)
+        assert await billing.entered() == ["2"]
+    async with running(consumer(on_deserialization_error=forward), enter):
+        assert await until_entered(billing, lambda rows: len(rows) >= 2) == ["2", "6"]
+    (forwarded,) = await read_committed(servers, dead_letters)
+    assert (forwarded.key, forwarded.value) == (b"bad", b"bad")
+
+
 async def test_consumer_retries_retryable_abort(
     broker: Brokers, topic: str, billing: Billing
 ) -> None:

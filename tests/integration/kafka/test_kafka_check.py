@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
+import secrets
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 from aiokafka import AIOKafkaProducer
 
+from syncpoint.coordinator.admin.check import run_checks
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.coordinator import Coordinator
@@ -26,6 +28,7 @@ from syncpoint.participants.kafka.diagnostics import check
 from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
+from syncpoint.postgres import PostgreSQL
 from tests.integration.kafka.admin_commands import run_admin_commands, wait_for_findings
 from tests.support.participants.kafka.sending import id_in_use, open_cluster
 from tests.support.servers.kafka import NewBrokers, new_topic, read_committed
@@ -194,6 +197,52 @@ async def test_default_settings_suffice_for_one_last_resource(
         "mode='outbox'",
     ):
         assert part in str(raised.value)
+
+
+async def kafka_findings(coordinator: Coordinator) -> dict[str, Finding]:
+    report = await run_checks(coordinator)
+    (result,) = (result for result in report.participants if result.name == "events")
+    return {finding.subject: finding for finding in result.findings}
+
+
+def shop(servers: str, url: str, mode: str, log: str = "memory:") -> Coordinator:
+    outbox = "ledger" if mode == "outbox" else None
+    events = Kafka("events", servers, mode=mode, outbox=outbox, request_timeout=PATIENCE)
+    participants = events, PostgreSQL("ledger", url)
+    settings = Settings(scan_timeout=PATIENCE)
+    return Coordinator(log, cluster="shop", participants=participants, settings=settings)
+
+
+@pytest.mark.parametrize("can_prepare", [True, False])
+async def test_recommended_mode_suits_the_databases(
+    misconfigured: Brokers, database: str, stock_database: str, can_prepare: bool
+) -> None:
+    url = database if can_prepare else stock_database
+    coordinator = shop(misconfigured.bootstrap_servers, url, "prepared")
+    with pytest.raises(ConfigurationError) as raised:
+        await coordinator.open()
+    findings = await kafka_findings(coordinator)
+    for advice in (str(raised.value), findings["transaction.max.timeout.ms"].fix):
+        assert "mode='outbox' with outbox='ledger'" in advice
+        assert ("last_resource" in advice) is can_prepare
+
+
+async def test_check_fails_for_a_mode_that_cannot_commit(
+    broker: Brokers, database: str, stock_database: str
+) -> None:
+    servers, log = broker.bootstrap_servers, f"{stock_database}?schema=log_{secrets.token_hex(4)}"
+    for url, mode, log_url, fails in [
+        (database, "last_resource", "memory:", False),
+        (stock_database, "outbox", "memory:", False),
+        (stock_database, "prepared", "memory:", True),
+        (stock_database, "prepared", log, False),  # the log does not exist yet
+        (stock_database, "last_resource", log, True),
+    ]:
+        findings = await kafka_findings(shop(servers, url, mode, log_url))
+        assert ("mode" in must_change(findings)) is fails, (mode, log_url)
+    async with shop(servers, stock_database, "last_resource", log) as coordinator:
+        finding = (await kafka_findings(coordinator))["mode"]
+    assert finding.fix.startswith("use mode='outbox' with outbox='ledger'")
 
 
 async def test_check_finds_topics_that_lose_records(broker: Brokers) -> None:

@@ -134,7 +134,7 @@ def test_shortest_broker_timeout_applies() -> None:
     finding = run_checks(stock)["transaction.max.timeout.ms"]
     assert finding.level is MUST and "it is 15 min (900000 ms) on broker 2:" in finding.message
     assert "transaction.max.timeout.ms=2147483647 in server.properties" in finding.fix
-    assert 'mode="last_resource" or "outbox"' in finding.fix
+    assert "mode='last_resource'" in finding.fix and "mode='outbox'" in finding.fix
     # A timeout just below the maximum aborts like any other.
     nearly = with_brokers(broker(1, transaction_max_timeout_ms="2147483646"))
     assert run_checks(nearly)["transaction.max.timeout.ms"].level is MUST

@@ -127,11 +127,13 @@ def test_closed_batch_accepts_no_records() -> None:
 )
 def test_key_partitioning_matches_java_client(key: bytes, java: int) -> None:
     """The hashes are those of `UtilsTest.testMurmur2` in Apache Kafka."""
-    assert partition_for_key(key, range(1000)) == (java & 0x7FFFFFFF) % 1000
+    assert partition_for_key(key, range(1000), "murmur2_random") == (java & 0x7FFFFFFF) % 1000
 
 
 def test_record_without_key_uses_any_partition() -> None:
-    assert partition_for_key(None, [3]) == 3
+    assert partition_for_key(None, [3], "murmur2_random") is None
+    assert partition_for_key(None, [3], "consistent_random") is None
+    assert partition_for_key(b"", [3], "consistent_random") is None
 
 
 def test_definite_error_fails_and_others_are_retried() -> None:
