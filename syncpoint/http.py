@@ -1,4 +1,4 @@
-"""Transactions across HTTP services. Requires `syncpoint[http]`.
+"""Transactions across HTTP services. Requires the `http`, `requests` or `aiohttp` extra.
 
 The caller uses the `Services` participant. The called service installs `TransactionMiddleware`
 (ASGI) or `WSGITransactionMiddleware`.

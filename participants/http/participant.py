@@ -3,24 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import posixpath
 import ssl
 from collections.abc import Collection, Iterable, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
 from weakref import WeakKeyDictionary
-
-import httpx
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError, TransactionError
+from syncpoint.coordinator.extras import requires_extra
 from syncpoint.coordinator.model import Branch, BranchOutcome, LogId, TransactionId, Vote, Xid
 from syncpoint.coordinator.participant import Finding, ParticipantBinding
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
+from .calls import Caller
 from .check import check_service
 from .fencing import fence_headers
 from .messages import CallMessage, MessageSigner
-from .remote_service import SECOND_PHASE_TIMEOUT, RemoteService
-from .transports import BlockingTransport, Transport
+from .remote_service import Address, RemoteService, Sender
+
+if TYPE_CHECKING:
+    import aiohttp
+    import httpx
+    import urllib3
+    from requests.adapters import BaseAdapter
 
 KEEPALIVE_SECONDS = 1.0
 """How long an idle connection is kept.
@@ -33,14 +42,16 @@ moment gets no response.
 class Services:
     """The HTTP services that may participate in transactions started here.
 
-    Call them through `httpx.AsyncClient(transport=services.transport())`.
+    Call them through httpx with `transport`, aiohttp with `aiohttp_middleware`, or requests with
+    `blocking.requests_adapter`.
 
     Args:
         name: The participant's name.
         urls: Base URLs of the services. The transaction header is sent only to these URLs and the
             paths under them.
         secret: The secret that all services of the cluster share, of at least 16 characters.
-        verify: TLS verification, passed to httpx.
+        verify: TLS verification for the decision and for the default httpx transports. A session of
+            requests or aiohttp uses its own setting.
 
     Raises:
         ConfigurationError: A URL is invalid, or the secret is too short.
@@ -67,9 +78,9 @@ class Services:
                 "'http://payments:8000'"
             )
         self._binding: ParticipantBinding | None = None
-        self._sender: httpx.AsyncBaseTransport | None = None
+        self._sender: Sender | None = None
         self._remote_services: WeakKeyDictionary[
-            GlobalTransaction, dict[httpx.URL, RemoteService]
+            GlobalTransaction, dict[Address, RemoteService]
         ] = WeakKeyDictionary()
         self._urls_that_voted: set[str] = set()
         self.blocking = BlockingServices(self)
@@ -79,7 +90,7 @@ class Services:
     def name(self) -> str:
         return self._name
 
-    def transport(self, inner: httpx.AsyncBaseTransport | None = None) -> Transport:
+    def transport(self, inner: httpx.AsyncBaseTransport | None = None) -> httpx.AsyncBaseTransport:
         """Create a transport for `httpx.AsyncClient` that propagates the current transaction.
 
         Args:
@@ -88,11 +99,30 @@ class Services:
         Returns:
             A transport that wraps `inner`.
         """
-        return Transport(
-            self, inner or httpx.AsyncHTTPTransport(verify=self.verify, limits=_connection_limits())
-        )
+        with requires_extra("http"):
+            import httpx
 
-    def transaction_for(self, url: httpx.URL, *, blocking: bool) -> GlobalTransaction | None:
+            from .transports import Transport
+
+        inner = inner or httpx.AsyncHTTPTransport(verify=self.verify, limits=_connection_limits())
+        return Transport(self, inner)
+
+    def aiohttp_middleware(self) -> aiohttp.ClientMiddlewareType:
+        """Create a middleware for `aiohttp.ClientSession` that propagates the current transaction.
+
+        Returns:
+            The middleware. List it last, so that it sees each request that other middlewares
+            repeat. A request's own `middlewares` replace the session's, and must include it too.
+        """
+        with requires_extra("aiohttp"):
+            import aiohttp
+
+        # aiohttp runs it again for a redirect and for its retry on a stale connection.
+        not_sent = aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError
+        status, close = attrgetter("status"), aiohttp.ClientResponse.close
+        return Caller(self, status, close, lambda error: not isinstance(error, not_sent)).call
+
+    def transaction_for(self, url: object, *, blocking: bool) -> GlobalTransaction | None:
         """Return the transaction to propagate to `url`, or None if there is none or `url` is
         foreign.
 
@@ -106,11 +136,11 @@ class Services:
             ConfigurationError: The transaction belongs to another coordinator.
         """
         transaction = active_transaction()
-        if transaction is None or self._find_base_url(url) is None:
+        if transaction is None or (base := self._find_base_url(url)) is None:
             return None
         transaction.refuse_unless_of(f"a client of {self._name}", blocking=blocking)
         if transaction.is_doomed or transaction.is_over:
-            raise TransactionError(f"{url.host} can no longer be called: {transaction!r} is ending")
+            raise TransactionError(f"{base} can no longer be called: {transaction!r} is ending")
         if self._binding is None or self._binding.log != transaction.log_id:
             raise ConfigurationError(
                 f"participant {self._name!r} is not open in the coordinator whose transaction runs "
@@ -118,7 +148,7 @@ class Services:
             )
         return transaction
 
-    def fences_for(self, url: httpx.URL) -> dict[str, str]:
+    def fences_for(self, url: object) -> dict[str, str]:
         """Return the fencing header for the locks held here, if `url` is one of the services.
 
         Args:
@@ -127,7 +157,7 @@ class Services:
         return {} if self._find_base_url(url) is None else fence_headers()
 
     async def begin(
-        self, transaction: GlobalTransaction, url: httpx.URL
+        self, transaction: GlobalTransaction, url: object
     ) -> tuple[RemoteService, CallMessage]:
         """Start a call, on the transaction's event loop.
 
@@ -145,11 +175,12 @@ class Services:
             services[base] = RemoteService(
                 base, transaction, self.seal, self._sender, self._urls_that_voted
             )
-        return services[base], await services[base].begin(transaction, url)
+        return services[base], await services[base].begin(transaction, Address.parse(url))
 
-    def _find_base_url(self, url: httpx.URL) -> httpx.URL | None:
+    def _find_base_url(self, url: object) -> Address | None:
         """Return the longest configured URL that contains `url`."""
-        bases = [base for base in self._urls if _is_under(url, base)]
+        address = Address.parse(url)
+        bases = [base for base in self._urls if base.contains(address)]
         return max(bases, key=lambda base: len(base.path), default=None)
 
     # Participant interface. `RemoteService` finishes the remote branches; there are no local ones.
@@ -164,10 +195,7 @@ class Services:
             The identity of this participant.
         """
         self._binding = binding
-        # A bare transport takes half the CPU time per request of an httpx client.
-        self._sender = httpx.AsyncHTTPTransport(
-            verify=self.verify, trust_env=False, limits=_connection_limits()
-        )
+        self._sender = Sender(self.verify, KEEPALIVE_SECONDS)
         return f"services:{self._name}"
 
     async def close(self) -> None:
@@ -224,10 +252,8 @@ class Services:
         Returns:
             The findings.
         """
-        async with httpx.AsyncClient(
-            verify=self.verify, timeout=SECOND_PHASE_TIMEOUT, trust_env=False
-        ) as client:
-            checks = (check_service(base, client, self.seal, log) for base in self._urls)
+        async with (sender := Sender(self.verify, KEEPALIVE_SECONDS)):
+            checks = (check_service(base, sender, self.seal, log) for base in self._urls)
             return await asyncio.gather(*checks)
 
     async def waits_of(self, transaction: TransactionId, seconds: float) -> Sequence[str]:
@@ -258,12 +284,12 @@ class Services:
 
 
 class BlockingServices:
-    """Synchronous API of `Services`, for `httpx.Client` in synchronous transactions."""
+    """Synchronous API of `Services`, for `httpx.Client` and `requests.Session`."""
 
     def __init__(self, services: Services) -> None:
         self._services = services
 
-    def transport(self, inner: httpx.BaseTransport | None = None) -> BlockingTransport:
+    def transport(self, inner: httpx.BaseTransport | None = None) -> httpx.BaseTransport:
         """Create a transport for `httpx.Client` that propagates the current transaction.
 
         Args:
@@ -272,38 +298,61 @@ class BlockingServices:
         Returns:
             A transport that wraps `inner`.
         """
+        with requires_extra("http"):
+            import httpx
+
+            from .transports import BlockingTransport
+
         inner = inner or httpx.HTTPTransport(
             verify=self._services.verify, limits=_connection_limits()
         )
         return BlockingTransport(self._services, inner)
 
+    def requests_adapter(
+        self, inner: BaseAdapter | None = None, *, max_retries: urllib3.Retry | int = 0
+    ) -> BaseAdapter:
+        """Create an adapter for `requests.Session.mount` that propagates the current transaction.
+
+        Args:
+            inner: The adapter that sends the requests. Defaults to a new `HTTPAdapter`.
+            max_retries: As for `HTTPAdapter`. Each attempt is a separate call, and the work of a
+                lost one is rolled back. A response that aborts the transaction is not retried.
+
+        Returns:
+            An adapter that wraps `inner`.
+
+        Raises:
+            ConfigurationError: `inner` has retries of its own.
+        """
+        with requires_extra("requests"):
+            from .requests_client import TransactionAdapter
+
+        return TransactionAdapter(self._services, inner, max_retries)
+
 
 def _connection_limits() -> httpx.Limits:
     """Return httpx's default limits with a shorter keep-alive."""
+    import httpx
+
     return httpx.Limits(
         max_connections=100, max_keepalive_connections=20, keepalive_expiry=KEEPALIVE_SECONDS
     )
 
 
-def _validate_url(name: str, url: str) -> httpx.URL:
+def _validate_url(name: str, url: str) -> Address:
+    """Return a service's address in the normalized form in which clients send it."""
     try:
-        parsed = httpx.URL(url)
-    except (httpx.InvalidURL, TypeError) as error:
+        parts, (origin, path) = urlsplit(str(url)), Address.parse(url)
+        if not origin.isascii():
+            import idna  # all three clients depend on it; Python's codec has older rules
+
+            host = parts.hostname or ""
+            origin = origin.replace(host, idna.encode(host).decode())
+    except ValueError as error:
         raise ConfigurationError(f"participant {name!r}: {url!r} is not a URL: {error}") from error
-    if parsed.scheme not in ("http", "https") or not parsed.host or parsed.query:
+    if parts.scheme not in ("http", "https") or not parts.hostname or parts.query:
         raise ConfigurationError(
             f"participant {name!r}: {url!r} is not the address of a service: write it like "
             "'http://payments:8000' or 'https://shop.example/payments'"
         )
-    return parsed.copy_with(path=parsed.path.rstrip("/") or "/")
-
-
-def _is_under(url: httpx.URL, base: httpx.URL) -> bool:
-    if (url.scheme, url.host, _port(url)) != (base.scheme, base.host, _port(base)):
-        return False
-    path = base.path.rstrip("/")
-    return url.path == path or url.path.startswith(f"{path}/")
-
-
-def _port(url: httpx.URL) -> int:
-    return url.port or {"http": 80, "https": 443}[url.scheme]
+    return Address(origin, posixpath.normpath(path))

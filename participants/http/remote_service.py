@@ -9,11 +9,17 @@ rollback is sent once and then left to the sweep.
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
-from collections.abc import Sequence
+import ssl
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
+from urllib.parse import quote, unquote, urlsplit
 
-import httpx
+import certifi
+import httpcore
 
 from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
@@ -38,13 +44,67 @@ from .messages import (
 SECOND_PHASE_TIMEOUT = 10.0
 CALL_QUERY_TIMEOUT = 2.0
 _SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
-_NOT_SENT_ERRORS = (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout)
-_TIMEOUT_EXTENSION = {"timeout": httpx.Timeout(SECOND_PHASE_TIMEOUT).as_dict()}
+_DEFAULT_PORTS = {"http": 80, "https": 443}
+_TIMEOUTS = dict.fromkeys(("connect", "read", "write", "pool"), SECOND_PHASE_TIMEOUT)
+_NO_RESPONSE = (httpcore.NetworkError, httpcore.ProtocolError, httpcore.TimeoutException)
 
 
-def second_phase_url(base: httpx.URL) -> httpx.URL:
-    """Return the URL at which a service accepts second-phase requests."""
-    return base.copy_with(path=base.path.rstrip("/") + SECOND_PHASE_PATH)
+class Address(NamedTuple):
+    """A URL without credentials and query, in a form that is the same for all HTTP clients."""
+
+    origin: str
+    path: str
+
+    @classmethod
+    def parse(cls, url: object) -> Address:
+        parts = urlsplit(str(url))
+        host = parts.hostname or ""
+        host = f"[{host}]" if ":" in host else host
+        port = "" if parts.port in (None, _DEFAULT_PORTS.get(parts.scheme)) else f":{parts.port}"
+        return cls(f"{parts.scheme}://{host}{port}", unquote(parts.path) or "/")
+
+    def contains(self, other: Address) -> bool:
+        prefix = self.path.rstrip("/") + "/"
+        return self.origin == other.origin and f"{other.path}/".startswith(prefix)
+
+    def __str__(self) -> str:
+        return self.origin + quote(self.path, safe="/:@!$&'()*+,;=")
+
+
+class Sender(httpcore.AsyncConnectionPool):
+    """Connections for second-phase requests, independent of the application's HTTP client."""
+
+    def __init__(self, verify: ssl.SSLContext | bool | str, keepalive: float) -> None:
+        if isinstance(verify, ssl.SSLContext):
+            tls = verify
+        elif verify:
+            path = certifi.where() if verify is True else verify
+            tls = ssl.create_default_context(
+                **{"capath" if os.path.isdir(path) else "cafile": path}
+            )
+        else:
+            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+        super().__init__(
+            tls, max_connections=100, max_keepalive_connections=20, keepalive_expiry=keepalive
+        )
+
+    async def post(self, base: Address, body: str) -> tuple[int, Mapping[str, str], str]:
+        """Return a response's status, title-case headers and text, or raise `TransactionError`."""
+        try:
+            response = await self.request(
+                "POST",
+                str(base).rstrip("/") + SECOND_PHASE_PATH,
+                headers={"Host": base.origin.partition("//")[2], CALL_HEADER: PROBE},
+                content=body.encode(),
+                extensions={"timeout": _TIMEOUTS},
+            )
+        except _NO_RESPONSE as error:
+            raise TransactionError(
+                f"{base} does not answer: {str(error) or type(error).__name__}"
+            ) from error
+        headers = {k.decode().title(): v.decode(errors="replace") for k, v in response.headers}
+        return response.status, headers, response.content.decode(errors="replace")
 
 
 class RemoteService:
@@ -56,15 +116,15 @@ class RemoteService:
 
     def __init__(
         self,
-        base: httpx.URL,
+        base: Address,
         transaction: GlobalTransaction,
         signer: MessageSigner,
-        sender: httpx.AsyncBaseTransport,
+        sender: Sender,
         urls_that_voted: set[str],
     ) -> None:
         """`urls_that_voted` is the shared set of services that have voted in any transaction."""
         self.name = str(base)
-        self._address = second_phase_url(base)
+        self._address = base
         # Keep no reference to the transaction, which is the weak key for this object.
         self._decisions = get_decision_log(transaction)
         self._log = transaction.log_id
@@ -88,31 +148,29 @@ class RemoteService:
         """A description of each unanswered call, for timeout messages."""
         return [f"{address} had not answered" for address in self._pending_calls.values()]
 
-    async def begin(self, transaction: GlobalTransaction, url: httpx.URL) -> CallMessage:
+    async def begin(self, transaction: GlobalTransaction, url: Address) -> CallMessage:
         """Register a new call and return the message for its header.
 
         If an earlier response was lost, first have the service roll back that call, which may hold
         row locks that this one needs.
         """
         if self._lost_calls:
-            abandoned, self._lost_calls = tuple(self._lost_calls), set()
-            try:
+            abandoned = tuple(self._lost_calls)
+            with suppress(TransactionError):  # the call itself will show if the service is up
                 await self._post(SecondPhaseRequest(self._log, self._id, given_up=abandoned))
-            except (httpx.HTTPError, TransactionError):
-                self._lost_calls |= {*abandoned}  # the call itself will show if the service is up
+                self._lost_calls.difference_update(abandoned)
         seconds = transaction.deadline - asyncio.get_running_loop().time()
         call = secrets.token_hex(8)
-        self._pending_calls[call] = f"{url.scheme}://{url.netloc.decode()}{url.path}"
+        self._pending_calls[call] = str(url)
         return CallMessage(self._log, self._id, call, max(seconds, 0.0))
 
     def record_lost_call(
-        self, transaction: GlobalTransaction, call: CallMessage, method: str, error: BaseException
+        self, transaction: GlobalTransaction, call: CallMessage, method: str, was_sent: bool
     ) -> None:
         """Record that a call got no response. The decision will not include its branches."""
         self._pending_calls.pop(call.call, None)
         self._lost_calls.add(call.call)
         if method not in _SAFE_METHODS:
-            was_sent = not isinstance(error, _NOT_SENT_ERRORS)
             transaction.hooks.outside_work_checks.append(
                 partial(self._check_lost_call, transaction, call, was_sent)
             )
@@ -144,7 +202,7 @@ class RemoteService:
         call: CallMessage,
         method: str,
         status: int,
-        headers: httpx.Headers,
+        headers: Mapping[str, str],
     ) -> None:
         """Add a response's votes to the transaction, or doom the transaction with the reason.
 
@@ -228,12 +286,14 @@ class RemoteService:
                 result = await self._post(
                     SecondPhaseRequest(self._log, self._id, given_up=(call.call,))
                 )
-        except (httpx.HTTPError, TransactionError, TimeoutError):
+        except (TransactionError, TimeoutError):
             return None
         self._header_arrives = self._header_arrives or bool(result.carried)
         return result
 
-    def _read_votes(self, call: CallMessage, status: int, headers: httpx.Headers) -> VotesMessage:
+    def _read_votes(
+        self, call: CallMessage, status: int, headers: Mapping[str, str]
+    ) -> VotesMessage:
         text = headers.get(VOTES_HEADER)
         if text is None:
             rejection = headers.get(REFUSED_HEADER)
@@ -255,7 +315,7 @@ class RemoteService:
         """Commit a branch. Raises if the request fails, unless the service's sweep resolved it."""
         try:
             return await self._finish(self._commit, branch)
-        except (httpx.HTTPError, TransactionError):
+        except TransactionError:
             record = (await self._decisions.read(self._id)).record
             if record is None or branch.id in record.ended:
                 return FINISHED
@@ -270,7 +330,7 @@ class RemoteService:
         """Try once to roll back a branch. On failure the service's own sweep rolls it back."""
         try:
             return await self._finish(self._rollback, branch)
-        except (httpx.HTTPError, TransactionError) as error:
+        except TransactionError as error:
             return BranchOutcome(
                 BranchOutcomeKind.FINISHED, f"left to the sweep of {self.name}: {error}"
             )
@@ -297,21 +357,11 @@ class RemoteService:
         )
 
     async def _post(self, message: SecondPhaseRequest) -> SecondPhaseResponse:
-        request = httpx.Request(
-            "POST",
-            self._address,
-            content=self._signer.sign(message),
-            headers={CALL_HEADER: PROBE},
-            extensions=_TIMEOUT_EXTENSION,
-        )
-        response = await self._sender.handle_async_request(request)
-        await response.aread()
-        if response.status_code != 200:
-            reason = (
-                response.headers.get(REFUSED_HEADER) or "is its TransactionMiddleware installed?"
-            )
-            raise TransactionError(f"{self._address} answered {response.status_code}: {reason}")
+        status, headers, text = await self._sender.post(self._address, self._signer.sign(message))
+        if status != 200:
+            reason = headers.get(REFUSED_HEADER) or "is its TransactionMiddleware installed?"
+            raise TransactionError(f"{self._address} answered {status}: {reason}")
         try:
-            return self._signer.verify(response.text, SecondPhaseResponse)
+            return self._signer.verify(text, SecondPhaseResponse)
         except InvalidMessage as error:
             raise TransactionError(f"{self._address} answered, but {error}") from error

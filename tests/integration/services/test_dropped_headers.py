@@ -24,6 +24,7 @@ from syncpoint.participants.http.messages import (
     MessageSigner,
     VotesMessage,
 )
+from syncpoint.participants.http.remote_service import Address
 from tests.support.participants.http.lossy_proxy import lossy_proxy
 from tests.support.participants.http.services import (
     SECRET,
@@ -38,7 +39,7 @@ Transfer = Callable[..., Awaitable[None]]
 
 def route_through(shop: Shop, url: str) -> None:
     """Call the service at this address from now on."""
-    shop.services._urls = (httpx.URL(url + "/"),)
+    shop.services._urls = (Address.parse(url),)
     shop.client.base_url = httpx.URL(url)
 
 

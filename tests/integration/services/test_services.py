@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import httpcore
 import httpx
 import pytest
 from psycopg import AsyncConnection
@@ -256,9 +257,9 @@ async def test_lost_second_phase_is_recovered_by_sweep(
     """The called service's own sweep commits the branches named in the record."""
     rejected = []
 
-    async def refuse(request: httpx.Request) -> httpx.Response:
-        rejected.append(request.url.path)
-        return httpx.Response(502)
+    async def refuse(request: httpcore.Request) -> httpcore.Response:
+        rejected.append(request.url.target.decode())
+        return httpcore.Response(502)
 
     async with shop.coordinator.transaction():
         await shop.take()

@@ -23,6 +23,7 @@ from syncpoint.participants.http.messages import (
     MessageSigner,
     VotesMessage,
 )
+from syncpoint.participants.http.remote_service import Address
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.held_clock import clock_held
 from tests.support.participants.http.services import (
@@ -133,7 +134,7 @@ async def test_secret_mismatch_is_reported(
     log = f"sqlite:///{tmp_path / 'syncpoint.db'}"
     other = Payments(log, second_database, secret="another secret of the same length")
     async with serving(other.proxy) as url:
-        shop.services._urls = (httpx.URL(url + "/"),)
+        shop.services._urls = (Address.parse(url),)
         async with other.coordinator:
             with pytest.raises(TransactionAborted, match="two services have different secrets"):
                 async with shop.coordinator.transaction():

@@ -1,0 +1,101 @@
+"""The client-neutral core of a call: add its headers and collect the votes.
+
+An adapter passes each attempt and each redirect through here separately. A repeated call id would
+be refused, and a response that the client hides would lose its votes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from syncpoint.coordinator.transaction.remote import trace_headers
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+
+from .messages import CALL_HEADER
+
+if TYPE_CHECKING:
+    from .participant import Services
+
+
+class Caller(NamedTuple):
+    """Sends the requests of one HTTP client library within the current transaction.
+
+    A request has `method`, `url` and mutable `headers`. A response has case-insensitive `headers`.
+    `was_sent` returns False for an error that proves that the request did not leave.
+    """
+
+    services: Services
+    status: Callable[[Any], int]
+    close: Callable[[Any], Any]
+    was_sent: Callable[[BaseException], bool]
+
+    async def call(self, request: Any, send: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Send a request once, and return the response after its votes have been recorded.
+
+        Raises:
+            TransactionError: The transaction can no longer commit, or has started to finish.
+            OutcomeUnknown: The service may have done the work outside the transaction.
+        """
+        services, method = self.services, request.method
+        transaction = services.transaction_for(request.url, blocking=False)
+        with _with_headers(request, services.fences_for(request.url)):
+            if transaction is None:
+                return await send(request)
+            service, call = await services.begin(transaction, request.url)
+            try:
+                with _with_transaction_headers(request, services.seal.sign(call), transaction):
+                    response = await send(request)
+            except BaseException as error:
+                service.record_lost_call(transaction, call, method, self.was_sent(error))
+                raise
+        try:
+            status, headers = self.status(response), response.headers
+            await service.process_response(transaction, call, method, status, headers)
+        except BaseException:
+            if (closing := self.close(response)) is not None:
+                await closing
+            raise
+        return response
+
+    def call_blocking(self, request: Any, send: Callable[[Any], Any]) -> Any:
+        """Send a request once in a synchronous transaction. See `call`."""
+        services, method = self.services, request.method
+        transaction = services.transaction_for(request.url, blocking=True)
+        with _with_headers(request, services.fences_for(request.url)):
+            if transaction is None:
+                return send(request)
+            service, call = transaction.run(services.begin(transaction, request.url))
+            try:
+                with _with_transaction_headers(request, services.seal.sign(call), transaction):
+                    response = send(request)
+            except BaseException as error:
+                lose = transaction.loop.call_soon_threadsafe
+                lose(service.record_lost_call, transaction, call, method, self.was_sent(error))
+                raise
+        try:
+            status, headers = self.status(response), response.headers
+            transaction.run(service.process_response(transaction, call, method, status, headers))
+        except BaseException:
+            self.close(response)
+            raise
+        return response
+
+
+def _with_transaction_headers(
+    request: Any, text: str, transaction: GlobalTransaction
+) -> AbstractContextManager[None]:
+    trace = {} if "traceparent" in request.headers else trace_headers(transaction)
+    return _with_headers(request, {CALL_HEADER: text, **trace})
+
+
+@contextmanager
+def _with_headers(request: Any, headers: Mapping[str, str]) -> Iterator[None]:
+    """Add headers temporarily, because clients copy a request's headers to its redirect."""
+    request.headers.update(headers)
+    try:
+        yield
+    finally:
+        for name in headers:
+            request.headers.pop(name, None)
