@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from syncpoint.participants.kafka import Consumer, Kafka, KafkaUnavailable, Relay
+from syncpoint.participants.kafka import Consumer, Kafka, KafkaUnavailable, PositionLost, Relay
 
-__all__ = ["Consumer", "Kafka", "KafkaUnavailable", "Relay"]
+__all__ = ["Consumer", "Kafka", "KafkaUnavailable", "PositionLost", "Relay"]

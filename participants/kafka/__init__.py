@@ -7,7 +7,8 @@ from syncpoint.coordinator.extras import requires_extra
 with requires_extra("kafka"):
     from .client.cluster import KafkaUnavailable
     from .consumer import Consumer
+    from .group_offsets import PositionLost
     from .participant import Kafka
     from .relay import Relay
 
-__all__ = ["Consumer", "Kafka", "KafkaUnavailable", "Relay"]
+__all__ = ["Consumer", "Kafka", "KafkaUnavailable", "PositionLost", "Relay"]

@@ -14,6 +14,7 @@ import dataclasses
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial
 from typing import Any, NoReturn
 
 from aiokafka import (  # type: ignore[import-untyped]
@@ -21,11 +22,13 @@ from aiokafka import (  # type: ignore[import-untyped]
     ConsumerRebalanceListener,
     TopicPartition,
 )
+from aiokafka.errors import OffsetOutOfRangeError  # type: ignore[import-untyped]
 from aiokafka.structs import ConsumerRecord  # type: ignore[import-untyped]
 
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.errors import (
     ConfigurationError,
+    LogUnavailable,
     OutcomeUnknown,
     TransactionError,
     did_you_mean,
@@ -36,7 +39,7 @@ from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_eve
 from syncpoint.coordinator.transaction.decorator import backoff_delay, is_retryable
 
 from .client.pool import KafkaUnavailable
-from .group_offsets import fetch_stable_offsets
+from .group_offsets import GroupHistory, Position, PositionLost, fetch_state, find_position
 from .participant import Kafka
 from .producer.errors import GroupMembershipLost
 from .producer.offsets import GroupMembership
@@ -45,6 +48,8 @@ logger = logging.getLogger("syncpoint.consumer")
 
 POLL_TIMEOUT = 0.5
 MAX_POLL_RECORDS = 100
+IDLE_COMMIT_INTERVAL = 1.0
+"""Seconds between commits that only move an offset past markers and aborted records."""
 
 RecordHandler = Callable[[ConsumerRecord], Awaitable[object]]
 
@@ -62,7 +67,10 @@ class Consumer:
         topics: The topic or topics to consume.
         group: The consumer group. Any number of processes may join it.
         timeout: Timeout of each transaction in seconds. Defaults to the coordinator's setting.
-        start: Where a group without a committed offset starts: `earliest` or `latest`.
+        start: Where a new group starts: `earliest` or `latest`. That position is committed before
+            any record is handled. Partitions that are added later start at their beginning.
+        reset: Where to continue, with a warning, instead of raising `PositionLost`: `earliest`, at
+            the first record that may be unhandled, or `latest`.
         on_deserialization_error: Coroutine function that runs in place of the handler, in the same
             transaction, if `key_deserializer` or `value_deserializer` raises. It takes the record,
             with its key and value as bytes, and the exception. Returning skips the record. By
@@ -82,6 +90,7 @@ class Consumer:
         *,
         timeout: float | None = None,
         start: str = "earliest",
+        reset: str | None = None,
         on_deserialization_error: Callable[[ConsumerRecord, Exception], Awaitable[object]]
         | None = None,
         **options: Any,
@@ -100,6 +109,9 @@ class Consumer:
             raise ConfigurationError(f"group must be the name of a consumer group, not {group!r}")
         if start not in ("earliest", "latest"):
             raise ConfigurationError(f"start must be 'earliest' or 'latest', not {start!r}")
+        if reset not in (None, "earliest", "latest"):
+            raise ConfigurationError(f"reset must be None, 'earliest' or 'latest', not {reset!r}")
+        self._start, self._reset = start, reset
         self._coordinator = coordinator
         self._kafka = events
         self._topics = _validate_topics(topics)
@@ -108,12 +120,13 @@ class Consumer:
         self._options = {
             **events.location.client_options,
             "group_id": group,
-            "auto_offset_reset": start,
+            "auto_offset_reset": "none",
             "enable_auto_commit": False,
             "isolation_level": "read_committed",
         }
         self._options |= _validate_options(options, self._options)
         self._options.setdefault("connections_max_idle_ms", int(MAX_IDLE_SECONDS * 1000))
+        self._options.setdefault("max_poll_records", MAX_POLL_RECORDS)
         # aiokafka would deserialize while fetching, where an error has no record to belong to.
         self._deserializers = {
             field: deserializer
@@ -128,8 +141,10 @@ class Consumer:
                 )
         self._is_running = False
         self._membership: GroupMembership | None = None
-        self._next_offsets: dict[TopicPartition, int | None] = {}
-        """First unprocessed offset of each assigned partition, or None if it must be fetched."""
+        self._positions: dict[TopicPartition, Position] = {}
+        """The committed position of each assigned partition that is not paused."""
+        self._paused: dict[TopicPartition, int] = {}
+        """The assigned partitions whose position must be looked up, with the failures so far."""
 
     async def run(self, handle: RecordHandler) -> NoReturn:
         """Handle records until cancelled or until `handle` raises.
@@ -144,6 +159,7 @@ class Consumer:
                 transaction, so its work on participants commits together with the offset.
 
         Raises:
+            PositionLost: An offset is no longer valid, and `reset` is not set.
             TransactionError: The coordinator is closed.
             ConfigurationError: This consumer is already running.
         """
@@ -161,17 +177,29 @@ class Consumer:
 
     async def _run(self, handle: RecordHandler) -> NoReturn:
         consumer = AIOKafkaConsumer(**self._options)
-        await consumer.start()
+        clock, idle_commit_at = asyncio.get_running_loop().time, 0.0
         try:
+            await consumer.start()
             consumer.subscribe(self._topics, listener=_RebalanceListener(self, consumer))
             while True:
-                batches = await consumer.getmany(
-                    timeout_ms=int(POLL_TIMEOUT * 1000), max_records=MAX_POLL_RECORDS
-                )
+                for partition in list(self._paused):
+                    await self._resume(consumer, partition)
+                timeout = POLL_TIMEOUT if self._membership else POLL_TIMEOUT / 10
+                try:
+                    batches = await consumer.getmany(timeout_ms=int(timeout * 1000))
+                except OffsetOutOfRangeError as error:
+                    for partition in error.args[0]:
+                        self._pause(consumer, partition)
+                    continue
+                if clock() >= idle_commit_at:
+                    batches = dict.fromkeys(self._positions, ()) | batches
+                    idle_commit_at = clock() + IDLE_COMMIT_INTERVAL
                 membership = self._membership
                 for partition, records in batches.items():
-                    await self._handle_all(handle, membership, partition, records)
+                    if membership is self._membership and partition in self._positions:
+                        await self._handle_all(consumer, handle, partition, records)
         finally:
+            self.revoked()
             await consumer.stop()
 
     def assigned(self, consumer: AIOKafkaConsumer, partitions: Iterable[TopicPartition]) -> None:
@@ -182,75 +210,115 @@ class Consumer:
             partitions: All partitions now assigned to this member.
         """
         self._membership = GroupMembership.from_argument(consumer)
-        self._next_offsets = dict.fromkeys(partitions)
+        self._positions, self._paused = {}, dict.fromkeys(partitions, 0)
+        for partition in self._paused:
+            consumer.pause(partition)
+            consumer.seek(partition, 0)  # or aiokafka raises if no offset is committed
 
     def revoked(self) -> None:
         """Clear the partition assignment. Called on a rebalance."""
-        self._membership, self._next_offsets = None, {}
+        self._membership, self._positions, self._paused = None, {}, {}
+
+    def _pause(self, consumer: AIOKafkaConsumer, partition: TopicPartition) -> None:
+        """Stop reading a partition until `_resume` has looked up its position again."""
+        if self._positions.pop(partition, None) is not None:
+            self._paused[partition] = 0
+            consumer.pause(partition)
+
+    async def _resume(self, consumer: AIOKafkaConsumer, partition: TopicPartition) -> None:
+        """Commit a paused partition's position and read from there, or leave it to a later call."""
+        membership, paused = self._membership, self._paused
+        if partition not in paused:
+            return
+        log = self._coordinator.engine().log
+        history = GroupHistory(log, self._kafka.name, self._group, partition.topic)
+        try:
+            cluster = await self._kafka.cluster()
+            stored, position, loss = await find_position(
+                cluster, history, partition, self._start, self._reset
+            )
+            if loss:
+                self._report_loss(f"{partition.topic}/{partition.partition}", loss, position.offset)
+            if position != stored and not await self._commit(membership, partition, position):
+                return
+            await history.add(partition.partition, position.initial_partitions)
+        except (KafkaUnavailable, LogUnavailable) as error:
+            paused[partition] += 1
+            self._log_retry(partition, paused[partition], error)
+        except PositionLost:
+            if membership is self._membership:  # else a new owner may have changed the offset
+                raise
+        else:
+            if membership is self._membership:
+                del paused[partition]
+                self._positions[partition] = position
+                consumer.seek(partition, position.offset)
+                consumer.resume(partition)
+
+    def _report_loss(self, partition: str, reason: str, offset: int) -> None:
+        if self._reset is None:
+            raise PositionLost(
+                f"group {self._group} cannot continue in {partition}: {reason}. Fix: set its "
+                "offsets with `kafka-consumer-groups.sh --reset-offsets`, or pass "
+                "reset='earliest' or reset='latest' to Consumer"
+            )
+        fields = {"group": self._group, "partition": partition, "offset": offset, "reason": reason}
+        message = "group %s resets %s to offset %s: %s"
+        log_event(logger, logging.WARNING, "consumer-reset", message, *fields.values(), **fields)
 
     async def _handle_all(
         self,
+        consumer: AIOKafkaConsumer,
         handle: RecordHandler,
+        partition: TopicPartition,
+        records: Collection[ConsumerRecord],
+    ) -> None:
+        """Handle records in order. Without any, commit past markers and aborted records."""
+        membership, position = self._membership, self._positions[partition]
+        steps: list[tuple[int, Callable[[], Awaitable[None]] | None]]
+        steps = [(record.offset + 1, partial(self._dispatch, handle, record)) for record in records]
+        if not steps and (end := await consumer.position(partition)) <= position.offset:
+            return
+        try:  # after the fetch, to show that the records are from the log that was validated
+            state = await fetch_state(await self._kafka.cluster(), partition)
+            is_valid = (state.topic_id, state.epoch) == (position.topic_id, position.epoch)
+        except KafkaUnavailable:
+            is_valid = False
+        for offset, work in steps or [(end, None)]:
+            position = position._replace(offset=offset)
+            if not is_valid or not await self._commit(membership, partition, position, work):
+                self._pause(consumer, partition)
+                return
+            if membership is self._membership:
+                self._positions[partition] = position
+
+    async def _commit(
+        self,
         membership: GroupMembership | None,
         partition: TopicPartition,
-        records: Iterable[ConsumerRecord],
-    ) -> None:
-        """Handle records in order while the partition stays assigned to this member."""
-        for record in records:
-            while membership is not None:
-                next_offset = await self._next_offset(partition, membership)
-                if next_offset is None or record.offset < next_offset:
-                    break  # reassigned, or already processed
-                await self._handle_one(handle, membership, partition, record)
-
-    async def _next_offset(
-        self, partition: TopicPartition, membership: GroupMembership
-    ) -> int | None:
-        """Return the first unprocessed offset once stable, or None if the partition is lost."""
-        failures = 0
-        while membership is self._membership and partition in self._next_offsets:
-            known = self._next_offsets[partition]
-            if known is not None:
-                return known
-            try:
-                cluster = await self._kafka.cluster()
-                stable = await fetch_stable_offsets(cluster, self._group, [partition])
-            except KafkaUnavailable as error:
-                failures += 1
-                await self._back_off(partition, failures, error)
-            else:
-                if membership is self._membership:
-                    self._next_offsets[partition] = stable[partition]
-        return None
-
-    async def _handle_one(
-        self,
-        handle: RecordHandler,
-        membership: GroupMembership,
-        partition: TopicPartition,
-        record: ConsumerRecord,
-    ) -> None:
-        """Handle one record, retrying until it commits or the partition is lost."""
+        position: Position,
+        work: Callable[[], Awaitable[None]] | None = None,
+    ) -> bool:
+        """Commit `work` and a position, with retries. False if reassigned or in doubt."""
         failures = 0
         while membership is self._membership:
             try:
                 async with self._coordinator.transaction(timeout=self._timeout):
-                    await self._dispatch(handle, record)
-                    await self._kafka.send_offsets({partition: record.offset + 1}, membership)
-            except GroupMembershipLost as error:
-                failures += 1  # wait until the consumer notices that it lost the partition
-                await self._back_off(partition, failures, error)
+                    if work is not None:
+                        await work()
+                    await self._kafka.send_offsets({partition: position.encode()}, membership)
             except OutcomeUnknown:
-                self._next_offsets[partition] = None  # the stable offset will reveal the outcome
-                return
+                break  # the stable offset will reveal the outcome
             except Exception as error:
-                if not is_retryable(error):
+                # A former member waits here until the consumer notices the rebalance.
+                if not (isinstance(error, GroupMembershipLost) or is_retryable(error)):
                     raise
                 failures += 1
-                await self._back_off(partition, failures, error)
+                self._log_retry(partition, failures, error)
+                await asyncio.sleep(backoff_delay(failures))
             else:
-                self._next_offsets[partition] = record.offset + 1
-                return
+                return True
+        return False
 
     async def _dispatch(self, handle: RecordHandler, record: ConsumerRecord) -> None:
         """Deserialize a record and run its handler, or the handler for deserialization errors."""
@@ -270,9 +338,7 @@ class Consumer:
         else:
             await _call_handler(handle, dataclasses.replace(record, **fields) if fields else record)
 
-    async def _back_off(
-        self, partition: TopicPartition, failures: int, error: TransactionError | Exception
-    ) -> None:
+    def _log_retry(self, partition: TopicPartition, failures: int, error: Exception) -> None:
         reason = (
             one_line(error) if isinstance(error, TransactionError) else describe_error_type(error)
         )
@@ -281,7 +347,6 @@ class Consumer:
         level = retry_level(failures)
         message = "group %s is retrying %s: %s"
         log_event(logger, level, "consumer-retries", message, *fields.values(), **fields)
-        await asyncio.sleep(backoff_delay(failures))
 
 
 async def _call_handler(handler: Callable[..., object], *arguments: object) -> None:

@@ -222,7 +222,9 @@ ERROR_KINDS = {
         *("ReplicationUnconfirmed", "SessionRefused", "StoreRolledBack", "KafkaUnavailable"),
         *("DatabaseUnavailable", "ServerUnresponsive", "JournalUnreadable"),
     ),
-    ErrorKind.CONFIGURATION: ("ConfigurationError", "LogCreationDenied", "ProtocolError"),
+    ErrorKind.CONFIGURATION: (
+        *("ConfigurationError", "LogCreationDenied", "ProtocolError", "PositionLost"),
+    ),
 }
 """Syncpoint's exceptions that can reach a step or a saga function.
 

@@ -65,6 +65,8 @@ class KafkaErrorCode(IntEnum):
     KAFKA_STORAGE_ERROR = 56
     SASL_AUTHENTICATION_FAILED = 58
     UNKNOWN_PRODUCER_ID = 59
+    FENCED_LEADER_EPOCH = 74
+    UNKNOWN_LEADER_EPOCH = 75
     OFFSET_NOT_AVAILABLE = 78
     FENCED_INSTANCE_ID = 82
     INVALID_RECORD = 87
@@ -223,6 +225,17 @@ def list_offsets(partitions: _Partitions, when: int, *, committed: bool = False)
     """
     topics = [(topic, [(n, when) for n in numbers]) for topic, numbers in partitions.items()]
     return KafkaRequest("ListOffsets", schemas.LIST_OFFSETS, -1, int(committed), topics)
+
+
+def topic_identity(topic: str) -> KafkaRequest:
+    """Build Metadata v10, whose response has the topic's id and its partitions' leader epochs."""
+    return KafkaRequest("Metadata", schemas.METADATA_V10, [(bytes(16), topic)], False, False, False)
+
+
+def epoch_end(topic: str, partition: int, epoch: int, current_epoch: int) -> KafkaRequest:
+    """Build OffsetForLeaderEpoch, which asks the leader where the records of `epoch` end."""
+    topics = [(topic, [(partition, current_epoch, epoch)])]
+    return KafkaRequest("OffsetForLeaderEpoch", schemas.OFFSET_FOR_LEADER_EPOCH, -1, topics)
 
 
 def describe_transactions(transactional_ids: Iterable[str]) -> KafkaRequest:

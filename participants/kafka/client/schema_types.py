@@ -21,6 +21,7 @@ from .codec import MessageCodec
 
 INT8, INT16, INT32, INT64 = map(struct.Struct, (">b", ">h", ">i", ">q"))
 BOOLEAN = struct.Struct(">?")
+UUID = struct.Struct("16s")
 TEXT = str
 """A string, nullable wherever the protocol allows."""
 

@@ -5,9 +5,20 @@ Every broker from 3.0 on supports these versions.
 
 from __future__ import annotations
 
-from .schema_types import BOOLEAN, INT8, INT16, INT32, INT64, TEXT, FieldType, define_message
+from .schema_types import BOOLEAN, INT8, INT16, INT32, INT64, TEXT, UUID, FieldType, define_message
 
 _TOPIC_PARTITIONS = [{"name": TEXT, "partition_indexes": [INT32]}]
+_BROKER = {"node_id": INT32, "host": TEXT, "port": INT32, "rack": TEXT}
+_CLUSTER = {
+    "throttle_time_ms": INT32,
+    "brokers": [_BROKER],
+    "cluster_id": TEXT,
+    "controller_id": INT32,
+}
+_TOPIC = {"error_code": INT16, "name": TEXT}
+_LEADER = {"error_code": INT16, "partition_index": INT32, "leader_id": INT32}
+_REPLICAS = {"replica_nodes": [INT32], "isr_nodes": [INT32], "offline_replicas": [INT32]}
+_EPOCH_END = {"error_code": INT16, "partition": INT32, "leader_epoch": INT32, "offset": INT64}
 
 
 def _by_topic(**partition_fields: FieldType) -> FieldType:
@@ -38,28 +49,33 @@ METADATA = define_message(
     5,
     {"topics": [TEXT], "allow_auto_topic_creation": BOOLEAN},
     {
-        "throttle_time_ms": INT32,
-        "brokers": [{"node_id": INT32, "host": TEXT, "port": INT32, "rack": TEXT}],
-        "cluster_id": TEXT,
-        "controller_id": INT32,
+        **_CLUSTER,
+        "topics": [{**_TOPIC, "is_internal": BOOLEAN, "partitions": [_LEADER | _REPLICAS]}],
+    },
+    is_flexible=False,
+)
+METADATA_V10 = define_message(
+    3,
+    10,
+    {
+        "topics": [{"topic_id": UUID, "name": TEXT}],
+        "allow_auto_topic_creation": BOOLEAN,
+        "include_cluster_authorized_operations": BOOLEAN,
+        "include_topic_authorized_operations": BOOLEAN,
+    },
+    {
+        **_CLUSTER,
         "topics": [
-            {
-                "error_code": INT16,
-                "name": TEXT,
-                "is_internal": BOOLEAN,
-                "partitions": [
-                    {
-                        "error_code": INT16,
-                        "partition_index": INT32,
-                        "leader_id": INT32,
-                        "replica_nodes": [INT32],
-                        "isr_nodes": [INT32],
-                        "offline_replicas": [INT32],
-                    }
-                ],
-            }
+            {"error_code": INT16, "name": TEXT, "topic_id": UUID, "is_internal": BOOLEAN}
+            | {"partitions": [_LEADER | {"leader_epoch": INT32} | _REPLICAS], "operations": INT32}
         ],
     },
+)
+OFFSET_FOR_LEADER_EPOCH = define_message(
+    23,
+    3,
+    {"replica_id": INT32, "topics": _by_topic(current_leader_epoch=INT32, leader_epoch=INT32)},
+    {"throttle_time_ms": INT32, "topics": [{"name": TEXT, "partitions": [_EPOCH_END]}]},
     is_flexible=False,
 )
 LIST_OFFSETS = define_message(

@@ -13,7 +13,6 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
-from aiokafka import TopicPartition as AIOPartition
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcomeKind, Verdict, Xid
@@ -26,7 +25,7 @@ from syncpoint.participants.kafka.config import KafkaConnectionConfig, KafkaMode
 from syncpoint.participants.kafka.diagnostics.check import check_cluster
 from syncpoint.participants.kafka.embedded import Broker, Brokers
 from syncpoint.participants.kafka.embedded.admin import CREATE_TOPICS
-from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
+from syncpoint.participants.kafka.group_offsets import Position, fetch_positions
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchCompleter, KafkaBranchToken
 from tests.integration.kafka.admin_commands import run_admin_commands
 from tests.integration.kafka.transaction_states import (
@@ -171,10 +170,9 @@ async def test_completion_waits_while_partition_has_no_leader(
         assert await other_completer.commit(kept, recent=False) == FINISHED
         assert await other_completer.rollback(dropped) == FINISHED
         assert await other_completer.commit(moved, recent=False) == FINISHED
-        where = AIOPartition(factory.topic, 0)
-        assert await retry_unavailable(lambda: fetch_stable_offsets(cluster, group, [where])) == {
-            where: 7
-        }
+        assert await retry_unavailable(
+            lambda: fetch_positions(cluster, group, factory.topic, [0], stable=True)
+        ) == {0: Position(7)}
     records = await read_committed(three.bootstrap_servers, factory.topic)
     assert [record.value for record in records] == [b"kept"]
     await _assert_check_fix_unblocks_readers(three[0].address, manual.topic, lost)

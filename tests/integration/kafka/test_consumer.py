@@ -24,7 +24,7 @@ from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.kafka import Consumer, Kafka
 from syncpoint.participants.conformance import binding, trial
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.group_offsets import fetch_stable_offsets
+from syncpoint.participants.kafka.group_offsets import fetch_positions
 from syncpoint.participants.kafka.producer.errors import GroupMembershipLost
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.participants.kafka.billing import (
@@ -173,7 +173,7 @@ async def test_consumer_waits_for_in_doubt_offset(
         async with running(billing.consumer(topic), enter):
             cluster = await events.cluster()
             with pytest.raises(Exception, match="not settled"):
-                await fetch_stable_offsets(cluster, billing.group, [TopicPartition(topic, 0)])
+                await fetch_positions(cluster, billing.group, topic, [0], stable=True)
             await until(lambda: caplog.text.count("not settled") >= 3)
             assert handled == []
             assert await events.commit(branch) == FINISHED
@@ -210,6 +210,8 @@ async def test_consumer_rejects_invalid_arguments(broker: Brokers, billing: Bill
         Consumer(billing.coordinator, billing.events, "orders", "")
     with pytest.raises(ConfigurationError, match="'earliest' or 'latest'"):
         Consumer(billing.coordinator, billing.events, "orders", "billing", start="first")
+    with pytest.raises(ConfigurationError, match="reset must be None"):
+        Consumer(billing.coordinator, billing.events, "orders", "billing", reset="first")
     for topics in [[], "", b"orders", [b"orders"], None]:  # type: Any
         with pytest.raises(ConfigurationError, match="topics is"):
             Consumer(billing.coordinator, billing.events, topics, "billing")
