@@ -55,7 +55,7 @@ from .diagnostics.check import acl_commands, check_cluster
 from .diagnostics.show import describe_branches
 from .outbox import Outbox, OutboxDatabase
 from .producer.producer import BranchProducer
-from .producer.records import Batch, Headers, KafkaRecord, Partitioner, ProducerOptions
+from .producer.records import Batch, Headers, KafkaRecord, ProducerOptions
 from .resource_manager import KafkaResourceManager
 from .twophase.branch import READ_ONLY_TOKEN
 
@@ -111,7 +111,7 @@ class Kafka:
         max_request_size: int = 1_048_576,
         compression_type: str | None = None,
         linger_ms: float = 5,
-        partitioner: Partitioner = "murmur2_random",
+        partitioner: str | Callable[[bytes | None, list[int], list[int]], int] = "murmur2_random",
         **security: Any,
     ) -> None:
         self._name = check_name(name)

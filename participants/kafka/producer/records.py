@@ -19,7 +19,6 @@ from ..client import aiokafka_compat
 from ..client.cluster import TopicPartition
 
 Headers = Sequence[tuple[str, bytes | None]]
-Partitioner = str | Callable[[bytes | None, list[int], list[int]], int]
 
 _TOPIC_PATTERN = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 _BYTES = (bytes, bytearray, memoryview)
@@ -53,7 +52,7 @@ class ProducerOptions(msgspec.Struct, frozen=True):
     compression_type: str | None = None
     linger_ms: float = 5
     replication_seconds: float = 4
-    partitioner: Partitioner = _PARTITIONERS[0]
+    partitioner: str | Callable[..., int] = _PARTITIONERS[0]
 
     @property
     def codec(self) -> int:
