@@ -419,7 +419,10 @@ def is_retryable(error: BaseException) -> bool:
 def _is_mysql_conflict(error: BaseException) -> bool:
     """Check the error number, because mysqlclient and older drivers report no SQLSTATE."""
     package = type(error).__module__.partition(".")[0]
-    return package in _MYSQL_DRIVERS and error.args[:1] in _MYSQL_CONFLICTS
+    if package not in _MYSQL_DRIVERS:
+        return False
+    is_demoted = error.args[:1] == (1290,) and "read-only" in str(error)
+    return is_demoted or error.args[:1] in _MYSQL_CONFLICTS
 
 
 def is_stale_plan_error(error: BaseException) -> bool:

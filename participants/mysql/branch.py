@@ -30,10 +30,12 @@ from .drivers import (
     AsyncServerSession,
     BlockingServerSession,
     DatabaseUnavailable,
+    ReadOnlyServer,
     ServerError,
     ServerSession,
     get_error_code,
     is_connection_lost,
+    is_read_only_error,
 )
 from .recovery import BranchRecovery
 from .statements import (
@@ -82,12 +84,12 @@ class MySQLBranch:
         self.connection: Any = None
         """The object on which the application runs its statements."""
         self.proxy: Any = None
-        self.is_in_orm = False
+        self.is_in_orm = self.is_demoted = False
         self.has_written = False
         """True once a write is certain. Until then, only the session's counters can tell."""
         self._database, self._recovery = database, recovery
         self._xa_id = format_xa_id(xid, database.schema)
-        self._start = f"XA START {self._xa_id}", f"DO GET_LOCK({format_lock_name(xid)}, 0)"
+        self._start = f"XA START {self._xa_id}", f"GET_LOCK({format_lock_name(xid)}, 0)"
         self._state = XAState.ACTIVE
         self._is_pooled = self._has_changed_session = False
         self._failure: BaseException | None = None
@@ -138,7 +140,8 @@ class MySQLBranch:
             # The adapter's own two changes are this limit and the removal of the previous one.
             if previous and _count_changes(session.counters) != _count_changes(previous) + 2:
                 raise DatabaseUnavailable("a trigger or stored function has changed the session")
-            await session.execute(*self._start)
+            await session.execute(self._start[0])
+            await session.require_primary(self._start[1])
         except BaseException:
             session.close()
             raise
@@ -158,17 +161,19 @@ class MySQLBranch:
             self.session = None
             raise
         try:
-            ((schema, user, session_id),) = await session.execute(
-                self._start[1], "SELECT database(), user(), connection_id()"
+            _, schema, user, session_id = await session.require_primary(
+                self._start[1], "database(), user(), connection_id()"
             )
             # The lock is visible only on the same server, and only the same user may KILL.
-            owner = await database.query(f"SELECT IS_USED_LOCK({format_lock_name(self.xid)})")
-            expected = database.schema, database.user, [(session_id,)]
+            owner = await database.find_lock_owner(format_lock_name(self.xid))
+            expected = database.schema, database.user, session_id
             if (schema, user.rpartition("@")[0], owner) != expected:
+                await session.require_primary()  # a switchover may have come between the two
                 fix = f"connect as {database.user!r} to {database.url}"
                 raise ConfigurationError(f"{refusal}: its server, database or user differs: {fix}")
             session.counters = await _read_counters(session)
-        except BaseException:
+        except BaseException as error:
+            self.is_demoted = isinstance(error, ReadOnlyServer)
             await self._end_on_session(f"XA END {self._xa_id}", f"XA ROLLBACK {self._xa_id}")
             raise
 
@@ -219,7 +224,15 @@ class MySQLBranch:
             self._has_changed_session |= may_change_session(statement)
 
     def note_error(self, error: BaseException) -> None:
-        """Record the failure of an application's statement, unless it was never sent."""
+        """Record the failure of an application's statement, unless it was never sent.
+
+        Raises:
+            TransactionAborted: The server has become read-only. Retryable.
+        """
+        if is_read_only_error(error):
+            self._failure = self._explain(ReadOnlyServer(self.name))
+            self.transaction.doom(self._failure)  # a rollback to a savepoint cannot help
+            raise self._failure from error
         is_interrupted = isinstance(error, TransactionAborted) or not isinstance(error, Exception)
         if is_interrupted or get_error_code(error):
             self._failure = self._failure or error
@@ -233,6 +246,7 @@ class MySQLBranch:
         """Convert the failure of any statement. An application's errors may quote its data."""
         if isinstance(error, TransactionAborted):
             return error
+        self.is_demoted |= isinstance(error, ReadOnlyServer)
         if isinstance(error, ServerError):
             reason, retryable = str(error), error.code in _ROLLED_BACK_BY_SERVER
         elif isinstance(error, DatabaseUnavailable):
@@ -282,7 +296,8 @@ class MySQLBranch:
                 return Vote(VoteKind.READ_ONLY, READ_ONLY_TOKEN)
             assert self.session is not None
             self._state = XAState.PREPARED
-            await self.session.execute(f"XA PREPARE {self._xa_id}")
+            await (session := self.session).execute(f"XA PREPARE {self._xa_id}")
+            await session.require_primary()  # a demoted server prepares what its successor lacks
         except TransactionError as error:
             aborted = self._explain(error)
             return Vote(VoteKind.ABORTED, reason=str(aborted), retryable=aborted.retryable)
@@ -369,11 +384,15 @@ class MySQLBranch:
             locks = format_lock_name(self.xid), format_one_phase_lock_name(self.xid)
             reset = [f"DO RELEASE_LOCK({locks[0]}), RELEASE_LOCK({locks[1]})"]
         try:
-            with suppress(TransactionError):
-                if session is not None:
-                    rows = await session.execute(*statements)
-                    await session.execute(*reset)
-                    is_clean = not self._has_changed_session  # the drivers cannot reset a session
+            if session is not None:
+                # MySQL finishes a prepared branch even after its successor has taken it over.
+                is_prepared = self._state is XAState.PREPARED
+                execute = session.execute_on_primary if is_prepared else session.execute
+                rows = await execute(*statements)
+                await session.execute(*reset)
+                is_clean = not self._has_changed_session  # the drivers cannot reset a session
+        except TransactionError as error:
+            self.is_demoted |= isinstance(error, ReadOnlyServer)
         finally:
             self.release(close=not is_clean)
         return rows
@@ -381,8 +400,10 @@ class MySQLBranch:
     def release(self, *, close: bool) -> None:
         """Give up the session, if the branch still has one."""
         session, self.session = self.session, None
-        if session is not None and close:
+        if session is not None and (close or self.is_demoted):
             session.close()
+        if session is not None and self.is_demoted:
+            self._database.drop_sessions()
         if session is not None and self._is_pooled:
             self._database.pool.release(session)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TypeVar
@@ -19,6 +20,7 @@ from .drivers import (
     AsyncServerSession,
     BlockingServerSession,
     DatabaseUnavailable,
+    ReadOnlyServer,
     Rows,
     ServerError,
     ServerSession,
@@ -43,8 +45,9 @@ class MySQLDatabase:
         setup = ["SET autocommit = 0"]  # as the drivers do by default
         if level not in (None, "AUTOCOMMIT"):
             setup.append(f"SET SESSION TRANSACTION ISOLATION LEVEL {level}")
-        self.pool = SessionPool(pool_size, partial(self._connect, setup))
-        self._control = SessionPool(CONTROL_SESSIONS, partial(self._connect, _CONTROL_SETUP))
+        self.pool = SessionPool(pool_size, partial(self._connect, setup), self.drop_sessions)
+        connect = partial(self._connect, _CONTROL_SETUP)
+        self._control = SessionPool(CONTROL_SESSIONS, connect, self.drop_sessions)
         self.markers = MarkerTable(url.database, self.query)
         self.identity = self.schema = self.user = ""
         self.location: tuple[str, ...] = ()
@@ -94,11 +97,35 @@ class MySQLDatabase:
         self.pool.close()
         self._control.close()
 
+    def drop_sessions(self) -> None:
+        """Close the idle sessions after a switchover. The others are checked at their next use."""
+        self.pool.clear()
+        self._control.clear()
+
     async def query(self, *statements: str) -> Rows:
-        """Run idempotent statements outside any branch, and return the rows of the last."""
-        session, rows = await self._control.acquire(lambda session: session.execute(*statements))
+        """Run idempotent statements on the primary, outside any branch. Return the last rows."""
+        return await self._run(lambda session: session.execute_on_primary(*statements))
+
+    async def find_lock_owner(self, lock: str) -> str:
+        """Return the id of the session that holds a named lock on the primary, or ""."""
+        return (await self._run(lambda own: own.require_primary(f"IS_USED_LOCK({lock})")))[0]
+
+    async def is_apart_from(self, other: MySQLDatabase) -> bool:
+        """Return True if `other` is on another server, where a lock taken here is not visible."""
+        lock = f"'sp:{secrets.token_hex(16)}'"
+
+        async def compare(session: ServerSession) -> bool:
+            await session.execute(f"DO GET_LOCK({lock}, 0)")
+            owner = await other.find_lock_owner(lock)
+            await session.execute(f"DO RELEASE_LOCK({lock})")  # fails if the lock was lost
+            return not owner
+
+        return await self._run(compare)
+
+    async def _run(self, use: Callable[[ServerSession], Awaitable[_T]]) -> _T:
+        session, result = await self._control.acquire(use)
         self._control.release(session)
-        return rows
+        return result
 
     async def find_non_transactional_tables(self) -> None:
         """Update `non_transactional_tables`."""
@@ -120,16 +147,14 @@ class MySQLDatabase:
             problem, fix = self.url.explain_error(error)
             raise DatabaseUnavailable(f"participant {self.name!r} {problem}. Fix: {fix}") from error
         try:
-            ((version, log_bin, read_only, *location),) = await session.execute(
-                "SET autocommit = 1",  # the drivers may misread the default
-                f"SELECT @@version, @@log_bin, @@read_only, {LOCATION} LIMIT 1",
+            await session.execute("SET autocommit = 1")  # the drivers may misread the default
+            version, log_bin, *location = await session.require_primary(
+                "@@version", "@@log_bin", LOCATION
             )
             self.is_mariadb = "MariaDB" in version
             # After a crash it lists an acknowledged one as prepared, and recovery would abort it.
             self.loses_one_phase_commits = self.is_mariadb and log_bin not in ("0", "OFF")
-            # The markers of a replica or of another database would prove nothing.
-            if read_only not in ("0", "OFF"):
-                raise self._refusal("is on a read-only server", "name the primary in the url")
+            # The markers of another database would prove nothing.
             if self.identity and await session.execute(_IDENTITY) != [(self.identity,)]:
                 problem = f"now reaches another database at {self.url}"
                 raise self._refusal(problem, "restore the original one, or restart this process")
@@ -147,10 +172,15 @@ class MySQLDatabase:
 class SessionPool:
     """Keeps at most `size` sessions, which `connect(blocking)` opens on demand."""
 
-    def __init__(self, size: int, connect: Callable[[bool], Awaitable[ServerSession]]) -> None:
+    def __init__(
+        self,
+        size: int,
+        connect: Callable[[bool], Awaitable[ServerSession]],
+        on_read_only: Callable[[], None],
+    ) -> None:
         self.size = size
         self.in_use = 0
-        self._connect = connect
+        self._connect, self._on_read_only = connect, on_read_only
         self._slots = asyncio.Semaphore(size)
         self._idle: list[ServerSession] = []
         self._is_closed = False
@@ -160,7 +190,7 @@ class SessionPool:
     ) -> tuple[ServerSession, _T]:
         """Wait for a session, and return it with the result of `first_use`.
 
-        An idle session may have died. `first_use` is then repeated on another one.
+        An idle session may be dead or on a demoted server. `first_use` is then repeated on another.
         """
         while True:
             await self._slots.acquire()
@@ -171,6 +201,8 @@ class SessionPool:
                 return session, await first_use(session)
             except BaseException as error:
                 self.release(session)
+                if isinstance(error, ReadOnlyServer):
+                    self._on_read_only()
                 if idle is None or not isinstance(error, DatabaseUnavailable):
                     raise
 
@@ -195,5 +227,9 @@ class SessionPool:
     def close(self) -> None:
         """Close the idle sessions now, and the others when they are released."""
         self._is_closed = True
+        self.clear()
+
+    def clear(self) -> None:
+        """Close the idle sessions."""
         while self._idle:
             self._idle.pop().close()

@@ -29,6 +29,18 @@ class DatabaseUnavailable(TransactionError):
     """The MySQL or MariaDB server is unreachable or cannot respond yet; retry the call."""
 
 
+class ReadOnlyServer(DatabaseUnavailable):
+    """The server is read-only, as a primary is once a switchover has demoted it."""
+
+    is_demoted = True
+
+    def __init__(self, name: str) -> None:
+        super().__init__(
+            f"participant {name!r} is on a read-only server. Fix: retry after the switchover, or "
+            "name the primary in the url"
+        )
+
+
 class ServerError(TransactionError):
     """The server rejected one of the adapter's statements with the error number `code`."""
 
@@ -40,6 +52,12 @@ class ServerError(TransactionError):
 def get_error_code(error: BaseException) -> int:
     """Return the error number, which every driver puts first, or 0 for other exceptions."""
     return error.args[0] if error.args and isinstance(error.args[0], int) else 0
+
+
+def is_read_only_error(error: BaseException) -> bool:
+    """Return True if the server refused a write. Error 1290 also reports other options."""
+    code = get_error_code(error)
+    return code == 1836 or (code == 1290 and "read-only" in str(error))
 
 
 def is_connection_lost(error: BaseException) -> bool:
@@ -78,6 +96,21 @@ class ServerSession(ABC):
         except BaseException:
             self.close()
             raise
+
+    async def require_primary(self, *expressions: str) -> list[str]:
+        """Return the values of the expressions, or raise `ReadOnlyServer`."""
+        columns = ", ".join(("@@read_only", *expressions))
+        ((read_only, *values),) = await self.execute(f"SELECT {columns} LIMIT 1")
+        if read_only not in ("0", "OFF"):
+            raise ReadOnlyServer(self.name)
+        return values
+
+    async def execute_on_primary(self, *statements: str) -> Rows:
+        """Run statements that a demoted server would accept, but whose result would be wrong."""
+        await self.require_primary()
+        rows = await self.execute(*statements)
+        await self.require_primary()
+        return rows
 
     @abstractmethod
     async def _execute(self, statements: Iterable[str]) -> Any: ...
@@ -164,6 +197,8 @@ def _translate(name: str, error: Exception) -> TransactionError:
     cause = one_line(error) or type(error).__name__
     if is_connection_lost(error):
         return DatabaseUnavailable(f"the connection to {name} was lost: {cause}")
+    if is_read_only_error(error):
+        return ReadOnlyServer(name)
     return ServerError(get_error_code(error), f"{name} reported the error {cause}")
 
 

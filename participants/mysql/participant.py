@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Collection, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("syncpoint.mysql")
 
 HOUSEKEEPING_SECONDS = 20.0
+MAX_STARTUP_PURGE_SECONDS = 2.0
 _DRIVERS = {False: ("aiomysql", "asyncmy"), True: ("pymysql", "MySQLdb")}
 _DRIVER_FIX = "call commit() or rollback() first, or enlist it before its first statement"
 _inherited_from_parent: list[object] = []
@@ -266,6 +268,9 @@ class MySQL:
         database = MySQLDatabase(self._name, self._url, self._pool_size, level)
         try:
             await database.open(may_create=not binding.is_check)
+            with suppress(TimeoutError):  # a short-lived process has no other chance to purge
+                async with asyncio.timeout(MAX_STARTUP_PURGE_SECONDS):
+                    await self._purge_markers(database, binding)
         except BaseException:
             database.close()
             raise
@@ -275,6 +280,16 @@ class MySQL:
         unenlisted.watch(self._orm_database, self._engine)
         self._housekeeping = asyncio.create_task(self._run_housekeeping(database, binding))
         return f"mysql:{database.identity}/{database.schema}"
+
+    async def is_apart_from(self, other: Participant) -> bool:
+        """Check whether `other` is a copy on another server; see `CloneDetector.is_apart_from`."""
+        if not isinstance(other, MySQL):
+            return False
+        try:
+            return await self._require_open().database.is_apart_from(other._require_open().database)
+        except TransactionError as error:
+            problem = f"cannot tell whether {self._name!r} is a copy of {other.name!r}"
+            raise ConfigurationError(f"{problem}: {error}") from error
 
     async def close(self) -> None:
         """Close all connections. Open branches are rolled back; prepared ones stay prepared."""
@@ -337,14 +352,19 @@ class MySQL:
     async def _run_housekeeping(self, database: MySQLDatabase, binding: ParticipantBinding) -> None:
         while binding.notes is not None:
             await asyncio.sleep(HOUSEKEEPING_SECONDS)
-            try:
+            with suppress(TransactionError):  # the purge reports an unavailable server
                 await database.find_non_transactional_tables()
+            await self._purge_markers(database, binding)
+
+    async def _purge_markers(self, database: MySQLDatabase, binding: ParticipantBinding) -> None:
+        try:
+            if binding.notes is not None:
                 await database.markers.purge(binding.log, binding.notes)
-            except TransactionError as error:
-                message, name = "%s could not purge its markers: %s", self._name
-                log_event(
-                    logger, logging.WARNING, "purge-failed", message, name, error, participant=name
-                )
+        except TransactionError as error:
+            message, name = "%s could not purge its markers: %s", self._name
+            log_event(
+                logger, logging.WARNING, "purge-failed", message, name, error, participant=name
+            )
 
     def _require_open(self) -> OpenBranches:
         if self._database is None or not self._database.is_open:

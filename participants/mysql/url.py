@@ -20,6 +20,8 @@ from pymysql.constants import CLIENT, CR
 
 from syncpoint.adapter import ConfigurationError, mask_passwords, one_line, read_url
 
+from .drivers import is_connection_lost
+
 SCHEMES = ("mysql", "mariadb", "mysql2")
 _Connection = TypeVar("_Connection", bound=Any)
 
@@ -54,6 +56,8 @@ _LOGIN_FIXES = {
     1044: "create the database, and run what `syncpoint check --role-sql` prints",
     1045: "correct the user or the password in the url; add ssl_mode if the user requires TLS",
     1049: "create it with CREATE DATABASE, or correct the url",
+    **dict.fromkeys((1203, 1226), "raise the user's resource limits, or lower pool_size"),
+    **dict.fromkeys((3118, 3955, 4151), "run ALTER USER name IDENTIFIED BY '...' ACCOUNT UNLOCK"),
     3159: "add ssl_mode=VERIFY_IDENTITY or ssl_mode=REQUIRED to the url",
     CR.CR_SSL_CONNECTION_ERROR: "enable TLS on the server",
 }
@@ -155,8 +159,9 @@ class MySQLURL:
         if isinstance(cause, ssl.SSLError):
             fix = "correct ssl_ca, ssl_cert and ssl_key, and use the host name in the certificate"
             return f"cannot set up TLS with {self}: {self.redact(cause)}", fix
-        if code in _LOGIN_FIXES:
-            return f"is refused by {self}: {text}", _LOGIN_FIXES[code]
+        if code in _LOGIN_FIXES or not is_connection_lost(error):
+            fix = _LOGIN_FIXES.get(code, "correct the account on the server, or the url")
+            return f"is refused by {self}: {text}", fix
         return f"cannot be reached at {self}: {text}", "start the server, or correct the url"
 
     def redact(self, error: BaseException) -> str:

@@ -442,6 +442,7 @@ class ConnectionGuard(Guard):
                 root.commit() if is_committed and root.is_valid else root.rollback()
         finally:
             self._restore()
+            _leave_demoted_server(connection, shared.branch)
             if own is not None and own.is_valid:
                 sqlalchemy_compat.replace_proxy(connection, own)
                 if own is shared.proxy and shared.is_lost:
@@ -469,11 +470,18 @@ def begin_guarded(
             ConnectionGuard(scope, connection, ConnectionHandle(shared, proxy))
         elif isinstance(error, TransactionAborted) or not isinstance(error, Exception):
             connection.invalidate()  # it may be dead, or in the middle of an exchange
+            _leave_demoted_server(connection, error.__cause__)
         raise
     scope.shared[database] = shared
     guard = ConnectionGuard(scope, connection, ConnectionHandle(shared, proxy))
     guard.allow_commit(False)
     return guard
+
+
+def _leave_demoted_server(connection: Connection, branch_or_error: object) -> None:
+    """Expire the engine's connections if the adapter has found that its server is read-only."""
+    if getattr(branch_or_error, "is_demoted", False):
+        sqlalchemy_compat.expire_pool(connection.engine.pool)
 
 
 def _before_execute(

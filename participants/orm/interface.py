@@ -39,7 +39,7 @@ class ORMBranch(Protocol):
         """Record that a statement has succeeded."""
 
     def note_error(self, error: BaseException) -> None:
-        """Record the driver's exception for a statement."""
+        """Record the driver's exception for a statement. May raise `TransactionAborted` instead."""
 
 
 class SQLDatabase(Protocol):

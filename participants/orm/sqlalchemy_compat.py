@@ -11,7 +11,7 @@ from functools import cache, partial
 from typing import Any
 
 import sqlalchemy
-from sqlalchemy import Connection, Dialect
+from sqlalchemy import Connection, Dialect, Pool
 from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.orm import Session, SessionTransaction
 
@@ -28,6 +28,7 @@ def verify() -> None:
         "SessionTransaction._prepare_impl": hasattr(SessionTransaction, "_prepare_impl"),
         "SessionTransaction._connections": class_uses(SessionTransaction, "_connections"),
         "Session._trans_context_manager": hasattr(Session, "_trans_context_manager"),
+        "Pool._invalidate": hasattr(Pool, "_invalidate"),
         "Connection._dbapi_connection": class_uses(Connection, "_dbapi_connection"),
         "the pooled connection's _close_special": class_uses(Connection, "_close_special"),
         "Dialect._on_connect_isolation_level": class_uses(
@@ -69,6 +70,11 @@ def prepare_transaction(transaction: SessionTransaction) -> None:
     Afterwards the session rejects statements. The public `prepare()` requires `twophase=True`.
     """
     transaction._prepare_impl()
+
+
+def expire_pool(pool: Any) -> None:
+    """Replace each existing connection at its next checkout, as after a disconnect."""
+    pool._invalidate(None)
 
 
 def replace_proxy(connection: Connection, proxy: Any) -> None:

@@ -78,10 +78,11 @@ class Proxy:
         self._rules.clear()
         self.cut()
 
-    def lead_to(self, server_port: int) -> None:
-        """Forward to another server, and close the existing connections."""
+    def lead_to(self, server_port: int, *, cut: bool = True) -> None:
+        """Forward to another server, and by default close the existing connections."""
         self._server_port = server_port
-        self.cut()
+        if cut:
+            self.cut()
 
     def cut(self) -> None:
         """Close all links now."""

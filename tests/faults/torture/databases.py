@@ -18,6 +18,7 @@ from syncpoint.coordinator.model import id_floor
 from syncpoint.participants.mysql.statements import FORMAT_ID
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.faults.torture.model import BALANCE, Marker
+from tests.support.servers.mysql import ReplicatedMySQL
 from tests.support.servers.signals import stopped
 
 AHEAD_MS = 3_600_000
@@ -66,6 +67,9 @@ class Database(ABC):
     @property
     def url(self) -> str:
         return self.server.url(self.name)
+
+    def close(self) -> None:
+        self.server.close()
 
     @abstractmethod
     def create(self, accounts: int) -> list[str]:
@@ -185,7 +189,7 @@ class PostgreSQLDatabase(Database):
 
 
 class MySQLDatabase(Database):
-    """A database on MySQL or MariaDB."""
+    """A database on MySQL or MariaDB. `server` is the current primary of `pair`."""
 
     kind = "mysql"
     requests = (b"XA PREPARE", b"XA COMMIT", b"XA ROLLBACK", b"ONE PHASE", b"XA START", b"XA END")
@@ -196,9 +200,16 @@ class MySQLDatabase(Database):
 
     def __init__(self, name: str, flavor: str) -> None:
         super().__init__(name)
-        self.server = EmbeddedMySQL(flavor)
+        self.pair = ReplicatedMySQL(flavor)
+        self.server = self.pair.primary
+
+    def close(self) -> None:
+        self.pair.primary.close()
+        self.pair.replica.close()
 
     def create(self, accounts: int) -> list[str]:
+        self.pair.replica.start()
+        self.pair.replicate()
         self.server.create_database(self.name)
         with self.server.connect(self.name) as connection, connection.cursor() as cursor:
             for statement in MYSQL_TABLES:

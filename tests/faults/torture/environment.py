@@ -123,7 +123,7 @@ class TortureEnvironment:
         self.networks = tuple(Network(database.server.port) for database in self.databases)
         for network in self.networks:
             await network.open()
-        self._write_config()
+        self.write_config()
         self.epoch = time.monotonic()
         self.slots = [ClientSlot(self, number) for number in range(self.options.processes)]
         if self.replicated is not None:
@@ -137,13 +137,14 @@ class TortureEnvironment:
         for network in self.networks:
             network.close()
         for database in self.databases:
-            await asyncio.to_thread(database.server.close)
+            await asyncio.to_thread(database.close)
         if self.brokers is not None:
             await asyncio.to_thread(self.brokers.close)
         if self.replicated is not None:
             await self.replicated.close()
 
-    def _write_config(self) -> None:
+    def write_config(self) -> None:
+        """Write the configuration for commands and daemons, with the current primaries."""
         lines = [f"cluster = '{CLUSTER}'", f"log = '{self.log}'", "[settings]"]
         settings = msgspec.to_builtins(SETTINGS)
         lines += [f"{name} = {json.dumps(value)}" for name, value in settings.items()]

@@ -60,7 +60,8 @@ class FaultContext:
 Kind = Callable[[FaultContext], Awaitable[str]]
 KINDS: dict[str, Kind] = {}
 BROKER_FAULTS = ("kill broker", "restart broker", "pause broker")
-MYSQL_FAULTS = ("disrupt XA statements",)
+SWITCHOVER = "switch over"
+MYSQL_FAULTS = ("disrupt XA statements", SWITCHOVER)
 
 
 def kind(name: str) -> Callable[[Kind], Kind]:
@@ -320,6 +321,31 @@ async def disrupt_xa_statements(scene: FaultContext) -> str:
         )
     )
     return f"{sum(hits)} statements"
+
+
+@kind(SWITCHOVER)
+async def switch_over(scene: FaultContext) -> str:
+    """Move the address to the promoted replica, while prepared branches wait for the log.
+
+    The old primary stays up with its connections, and its markers become outdated.
+    """
+    stage, mysql = scene.stage, scene.stage.mysql
+    assert mysql is not None
+    number = stage.databases.index(mysql)
+    async with stage.server_locks[number]:
+        if mysql.server is mysql.pair.replica:
+            return "no replica is left"
+        async with log_held(stage):
+            await scene.wait(1.0)
+            await asyncio.to_thread(mysql.pair.switch_over)
+            mysql.server = mysql.pair.replica
+            carried = len(await mysql.prepared())
+        await scene.wait(scene.seconds / 10)  # the address leads to a read-only server meanwhile
+        stage.networks[number].server_port = mysql.server.port
+        stage.write_config()
+        for daemon in stage.daemons:  # they connect past the network
+            await kill(daemon)
+    return f"{carried} prepared branches, with the foreign ones"
 
 
 # The log, and operators.

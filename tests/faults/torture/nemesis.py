@@ -85,6 +85,8 @@ class Nemesis:
     def _begin(self) -> None:
         if not self._deck:
             self._deck = self._draw.sample(self._kinds, len(self._kinds))
+            if not self._count:  # before a crash, after which MariaDB may not replicate XA
+                self._deck.sort(key=lambda name: name == faults.SWITCHOVER)
         name = self._deck.pop()
         self._count += 1
         draw = random.Random(f"{self._stage.options.seed} fault {self._count}")

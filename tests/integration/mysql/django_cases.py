@@ -193,6 +193,22 @@ def case_dead_connection_is_replaced() -> None:
     run(attempts=2)
 
 
+def case_demoted_server_is_left() -> None:
+    def demote_and_write() -> None:
+        administrator.execute("SET GLOBAL read_only = 1")
+        Account.objects.update(balance=0)
+
+    if not connection.in_atomic_block:  # Django does not reconnect inside a block
+        with pymysql.connect(**CONNECT_ARGS | {"user": "root"}) as root:
+            administrator = root.cursor()
+            for _ in ("during a statement", "before the branch begins"):
+                with pytest.raises(TransactionAborted, match="read-only") as raised:
+                    run(demote_and_write)
+                assert raised.value.retryable and connection.connection is None
+            administrator.execute("SET GLOBAL read_only = 0")
+    assert_aborted_and_reusable()
+
+
 announced: list[object] = []
 CASES = [case for name, case in globals().items() if name.startswith("case_")]
 

@@ -12,7 +12,7 @@ import trustme
 from pymysql import MySQLError
 from sqlalchemy import URL
 
-from syncpoint import ConfigurationError, Coordinator
+from syncpoint import ConfigurationError, Coordinator, TransactionError
 from syncpoint.mysql import MySQL
 from syncpoint.participants.mysql.url import MySQLURL
 from tests.support.servers.mysql import FLAVOR, new_database, new_server
@@ -88,6 +88,19 @@ def test_url_presents_client_certificate(database, files):
     assert all(read_ciphers(f"{url}&ssl_cert={files}/client.crt&ssl_key={files}/client.key"))
     with pytest.raises(ConfigurationError, match="is refused by"):
         read_ciphers(url)
+
+
+@pytest.mark.parametrize(
+    ("user", "option", "fix"),
+    [
+        ("locked", "ACCOUNT LOCK", "ACCOUNT UNLOCK"),
+        ("few", "WITH MAX_USER_CONNECTIONS 1", "limits"),
+    ],
+)
+def test_refused_account_is_not_called_unreachable(database, user, option, fix):
+    create_user(database, user, database.server.password, option)
+    with pytest.raises(TransactionError, match=f"is refused by.*Fix: .*{fix}"):
+        read_ciphers(database.server.url(database.name, user))
 
 
 def assert_refused(url, message):

@@ -196,7 +196,7 @@ async def test_new_session_must_reach_the_same_writable_database(mysql_database)
     async with open_client("pooled", mysql_database) as client:
         mysql_database.query("SET GLOBAL read_only = 1")
         try:
-            with pytest.raises(ConfigurationError, match="read-only server"):
+            with pytest.raises(TransactionAborted, match="read-only server"):
                 await client.run_all(DEBIT)
         finally:
             mysql_database.query("SET GLOBAL read_only = 0")

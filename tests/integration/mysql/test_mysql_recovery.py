@@ -312,6 +312,24 @@ async def test_purge_runs_in_the_background(mysql_database, monkeypatch):
         mysql_database.query("SET GLOBAL sql_select_limit = DEFAULT")
 
 
+async def test_purge_runs_at_startup(mysql_database, tmp_path, monkeypatch):
+    monkeypatch.setattr(participant, "MAX_STARTUP_PURGE_SECONDS", None)
+
+    def create():
+        stock = MySQL("stock", mysql_database.url)
+        return stock, Coordinator(f"sqlite:///{tmp_path}/log", cluster="shop", participants=[stock])
+
+    stock, coordinator = create()
+    async with coordinator:
+        async with coordinator.transaction():
+            await (await (await stock.connection()).cursor()).execute(DEBIT)
+        assert count_markers(mysql_database) == 1
+        await coordinator._engine.flush_completions()
+        await coordinator._engine.log.raise_horizon(id_floor(2**46))
+    async with create()[1]:
+        assert count_markers(mysql_database) == 0
+
+
 async def test_lost_one_phase_commit_is_unknown_after_a_purge(mysql_database):
     async with (
         Proxy(mysql_database.server.port) as proxy,

@@ -20,7 +20,7 @@ import pytest
 from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
 from syncpoint.coordinator.embedded.mysql_binaries import MARIADB
 from syncpoint.participants.mysql.recovery import DETACH_SECONDS
-from tests.support.waiting import until_blocking
+from tests.support.waiting import PATIENCE, until_blocking
 
 FLAVOR = os.environ.get("SYNCPOINT_TEST_MYSQL") or MARIADB
 SCHEMA = (
@@ -116,6 +116,44 @@ def new_database(server: EmbeddedMySQL) -> MySQLDatabase:
         for statement in SCHEMA:
             cursor.execute(statement)
     return database
+
+
+class ReplicatedMySQL:
+    """A primary and its read-only replica, not yet started. Call `replicate` once both run."""
+
+    def __init__(self, flavor: str = FLAVOR) -> None:
+        logged = {"log-bin": "binlog", "sync-binlog": "1", "binlog-format": "ROW"}
+        self.primary = EmbeddedMySQL(flavor, {"server-id": "1", **logged})
+        self.replica = EmbeddedMySQL(flavor, {"server-id": "2"})
+        self.replica.password = self.primary.password
+        self._is_mariadb = flavor == MARIADB
+
+    def replicate(self) -> None:
+        """Make the replica apply everything that the primary does from now on."""
+        file, position = self._read_position()
+        command, source = "REPLICATION SOURCE TO get_source_public_key = 1,", "source"
+        if self._is_mariadb:
+            command, source = "MASTER TO", "master"
+        options = {"host": self.primary.host, "port": self.primary.port, "user": "root"}
+        options |= {"password": self.primary.password, "log_file": file, "log_pos": position}
+        assignments = ", ".join(f"{source}_{name} = %s" for name in options)
+        self.replica.query("SET GLOBAL read_only = 1")
+        self.replica.query(f"CHANGE {command} {assignments}", list(options.values()))
+        self.replica.query("START REPLICA")
+
+    def switch_over(self) -> None:
+        """Promote the replica without loss. The old primary keeps its sessions and old data."""
+        self.primary.query("SET GLOBAL read_only = 1")
+        wait = "master_pos_wait" if self._is_mariadb else "source_pos_wait"
+        arguments = [*self._read_position(), int(PATIENCE)]
+        ((events,),) = self.replica.query(f"SELECT {wait}(%s, %s, %s)", arguments)
+        assert events not in (None, -1), self.replica.query("SHOW REPLICA STATUS")
+        for statement in ("STOP REPLICA", "RESET REPLICA ALL", "SET GLOBAL read_only = 0"):
+            self.replica.query(statement)
+
+    def _read_position(self) -> tuple[Any, ...]:
+        subject = "MASTER" if self._is_mariadb else "BINARY LOG"
+        return self.primary.query(f"SHOW {subject} STATUS")[0][:2]
 
 
 def prepared_branches(server: EmbeddedMySQL) -> list[tuple[int, bytes, bytes]]:

@@ -1,0 +1,151 @@
+"""A planned switch to a replica, and a copy of a database on another server."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack, suppress
+
+import pytest
+from sqlalchemy.util import greenlet_spawn
+
+from syncpoint import ConfigurationError, Coordinator, TransactionAborted
+from syncpoint.adapter import FINISHED
+from syncpoint.coordinator.transaction.decorator import is_retryable
+from syncpoint.mysql import MySQL
+from syncpoint.participants.mysql.drivers import ReadOnlyServer
+from tests.integration.mysql.test_mysql_engines import drivers, open_shop
+from tests.support.marks import long_except
+from tests.support.participants.mysql.clients import (
+    APIS,
+    DEBIT,
+    DRIVER_ERRORS,
+    POOLED,
+    balance,
+    execute,
+    open_client,
+)
+from tests.support.proxy import Proxy
+from tests.support.servers.mysql import MySQLDatabase, ReplicatedMySQL, new_database
+from tests.support.waiting import until
+
+
+@pytest.fixture
+def pair():
+    pair = ReplicatedMySQL()
+    with pair.primary, pair.replica:
+        pair.replicate()
+        yield pair
+
+
+@pytest.fixture
+def demote(mysql_database):
+    yield lambda value=1: mysql_database.query(f"SET GLOBAL read_only = {value}")
+    mysql_database.query("SET GLOBAL read_only = 0")
+
+
+@pytest.mark.parametrize(
+    "held", long_except(["XA PREPARE", "XA COMMIT", "INSERT INTO `", "UPDATE account"], "XA COMMIT")
+)
+async def test_switchover_during_a_statement(pair, held):
+    old = new_database(pair.primary)
+    new = MySQLDatabase(pair.replica, old.name)
+    async with (
+        Proxy(old.server.port) as proxy,
+        open_client("pooled", old, url=proxy.url(old.url)) as client,
+    ):
+        proxy.hold(held.encode())
+        running = asyncio.create_task(client.run_all(DEBIT, two_phase=True))
+        await proxy.held.wait()
+        await asyncio.to_thread(pair.switch_over)
+        proxy.lead_to(new.server.port, cut=False)
+        proxy.deliver.set()
+        if held != "XA COMMIT":
+            with pytest.raises(TransactionAborted, match="read-only") as raised:
+                await running
+            assert raised.value.retryable
+            await client.run_all(DEBIT)
+        else:
+            await running
+        assert (balance(new), new.prepared()) == (90, [])
+        await until(lambda: not old.sessions())
+
+
+async def test_recovery_draws_nothing_from_a_read_only_server(mysql_database, demote):
+    async with open_client("pooled", mysql_database) as client:
+        commit, branches = client.stock.commit, []
+
+        async def record(branch):
+            branches.append(branch)
+            return await commit(branch)
+
+        client.stock.commit = record
+        await client.run_all(DEBIT, two_phase=True)
+        for call in (client.stock.recover, lambda: client.stock.rollback(branches[0])):
+            demote(0)
+            assert await commit(branches[0]) == FINISHED  # leaves an idle session
+            demote()
+            with pytest.raises(ReadOnlyServer):
+                await call()
+        await until(lambda: not mysql_database.sessions())
+
+
+@pytest.mark.parametrize("api", long_except(APIS, "pooled-blocking", "asyncmy"))
+async def test_read_only_error_is_retryable(mysql_database, demote, api):
+    async def body(execute):
+        demote()
+        await execute(DEBIT)
+
+    async with open_client(api, mysql_database) as client:
+        with pytest.raises(TransactionAborted if api in POOLED else DRIVER_ERRORS) as raised:
+            await client.run(body)
+        assert is_retryable(raised.value)
+        with pytest.raises(TransactionAborted, match="read-only") as raised:
+            await client.run_all("SELECT 1")
+        assert raised.value.retryable
+        await until(lambda: not mysql_database.sessions())
+
+
+def test_error_1290_for_another_option_is_not_retryable():
+    error = DRIVER_ERRORS[0](1290, "The server is running with the --secure-file-priv option")
+    assert not is_retryable(error)
+
+
+@drivers
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_engine_replaces_all_its_connections(mysql_database, demote, driver, is_running):
+    def fill_pool():
+        with ExitStack() as stack:
+            connections = [stack.enter_context(shop.engine.connect()) for _ in range(3)]
+            return {each.exec_driver_sql("SELECT connection_id()").scalar() for each in connections}
+
+    def write():
+        shop.query("session", "SELECT 1")
+        demote()
+        with suppress(TransactionAborted):  # catching it must not let the transaction commit
+            shop.query("session", DEBIT)
+
+    async with open_shop(mysql_database, driver) as shop:
+        before = await greenlet_spawn(fill_pool)
+        demote(int(not is_running))
+        with pytest.raises(TransactionAborted, match="read-only") as raised:
+            await shop.run(write)
+        assert raised.value.retryable
+        assert before.isdisjoint(await greenlet_spawn(fill_pool))
+
+
+async def test_copy_on_another_server_is_a_separate_participant(pair):
+    first = new_database(pair.primary)
+    second = MySQLDatabase(pair.replica, first.name)
+    twice = [MySQL("east", first.url), MySQL("west", first.url)]
+    async with open_client("pooled", first):
+        pass
+    with pytest.raises(ConfigurationError, match="are one resource"):
+        await Coordinator("memory:", cluster="shop", participants=twice).open()
+    await asyncio.to_thread(pair.switch_over)
+    first.query("SET GLOBAL read_only = 0")
+    shards = [MySQL("east", first.url), MySQL("west", second.url)]
+    coordinator = Coordinator("memory:", cluster="shop", participants=shards)
+    async with coordinator, coordinator.transaction():
+        for shard in shards:
+            await execute(await shard.connection(), DEBIT)
+    assert balance(first) == balance(second) == 90
