@@ -18,7 +18,6 @@ import pytest
 
 from syncpoint.coordinator.embedded.mysql_binaries import FLAVORS, MARIADB
 from tests.faults.torture import cluster_faults
-from tests.faults.torture.faults import MYSQL_FAULTS
 from tests.faults.torture.model import Options
 from tests.faults.torture.nemesis import applicable_faults
 from tests.faults.torture.run import TortureReport, check_run, torture
@@ -100,5 +99,5 @@ def test_torture_finds_planted_bug_in_mysql_adapter() -> None:
     options = msgspec.structs.replace(
         OPTIONS, seconds=15.0, interval=(0.6, 1.2), mysql=MARIADB, planted_bug=True
     )
-    directory, _, _ = run_torture(options, MYSQL_FAULTS, violated="I1")
+    directory, _, _ = run_torture(options, ["disrupt XA statements"], violated="I1")
     shutil.rmtree(directory)
