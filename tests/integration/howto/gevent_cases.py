@@ -265,7 +265,7 @@ def release(_: int | Unknown, number: int) -> None:
     undone.append(number)
 
 
-@sagas.saga
+@sagas.saga(errors=(ValueError,))
 def order(number: int) -> int:
     reserved = reserve(number)
     if number % 2:
