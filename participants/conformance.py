@@ -12,6 +12,8 @@ check that passes leaves nothing prepared. `trial` runs a block in a transaction
 check then finishes itself.
 
 `RELEASE_CHECKS` detect leaked connections. They take a `ReleaseHarness`, which has one more method.
+`STRICT_CHECKS` take a `StrictHarness`. `CHECKS` must accept harnesses of earlier releases, so they
+run at most two branches at a time, and allow `count` to count a branch's writes as one.
 """
 
 from __future__ import annotations
@@ -19,17 +21,17 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Any, Protocol, TypeVar, cast, runtime_checkable
 
+from msgspec.structs import replace
 from uuid_utils import uuid7
 
-from syncpoint.coordinator.errors import TransactionAborted, TransactionError
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
     BranchId,
-    BranchOutcome,
     BranchOutcomeKind,
     LogId,
     MemberId,
@@ -103,6 +105,20 @@ class FailingHarness(Protocol):
         """
 
 
+class StrictHarness(Harness, Protocol):
+    """A `Harness` for `STRICT_CHECKS`. Its `count` counts every write of a branch.
+
+    To check lost connections, add `async def disconnect(self, participant)`. It breaks the
+    participant's connections as a network fault would, and lets new ones succeed.
+    """
+
+    def other_participant(self) -> Participant:
+        """Return a new, unopened participant of the same name for a different resource."""
+
+    async def snapshot(self) -> object:
+        """Return a value that changes with whatever `open` may create, such as a list of tables."""
+
+
 class TrialTransaction:
     """Stand-in for a `GlobalTransaction` when a check acts as the coordinator.
 
@@ -166,8 +182,8 @@ class TrialTransaction:
     @property
     def branch(self) -> Branch:
         """The only branch that was enlisted."""
-        (branch,) = self.branches
-        return branch
+        _expect(len(self.branches), 1, "a participant must enlist once in each transaction")
+        return self.branches[0]
 
 
 def binding(log: LogId | None = None) -> ParticipantBinding:
@@ -239,10 +255,7 @@ async def prepared(harness: Harness, participant: Participant, bound: Participan
     """
     async with trial(bound) as transaction:
         await harness.write(participant)
-    branch = transaction.branch
-    vote = await participant.prepare(branch.xid)
-    assert vote.kind is VoteKind.PREPARED, vote
-    return Branch(branch.xid, branch.participant, vote.token)
+    return await _vote(participant, transaction, VoteKind.PREPARED)
 
 
 async def check_commits(harness: Harness) -> None:
@@ -250,11 +263,11 @@ async def check_commits(harness: Harness) -> None:
     bound = binding()
     async with opened(harness, bound) as participant:
         branch = await prepared(harness, participant, bound)
-        assert await harness.count() == 0
-        assert await participant.commit(branch) == FINISHED
-        assert await harness.count() == 1
-        assert await participant.commit(branch) == FINISHED
-        assert await harness.count() == 1
+        _expect(await harness.count(), 0, "a prepared write must be invisible until its commit")
+        await _commit(participant, branch)
+        _expect(await harness.count(), 1, "commit must make the write visible")
+        await _commit(participant, branch)
+        _expect(await harness.count(), 1, "a repeated commit must change nothing")
 
 
 async def check_rolls_back(harness: Harness) -> None:
@@ -265,9 +278,9 @@ async def check_rolls_back(harness: Harness) -> None:
         async with trial(bound) as transaction:
             await harness.write(participant)
         for target in (branch, branch, transaction.branch, transaction.branch):
-            assert await participant.rollback(target) == FINISHED
-        assert await harness.count() == 0
-        assert list(await participant.recover()) == []
+            await _rollback(participant, target)
+        _expect(await harness.count(), 0, "rollback must discard the branch's writes")
+        await _assert_prepared(participant)
 
 
 async def check_rollback_of_unknown_is_finished(harness: Harness) -> None:
@@ -276,7 +289,7 @@ async def check_rollback_of_unknown_is_finished(harness: Harness) -> None:
     async with opened(harness, bound) as participant:
         async with trial(bound) as transaction:
             xid = await transaction.enlist(participant)
-        assert await participant.rollback(Branch(xid, participant.name)) == FINISHED
+        await _rollback(participant, Branch(xid, participant.name))
 
 
 async def check_commit_of_rolled_back_is_heuristic(harness: Harness) -> None:
@@ -284,24 +297,21 @@ async def check_commit_of_rolled_back_is_heuristic(harness: Harness) -> None:
     bound = binding()
     async with opened(harness, bound) as participant:
         branch = await prepared(harness, participant, bound)
-        assert await participant.rollback(branch) == FINISHED
-        ending = await participant.commit(branch)
-        assert ending.kind in (
-            BranchOutcomeKind.HEURISTIC_ROLLBACK,
-            BranchOutcomeKind.HEURISTIC_HAZARD,
-        ), ending
-        assert ending.evidence
+        await _rollback(participant, branch)
+        await _assert_rolled_back(participant, branch)
 
 
 async def check_rollback_of_committed_is_heuristic(harness: Harness) -> None:
-    """Check that rolling back a committed branch reports a heuristic commit."""
-    bound = binding()
-    async with opened(harness, bound) as participant:
-        branch = await prepared(harness, participant, bound)
-        assert await participant.commit(branch) == FINISHED
-        ending = await participant.rollback(branch)
-        assert ending.kind is BranchOutcomeKind.HEURISTIC_COMMIT, ending
-        assert ending.evidence
+    """Check that rolling back a committed branch reports a heuristic commit, in any process."""
+    bound, kind = binding(), BranchOutcomeKind.HEURISTIC_COMMIT
+    rule = "rollback of a committed branch must return HEURISTIC_COMMIT with evidence"
+    branch = None
+    for member in (bound, binding(bound.log)):
+        async with opened(harness, member) as participant:
+            branch = branch or await prepared(harness, participant, bound)
+            await _commit(participant, branch)
+            ending = await participant.rollback(branch)
+            assert ending.kind is kind and ending.evidence, f"{rule}: got {ending}"
 
 
 async def check_recover_shows_only_ours(harness: Harness) -> None:
@@ -309,32 +319,33 @@ async def check_recover_shows_only_ours(harness: Harness) -> None:
     bound, foreign = binding(), binding()
     async with opened(harness, bound) as participant, opened(harness, foreign) as other:
         branch = await prepared(harness, participant, bound)
-        assert [recovered.xid for recovered in await participant.recover()] == [branch.xid]
-        assert list(await other.recover()) == []
-        assert await participant.rollback(branch) == FINISHED
-        assert list(await participant.recover()) == []
+        await _assert_prepared(participant, branch)
+        _expect(list(await other.recover()), [], "recover must omit the branches of other logs")
+        await _rollback(participant, branch)
+        await _assert_prepared(participant)
 
 
 async def check_prepared_survives_reopening(harness: Harness) -> None:
-    """Check that another process can recover and commit a prepared branch."""
+    """Check that another process can recover and commit a branch, also after `syncpoint check`."""
     bound = binding()
     async with opened(harness, bound) as participant:
         branch = await prepared(harness, participant, bound)
+    await _read_identity(harness.participant(), replace(binding(bound.log), is_check=True))
     async with opened(harness, binding(bound.log)) as participant:
-        assert [recovered.xid for recovered in await participant.recover()] == [branch.xid]
-        assert await participant.commit(branch) == FINISHED
-    assert await harness.count() == 1
+        await _assert_prepared(participant, branch)
+        await _commit(participant, branch)
+    _expect(await harness.count(), 1, "a prepared write must survive close, and commit elsewhere")
 
 
 async def check_identity_is_the_same_for_all(harness: Harness) -> None:
     """Check that all participants on one resource report one identity, even after reopening."""
     first, second = harness.participant(), harness.participant()
-    identities = {await first.open(binding()), await second.open(binding())}
-    await first.close()
-    identities.add(await first.open(binding()))
-    await first.close()
-    await second.close()
-    assert len(identities) == 1, identities
+    async with opened(harness, binding()):
+        identities = {await _read_identity(each, binding()) for each in (first, second)}
+    await check_commits(harness)
+    for bound in (replace(binding(), cluster="other"), replace(binding(), is_check=True)):
+        identities.add(await _read_identity(first, bound))
+    assert len(identities) == 1, f"an identity must depend only on the resource: got {identities}"
 
 
 async def check_reading_votes_read_only(harness: Harness) -> None:
@@ -343,12 +354,10 @@ async def check_reading_votes_read_only(harness: Harness) -> None:
     async with opened(harness, bound) as participant:
         async with trial(bound) as transaction:
             await harness.read(participant)
-        vote = await participant.prepare(transaction.branch.xid)
-        assert vote.kind is VoteKind.READ_ONLY, vote
-        assert list(await participant.recover()) == []
-        branch = Branch(transaction.branch.xid, participant.name, vote.token)
-        assert await participant.commit(branch) == FINISHED
-        assert await participant.commit(branch) == FINISHED
+        branch = await _vote(participant, transaction, VoteKind.READ_ONLY)
+        await _assert_prepared(participant)
+        await _commit(participant, branch)
+        await _commit(participant, branch)
 
 
 async def check_six_may_commit_at_once(harness: Harness) -> None:
@@ -359,8 +368,9 @@ async def check_six_may_commit_at_once(harness: Harness) -> None:
         endings = await asyncio.gather(
             *(_retry_until_done(target.commit, branch) for target in (participant, other) * 3)
         )
-        assert [ending.kind for ending in endings] == [BranchOutcomeKind.FINISHED] * 6, endings
-        assert await harness.count() == 1
+        kinds = {ending.kind for ending in endings}
+        _expect(kinds, {FINISHED.kind}, "concurrent commits, from any process, must all finish")
+        _expect(await harness.count(), 1, "concurrent commits must apply the write only once")
 
 
 async def check_prepare_of_unknown_votes_no(harness: Harness) -> None:
@@ -370,7 +380,8 @@ async def check_prepare_of_unknown_votes_no(harness: Harness) -> None:
         async with trial(bound) as transaction:
             xid = await transaction.enlist(participant)
         vote = await participant.prepare(xid)
-        assert vote.kind is VoteKind.ABORTED and vote.reason, vote
+        rule = "an unknown branch may have lost writes, so it must vote ABORTED with a reason"
+        assert vote.kind is VoteKind.ABORTED and vote.reason, f"{rule}: got {vote}"
 
 
 async def check_no_work_after_the_end(harness: Harness) -> None:
@@ -386,25 +397,22 @@ async def check_no_work_after_the_end(harness: Harness) -> None:
         async with trial(bound) as transaction:
             await harness.write(participant)
             task = asyncio.create_task(stray())
-        vote = await participant.prepare(transaction.branch.xid)
+        branch = await _vote(participant, transaction, VoteKind.PREPARED)
         proceed.set()
         (error,) = await asyncio.gather(task, return_exceptions=True)
-        assert isinstance(error, TransactionError), error
-        branch = Branch(transaction.branch.xid, participant.name, vote.token)
-        assert await participant.commit(branch) == FINISHED
-        assert await harness.count() == 1
+        rule = "work after `transaction.is_over` must raise TransactionError and have no effect"
+        assert isinstance(error, TransactionError), f"{rule}: got {error!r}"
+        await _commit(participant, branch)
+        _expect(await harness.count(), 1, rule)
 
 
 async def check_work_outside_a_transaction_is_refused(harness: Harness) -> None:
     """Check that a write outside a transaction is rejected and has no effect."""
     async with opened(harness, binding()) as participant:
-        try:
+        with suppress(TransactionError):
             await harness.write(participant)
-        except TransactionError:
-            pass
-        else:
-            raise AssertionError("work outside a transaction was accepted")
-    assert await harness.count() == 0
+            raise AssertionError("work outside a transaction must raise TransactionError")
+    _expect(await harness.count(), 0, "work outside a transaction must have no effect")
 
 
 async def check_one_phase(harness: Harness) -> None:
@@ -416,10 +424,125 @@ async def check_one_phase(harness: Harness) -> None:
         async with trial(bound) as transaction:
             await harness.write(participant)
         verdict, _, _ = await participant.commit_one_phase(transaction.branch)
-        assert verdict is Verdict.COMMIT
+        _expect(verdict, Verdict.COMMIT, "commit_one_phase must commit an open branch")
         verdict, reason, _ = await participant.commit_one_phase(transaction.branch)
-        assert verdict is Verdict.ABORT and reason
-    assert await harness.count() == 1
+        rule = "commit_one_phase must return ABORT and a reason if the branch is not open"
+        assert verdict is Verdict.ABORT and reason, f"{rule}: got {verdict}, {reason!r}"
+    _expect(await harness.count(), 1, "commit_one_phase must make the write visible")
+
+
+async def check_open_branches_are_separate(harness: Harness) -> None:
+    """Check that two open branches share no work, whichever of them is rolled back."""
+    bound = binding()
+    async with opened(harness, bound) as participant:
+        if getattr(participant, "at_once", 2) < 2:
+            return
+        for kept in (0, 1):
+            async with trial(bound) as first:
+                await harness.write(participant)
+            async with trial(bound) as second:
+                await harness.write(participant)
+            pair = (first, second)
+            await _rollback(participant, pair[1 - kept].branch)
+            await _commit(participant, await _vote(participant, pair[kept], VoteKind.PREPARED))
+            _expect(await harness.count(), kept + 1, "a branch must commit only its own writes")
+
+
+async def check_prepared_branches_are_separate(harness: Harness) -> None:
+    """Check that ending one of two prepared branches leaves the other one prepared."""
+    bound = binding()
+    async with opened(harness, bound) as participant:
+        for count, (end, end_other) in enumerate([(_commit, _rollback), (_rollback, _commit)], 1):
+            older = await prepared(harness, participant, bound)
+            newer = await prepared(harness, participant, bound)
+            await _assert_prepared(participant, older, newer)
+            await end(participant, newer)
+            await _assert_prepared(participant, older)
+            await end_other(participant, older)
+            # Not earlier: in a queue, a prepared branch may hide the commits behind it.
+            _expect(await harness.count(), count, "a branch must commit only its own writes")
+
+
+async def check_reads_and_writes_share_a_branch(harness: Harness) -> None:
+    """Check that a branch keeps its writes when it reads before, between and after them."""
+    bound = binding()
+    async with opened(harness, bound) as participant:
+        async with trial(bound) as transaction:
+            for work in (harness.read, harness.write) * 3 + (harness.read,):
+                await work(participant)
+        _expect(await harness.count(), 0, "an open branch's writes must be invisible to others")
+        await _commit(participant, await _vote(participant, transaction, VoteKind.PREPARED))
+    count = await harness.count()
+    assert count in (1, 3), f"a branch must commit all of its 3 writes: got {count}"
+
+
+async def check_recovered_branch_rolls_back(harness: Harness) -> None:
+    """Check that another process can roll back a branch with only what `recover` returned."""
+    bound = binding()
+    async with opened(harness, binding(bound.log)) as successor:
+        async with opened(harness, bound) as participant:
+            branch = await prepared(harness, participant, bound)
+        (recovered,) = await _assert_prepared(successor, branch)
+        rule = "rollback must end a branch from recover, which lacks the vote's token"
+        _expect(await _retry_until_done(successor.rollback, recovered), FINISHED, rule)
+        _expect(list(await successor.recover()), [], rule)
+        await _assert_rolled_back(successor, branch)
+    _expect(await harness.count(), 0, rule)
+
+
+async def check_every_write_commits(harness: StrictHarness) -> None:
+    """Check that a branch commits each of its writes."""
+    await check_reads_and_writes_share_a_branch(harness)
+    _expect(await harness.count(), 3, "a branch must commit every write, and count() count each")
+
+
+async def check_is_check_creates_nothing(harness: StrictHarness) -> None:
+    """Check that opening a new resource for `syncpoint check` does not set it up."""
+    before = await harness.snapshot()
+    with suppress(ConfigurationError):  # it may report that the setup is missing
+        await _read_identity(harness.participant(), replace(binding(), is_check=True))
+    _expect(await harness.snapshot(), before, "open must change nothing if binding.is_check is set")
+
+
+async def check_identity_differs_between_resources(harness: StrictHarness) -> None:
+    """Check that two resources have different identities."""
+    identity = await _read_identity(harness.participant(), binding())
+    other = await _read_identity(harness.other_participant(), binding())
+    assert identity != other, f"different resources need different identities: both are {other!r}"
+
+
+async def check_lost_connection(harness: StrictHarness) -> None:
+    """Check that a lost connection loses no write and no prepared branch. Needs `disconnect`."""
+    if not (disconnect := getattr(harness, "disconnect", None)):
+        return
+    bound, count = binding(), 0
+    rule = "a branch that lost its connection must keep all of its writes, or vote ABORTED"
+    async with opened(harness, bound) as participant:
+        for writes in (1, 2):
+            vote = None
+            with suppress(Exception):  # the coordinator aborts after any exception
+                async with trial(bound) as transaction:
+                    await harness.write(participant)
+                    await disconnect(participant)
+                    if writes == 2:  # an adapter that reconnects silently keeps only this write
+                        await harness.write(participant)
+                vote = await participant.prepare(transaction.branch.xid)
+            end = participant.rollback
+            if vote and vote.kind is not VoteKind.ABORTED and not transaction.abort_cause:
+                end, count = participant.commit, count + writes
+            branch = replace(transaction.branch, token=vote.token if vote else b"")
+            _expect(await _retry_until_done(end, branch), FINISHED, rule)
+            _expect(await harness.count(), count, rule)
+        rule = "after a lost connection, commit and rollback must raise until they take effect"
+        for end in (participant.commit, participant.rollback):
+            branch = await prepared(harness, participant, bound)
+            await disconnect(participant)
+            found = await _retry_until_done(participant.recover)
+            _expect(len(found), 1, "after a lost connection, recover must list the branch or raise")
+            await disconnect(participant)
+            _expect(await _retry_until_done(end, branch), FINISHED, rule)
+            _expect(list(await _retry_until_done(participant.recover)), [], rule)
+            _expect(await harness.count(), count + 1, rule)
 
 
 async def check_releases_after_commit(harness: ReleaseHarness) -> None:
@@ -428,7 +551,7 @@ async def check_releases_after_commit(harness: ReleaseHarness) -> None:
     async with opened(harness, bound) as participant:
         transaction = await _occupy(harness, participant, bound, harness.write)
         branch = await _vote(participant, transaction, VoteKind.PREPARED)
-        assert await participant.commit(branch) == FINISHED
+        await _commit(participant, branch)
         await _assert_released(harness, participant, transaction, Outcome.COMMITTED, "commit")
 
 
@@ -441,7 +564,7 @@ async def check_releases_after_rollback(harness: ReleaseHarness) -> None:
             branch = transaction.branch
             if state == "prepared":
                 branch = await _vote(participant, transaction, VoteKind.PREPARED)
-            assert await participant.rollback(branch) == FINISHED
+            await _rollback(participant, branch)
             event = f"rollback of the {state} branch"
             await _assert_released(harness, participant, transaction, Outcome.ABORTED, event)
 
@@ -450,10 +573,10 @@ async def check_releases_after_read_only_vote(harness: ReleaseHarness) -> None:
     """Check that a branch that voted READ_ONLY releases its connection with either outcome."""
     bound = binding()
     async with opened(harness, bound) as participant:
-        ends = {Outcome.COMMITTED: participant.commit, Outcome.ABORTED: participant.rollback}
+        ends = {Outcome.COMMITTED: _commit, Outcome.ABORTED: _rollback}
         for outcome, end in ends.items():
             transaction = await _occupy(harness, participant, bound, harness.read)
-            assert await end(await _vote(participant, transaction, VoteKind.READ_ONLY)) == FINISHED
+            await end(participant, await _vote(participant, transaction, VoteKind.READ_ONLY))
             event = f"a read-only branch was {outcome}"
             await _assert_released(harness, participant, transaction, outcome, event)
 
@@ -467,7 +590,7 @@ async def check_releases_after_one_phase_commit(harness: ReleaseHarness) -> None
         for role, work in (("writer", harness.write), ("reader", harness.read)):
             transaction = await _occupy(harness, participant, bound, work)
             verdict, reason, _ = await participant.commit_one_phase(transaction.branch)
-            assert verdict is Verdict.COMMIT, reason
+            assert verdict is Verdict.COMMIT, f"commit_one_phase must commit a {role}: {reason}"
             event = f"one-phase commit of a {role}"
             await _assert_released(harness, participant, transaction, Outcome.COMMITTED, event)
 
@@ -481,10 +604,10 @@ async def check_releases_after_aborted_vote(harness: ReleaseHarness) -> None:
         async with trial(bound) as transaction:
             await harness.fail(participant)
         branch = await _vote(participant, transaction, VoteKind.ABORTED)
-        assert await participant.rollback(branch) == FINISHED
+        await _rollback(participant, branch)
         event = "an aborted vote and its rollback"
         await _assert_released(harness, participant, transaction, Outcome.ABORTED, event)
-    assert await harness.count() == 0
+    _expect(await harness.count(), 0, "a branch that votes ABORTED must commit nothing")
 
 
 async def check_releases_on_close(harness: ReleaseHarness) -> None:
@@ -499,8 +622,9 @@ async def check_releases_on_close(harness: ReleaseHarness) -> None:
         event = f"close with the {state} branch"
         await _assert_released(harness, participant, transaction, Outcome.UNKNOWN, event)
         async with opened(harness, binding(bound.log)) as successor:
-            assert await _retry_until_done(successor.rollback, branch) == FINISHED
-    assert await harness.count() == 0
+            ending = await _retry_until_done(successor.rollback, branch)
+            _expect(ending, FINISHED, "another process must be able to roll back after close")
+    _expect(await harness.count(), 0, "close must not commit a branch")
 
 
 async def _occupy(
@@ -519,8 +643,44 @@ async def _occupy(
 
 async def _vote(participant: Participant, transaction: TrialTransaction, kind: VoteKind) -> Branch:
     vote = await participant.prepare(transaction.branch.xid)
-    assert vote.kind is kind, vote
+    rule = "the vote must be PREPARED after any write, READ_ONLY without one, ABORTED after `fail`"
+    assert vote.kind is kind, f"{rule}: expected {kind.name}, got {vote}"
     return Branch(transaction.branch.xid, participant.name, vote.token)
+
+
+def _expect(actual: object, expected: object, rule: str) -> None:
+    assert actual == expected, f"{rule}: expected {expected!r}, got {actual!r}"
+
+
+async def _commit(participant: Participant, branch: Branch) -> None:
+    rule = "commit must finish a branch that voted yes, also if repeated or in another process"
+    _expect(await participant.commit(branch), FINISHED, rule)
+
+
+async def _rollback(participant: Participant, branch: Branch) -> None:
+    rule = "rollback must finish any branch that has not committed, even an unknown one"
+    _expect(await participant.rollback(branch), FINISHED, rule)
+
+
+async def _assert_prepared(participant: Participant, *branches: Branch) -> list[Branch]:
+    recovered = list(await participant.recover())
+    names = [sorted(f"{b.participant} {b.xid}" for b in group) for group in (recovered, branches)]
+    rule = "recover must list exactly the prepared branches, and only their own decision ends them"
+    _expect(names[0], names[1], rule)
+    return recovered
+
+
+async def _assert_rolled_back(participant: Participant, branch: Branch) -> None:
+    ending = await participant.commit(branch)
+    kinds = (BranchOutcomeKind.HEURISTIC_ROLLBACK, BranchOutcomeKind.HEURISTIC_HAZARD)
+    rule = "commit of a rolled-back branch must return a heuristic rollback or hazard with evidence"
+    assert ending.kind in kinds and ending.evidence, f"{rule}: {ending}"
+
+
+async def _read_identity(participant: Participant, bound: ParticipantBinding) -> str:
+    identity = await participant.open(bound)
+    await participant.close()
+    return identity
 
 
 async def _assert_released(
@@ -537,20 +697,24 @@ async def _assert_released(
         await transaction.hooks.run_after_end(outcome)
     deadline = transaction.loop.time() + RELEASE_SECONDS
     while in_use := await harness.connections_in_use(participant):
-        assert transaction.loop.time() < deadline, f"{in_use} still in use after {event}"
+        assert transaction.loop.time() < deadline, f"leak: {in_use} still in use after {event}"
         await asyncio.sleep(0.01)
 
 
-async def _retry_until_done(
-    end: Callable[[Branch], Awaitable[BranchOutcome]], branch: Branch
-) -> BranchOutcome:
-    """Retry a commit or rollback after any exception, as the engine does."""
-    async with asyncio.timeout(TRIAL_SECONDS):
-        while True:
-            try:
-                return await end(branch)
-            except Exception:
-                await asyncio.sleep(0.01)
+async def _retry_until_done(method: Callable[..., Awaitable[_T]], *args: Branch) -> _T:
+    """Retry a participant's method after any exception, as the engine does."""
+    failure = None
+    with suppress(TimeoutError):
+        async with asyncio.timeout(TRIAL_SECONDS):
+            while True:
+                try:
+                    return await method(*args)
+                except Exception as error:
+                    failure = error
+                    await asyncio.sleep(0.01)
+    raise AssertionError(
+        f"{method} must succeed when retried, and reconnect if needed"
+    ) from failure
 
 
 Check = Callable[[Harness], Awaitable[None]]
@@ -571,6 +735,10 @@ CHECKS: tuple[Check, ...] = (
     check_no_work_after_the_end,
     check_work_outside_a_transaction_is_refused,
     check_one_phase,
+    check_open_branches_are_separate,
+    check_prepared_branches_are_separate,
+    check_reads_and_writes_share_a_branch,
+    check_recovered_branch_rolls_back,
 )
 """The checks that every adapter must pass. Each takes a `Harness`."""
 
@@ -586,3 +754,11 @@ RELEASE_CHECKS: tuple[ReleaseCheck, ...] = (
     check_releases_on_close,
 )
 """The checks that no connection outlives its branch. Each takes a `ReleaseHarness`."""
+
+STRICT_CHECKS: tuple[Callable[[StrictHarness], Awaitable[None]], ...] = (
+    check_every_write_commits,
+    check_is_check_creates_nothing,
+    check_identity_differs_between_resources,
+    check_lost_connection,
+)
+"""The checks of every write, setup, identity and lost connections. Each takes a `StrictHarness`."""

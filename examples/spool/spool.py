@@ -1,6 +1,7 @@
 """A participant that buffers messages, and stores them in SQLite when it prepares.
 
-Consumers read only committed rows. See docs/guides/writing-a-participant.md.
+Consumers read only committed rows, and set `messages` to NULL when they are done with one.
+See docs/guides/writing-a-participant.md.
 """
 
 from __future__ import annotations
@@ -44,8 +45,9 @@ class Spool:
         self.buffers.setdefault(self._xids[transaction], []).extend(messages)
 
     async def open(self, binding: ParticipantBinding) -> str:
-        self._log = binding.log
-        await self.query("CREATE TABLE IF NOT EXISTS batch (xid PRIMARY KEY, messages, state)")
+        self._log, self._notes = binding.log, binding.notes
+        if not binding.is_check:
+            await self.query("CREATE TABLE IF NOT EXISTS batch (xid PRIMARY KEY, messages, state)")
         return f"spool:{self.path}"
 
     async def close(self) -> None:
@@ -65,7 +67,7 @@ class Spool:
         update = "UPDATE batch SET state = 'committed' WHERE xid = ? RETURNING xid"
         if branch.token == b"read-only" or await self.query(update, str(branch.xid)):
             return FINISHED
-        return BranchOutcome(BranchOutcomeKind.HEURISTIC_ROLLBACK, "its row is missing")
+        return BranchOutcome(BranchOutcomeKind.HEURISTIC_HAZARD, "it was rolled back or purged")
 
     async def rollback(self, branch: Branch) -> BranchOutcome:
         self.buffers.pop(branch.xid, None)
@@ -78,6 +80,16 @@ class Spool:
     async def recover(self) -> list[Branch]:
         xids = map(Xid.parse, await self.query("SELECT xid FROM batch WHERE state = 'prepared'"))
         return [Branch(xid, self.name) for xid in xids if xid and xid.log == self._log]
+
+    async def purge(self) -> None:
+        if self._notes is None:
+            return
+        horizon, unfinished = await self._notes.read_retention()
+        for xid in map(Xid.parse, await self.query("SELECT xid FROM batch WHERE messages IS NULL")):
+            if xid is None or xid.log != self._log:
+                continue
+            if xid.transaction < horizon and xid.transaction not in unfinished:
+                await self.query("DELETE FROM batch WHERE xid = ?", str(xid))
 
     async def query(self, sql: str, *values: str) -> list[str]:
         """Run and commit one statement in a thread. Return its first column."""

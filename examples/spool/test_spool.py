@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from spool import Spool
 
-from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS
+from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS, STRICT_CHECKS
 
 
 class SpoolHarness:
@@ -24,12 +24,19 @@ class SpoolHarness:
         await participant.send()
 
     async def count(self):
-        return len(await self.participant().query("SELECT 1 FROM batch WHERE state = 'committed'"))
+        sizes = "SELECT json_array_length(messages) FROM batch WHERE state = 'committed'"
+        return sum(await self.participant().query(sizes))
 
     async def connections_in_use(self, participant):
         return len(participant.buffers)
 
+    def other_participant(self):
+        return Spool("mail", self.path.with_name("other.db"))
 
-@pytest.mark.parametrize("check", CHECKS + RELEASE_CHECKS)
+    async def snapshot(self):
+        return self.path.exists() and self.path.read_bytes()
+
+
+@pytest.mark.parametrize("check", CHECKS + RELEASE_CHECKS + STRICT_CHECKS)
 def test_conformance(check, tmp_path):
     asyncio.run(check(SpoolHarness(tmp_path / "spool.db")))

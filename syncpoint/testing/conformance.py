@@ -9,19 +9,23 @@ from __future__ import annotations
 from syncpoint.participants.conformance import (
     CHECKS,
     RELEASE_CHECKS,
+    STRICT_CHECKS,
     Check,
     FailingHarness,
     Harness,
     ReleaseCheck,
     ReleaseHarness,
+    StrictHarness,
 )
 
 __all__ = [
     "CHECKS",
     "RELEASE_CHECKS",
+    "STRICT_CHECKS",
     "Check",
     "FailingHarness",
     "Harness",
     "ReleaseCheck",
     "ReleaseHarness",
+    "StrictHarness",
 ]

@@ -8,6 +8,7 @@ import pytest
 
 from syncpoint.testing import conformance
 from tests.support.marks import long
+from tests.support.participants.conformance_cases import conformance_cases
 from tests.support.participants.mysql.harnesses import (
     EngineHarness,
     EnlistHarness,
@@ -24,20 +25,21 @@ HARNESSES = {
 }
 
 
-@pytest.fixture(
-    params=[
-        "connection-aiomysql",
-        long("connection-pymysql"),
-        long("enlist-aiomysql"),
-        "enlist-pymysql",
-        long("enlist-asyncmy"),
-        "session-aiomysql",
-        long("session-pymysql"),
-        long("engine-aiomysql"),
-        long("engine-asyncmy"),
-        "engine-pymysql",
-    ]
-)
+VARIANTS = [
+    "connection-aiomysql",
+    long("connection-pymysql"),
+    long("enlist-aiomysql"),
+    "enlist-pymysql",
+    long("enlist-asyncmy"),
+    "session-aiomysql",
+    long("session-pymysql"),
+    long("engine-aiomysql"),
+    long("engine-asyncmy"),
+    "engine-pymysql",
+]
+
+
+@pytest.fixture
 async def harness(
     request: pytest.FixtureRequest, mysql_database: MySQLDatabase
 ) -> AsyncIterator[MySQLHarness]:
@@ -48,7 +50,7 @@ async def harness(
 
 
 @pytest.mark.parametrize(
-    "check", conformance.CHECKS + conformance.RELEASE_CHECKS, ids=lambda check: check.__name__
+    ("harness", "check"), conformance_cases(VARIANTS, "connection-aiomysql"), indirect=["harness"]
 )
 async def test_mysql_conformance(check: conformance.ReleaseCheck, harness: MySQLHarness) -> None:
     await check(harness)

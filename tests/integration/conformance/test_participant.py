@@ -14,6 +14,8 @@ from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.testing import conformance
 from syncpoint.testing.conformance import Harness
+from tests.support.marks import long
+from tests.support.participants.conformance_cases import conformance_cases
 from tests.support.participants.kafka.sending import KafkaHarness
 from tests.support.participants.memory_harness import MemoryHarness
 from tests.support.participants.postgres.engines import DRIVERS, OTHER_DRIVERS, DriverApplication
@@ -25,7 +27,11 @@ from tests.support.uvloop_reruns import long_on_uvloop, on_uvloop
 
 pytestmark = long_on_uvloop
 
-ALL_CHECKS = conformance.CHECKS + conformance.RELEASE_CHECKS
+ADAPTERS = ["memory", pytest.param("postgres", marks=on_uvloop), "postgres 15 over TLS", "kafka"]
+ROUTES = [
+    *(f"{driver}-direct" for driver in OTHER_DRIVERS),
+    *(long(f"{driver}-{mode}") for driver in DRIVERS for mode in ("session", "transaction")),
+]
 
 
 class DriverHarness(PostgresHarness):
@@ -78,9 +84,7 @@ def secured_server() -> Iterator[EmbeddedServer]:
         yield server
 
 
-@pytest.fixture(
-    params=["memory", pytest.param("postgres", marks=on_uvloop), "postgres 15 over TLS", "kafka"]
-)
+@pytest.fixture
 def harness(request: pytest.FixtureRequest) -> Harness:
     match request.param:
         case "memory":
@@ -89,28 +93,23 @@ def harness(request: pytest.FixtureRequest) -> Harness:
             return PostgresHarness(request.getfixturevalue("database"))
         case "kafka":
             broker: Brokers = request.getfixturevalue("broker")
-            return KafkaHarness(broker.bootstrap_servers, request.getfixturevalue("topic"))
+            kafka = KafkaHarness(broker.bootstrap_servers, request.getfixturevalue("topic"))
+            new_brokers = request.getfixturevalue("new_brokers")
+            kafka.start_other_cluster = lambda: new_brokers().bootstrap_servers
+            return kafka
     return PostgresHarness(clean_database(request.getfixturevalue("secured_server")))
 
 
-@pytest.mark.parametrize("check", ALL_CHECKS, ids=lambda check: check.__name__)
+@pytest.mark.parametrize(
+    ("harness", "check"), conformance_cases(ADAPTERS, "memory", "postgres"), indirect=["harness"]
+)
 async def test_conformance(check: conformance.Check, harness: Harness) -> None:
     await check(harness)
 
 
-@pytest.fixture(
-    params=[
-        *((driver, "direct") for driver in OTHER_DRIVERS),
-        *(
-            pytest.param((driver, mode), marks=pytest.mark.long)
-            for driver in DRIVERS
-            for mode in ("session", "transaction")
-        ),
-    ],
-    ids="-".join,
-)
+@pytest.fixture
 async def driver_harness(request: pytest.FixtureRequest, database: str) -> AsyncIterator[Harness]:
-    driver, mode = request.param
+    driver, mode = request.param.rsplit("-", 1)
     pooler = Pgbouncer([database], {"pool_mode": mode})
     try:
         route = database if mode == "direct" else pooler.start().urls[0]
@@ -121,6 +120,8 @@ async def driver_harness(request: pytest.FixtureRequest, database: str) -> Async
         pooler.close()
 
 
-@pytest.mark.parametrize("check", ALL_CHECKS, ids=lambda check: check.__name__)
+@pytest.mark.parametrize(
+    ("driver_harness", "check"), conformance_cases(ROUTES), indirect=["driver_harness"]
+)
 async def test_driver_conformance(check: conformance.Check, driver_harness: Harness) -> None:
     await check(driver_harness)

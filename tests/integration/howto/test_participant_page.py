@@ -14,9 +14,11 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
+from msgspec.structs import replace
 
 from syncpoint import Coordinator, adapter, testing
-from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS
+from syncpoint.participants.conformance import binding, opened, prepared
+from syncpoint.testing.conformance import CHECKS, RELEASE_CHECKS, STRICT_CHECKS
 from tests.integration.howto import page
 
 TEXT = page.guide("writing-a-participant")
@@ -45,13 +47,40 @@ def test_example_imports_only_the_public_api() -> None:
             assert {alias.name for alias in node.names} <= set(adapter.__all__)
 
 
+def test_page_shows_the_whole_harness_and_excerpts_of_the_adapter() -> None:
+    page.assert_excerpts(TEXT, EXAMPLE, ignore="test_spool.py")
+    source = (EXAMPLE / "test_spool.py").read_text("utf-8")
+    assert dict(page.snippets(TEXT))["test_spool.py"] == source[source.index("import asyncio") :]
+
+
+async def test_example_purges_only_consumed_rows_that_the_log_has_released(example, tmp_path):
+    class Retention:
+        async def read_retention(self):
+            return recent.xid.transaction, {unfinished.xid.transaction}
+
+    harness = example.SpoolHarness(tmp_path / "mail.db")
+    ours, theirs = replace(binding(), notes=Retention()), binding()
+    async with opened(harness, ours) as mail:
+        branches = [await prepared(harness, mail, bound) for bound in (theirs, *[ours] * 4)]
+        foreign, old, unread, unfinished, recent = branches
+        for branch in branches:
+            await mail.commit(branch)
+        await mail.query("UPDATE batch SET messages = NULL WHERE xid <> ?", str(unread.xid))
+        await mail.purge()
+        for branch in (foreign, unread, unfinished, recent):
+            assert await mail.commit(branch) == adapter.FINISHED
+        assert (await mail.commit(old)).kind is adapter.BranchOutcomeKind.HEURISTIC_HAZARD
+
+
 def test_page_names_only_exported_protocols() -> None:
     section = TEXT.partition("## Optional protocols")[2].partition("\n## ")[0]
     names = set(re.findall(r"`([A-Z]\w+)`", section))
     assert names and names <= set(adapter.__all__)
 
 
-@pytest.mark.parametrize("check", CHECKS + RELEASE_CHECKS, ids=lambda check: check.__name__)
+@pytest.mark.parametrize(
+    "check", CHECKS + RELEASE_CHECKS + STRICT_CHECKS, ids=lambda check: check.__name__
+)
 async def test_example_conforms(check, example: ModuleType, tmp_path: Path) -> None:
     # The example's test runs its own event loop.
     await asyncio.to_thread(example.test_conformance, check, tmp_path)

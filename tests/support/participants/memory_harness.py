@@ -14,6 +14,12 @@ class MemoryHarness:
     def participant(self) -> Memory:
         return Memory("stock", self.store)
 
+    def other_participant(self) -> Memory:
+        return Memory("stock")
+
+    async def snapshot(self) -> object:
+        return repr(vars(self.store))
+
     async def write(self, participant: Participant) -> None:
         assert isinstance(participant, Memory)
         self.writes += 1

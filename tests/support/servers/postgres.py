@@ -15,6 +15,7 @@ from contextlib import contextmanager
 
 import psycopg
 import pytest
+from psycopg.conninfo import make_conninfo
 
 from syncpoint._demo.servers import run_servers
 from syncpoint.coordinator.participant import Participant
@@ -178,6 +179,20 @@ class PostgresHarness:
 
     def participant(self) -> PostgreSQL:
         return PostgreSQL("accounts", self.url, pool_size=4)
+
+    def other_participant(self) -> PostgreSQL:
+        return PostgreSQL("accounts", make_conninfo(self.url, dbname="postgres"))
+
+    async def snapshot(self) -> object:
+        return query(self.url, "SELECT oid FROM pg_class WHERE relpersistence <> 't' ORDER BY oid")
+
+    async def disconnect(self, participant: Participant) -> None:
+        query(
+            self.url,
+            "SELECT pg_terminate_backend(pid, 30000) FROM pg_stat_activity "
+            "WHERE datname = current_database() AND pid <> pg_backend_pid() "
+            "AND backend_type = 'client backend'",
+        )
 
     async def write(self, participant: Participant) -> None:
         assert isinstance(participant, PostgreSQL)

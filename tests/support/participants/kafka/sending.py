@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+from aiokafka.admin import AIOKafkaAdminClient
 
 from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint.coordinator.model import Branch
@@ -162,6 +163,8 @@ class _RecordingConnection:
 class KafkaHarness:
     """A topic adapted to the participant conformance suite."""
 
+    start_other_cluster: Callable[[], str]
+
     def __init__(self, servers: str, topic: str) -> None:
         self.servers = servers
         self.topic = topic
@@ -170,6 +173,22 @@ class KafkaHarness:
 
     def participant(self) -> Kafka:
         return Kafka("events", self.servers, max_request_size=2 * OVERSIZED_BYTES)
+
+    def other_participant(self) -> Kafka:
+        return Kafka("events", self.start_other_cluster())
+
+    async def snapshot(self) -> object:
+        admin = AIOKafkaAdminClient(bootstrap_servers=self.servers)
+        await admin.start()
+        try:
+            return {topic for topic in await admin.list_topics() if not topic.startswith("__")}
+        finally:
+            await admin.close()
+
+    async def disconnect(self, participant: Participant) -> None:
+        assert isinstance(participant, Kafka)
+        pool = participant._manager.cluster._connections
+        await asyncio.gather(*(item.abort() for items in pool._open.values() for item in items))
 
     async def write(self, participant: Participant) -> None:
         assert isinstance(participant, Kafka)

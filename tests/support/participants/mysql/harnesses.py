@@ -16,6 +16,8 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from syncpoint.coordinator.model import Outcome
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.mysql import MySQL
+from tests.support.servers.mysql import new_database
+from tests.support.waiting import until
 
 INSERT = "INSERT INTO entry (note) VALUES (NULL)"
 
@@ -28,9 +30,24 @@ class MySQLHarness:
         self.driver = driver
         self.is_blocking = driver == "pymysql"
         self._transactions = set()
+        self._other = None
 
     def participant(self):
         return MySQL("stock", self.database.url, pool_size=4)
+
+    def other_participant(self):
+        self._other = new_database(self.database.server)
+        return MySQL("stock", self._other.url)
+
+    async def snapshot(self):
+        return self.database.query("SHOW TABLES")
+
+    async def disconnect(self, participant):
+        sessions = set(self.database.sessions())
+        for session in sessions:
+            with suppress(pymysql.Error):  # it has ended meanwhile
+                self.database.server.query(f"KILL {session}")
+        await until(lambda: sessions.isdisjoint(self.database.sessions()))
 
     async def write(self, participant):
         await self._run(participant, INSERT)
@@ -60,6 +77,8 @@ class MySQLHarness:
             else:
                 await transaction.hooks.run_after_end(Outcome.ABORTED)
         await self._close_idle()
+        if self._other is not None:
+            self.database.server.query(f"REVOKE ALL ON {self._other.name}.* FROM app")
 
     async def _run(self, participant, statement):
         if (transaction := active_transaction()) is not None:
