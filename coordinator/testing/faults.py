@@ -7,16 +7,17 @@ implementation of the interface, and for both the sync and the async API.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any
 
 from ..coordinator import Coordinator
-from ..errors import ConfigurationError, LogUnavailable
+from ..errors import ConfigurationError, LogUnavailable, TransactionError
 from ..log.base import DecisionLog, LogMaintenance
 from ..log.journal import Journal
 from ..model import Branch, Verdict, Vote, VoteKind, Xid
-from ..participant import OnePhase, Participant
+from ..participant import Participant
 
 Method = Callable[..., Awaitable[Any]]
 
@@ -27,6 +28,10 @@ LOG_METHODS = tuple(
     for name in vars(port)
     if not name.startswith("_") and name not in ("open", "close")
 )
+_SUBSTITUTES = {"prepare": ("prepare_or_stay",), "commit": ("commit_carrying", "ask")}
+"""The methods that the engine calls instead, on the log's database and on a last resource."""
+_FAST_PATHS = {"prepare_or_stay": "stay_at_once", "ask": "commit_at_once"}
+"""The fast paths that are not named `<method>_at_once`."""
 
 
 class AnswerLost(ConnectionError):
@@ -58,6 +63,9 @@ def lose_response(
 ) -> Iterator[Fault]:
     """Let a call take effect, and then fail it as if its response had been lost.
 
+    `commit` includes the commit of a last resource. A commit that records the decision in the log's
+    database counts as both `commit` and `propose`. A one-phase commit is `commit_one_phase`.
+
     Args:
         target: A participant, or a coordinator to affect its decision log.
         verb: The name of the method. For a participant it is `prepare`, `commit`, `rollback`,
@@ -77,16 +85,15 @@ def lose_response(
     if verb not in known:
         raise ConfigurationError(f"{name} has no method {verb!r}: choose one of {', '.join(known)}")
     fault = Fault(f"the answer of {name}.{verb}()")
-    real: Method = getattr(subject, verb)
 
-    async def lost(*args: Any, **kwargs: Any) -> Any:
+    async def lose(method: str, real: Method, /, *args: Any, **kwargs: Any) -> Any:
         result = await real(*args, **kwargs)
-        if fault.struck >= times:
+        if fault.struck >= times or (verb == "commit" and kwargs.get("commit") is False):
             return result
         fault.struck += 1
-        raise _injected_error(target, f"{fault.what} was lost by the test")
+        raise _injected_error(target, method, f"{fault.what} was lost by the test")
 
-    with _patch_methods(subject, {verb: lost}):
+    with _intercept(target, [verb], lose):
         yield fault
     _assert_triggered(fault)
 
@@ -118,30 +125,20 @@ def vote_no(
     """
     target: object = participant
     if isinstance(target, Coordinator):
-        raise ConfigurationError("refuse() takes a participant; for the log use unreachable()")
+        raise ConfigurationError("vote_no() takes a participant; for the log use unreachable()")
     fault = Fault(f"the refusal of {participant.name}")
-    prepare = participant.prepare
 
-    async def vote_no(xid: Xid) -> Vote:
+    async def refuse(method: str, real: Method, work: Xid | Branch, /, *args: Any) -> Any:
         if fault.struck >= times:
-            return await prepare(xid)
+            return await real(work, *args)
         fault.struck += 1
-        await participant.rollback(Branch(xid, participant.name))
+        branch = work if isinstance(work, Branch) else Branch(work, participant.name)
+        await participant.rollback(branch)
+        if method == "commit_one_phase":
+            return Verdict.ABORT, reason, retryable
         return Vote(VoteKind.ABORTED, reason=reason, retryable=retryable)
 
-    methods: dict[str, Method] = {"prepare": vote_no}
-    if isinstance(participant, OnePhase):
-        commit_one_phase = participant.commit_one_phase
-
-        async def refuse_one_phase(branch: Branch) -> tuple[Verdict, str, bool]:
-            if fault.struck >= times:
-                return await commit_one_phase(branch)
-            fault.struck += 1
-            await participant.rollback(branch)
-            return Verdict.ABORT, reason, retryable
-
-        methods["commit_one_phase"] = refuse_one_phase
-    with _patch_methods(participant, methods):
+    with _intercept(participant, ["prepare", "commit_one_phase"], refuse):
         yield fault
     _assert_triggered(fault)
 
@@ -152,7 +149,10 @@ def unreachable(target: Participant | Coordinator) -> Iterator[Fault]:
 
     For a participant, the calls that vote, complete and recover branches fail; the application's
     statements still succeed. Failed work is retried until the block ends, so leave the block before
-    you wait for a transaction to complete.
+    you wait for a transaction to complete. A one-phase commit is rolled back, as by a server that
+    loses the connection, and its caller gets `OutcomeUnknown`.
+
+    The log and a participant are separate targets, even if they share a database.
 
     Args:
         target: A participant, or a coordinator to affect its decision log.
@@ -165,13 +165,15 @@ def unreachable(target: Participant | Coordinator) -> Iterator[Fault]:
         LOG_METHODS if isinstance(target, Coordinator) else (*PARTICIPANT_METHODS, "recover")
     )
     fault = Fault(f"the connection to {name}")
+    rollback: Any = getattr(subject, "rollback", None)
 
-    async def away(*args: Any, **kwargs: Any) -> Any:
+    async def fail(method: str, real: Method, /, *args: Any, **kwargs: Any) -> Any:
         fault.struck += 1
-        raise _injected_error(target, f"{fault.what} was cut by the test")
+        if method == "commit_one_phase":  # no later call ends this branch
+            await rollback(*args, **kwargs)
+        raise _injected_error(target, method, f"{fault.what} was cut by the test")
 
-    # Missing methods stay missing, because they show which optional interfaces the object has.
-    with _patch_methods(subject, {verb: away for verb in method_names if hasattr(subject, verb)}):
+    with _intercept(target, method_names, fail):
         yield fault
 
 
@@ -181,12 +183,29 @@ def _resolve_target(target: Participant | Coordinator) -> tuple[object, str]:
     return target, target.name
 
 
-def _injected_error(target: Participant | Coordinator, message: str) -> Exception:
+def _injected_error(target: Participant | Coordinator, method: str, message: str) -> Exception:
+    if method == "commit_one_phase":  # the engine treats any other exception as a bug
+        return TransactionError(message)
     return LogUnavailable(message) if isinstance(target, Coordinator) else AnswerLost(message)
 
 
 @contextmanager
-def _patch_methods(subject: object, methods: Mapping[str, Callable[..., Any]]) -> Iterator[None]:
+def _intercept(
+    target: Participant | Coordinator, verbs: Iterable[str], handler: Method
+) -> Iterator[None]:
+    """Replace each method that performs one of the verbs with `handler(name, method, ...)`."""
+    subject, _ = _resolve_target(target)
+    names = {name for verb in verbs for name in (verb, *_SUBSTITUTES.get(verb, ()))}
+    with ExitStack() as stack:
+        stack.enter_context(_patch_methods(subject, names, handler))
+        if isinstance(target, Coordinator) and "propose" in names:
+            for database in target.engine().logging_resources.values():
+                stack.enter_context(_patch_methods(database, ["commit_carrying"], handler))
+        yield
+
+
+@contextmanager
+def _patch_methods(subject: object, names: Iterable[str], handler: Method) -> Iterator[None]:
     try:
         attributes = vars(subject)
     except TypeError as error:
@@ -194,12 +213,14 @@ def _patch_methods(subject: object, methods: Mapping[str, Callable[..., Any]]) -
             f"cannot inject faults into {subject!r}, which has __slots__: give it a __dict__ in "
             "tests"
         ) from error
-    # Disable the fast paths, which would bypass the patched methods.
-    fast_paths = {f"{name}_at_once": _decline_fast_path for name in methods}
-    methods = {
-        **methods,
-        **{name: stub for name, stub in fast_paths.items() if hasattr(subject, name)},
-    }
+    methods: dict[str, Callable[..., Any]] = {}
+    for name in names:
+        # Missing methods stay missing, because they show which optional interfaces the object has.
+        if hasattr(subject, name):
+            methods[name] = partial(handler, name, getattr(subject, name))
+            # Disable the fast path, which would bypass the patched method.
+            if hasattr(subject, fast_path := _FAST_PATHS.get(name, f"{name}_at_once")):
+                methods[fast_path] = _decline_fast_path
     originals = {name: attributes[name] for name in methods if name in attributes}
     attributes.update(methods)
     try:
