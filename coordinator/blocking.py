@@ -16,6 +16,7 @@ import atexit
 import inspect
 import os
 from collections.abc import Callable, Collection, Coroutine, Sequence
+from contextlib import AbstractContextManager
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, overload
 
@@ -30,6 +31,7 @@ from .transaction.context import ensure_no_running_loop, wrong_context_manager
 from .transaction.decorator import get_function_name
 from .transaction.labels import Labels, LabelsOption, get_block_name
 from .transaction.scope import BlockingTransactionScope, TransactionOptions
+from .transaction.transaction import GlobalTransaction
 
 _T = TypeVar("_T")
 F = TypeVar("F", bound=Callable[..., Any])
@@ -259,7 +261,7 @@ class BlockingCoordinator:
         propagation: str = "required",
         name: str | None = None,
         labels: Labels | None = None,
-    ) -> BlockingTransactionScope:
+    ) -> AbstractContextManager[GlobalTransaction, None]:
         """Create a transaction block: `with coordinator.blocking.transaction() as txn:`.
 
         Behaves like `Coordinator.transaction`, except that a thread cannot be cancelled: at the

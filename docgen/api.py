@@ -13,6 +13,11 @@ from syncpoint.coordinator.config import FORMER_SETTING_NAMES
 
 API_PAGES = Path(__file__).parents[1] / "docs/reference/api"
 
+_RECORDED_FUNCTION = {
+    *("KIND", "instances", "replaced_by", "parameters", "result", "errors", "bind", "check"),
+    *("self_arguments", "check_not_replaced", "qualified_name", "hints", "resolve_hints"),
+}
+
 INTERNAL = {
     "Settings": set(FORMER_SETTING_NAMES.values()),
     "Coordinator": {"engine", "options", "lock_times", "refuse_lock"},
@@ -24,17 +29,25 @@ INTERNAL = {
         *("locked_names", "doom_by_lock", "keys_kept_since_ms", "abort_former_holder"),
     },
     "Lock": {"held", "lose", "is_for", "log_id", "ttl_ms"},
+    "LockHandle": {"coordinator", "guards_all", "held", "lose", "ttl_ms"},
+    "SagaLock": {"coordinator", "guards_all", "held", "lose", "ttl_ms"},
+    "BlockingCoordinator": {"engine"},
+    "StepFunction": _RECORDED_FUNCTION | {"options", "policy", "compensator", "bind_compensation"},
+    "SagaFunction": _RECORDED_FUNCTION | {"timeout", "undeclared_errors"},
+    "SagaClock": {"ring_at"},
+    "Batch": {"append_record", "give_away", "build"},
     "Sagas": {"opened", "closing", "died", "engine", "start", "wait", "blocking", "check"}
-    | {"functions"},
+    | {"functions", "running", "services", "go_by"},
     "Consumer": {"assigned", "revoked"},
     "Kafka": {"cluster", "outbox"},
-    "PostgreSQL": {"barriers", "fences", "pool_size", "commit_carrying_at_once"},
+    "PostgreSQL": {"barriers", "fences", "pool_size", "commit_carrying_at_once", "schemas"},
     "Services": {"transaction_for", "begin"},
     "Participant": {"functions", "links"},
     "Transport": {"handle_async_request", "aclose"},
     "BlockingTransport": {"handle_request", "close"},
 }
 """Internal members that have no leading underscore because other modules use them."""
+INTERNAL["AsyncLock"] = INTERNAL["BlockingLock"] = INTERNAL["Lock"]
 
 
 PARTICIPANT_METHODS = {
@@ -47,7 +60,9 @@ PARTICIPANT_METHODS = {
 """The participant methods that only the coordinator calls."""
 
 NOT_INSTANTIATED = {"GlobalTransaction", "Lock", "Crash", "Fault", "EnlistmentHandle"}
-NOT_INSTANTIATED |= {"StepFunction", "SagaFunction", "Handle"}
+NOT_INSTANTIATED |= {"StepFunction", "SagaFunction", "SagaInvocation", "Handle", "BarrierBlock"}
+NOT_INSTANTIATED |= {"AsyncLock", "BlockingLock", "Batch", "LRABarrier", "MySQLConnection"}
+NOT_INSTANTIATED |= {"MySQLCursor", "BlockingMySQLConnection", "BlockingMySQLCursor"}
 """Classes whose constructors are internal."""
 
 

@@ -16,16 +16,28 @@ else:
 
     from .core.model import SagaState, State
     from .definition.compensation import Unknown
+    from .definition.registry import (
+        ExactlyOnceStepDecorator,
+        PlainStepDecorator,
+        SagaDecorator,
+        StepKeywords,
+    )
+    from .definition.saga import SagaInvocation
     from .listing.summary import ListedSaga
     from .sagas import Sagas
 
 __all__ = [
     "CompensationFailed",
+    "ExactlyOnceStepDecorator",
     "ListedSaga",
+    "PlainStepDecorator",
     "SagaCompensated",
+    "SagaDecorator",
+    "SagaInvocation",
     "SagaState",
     "Sagas",
     "State",
     "StepFailed",
+    "StepKeywords",
     "Unknown",
 ]

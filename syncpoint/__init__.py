@@ -37,22 +37,36 @@ from syncpoint.coordinator import (
     TransactionError,
     TransactionId,
 )
+from syncpoint.coordinator.errors import LogFull
+from syncpoint.coordinator.locks.lock import AsyncLock, BlockingLock, LockHandle
 from syncpoint.saga import ListedSaga, Sagas, SagaState, State, Unknown
+from syncpoint.saga.definition.saga import SagaFunction
+from syncpoint.saga.definition.step import StepFunction
+from syncpoint.saga.handles import BlockingHandle, Handle
+from syncpoint.saga.worker.locks import SagaLock
+from syncpoint.saga.worker.step_context import BarrierBlock
 
 __all__ = [
     "AlreadyDecided",
     "AnotherRequest",
+    "AsyncLock",
+    "BarrierBlock",
+    "BlockingHandle",
+    "BlockingLock",
     "CompensationFailed",
     "ConfigurationError",
     "Coordinator",
     "GlobalTransaction",
+    "Handle",
     "HeuristicOutcome",
     "IdempotencyKeyConflict",
     "ListedSaga",
     "Lock",
+    "LockHandle",
     "LockLost",
     "LockNotTaken",
     "LockTimeout",
+    "LogFull",
     "LogUnavailable",
     "NoSuchSaga",
     "Outcome",
@@ -62,6 +76,8 @@ __all__ = [
     "ProtocolError",
     "SagaCompensated",
     "SagaEnded",
+    "SagaFunction",
+    "SagaLock",
     "SagaState",
     "SagaTerminated",
     "Sagas",
@@ -69,6 +85,7 @@ __all__ = [
     "State",
     "Status",
     "StepFailed",
+    "StepFunction",
     "TransactionAborted",
     "TransactionError",
     "TransactionId",

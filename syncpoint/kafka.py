@@ -3,5 +3,6 @@
 from __future__ import annotations
 
 from syncpoint.participants.kafka import Consumer, Kafka, KafkaUnavailable, PositionLost, Relay
+from syncpoint.participants.kafka.producer.records import Batch
 
-__all__ = ["Consumer", "Kafka", "KafkaUnavailable", "PositionLost", "Relay"]
+__all__ = ["Batch", "Consumer", "Kafka", "KafkaUnavailable", "PositionLost", "Relay"]

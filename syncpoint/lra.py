@@ -6,7 +6,7 @@ from syncpoint.coordinator.extras import requires_extra
 
 with requires_extra("http"):
     from syncpoint.participants.lra.asgi import LRAMiddleware
-    from syncpoint.participants.lra.barrier import TABLE, barrier
+    from syncpoint.participants.lra.barrier import TABLE, LRABarrier, barrier
     from syncpoint.participants.lra.callbacks import NeverPossible, PermanentFailure
     from syncpoint.participants.lra.context import (
         Action,
@@ -24,6 +24,7 @@ __all__ = [
     "Action",
     "ActionRefused",
     "BlockingTransport",
+    "LRABarrier",
     "LRAMiddleware",
     "NeverPossible",
     "Participant",

@@ -258,7 +258,7 @@ def validate_offsets(offsets: object) -> dict[TopicPartition, tuple[int, str]]:
 class Batch:
     """Records that are written to one partition together, like aiokafka's `BatchBuilder`.
 
-    Create one with `Kafka.create_batch()` and pass it to `Kafka.send_batch()` once.
+    Create one with `Kafka.create_batch()` and pass it to one `Kafka.send_batch()` call.
     """
 
     def __init__(self, options: ProducerOptions) -> None:
@@ -294,7 +294,7 @@ class Batch:
 
         Returns:
             The record's metadata, or None if the batch is closed or full. A full batch is closed.
-            The first record always fits.
+            An empty batch is not full.
 
         Raises:
             TransactionError: An argument is invalid.

@@ -46,7 +46,10 @@ async def test_lose_response_strikes_last_resource(store: SendingService, verb: 
 @pytest.mark.long
 async def test_vote_no_aborts_with_last_resource(store: SendingService) -> None:
     for participant in (store.events, *store.databases):
-        with vote_no(participant, "disk full"), pytest.raises(TransactionAborted, match="disk full"):
+        with (
+            vote_no(participant, "disk full"),
+            pytest.raises(TransactionAborted, match="disk full"),
+        ):
             await sell(store)
     await sell(store, "b")
     await assert_sold(store, "b")

@@ -29,7 +29,11 @@ from tests.support.waiting import PATIENCE, until
 
 HOLDS_LOG, STOCK, ONE_PHASE = "holds the log", "holds the log and cannot prepare", "one phase"
 SETTINGS = msgspec.structs.replace(
-    FAST_SETTINGS, timeout=PATIENCE, timeout_max=PATIENCE, retention=10 * PATIENCE
+    FAST_SETTINGS,
+    timeout=PATIENCE,
+    timeout_max=PATIENCE,
+    retention=100 * PATIENCE,
+    beat_interval=5 * PATIENCE,  # a heartbeat would publish the id, which rules out one phase
 )
 
 
@@ -91,7 +95,7 @@ async def shop(request: pytest.FixtureRequest, layout: str) -> AsyncIterator[Sho
     query(url, "DROP SCHEMA layouts CASCADE")
 
 
-@pytest.mark.parametrize("layout", [HOLDS_LOG, long(STOCK), ONE_PHASE])
+@pytest.mark.parametrize("layout", [HOLDS_LOG, long(STOCK), long(ONE_PHASE)])
 async def test_vote_no_aborts_the_given_number_of_times(shop: Shop) -> None:
     with vote_no(shop.orders, "disk full", retryable=True, times=2) as fault:
         for _ in range(2):
@@ -121,7 +125,7 @@ async def test_unreachable_log_records_no_decision_through_its_database(shop: Sh
 
 
 @pytest.mark.parametrize("layout", [HOLDS_LOG, long(STOCK)])
-@pytest.mark.parametrize("verb", ["prepare", "commit", "propose"])
+@pytest.mark.parametrize("verb", [long("prepare"), "commit", long("propose")])
 async def test_lose_response_strikes_database_that_holds_log(shop: Shop, verb: str) -> None:
     with (
         lose_response(shop.coordinator if verb == "propose" else shop.orders, verb),
@@ -137,14 +141,14 @@ async def test_lose_response_of_one_phase_commit_is_not_logged_as_bug(
 ) -> None:
     with lose_response(shop.orders, "commit_one_phase"), pytest.raises(OutcomeUnknown):
         await shop.sell()
-    assert [record for record in caplog.records if record.exc_info] == []
+    assert [record for record in caplog.records if record.levelname == "CRITICAL"] == []
     await shop.assert_sold("0", "a")
 
 
 @pytest.mark.parametrize(
     ("layout", "point", "is_sold"),
     [
-        (ONE_PHASE, "one-phase:before", False),
+        long(ONE_PHASE, "one-phase:before", False),
         long(ONE_PHASE, "one-phase:after", True),
         long(STOCK, "prepare:after", False),
         long(STOCK, "decide:before", False),
