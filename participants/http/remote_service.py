@@ -79,9 +79,8 @@ class Sender(httpcore.AsyncConnectionPool):
             tls = verify
         elif verify:
             path = certifi.where() if verify is True else verify
-            tls = ssl.create_default_context(
-                **{"capath" if os.path.isdir(path) else "cafile": path}
-            )
+            file, directory = (None, path) if os.path.isdir(path) else (path, None)
+            tls = ssl.create_default_context(cafile=file, capath=directory)
         else:
             tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
