@@ -86,14 +86,14 @@ def lose_response(
         raise ConfigurationError(f"{name} has no method {verb!r}: choose one of {', '.join(known)}")
     fault = Fault(f"the answer of {name}.{verb}()")
 
-    async def lose(method: str, real: Method, /, *args: Any, **kwargs: Any) -> Any:
+    async def lost(method: str, real: Method, /, *args: Any, **kwargs: Any) -> Any:
         result = await real(*args, **kwargs)
         if fault.struck >= times or (verb == "commit" and kwargs.get("commit") is False):
             return result
         fault.struck += 1
         raise _injected_error(target, method, f"{fault.what} was lost by the test")
 
-    with _intercept(target, [verb], lose):
+    with _intercept(target, [verb], lost):
         yield fault
     _assert_triggered(fault)
 
