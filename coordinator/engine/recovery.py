@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol, runtime_checkable
 
 import msgspec
 
@@ -30,9 +31,10 @@ from ..log.base import (
 )
 from ..members.base import Heartbeat
 from ..members.watch import wait_for_member_failure
-from ..model import Branch, MemberId, Outcome, Phase, TransactionId
+from ..model import Branch, BranchOutcomeKind, MemberId, Outcome, Phase, TransactionId, Xid
 from ..participant import Participant
 from ..runtime.log_setup import log_branch, log_event, log_transaction
+from ..runtime.tasks import stop_tasks
 from .driver import TransactionDriver
 from .engine import TransactionEngine, now_ms
 from .recovery_logging import FailedAttempts, RecoveryLogger
@@ -59,10 +61,19 @@ RECOVERY_WAIT_SECONDS = 3.0
 a hung database does not delay unrelated transactions.
 """
 HOUSEKEEPING_SECONDS = 5.0
+MARKER_CHECK_SECONDS = 30.0
 MAX_PURGE_PAGES = 20
 """The pages purged per housekeeping run: up to 4,000 transactions per second and process."""
 
 ProgressCallback = Callable[[int, int], None]
+
+
+@runtime_checkable
+class MarkerWriter(Protocol):
+    """A participant whose resource can finish a branch and yet lose the marker that ends it."""
+
+    async def _repair_lost_markers(self, log: Log, *, dry_run: bool) -> Mapping[Xid, str]:
+        """Write the lost markers whose outcome is certain. Returns evidence for all, by branch."""
 
 
 class SweepResult(msgspec.Struct):
@@ -115,6 +126,7 @@ class RecoveryLoop:
         """The result of the last completed sweep."""
         self._logger = RecoveryLogger()
         self._promotions: list[Incident] = []
+        self._marker_watch: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
         """Sweep periodically, and immediately when a member dies, until cancelled.
@@ -122,6 +134,13 @@ class RecoveryLoop:
         A failed sweep is logged, and the next one retries.
         """
         self._engine.runs_recovery = True
+        try:
+            await self._sweep_periodically()
+        finally:
+            if self._marker_watch is not None:
+                await stop_tasks([self._marker_watch])
+
+    async def _sweep_periodically(self) -> None:
         shares = RecoveryAssignment(self._engine.member)
         while True:
             for name, reason in self.unreachable.items():
@@ -134,6 +153,8 @@ class RecoveryLoop:
             except Exception as error:
                 message = "a round of the sweep failed"
                 log_event(logger, logging.ERROR, "sweep-failed", message, exc_info=error)
+            if self._marker_watch is None and self._marker_writers():
+                self._marker_watch = asyncio.create_task(self._watch_markers())
             interval = self._engine.settings.sweep_interval
             await wait_for_member_failure(self._engine.live_member_ids, self._alive, interval)
 
@@ -232,6 +253,8 @@ class RecoveryLoop:
         report.promotions = self._promotions
         if cases or is_housekeeping_due:  # housekeeping reports the commits that a server has lost
             report.incidents = list(await engine.log.incidents())
+        if shares is None:  # periodic sweeps leave this to `_watch_markers`
+            await self._check_markers(report, dry_run)
         report.orphaned = report.in_doubt - find_owned(seen, records, alive)
         report.places = group_by_participant(report.in_doubt, seen, records)
         self._logger.retain_failures(report.in_doubt | report.unreadable.keys())
@@ -371,6 +394,39 @@ class RecoveryLoop:
             report.quarantined += 1
             self._engine.stats.quarantined += 1
         report.in_doubt.discard(case.transaction)
+
+    # Lost markers.
+
+    def _marker_writers(self) -> dict[str, MarkerWriter]:
+        participants = self._engine.participants.items()
+        return {name: writer for name, writer in participants if isinstance(writer, MarkerWriter)}
+
+    async def _watch_markers(self) -> None:
+        """Check for lost markers apart from the sweeps, which a search of the log would delay."""
+        while True:
+            unreachable = {} if self.latest is None else dict(self.latest.unreachable)
+            await self._check_markers(SweepResult(unreachable=unreachable), dry_run=False)
+            await asyncio.sleep(MARKER_CHECK_SECONDS)
+
+    async def _check_markers(self, report: SweepResult, dry_run: bool) -> None:
+        """Repair lost markers, and add an incident for each affected branch to log and report."""
+        log, kind = self._engine.log, BranchOutcomeKind.HEURISTIC_HAZARD
+        for name, writer in self._marker_writers().items():
+            if name in report.unreachable:
+                continue
+            try:
+                await self._engine.flush_completions()
+                for xid, text in (await writer._repair_lost_markers(log, dry_run=dry_run)).items():
+                    incident = Incident(str(xid), name, kind, text, now_ms())
+                    others = [other for other in report.incidents if other.gid != incident.gid]
+                    report.incidents = [*others, incident]
+                    if not dry_run:
+                        log_args = logger, logging.ERROR, name, xid
+                        log_branch(*log_args, "lost-marker", "%s: %s", evidence=text)
+                        await log.report(incident)
+            except Exception as error:
+                report.unreachable[name] = reason = f"cannot check for lost markers: {error}"
+                self._logger.warn(name, reason, participant=name)
 
     # Housekeeping.
 

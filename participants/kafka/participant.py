@@ -23,6 +23,7 @@ from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.engine.participants import check_name
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
+from syncpoint.coordinator.log.base import Log
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
@@ -52,6 +53,7 @@ from .client import aiokafka_compat
 from .client.cluster import KafkaCluster, KafkaUnavailable
 from .config import OTHER_MODES, REQUEST_TIMEOUT, KafkaConnectionConfig, KafkaMode
 from .diagnostics.check import acl_commands, check_cluster
+from .diagnostics.hanging import MarkerRepairer
 from .diagnostics.show import describe_branches
 from .outbox import Outbox, OutboxDatabase
 from .producer.producer import BranchProducer
@@ -314,6 +316,7 @@ class Kafka:
         manager = KafkaResourceManager(
             self, binding, KafkaCluster(self._name, self.location), self._options
         )
+        self._repairer = MarkerRepairer(self._name, manager)
         if self.outbox is not None:  # writing outbox rows needs no broker
             self._manager = manager
             return self.outbox.identity
@@ -491,6 +494,10 @@ class Kafka:
         branches = await manager.completer.recover(manager.binding.log)
         manager.release_unlisted(voted_branches - {branch.id for branch in branches})
         return branches
+
+    async def _repair_lost_markers(self, log: Log, *, dry_run: bool) -> Mapping[Xid, str]:
+        await self._connected_manager()
+        return await self._repairer.repair(log, self.location, dry_run=dry_run)
 
     # Diagnostics.
 

@@ -130,6 +130,10 @@ class KafkaCluster:
         limit = self.request_timeout if seconds is None else seconds
         return await self._connections.request(address, request, limit)
 
+    async def request_any_broker(self, request: KafkaRequest) -> Any:
+        """Return the response of the first broker that is reachable."""
+        return await self._metadata.request_any_broker(request)
+
     async def request_all_brokers(self, make_request: Callable[[], KafkaRequest]) -> list[Any]:
         """Refresh the metadata and return a response from every broker. Raises if any fails."""
         await self.refresh()

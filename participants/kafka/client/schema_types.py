@@ -22,6 +22,7 @@ from .codec import MessageCodec
 INT8, INT16, INT32, INT64 = map(struct.Struct, (">b", ">h", ">i", ">q"))
 BOOLEAN = struct.Struct(">?")
 UUID = struct.Struct("16s")
+BYTES = bytes
 TEXT = str
 """A string, nullable wherever the protocol allows."""
 
@@ -67,6 +68,12 @@ def _field_codec(field_type: FieldType, is_flexible: bool) -> _FieldCodec:
         )
     if field_type is TEXT:
         return _string_codec(_length_codec(INT16, is_flexible))
+    if field_type is BYTES:
+        size = _length_codec(INT32, is_flexible)
+        return _FieldCodec(
+            lambda data: size.write(len(data)) + data,
+            lambda stream: stream.read(max(size.read(stream), 0)),
+        )
     if isinstance(field_type, list):
         (element,) = field_type
         return _array_codec(_field_codec(element, is_flexible), _length_codec(INT32, is_flexible))

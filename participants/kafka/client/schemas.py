@@ -5,7 +5,18 @@ Every broker from 3.0 on supports these versions.
 
 from __future__ import annotations
 
-from .schema_types import BOOLEAN, INT8, INT16, INT32, INT64, TEXT, UUID, FieldType, define_message
+from .schema_types import (
+    BOOLEAN,
+    BYTES,
+    INT8,
+    INT16,
+    INT32,
+    INT64,
+    TEXT,
+    UUID,
+    FieldType,
+    define_message,
+)
 
 _TOPIC_PARTITIONS = [{"name": TEXT, "partition_indexes": [INT32]}]
 _BROKER = {"node_id": INT32, "host": TEXT, "port": INT32, "rack": TEXT}
@@ -92,6 +103,29 @@ LIST_OFFSETS = define_message(
     },
     is_flexible=False,
 )
+FETCH = define_message(
+    1,
+    10,
+    {
+        **dict.fromkeys(("replica_id", "max_wait_ms", "min_bytes", "max_bytes"), INT32),
+        "isolation_level": INT8,
+        **dict.fromkeys(("session_id", "session_epoch"), INT32),
+        "topics": _by_topic(leader_epoch=INT32, offset=INT64, log_start=INT64, max_bytes=INT32),
+        "forgotten_topics_data": _TOPIC_PARTITIONS,
+    },
+    {
+        "throttle_time_ms": INT32,
+        "error_code": INT16,
+        "session_id": INT32,
+        "topics": _by_topic(
+            error_code=INT16,
+            **dict.fromkeys(("high_watermark", "last_stable_offset", "log_start_offset"), INT64),
+            aborted_transactions=[{"producer_id": INT64, "first_offset": INT64}],
+            records=BYTES,
+        ),
+    },
+    is_flexible=False,
+)
 ADD_OFFSETS_TO_TXN = define_message(
     25,
     0,
@@ -174,6 +208,23 @@ DESCRIBE_PRODUCERS = define_message(
         ),
     },
 )
+WRITE_TXN_MARKERS = define_message(
+    27,
+    1,
+    {
+        "markers": [
+            {
+                "producer_id": INT64,
+                "producer_epoch": INT16,
+                "transaction_result": BOOLEAN,
+                "topics": _TOPIC_PARTITIONS,
+                "coordinator_epoch": INT32,
+            }
+        ]
+    },
+    {"markers": [{"producer_id": INT64, "topics": _by_topic(error_code=INT16)}]},
+)
+"""A leader accepts this version only if the producer has written nothing with a later epoch."""
 TXN_OFFSET_COMMIT = define_message(
     28,
     3,

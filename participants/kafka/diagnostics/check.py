@@ -73,7 +73,7 @@ def acl_commands(name: str, config: KafkaConnectionConfig) -> str:
 {acls} --operation Read --topic TOPIC
 {acls} --operation Describe --topic {OFFSETS_TOPIC}
 
-# For `syncpoint check` and `syncpoint show` alone: settings, and readers that wait.
+# For `syncpoint check` and `syncpoint show`. Recovery needs Read to find lost end markers.
 {acls} --operation DescribeConfigs --cluster
 {acls} --operation DescribeConfigs --topic {TRANSACTION_LOG}
 {acls} --operation DescribeConfigs --operation Read --topic TOPIC

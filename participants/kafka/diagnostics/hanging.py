@@ -1,62 +1,225 @@
-"""Detect hanging transactions, whose missing marker blocks consumers indefinitely.
+"""Detect and repair hanging transactions, whose missing marker blocks consumers indefinitely.
 
 A coordinator may complete a transaction without writing its marker to a partition, as Kafka 4.4
 does when the partition briefly has no leader (KAFKA-20734). The partition then treats it as open
 forever. Like `kafka-transactions.sh find-hanging` (KIP-664), this compares partitions with
-coordinators. It reports a transaction only if its coordinator lists it as finished, because brokers
+coordinators. It reports a transaction only if its coordinator shows it as finished, because brokers
 omit ids that the principal may not describe.
+
+A marker ends all open records of a producer id, and a pooled id keeps its producer id. It is
+therefore written only if the first and the last open record have the same epoch, and the outcome of
+that epoch is known. It carries that epoch, so the leader refuses it if a later transaction has
+written to the partition in the meantime.
 """
 
 from __future__ import annotations
 
 import asyncio
+import struct
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
+from syncpoint.coordinator.log.base import DecisionRecord, Log, scan_all_records
+from syncpoint.coordinator.model import Verdict, Xid
 from syncpoint.coordinator.participant import Finding, Level
 
-from ..client import requests
-from ..client.cluster import TopicPartition
-from ..client.requests import KafkaRequest
-from ..config import Address
+from ..client import requests, schemas
+from ..client.cluster import KafkaUnavailable, ProducerIdAndEpoch, TopicPartition
+from ..client.requests import KafkaErrorCode, KafkaRequest, format_error_code
+from ..config import KafkaConnectionConfig
+from ..resource_manager import KafkaResourceManager
+from ..twophase.completion import KafkaBranchToken, placeholder_xid
+from ..twophase.responses import FENCE_TIMEOUT_MS
+from .admin_requests import all_topics_metadata
+from .blocked_consumers import fetch_leader
 from .formatting import MAX_NAMES, pluralize
 
-SendRequest = Callable[[Address, KafkaRequest], Coroutine[Any, Any, Any]]
+_Broker = TypeVar("_Broker")
+SendRequest = Callable[[_Broker, KafkaRequest], Coroutine[Any, Any, Any]]
 
 _FINISHED_STATES = ("Empty", "CompleteCommit", "CompleteAbort")
+_BATCH_PRODUCER = struct.Struct(">q35xqh")
+"""The base offset, producer id and epoch in the header of a record batch."""
 
 
 class HangingTransaction(msgspec.Struct, frozen=True):
-    """A finished transaction that still blocks a partition's consumers at `start_offset`."""
+    """A finished transaction that still blocks a partition's consumers at `start_offset`.
+
+    `producer` wrote the last open record. `verdict` is the outcome of its transaction, if the
+    coordinator still shows it. `state` may belong to a later transaction of the id.
+    """
 
     topic: str
     partition: int
     start_offset: int
     transactional_id: str
     state: str
+    producer: ProducerIdAndEpoch = ProducerIdAndEpoch(-1, -1)
+    coordinator_epoch: int = 0
+    verdict: Verdict | None = None
+
+    def abort_command(self, servers: str) -> str:
+        return (
+            f"kafka-transactions.sh --bootstrap-server {servers} abort --topic {self.topic} "
+            f"--partition {self.partition} --start-offset {self.start_offset}"
+        )
 
 
 async def find_hanging_transactions(
-    send: SendRequest, leaders: Mapping[TopicPartition, Address], brokers: Collection[Address]
+    send: SendRequest[_Broker],
+    leaders: Mapping[TopicPartition, _Broker],
+    brokers: Collection[_Broker],
+    prefix: str = "",
 ) -> list[HangingTransaction]:
-    """Find the hanging transactions in these partitions, skipping unauthorized ones.
+    """Find the hanging transactions of ids with `prefix`, skipping unauthorized partitions.
 
-    Markers are written before a transaction is reported complete. One that is open in a partition
-    both before and after that report has therefore lost its marker.
+    Markers are written before a transaction is reported complete, or the next one begins. One that
+    is open in a partition both before and after that report has therefore lost its marker.
     """
     before = await _open_transactions(send, await _blocked_partitions(send, leaders))
-    finished = await _finished_producers(send, brokers, {producer for _, producer in before})
-    suspects = {topic_partition for topic_partition, producer in before if producer in finished}
-    after = await _open_transactions(
-        send, {topic_partition: leaders[topic_partition] for topic_partition in suspects}
-    )
-    return [
-        HangingTransaction(*topic_partition, start_offset, *finished[producer])
-        for (topic_partition, producer), start_offset in sorted(before.items())
-        if producer in finished and after.get((topic_partition, producer)) == start_offset
-    ]
+    ids = await _describe_ids(send, brokers, {key[1].producer_id for key in before}, prefix)
+    suspects = {}
+    for key, coordinator_epoch in before.items():
+        partition, producer, start = key
+        if producer.producer_id not in ids:
+            continue
+        name, state, timeout_ms, epoch = ids[producer.producer_id]
+        if state in _FINISHED_STATES or (state == "Ongoing" and epoch > producer.epoch):
+            verdict = infer_verdict(name, state, timeout_ms, epoch - producer.epoch)
+            suspects[key] = HangingTransaction(
+                *partition, start, name, state, producer, max(coordinator_epoch, 0), verdict
+            )
+    after = await _open_transactions(send, {key[0]: leaders[key[0]] for key in suspects})
+    confirmed = sorted(suspects.keys() & after.keys(), key=lambda key: (key[0], key[2]))
+    return [suspects[key] for key in confirmed]
+
+
+def infer_verdict(name: str, state: str, timeout_ms: int, epoch_delta: int) -> Verdict | None:
+    """Return a transaction's outcome, if the state of its id `epoch_delta` epochs later shows it.
+
+    A pooled id shows it for one epoch only: a takeover leaves CompleteAbort even after a commit.
+    """
+    is_single_use = Xid.parse(name) is not None
+    if is_single_use and state == "Empty" and timeout_ms == FENCE_TIMEOUT_MS:
+        return Verdict.ABORT
+    if epoch_delta == 1 or (is_single_use and epoch_delta == 0):
+        return {"CompleteCommit": Verdict.COMMIT, "CompleteAbort": Verdict.ABORT}.get(state)
+    return None
+
+
+class MarkerRepairer:
+    """Writes the lost markers of one decision log's transactions."""
+
+    def __init__(self, name: str, manager: KafkaResourceManager) -> None:
+        self._name, self._log_id = name, manager.binding.log
+        self._cluster, self._id_pool = manager.cluster, manager.id_pool
+        self._branches: dict[ProducerIdAndEpoch, Xid] = {}
+        """Cached, because finding one may read the whole log."""
+
+    async def repair(
+        self, log: Log, config: KafkaConnectionConfig, *, dry_run: bool
+    ) -> dict[Xid, str]:
+        """Repair what is certain, and describe every lost marker, by branch."""
+        metadata = await self._cluster.request_any_broker(all_topics_metadata())
+        send, prefix = self._cluster.request, Xid.prefix(self._log_id)
+        brokers = [number for number, *_ in metadata.brokers]
+        leaders = {
+            TopicPartition(topic, number): leader
+            for _, topic, _, partitions in metadata.topics
+            for _, number, leader, *_ in partitions
+            if leader in brokers
+        }
+        found: dict[Xid, list[str]] = {}
+        for lost in await find_hanging_transactions(send, leaders, brokers, prefix):
+            xid = self._branches[lost.producer] = await self._find_branch(log, lost)
+            record, verdict = (await log.read(xid.transaction)).record, lost.verdict
+            if record is not None:
+                decided = record.answer or record.decision.verdict
+                is_named = any(branch.xid == xid for branch in record.decision.named)
+                is_pending = any(
+                    branch.xid == xid and branch.id not in record.ended
+                    for branch in record.decision.branches
+                )
+                if record.unresolved or (is_pending and decided is Verdict.COMMIT):
+                    continue  # recovery finishes the branch first, and reports a heuristic outcome
+                # A branch that needed an operator may have ended against the decision.
+                if verdict is None and all(word.subject != str(xid) for word in await log.words()):
+                    verdict = decided if is_named or decided is Verdict.ABORT else None
+            result = await self._repair_partition(lost, verdict, config, dry_run)
+            found.setdefault(xid, []).append(
+                f"Kafka lost the end marker of {lost.transactional_id} ({lost.producer}) in "
+                f"{lost.topic}/{lost.partition} at offset {lost.start_offset}. {result}"
+            )
+        return {xid: ". ".join(texts) for xid, texts in found.items()}
+
+    async def _find_branch(self, log: Log, lost: HangingTransaction) -> Xid:
+        """Return the branch that wrote with this producer id and epoch, or else a placeholder."""
+        if xid := Xid.parse(lost.transactional_id) or self._branches.get(lost.producer):
+            return xid
+        for assignment in await self._id_pool.get_assignments([lost.transactional_id]):
+            if assignment.producer == lost.producer:
+                return assignment.branch
+        async for record in scan_all_records(log, unfinished_only=False):
+            for branch in record.decision.named if isinstance(record, DecisionRecord) else ():
+                is_here = branch.participant == self._name
+                token = KafkaBranchToken.decode(branch.token) if is_here else None
+                if token is not None and token.producer == lost.producer:
+                    return branch.xid
+        digits = f"{lost.producer.producer_id:012x}{lost.producer.epoch:04x}"
+        return placeholder_xid(digits[-16:], self._log_id)
+
+    async def _repair_partition(
+        self,
+        lost: HangingTransaction,
+        verdict: Verdict | None,
+        config: KafkaConnectionConfig,
+        dry_run: bool,
+    ) -> str:
+        """Write the marker if that is safe. Returns the outcome and what an operator must do."""
+        leader = await fetch_leader(self._cluster, lost.topic, lost.partition)
+        if verdict is None or not await self._has_one_epoch(leader, lost):
+            return (
+                "The outcome of the open records is not known, and consumers are blocked. Read the "
+                f"records with read_uncommitted, run `{lost.abort_command(str(config))}`, which "
+                "discards them, and resend those that the databases show as committed"
+            )
+        is_commit = verdict is Verdict.COMMIT
+        outcome = f"The transaction {'committed' if is_commit else 'aborted'}"
+        if dry_run:
+            return f"{outcome}. Run `syncpoint recover` to write the marker"
+        producer, topics = lost.producer, [(lost.topic, [lost.partition])]
+        marker = producer.producer_id, producer.epoch, is_commit, topics, lost.coordinator_epoch
+        request = KafkaRequest("WriteTxnMarkers", schemas.WRITE_TXN_MARKERS, [marker])
+        ((_, ((_, ((_, code),)),)),) = (await self._cluster.request(leader, request)).markers
+        if not code:
+            return f"{outcome}. Recovery wrote the marker, so no data needs repair"
+        if code == KafkaErrorCode.INVALID_PRODUCER_EPOCH:
+            return f"{outcome}, but its records there end with a later transaction: verify them"
+        fix = "Run `syncpoint recover`"
+        if code == KafkaErrorCode.CLUSTER_AUTHORIZATION_FAILED:
+            fix = (
+                f"Run `kafka-acls.sh --bootstrap-server {config} --add --allow-principal User:"
+                f"{config.security.get('sasl_plain_username') or 'NAME'} --operation Alter "
+                "--cluster`, then `syncpoint recover`"
+            )
+        return f"{outcome}, but writing the marker failed with {format_error_code(code)}. {fix}"
+
+    async def _has_one_epoch(self, leader: int, lost: HangingTransaction) -> bool:
+        """Return whether the first open record is readable, and has the epoch of the last one."""
+        topics = [(lost.topic, [(lost.partition, -1, lost.start_offset, -1, 1)])]
+        # No wait and no session. A limit of one byte returns one whole batch.
+        request = KafkaRequest("Fetch", schemas.FETCH, -1, 0, 0, 1, 0, 0, -1, topics, [])
+        ((_, ((_, code, *_, batch),)),) = (await self._cluster.request(leader, request)).topics
+        if code == KafkaErrorCode.OFFSET_OUT_OF_RANGE:
+            return False
+        if code or not batch:
+            raise KafkaUnavailable(
+                f"{self._name}: Fetch of {lost.topic}: {format_error_code(code)}"
+            )
+        expected = lost.start_offset, lost.producer.producer_id, lost.producer.epoch
+        return _BATCH_PRODUCER.unpack_from(batch) == expected
 
 
 def hanging_findings(hanging: Sequence[HangingTransaction], servers: str) -> Iterator[Finding]:
@@ -72,25 +235,23 @@ def hanging_findings(hanging: Sequence[HangingTransaction], servers: str) -> Ite
     more = (
         f" and {pluralize(len(hanging) - MAX_NAMES, 'other')}" if len(hanging) > MAX_NAMES else ""
     )
-    first = hanging[0]
     yield Finding(
         "lost markers",
         Level.MUST_CHANGE,
         "read_committed readers are blocked indefinitely by hanging transactions, since Kafka "
         f"has lost their markers (KAFKA-20734): {', '.join(descriptions)}{more}",
-        f"kafka-transactions.sh --bootstrap-server {servers} abort --topic {first.topic} "
-        f"--partition {first.partition} --start-offset {first.start_offset}; this unblocks "
-        "the readers, "
-        "and they never get its records in that partition: if it is CompleteCommit, read them "
-        "with read_uncommitted first, and send them again",
+        "for ids that begin with sp:, run `syncpoint recover`, which writes the marker if the "
+        f"outcome is certain. Otherwise: {hanging[0].abort_command(servers)}; this discards the "
+        "records in that partition: if they committed, read them with read_uncommitted first, and "
+        "send them again",
     )
 
 
 async def _blocked_partitions(
-    send: SendRequest, leaders: Mapping[TopicPartition, Address]
-) -> dict[TopicPartition, Address]:
+    send: SendRequest[_Broker], leaders: Mapping[TopicPartition, _Broker]
+) -> dict[TopicPartition, _Broker]:
     """Return the partitions whose last stable offset is below the high watermark."""
-    blocked: dict[TopicPartition, Address] = {}
+    blocked: dict[TopicPartition, _Broker] = {}
     for leader, topics in _group_by_leader(leaders).items():
         ends = []
         for committed in (True, False):
@@ -114,42 +275,45 @@ async def _blocked_partitions(
 
 
 async def _open_transactions(
-    send: SendRequest, leaders: Mapping[TopicPartition, Address]
-) -> dict[tuple[TopicPartition, int], int]:
-    """Return the start offset of each open transaction, by partition and producer id."""
+    send: SendRequest[_Broker], leaders: Mapping[TopicPartition, _Broker]
+) -> dict[tuple[TopicPartition, ProducerIdAndEpoch, int], int]:
+    """Return each open transaction's coordinator epoch, by partition, producer and start offset."""
     pending = [
         send(leader, requests.describe_producers(topics))
         for leader, topics in _group_by_leader(leaders).items()
     ]
     return {
-        (TopicPartition(topic, number), producer): start_offset
+        (TopicPartition(topic, number), ProducerIdAndEpoch(producer, epoch), start): coordinator
         for response in await asyncio.gather(*pending)
         for topic, partitions in response.topics
         for number, code, _, producers in partitions
-        for producer, _, _, _, _, start_offset in producers
-        if not code and start_offset >= 0
+        for producer, epoch, _, _, coordinator, start in producers
+        if not code and start >= 0
     }
 
 
-async def _finished_producers(
-    send: SendRequest, brokers: Collection[Address], producers: Collection[int]
-) -> dict[int, tuple[str, str]]:
-    """Return the transactional id and state of each producer that has no open transaction."""
-    if not producers:
-        return {}
-    request = requests.list_transactions(_FINISHED_STATES, producers)
-    responses = await asyncio.gather(*(send(address, request) for address in brokers))
-    return {
-        producer: (name, state)
-        for response in responses
-        for name, producer, state in response.transaction_states
-    }
+async def _describe_ids(
+    send: SendRequest[_Broker],
+    brokers: Collection[_Broker],
+    producers: Collection[int],
+    prefix: str,
+) -> dict[int, tuple[str, str, int, int]]:
+    """Return the transactional id, state, timeout and epoch of each listed producer id."""
+    described = {}
+    for broker in brokers if producers else ():
+        listed = await send(broker, requests.list_transactions((), producers))
+        if names := [name for name, *_ in listed.transaction_states if name.startswith(prefix)]:
+            states = (await send(broker, requests.describe_transactions(names))).transaction_states
+            for code, name, state, timeout_ms, _, producer_id, epoch, _ in states:
+                if not code:
+                    described[producer_id] = name, state, timeout_ms, epoch
+    return described
 
 
 def _group_by_leader(
-    leaders: Mapping[TopicPartition, Address],
-) -> dict[Address, dict[str, list[int]]]:
-    grouped: dict[Address, dict[str, list[int]]] = {}
+    leaders: Mapping[TopicPartition, _Broker],
+) -> dict[_Broker, dict[str, list[int]]]:
+    grouped: dict[_Broker, dict[str, list[int]]] = {}
     for (topic, number), leader in leaders.items():
         grouped.setdefault(leader, {}).setdefault(topic, []).append(number)
     return grouped

@@ -14,14 +14,13 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from syncpoint.coordinator.participant import Finding
-from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client import requests, schemas
 from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from tests.support.participants.kafka.admin_messages import (
     ALTER_CONFIGS,
     CREATE_ACLS,
-    WRITE_MARKERS,
 )
 from tests.support.waiting import until
 
@@ -87,7 +86,7 @@ async def _abort(cluster: KafkaCluster, servers: str, arguments: list[str]) -> N
     topics = [(options.topic, [options.partition])]
     marker = (producer, epoch, False, topics, max(coordinator_epoch, 0))
     response = await cluster.request(
-        leader, KafkaRequest("WriteTxnMarkers", WRITE_MARKERS, [marker])
+        leader, KafkaRequest("WriteTxnMarkers", schemas.WRITE_TXN_MARKERS, [marker])
     )
     ((_, ((_, ((_, code),)),)),) = response.markers
     assert code == 0, code

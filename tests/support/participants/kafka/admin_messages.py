@@ -57,31 +57,6 @@ CREATE_ACLS = define_message(
     },
     {"throttle_time_ms": INT32, "results": [{"error_code": INT16, "error_message": TEXT}]},
 )
-WRITE_MARKERS = define_message(
-    27,
-    1,
-    {
-        "markers": [
-            {
-                "producer_id": INT64,
-                "producer_epoch": INT16,
-                "transaction_result": BOOLEAN,
-                "topics": [{"name": TEXT, "partition_indexes": [INT32]}],
-                "coordinator_epoch": INT32,
-            }
-        ]
-    },
-    {
-        "markers": [
-            {
-                "producer_id": INT64,
-                "topics": [
-                    {"name": TEXT, "partitions": [{"partition_index": INT32, "error_code": INT16}]}
-                ],
-            }
-        ]
-    },
-)
 DELETE_RECORDS = define_message(
     21,
     1,

@@ -5,9 +5,15 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from syncpoint.coordinator.model import LogId
 from syncpoint.participants.kafka.client.metadata import RequestRefused
 from syncpoint.participants.kafka.client.requests import format_error_code
-from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken, WrittenRange
+from syncpoint.participants.kafka.diagnostics.hanging import infer_verdict
+from syncpoint.participants.kafka.twophase.completion import (
+    KafkaBranchToken,
+    WrittenRange,
+    placeholder_xid,
+)
 from syncpoint.participants.kafka.twophase.responses import (
     FENCE_TIMEOUT_MS,
     EndTxnResult,
@@ -183,3 +189,26 @@ def test_tokens_are_compatible_with_earlier_release() -> None:
     assert KafkaBranchToken.decode(used_again.encode()) == used_again
     with pytest.raises(msgspec.DecodeError):
         msgspec.msgpack.decode(used_again.encode(), type=EarlierToken)
+
+
+@pytest.mark.parametrize(
+    ("is_pooled", "state", "timeout_ms", "epoch_delta", "expected"),
+    [
+        (True, "CompleteCommit", 60_009, 1, "commit"),
+        (True, "CompleteAbort", 60_009, 1, "abort"),
+        (True, "CompleteCommit", 60_009, 0, None),
+        (True, "CompleteCommit", 60_009, 2, None),
+        (True, "CompleteAbort", 60_009, 2, None),
+        (True, "Ongoing", 60_009, 1, None),
+        (True, "Empty", FENCE_TIMEOUT_MS, 2, None),
+        (False, "CompleteCommit", 60_009, 0, "commit"),
+        (False, "Empty", FENCE_TIMEOUT_MS, 2, "abort"),
+        (False, "Empty", 60_000, 1, None),
+    ],
+)
+def test_lost_marker_verdict_needs_exact_epoch(
+    is_pooled: bool, state: str, timeout_ms: int, epoch_delta: int, expected: str | None
+) -> None:
+    pooled = f"sp:{'a' * 16}:{'b' * 16}"
+    name = pooled if is_pooled else str(placeholder_xid(pooled, LogId("a" * 16)))
+    assert infer_verdict(name, state, timeout_ms, epoch_delta) == expected
