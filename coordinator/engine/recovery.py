@@ -181,6 +181,8 @@ class RecoveryLoop:
         started = stats.clock()
         try:
             report = await self._sweep(progress, dry_run, seconds, shares)
+            if shares is None:  # periodic sweeps leave this to `_watch_markers`
+                await self._check_markers(report, dry_run)
         except Exception:
             stats.sweep_failures += 1
             raise
@@ -253,8 +255,6 @@ class RecoveryLoop:
         report.promotions = self._promotions
         if cases or is_housekeeping_due:  # housekeeping reports the commits that a server has lost
             report.incidents = list(await engine.log.incidents())
-        if shares is None:  # periodic sweeps leave this to `_watch_markers`
-            await self._check_markers(report, dry_run)
         report.orphaned = report.in_doubt - find_owned(seen, records, alive)
         report.places = group_by_participant(report.in_doubt, seen, records)
         self._logger.retain_failures(report.in_doubt | report.unreadable.keys())
@@ -421,12 +421,21 @@ class RecoveryLoop:
                     others = [other for other in report.incidents if other.gid != incident.gid]
                     report.incidents = [*others, incident]
                     if not dry_run:
-                        log_args = logger, logging.ERROR, name, xid
-                        log_branch(*log_args, "lost-marker", "%s: %s", evidence=text)
-                        await log.report(incident)
+                        await self._report_lost_marker(xid, incident)
             except Exception as error:
                 report.unreachable[name] = reason = f"cannot check for lost markers: {error}"
                 self._logger.warn(name, reason, participant=name)
+
+    async def _report_lost_marker(self, xid: Xid, incident: Incident) -> None:
+        """Store the incident, replacing one about the same marker whose advice is outdated."""
+        log, text = self._engine.log, incident.evidence
+        stored = next((old.evidence for old in await log.incidents() if old.gid == str(xid)), "")
+        if stored != text:
+            log_args = logger, logging.ERROR, incident.participant, xid
+            log_branch(*log_args, "lost-marker", "%s: %s", evidence=text)
+            if text.partition(". ")[0] in stored:
+                await log.acknowledge(incident.gid)
+            await log.report(incident)
 
     # Housekeeping.
 

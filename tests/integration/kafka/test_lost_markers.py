@@ -213,7 +213,7 @@ def remove_last_batch(brokers: Brokers, topic: str) -> None:
 async def test_recover_command_names_missing_acl_and_then_repairs(tmp_path: Path) -> None:
     with secured_broker(tmp_path) as secured:
         brokers, servers = secured.brokers, secured.plain
-        topic = new_topic(brokers, compression_type="zstd")
+        topic = new_topic(brokers, compression_type="gzip")
         shop = Shop(servers, topic, topic, tmp_path)
         await run_admin_commands(servers, shop.events.role_sql().replace("TOPIC", topic))
         async with shop.coordinator:
@@ -246,5 +246,6 @@ async def test_recover_command_names_missing_acl_and_then_repairs(tmp_path: Path
 
         await until(is_repaired)
         assert await shop.committed() == {"lost"}
+        assert "Recovery wrote the marker" in (await run("recover"))[1], "the stored incident"
         assert (await run("forget", transaction, "--reason", "repaired"))[0] == 0
         assert (await run("recover"))[0] == 0
