@@ -19,7 +19,12 @@ from tests.support.coordinator.log_records import records
 from tests.support.servers.consul import consul
 from tests.support.servers.etcd import etcd, etcd_servers, etcd_three, idle_etcd_is_paused
 from tests.support.servers.kafka import broker, kafka_brokers, new_brokers, topic
-from tests.support.servers.mysql import mysql_database, mysql_server, second_mysql_database
+from tests.support.servers.mysql import (
+    demote_mysql,
+    mysql_database,
+    mysql_server,
+    second_mysql_database,
+)
 from tests.support.servers.paxos import paxos, paxos_servers
 from tests.support.servers.postgres import (
     accounts,
@@ -117,6 +122,7 @@ __all__ = [
     "config",
     "consul",
     "database",
+    "demote_mysql",
     "etcd",
     "etcd_servers",
     "etcd_three",

@@ -91,10 +91,9 @@ class MySQLCase(Case, frozen=True, kw_only=True):
 
     @property
     def outcomes(self) -> frozenset[str]:
-        is_prepared = self.point == f"{self.mysql} {PREPARE}:answered"
-        if is_prepared and self.fault is not Fault.KILLED:
-            # Another process aborts a paused owner's transaction, but a restart changes nothing.
-            return frozenset({ABORTED if self.fault is Fault.PAUSED else COMMITTED})
+        if self.point == f"{self.mysql} {PREPARE}:answered":
+            # The branch has not voted until the same session confirms that the server is writable.
+            return frozenset({ABORTED})
         is_last_of_reader = self.mysql not in self.writers and self.point.endswith(
             f"{END}:answered"
         )

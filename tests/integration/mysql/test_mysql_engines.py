@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 
 import pytest
 from sqlalchemy import NullPool, create_engine, event, text
@@ -11,7 +11,13 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, create_async_engin
 from sqlalchemy.orm import Session
 from sqlalchemy.util import await_only, greenlet_spawn
 
-from syncpoint import ConfigurationError, Coordinator, Settings, TransactionError
+from syncpoint import (
+    ConfigurationError,
+    Coordinator,
+    Settings,
+    TransactionAborted,
+    TransactionError,
+)
 from syncpoint.mysql import MySQL
 from tests.support.marks import long_except
 from tests.support.participants.mysql.clients import BLOCKING_DRIVERS, DEBIT, balance, execute
@@ -167,3 +173,26 @@ async def test_unenlisted_write_is_refused_but_read_is_not(
             with pytest.raises(TransactionError, match="writes to stock outside"):
                 await shop.run(lambda sql=statement: run_outside(shop.engine, sql))
     assert (balance(mysql_database), balance(second_mysql_database)) == (100, 90)
+
+
+@drivers
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_engine_leaves_a_read_only_server(mysql_database, demote_mysql, driver, is_running):
+    def fill_pool():
+        with ExitStack() as stack:
+            connections = [stack.enter_context(shop.engine.connect()) for _ in range(3)]
+            return {each.exec_driver_sql("SELECT connection_id()").scalar() for each in connections}
+
+    def write():
+        shop.query("session", "SELECT 1")
+        demote_mysql()
+        with suppress(TransactionAborted):  # catching it must not let the transaction commit
+            shop.query("session", DEBIT)
+
+    async with open_shop(mysql_database, driver) as shop:
+        before = await greenlet_spawn(fill_pool)
+        demote_mysql(int(not is_running))
+        with pytest.raises(TransactionAborted, match="read-only") as raised:
+            await shop.run(write)
+        assert raised.value.retryable
+        assert before.isdisjoint(await greenlet_spawn(fill_pool))

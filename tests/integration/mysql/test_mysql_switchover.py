@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack, suppress
 
 import pytest
-from sqlalchemy.util import greenlet_spawn
 
 from syncpoint import ConfigurationError, Coordinator, TransactionAborted
 from syncpoint.adapter import FINISHED
 from syncpoint.coordinator.transaction.decorator import is_retryable
 from syncpoint.mysql import MySQL
 from syncpoint.participants.mysql.drivers import ReadOnlyServer
-from tests.integration.mysql.test_mysql_engines import drivers, open_shop
 from tests.support.marks import long_except
 from tests.support.participants.mysql.clients import (
     APIS,
@@ -35,12 +32,6 @@ def pair():
     with pair.primary, pair.replica:
         pair.replicate()
         yield pair
-
-
-@pytest.fixture
-def demote(mysql_database):
-    yield lambda value=1: mysql_database.query(f"SET GLOBAL read_only = {value}")
-    mysql_database.query("SET GLOBAL read_only = 0")
 
 
 @pytest.mark.parametrize(
@@ -70,7 +61,7 @@ async def test_switchover_during_a_statement(pair, held):
         await until(lambda: not old.sessions())
 
 
-async def test_recovery_draws_nothing_from_a_read_only_server(mysql_database, demote):
+async def test_recovery_draws_nothing_from_a_read_only_server(mysql_database, demote_mysql):
     async with open_client("pooled", mysql_database) as client:
         commit, branches = client.stock.commit, []
 
@@ -81,18 +72,18 @@ async def test_recovery_draws_nothing_from_a_read_only_server(mysql_database, de
         client.stock.commit = record
         await client.run_all(DEBIT, two_phase=True)
         for call in (client.stock.recover, lambda: client.stock.rollback(branches[0])):
-            demote(0)
+            demote_mysql(0)
             assert await commit(branches[0]) == FINISHED  # leaves an idle session
-            demote()
+            demote_mysql()
             with pytest.raises(ReadOnlyServer):
                 await call()
         await until(lambda: not mysql_database.sessions())
 
 
 @pytest.mark.parametrize("api", long_except(APIS, "pooled-blocking", "asyncmy"))
-async def test_read_only_error_is_retryable(mysql_database, demote, api):
+async def test_read_only_error_is_retryable(mysql_database, demote_mysql, api):
     async def body(execute):
-        demote()
+        demote_mysql()
         await execute(DEBIT)
 
     async with open_client(api, mysql_database) as client:
@@ -108,29 +99,6 @@ async def test_read_only_error_is_retryable(mysql_database, demote, api):
 def test_error_1290_for_another_option_is_not_retryable():
     error = DRIVER_ERRORS[0](1290, "The server is running with the --secure-file-priv option")
     assert not is_retryable(error)
-
-
-@drivers
-@pytest.mark.parametrize("is_running", [False, True])
-async def test_engine_replaces_all_its_connections(mysql_database, demote, driver, is_running):
-    def fill_pool():
-        with ExitStack() as stack:
-            connections = [stack.enter_context(shop.engine.connect()) for _ in range(3)]
-            return {each.exec_driver_sql("SELECT connection_id()").scalar() for each in connections}
-
-    def write():
-        shop.query("session", "SELECT 1")
-        demote()
-        with suppress(TransactionAborted):  # catching it must not let the transaction commit
-            shop.query("session", DEBIT)
-
-    async with open_shop(mysql_database, driver) as shop:
-        before = await greenlet_spawn(fill_pool)
-        demote(int(not is_running))
-        with pytest.raises(TransactionAborted, match="read-only") as raised:
-            await shop.run(write)
-        assert raised.value.retryable
-        assert before.isdisjoint(await greenlet_spawn(fill_pool))
 
 
 async def test_copy_on_another_server_is_a_separate_participant(pair):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import secrets
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -97,6 +97,13 @@ def mysql_database(mysql_server: EmbeddedMySQL) -> Iterator[MySQLDatabase]:
 def second_mysql_database(mysql_database: MySQLDatabase) -> Iterator[MySQLDatabase]:
     """Another new database on the same server."""
     yield from _lend_database(mysql_database.server)
+
+
+@pytest.fixture
+def demote_mysql(mysql_database: MySQLDatabase) -> Iterator[Callable[..., object]]:
+    """A function that makes the shared server read-only, or with 0 writable, during one test."""
+    yield lambda value=1: mysql_database.query(f"SET GLOBAL read_only = {value}")
+    mysql_database.query("SET GLOBAL read_only = 0")
 
 
 def _lend_database(server: EmbeddedMySQL) -> Iterator[MySQLDatabase]:
