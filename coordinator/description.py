@@ -13,11 +13,11 @@ from enum import StrEnum
 import msgspec
 
 from .errors import PayloadCodecError
-from .passwords import mask_passwords
+from .passwords import MASK, is_secret, mask_passwords
 
 MAX_MESSAGE_CHARACTERS = 300
 _MASKED_CHARACTERS = 4096
-"""The part of a message that is searched for passwords, which may extend beyond the cut."""
+"""The part of a message that is searched for secrets, which may extend beyond the cut."""
 
 NOT_RECORDED = "Any labels and trace id are unknown: its own process did not record them."
 NOT_DECODED = "Its labels and abort message are encoded, and this process cannot decode them."
@@ -177,22 +177,27 @@ def decode_description(
             payload, is_encoded = _payload_decoder.decode(plain), plain != stored.payload
         except (ValueError, msgspec.MsgspecError, RecursionError):
             is_encoded, missing = True, NOT_DECODED
+    abort = AbortReason(stored.cause, stored.error, mask_passwords(payload.message))
     return TransactionDescription(
         stored.name,
         stored.service,
         stored.key,
-        payload.labels,
+        # Earlier releases masked less. A label of digits may have been a number.
+        {
+            name: MASK if is_secret(name, 0 if text.isdigit() else text) else mask_passwords(text)
+            for name, text in payload.labels.items()
+        },
         stored.trace_id.hex(),
         stored.saga,
         stored.step,
-        AbortReason(stored.cause, stored.error, payload.message) if stored.cause else None,
+        abort if stored.cause else None,
         is_encoded,
         missing,
     )
 
 
 def shorten_message(message: str, limit: int = MAX_MESSAGE_CHARACTERS) -> str:
-    """Return a message as valid text on one line, with passwords masked, of bounded length."""
+    """Return a message as valid text on one line, with secrets masked, of bounded length."""
     text = " ".join(mask_passwords(message[:_MASKED_CHARACTERS]).split())
     text = text.encode(errors="backslashreplace").decode()
     return text if len(text) <= limit else f"{text[: limit - 1]}…"

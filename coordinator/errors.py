@@ -39,9 +39,10 @@ def one_line(text: object) -> str:
     """Collapse each run of whitespace into one space, for an error message.
 
     Args:
-        text: A string, or an object such as an exception, which is converted with `str`.
+        text: A string, or an object that is converted with `str`. An exception is masked.
     """
-    return " ".join(get_error_message(text).split())
+    line = " ".join(get_error_message(text).split())
+    return mask_passwords(line) if isinstance(text, BaseException) else line
 
 
 def did_you_mean(word: str, known: Collection[str]) -> str:
@@ -51,7 +52,18 @@ def did_you_mean(word: str, known: Collection[str]) -> str:
 
 
 class TransactionError(Exception):
-    """Base class of all Syncpoint exceptions. Raised directly for a call outside a transaction."""
+    """Base class of all Syncpoint exceptions. Raised directly for a call outside a transaction.
+
+    Args:
+        *args: The message. Secrets in it are masked, except in the failure of a saga or a step.
+        **kwargs: Passed to the base class.
+    """
+
+    def __init__(self, *args: object, **kwargs: object) -> None:
+        # A saga function may pass such a failure's text to a step, and must replay identically.
+        if not isinstance(self, StepFailed | SagaCompensated | CompensationFailed):
+            args = tuple(mask_passwords(arg) if isinstance(arg, str) else arg for arg in args)
+        super().__init__(*args, **kwargs)
 
     def __str__(self) -> str:
         return escape_text(super().__str__())
@@ -367,17 +379,7 @@ class PayloadCodecError(TransactionError, ValueError):
 
 
 class ConfigurationError(TransactionError):
-    """A setting or an argument is invalid, and nothing was started. The message names the fix.
-
-    Args:
-        *args: The message. Passwords in it are masked.
-        **kwargs: Passed to the base class.
-    """
-
-    def __init__(self, *args: object, **kwargs: object) -> None:
-        # Messages quote the offending value, which may be a URL that was given in the wrong place.
-        masked = [mask_passwords(arg) if isinstance(arg, str) else arg for arg in args]
-        super().__init__(*masked, **kwargs)
+    """A setting or an argument is invalid, and nothing was started. The message names the fix."""
 
 
 class IdempotencyKeyConflict(ConfigurationError):

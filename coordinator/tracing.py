@@ -121,7 +121,8 @@ class SagaSpan:
     def _child(self, name: str, attributes: dict[str, str]) -> Iterator[None]:
         trace = _api[0]
         span = _start_span(name, trace.set_span_in_context(self._span), attributes)
-        with trace.use_span(span, end_on_exit=True):
+        # A recorded exception would include the unmasked messages of its causes.
+        with trace.use_span(span, end_on_exit=True, record_exception=False):
             yield
 
     def end(self) -> None:

@@ -3,20 +3,11 @@
 from __future__ import annotations
 
 import logging
-import textwrap
 from typing import Any
 
 from syncpoint.coordinator.runtime.log_setup import log_event
-from syncpoint.coordinator.sanitize import escape_text
 
 logger = logging.getLogger("syncpoint.sagas")
-
-
-class MaskedTraceback(Exception):
-    """The `exc_info` of a record, in place of an exception whose text and frames hold secrets."""
-
-    def __str__(self) -> str:
-        return textwrap.indent("\n".join(map(escape_text, ["", *self.args[0].split("\n")])), "  ")
 
 
 def log_saga(level: int, what: str, saga: str, run: str, message: str, **fields: Any) -> None:

@@ -8,6 +8,7 @@ from ..engine.engine import now_ms
 from ..errors import ConfigurationError, one_line
 from ..log.base import Log, Word
 from ..model import TransactionId, Verdict, Xid
+from ..passwords import mask_passwords
 from ..runtime.log_setup import log_transaction
 from .snapshot import format_age
 
@@ -27,7 +28,7 @@ class InvalidReason(ConfigurationError):
 
 
 def parse_reason(text: str) -> str:
-    """Normalize a reason to one line; raise `InvalidReason` if it is empty or too long."""
+    """Return a reason as one masked line; raise `InvalidReason` if it is empty or too long."""
     reason = one_line(text)
     if not reason:
         raise InvalidReason("is empty", "say why: the reason is recorded")
@@ -36,7 +37,7 @@ def parse_reason(text: str) -> str:
             f"has {len(reason)} characters",
             f"use at most {MAX_REASON_LENGTH}, and link to the rest",
         )
-    return reason
+    return mask_passwords(reason)
 
 
 async def record_decision(

@@ -14,7 +14,6 @@ from ..admin.decisions import parse_reason
 from ..config import ServerConfig
 from ..errors import AuditUnavailable
 from ..log.base import Log
-from ..passwords import mask_passwords
 from ..server.access.principal import Principal
 from ..server.access.state_dir import StateDirectory
 from ..server.audit import AuditEntry, AuditLog, build_entry
@@ -63,7 +62,7 @@ def run_audited(
             if options.get("dry_run"):
                 return body()
             recorder = _Recorder(action, principal, serve.folder, url_after)
-            recorder.announce(mask_passwords(target), reason)
+            recorder.announce(target, reason)
             try:
                 code = body()
             except BaseException as error:

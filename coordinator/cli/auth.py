@@ -109,7 +109,7 @@ def revoke(
     application: Application = None,
 ) -> int:
     """Revoke tokens. They are rejected from now on, and their sessions end."""
-    from ..server.access.tokens import TOKEN_PATTERN
+    from ..passwords import TOKEN_PATTERN
     from .commands.tokens import TokenAdmin
     from .output import stdout_console
 

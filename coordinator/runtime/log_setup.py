@@ -24,8 +24,8 @@ own statements contain no user data and are logged in full. The exception to thi
 `undeclared`: its traceback includes messages, in which secrets are masked.
 
 Idempotency keys and labels are logged, so keep secrets out of them. A transaction id is enough to
-request that transaction's abort. Passwords in URLs are masked in records, errors and `repr`, even
-if the URL is malformed. Error trackers and traceback renderers that record local variables, or the
+request that transaction's abort. Tokens and passwords, even in a malformed URL, are masked in
+records and errors. Error trackers and traceback renderers that record local variables, or the
 `pgconn` attribute of a psycopg error, can still expose passwords and data.
 
 ## JSON logs from commands
@@ -43,7 +43,8 @@ import traceback
 from typing import Any, Literal
 
 from ..model import Branch, TransactionId, Xid
-from ..sanitize import dump_safe_json, escape_text
+from ..passwords import mask_passwords
+from ..sanitize import dump_safe_json, escape_text, get_error_message
 
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
@@ -65,6 +66,23 @@ class _EscapedMessage(str):
         return super().__mod__(arguments)
 
 
+class MaskedTraceback(Exception):
+    """The `exc_info` of a record, in place of an exception whose text and frames hold secrets."""
+
+    def __str__(self) -> str:
+        return _indent(f"\n{self.args[0]}")
+
+
+def _indent(text: str) -> str:
+    return textwrap.indent("\n".join(map(escape_text, text.split("\n"))), "  ")
+
+
+def _mask(value: object) -> object:
+    """Return a text or an exception as it is, or as masked text if it has a secret."""
+    text = get_error_message(value) if isinstance(value, str | BaseException) else ""
+    return value if (masked := mask_passwords(text)) == text else masked
+
+
 def get_raw_message(record: logging.LogRecord) -> str:
     """Return a record's message without escaping, for machine-readable output."""
     if isinstance(record.msg, _EscapedMessage):
@@ -75,7 +93,7 @@ def get_raw_message(record: logging.LogRecord) -> str:
 def log_event(
     logger: logging.Logger, level: int, what: str, message: str, *arguments: object, **fields: Any
 ) -> None:
-    """Log a structured event, with control characters escaped.
+    """Log a structured event, with secrets masked and control characters escaped.
 
     Args:
         logger: The logger.
@@ -87,8 +105,12 @@ def log_event(
     """
     if logger.isEnabledFor(level):
         error = fields.pop("exc_info", None)
-        text = _EscapedMessage(message) if arguments else escape_text(message)
-        logger.log(level, text, *arguments, exc_info=error, extra={"what": what, **fields})
+        if isinstance(error, BaseException) and not isinstance(error, MaskedTraceback):
+            trace = "".join(traceback.format_exception(error)).rstrip()
+            error = error if (masked := mask_passwords(trace)) == trace else MaskedTraceback(masked)
+        text = _EscapedMessage(message) if arguments else escape_text(mask_passwords(message))
+        extra = {"what": what} | {name: _mask(value) for name, value in fields.items()}
+        logger.log(level, text, *map(_mask, arguments), exc_info=error, extra=extra)
 
 
 def log_transaction(
@@ -194,8 +216,7 @@ class _TextFormatter(logging.Formatter):
         return escape_text(super().formatMessage(record))
 
     def formatException(self, ei: Any) -> str:
-        lines = super().formatException(ei).split("\n")
-        return textwrap.indent("\n".join(map(escape_text, lines)), "  ")
+        return _indent(super().formatException(ei))
 
 
 def _create_json_formatter() -> logging.Formatter:

@@ -110,7 +110,7 @@ class PostgresSchema(msgspec.Struct, frozen=True):
                 return await self._install(connection, settings, roles)
         except psycopg.Error as error:
             password = str(options.get("password") or "")
-            problem = mask_passwords(one_line(error.diag.message_primary or error), [password])
+            problem = mask_passwords(one_line(error.diag.message_primary or str(error)), [password])
             default = "" if error.sqlstate else "start the server, or correct the URL"
             fix = _FIXES.get(error.sqlstate or "", default)
             message = f"cannot set up the tables in {_describe_target(options)}: {problem}"

@@ -24,11 +24,11 @@ from typing import BinaryIO
 import msgspec
 
 from ..errors import AuditUnavailable, ConfigurationError, one_line
+from ..passwords import mask_passwords
 from ..runtime.files import fsync_path
 from ..runtime.log_setup import log_event
 from ..runtime.posix import require_posix
 from .access.principal import AuthMethod, Principal, Role
-from .access.tokens import mask_tokens
 
 with suppress(ImportError):  # POSIX only
     import fcntl
@@ -332,7 +332,7 @@ def build_entry(
     number: int,
     previous: str,
 ) -> AuditEntry:
-    """Return an entry with the current time, its hash, and truncated texts without tokens."""
+    """Return an entry with the current time, its hash, and truncated texts without secrets."""
     entry = AuditEntry(
         number=number,
         at_ms=int(time.time() * 1000),
@@ -340,9 +340,9 @@ def build_entry(
         role=principal.role,
         way=principal.way,
         action=_truncate(action),
-        target=mask_tokens(target)[:MAX_TEXT_LENGTH],  # preserve whitespace in ids
+        target=mask_passwords(target)[:MAX_TEXT_LENGTH],  # preserve whitespace in ids
         reason=_truncate(reason),
-        outcome=mask_tokens(outcome)[:MAX_TEXT_LENGTH],
+        outcome=mask_passwords(outcome)[:MAX_TEXT_LENGTH],
         of=of,
         previous=previous,
         targets=tuple(targets),
@@ -352,7 +352,7 @@ def build_entry(
 
 
 def _truncate(text: str) -> str:
-    return mask_tokens(one_line(text))[:MAX_TEXT_LENGTH]
+    return mask_passwords(one_line(text))[:MAX_TEXT_LENGTH]
 
 
 def encode_line(entry: AuditEntry) -> bytes:

@@ -22,12 +22,12 @@ from starlette.staticfiles import StaticFiles
 
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.listing.selection import PARKED
-from syncpoint.saga.serialization.secrets import SecretMasker
 
 from ..admin.snapshot import TransactionViewState, format_age
 from ..admin.step_result import parse_step_result
 from ..engine.engine import now_ms
 from ..errors import one_line
+from ..passwords import SecretMasker
 from .access.csrf import get_csrf_token
 from .access.pages import create_template_environment, get_raw_path, get_root_path, parent_page
 from .access.routes import mount, require_principal

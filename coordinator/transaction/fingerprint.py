@@ -24,12 +24,10 @@ from typing import Any, get_type_hints
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
-import msgspec
-
 from ..errors import AlreadyDecided, ConfigurationError, IdempotencyKeyConflict, did_you_mean
 from ..model import id_time_ms
 from .canonical import Canonicalizer, RecordLayout, get_record_layout
-from .fingerprint_codec import KEY_PLACEHOLDER, CallFingerprint
+from .fingerprint_codec import KEY_PLACEHOLDER, CallFingerprint, from_json, to_digest, to_json
 
 MAX_TEXT_LENGTH = 40
 MAX_ARGUMENT_LENGTH = 120
@@ -40,11 +38,13 @@ MAX_KEY_LENGTH = 1024
 _INJECTION_MARKERS = frozenset({"Cookie", "Depends", "Dependency", "Header", "Provide", "Security"})
 """The classes with which frameworks mark parameters that do not come from the request body."""
 _NON_ALPHANUMERIC = re.compile(r"[\W_]+")
-_SECRET = re.compile(
+_DIGESTED_NAME = re.compile(
     r"passw|passphrase|pwd|secret|token|credential|authori[sz]ation|cookie|card|cvv|cvc|iban"
     r"|(api|access|private)[-_]?key|(^|[-_])(auth|otp|pin)$",
     re.IGNORECASE,
 )
+"""Part of the stored format, which all releases must compute alike. The codec masks the rest."""
+_is_digested = functools.lru_cache(4096)(_DIGESTED_NAME.search)
 _PASSWORD_IN_URL = re.compile(r"(://[^/?#@:\s]*:)[^/?#@\s]+@")
 _SEND_TIME_TOLERANCE_SECONDS = 60
 """A timestamp at most this much older than the call is treated as the call's send time."""
@@ -70,7 +70,6 @@ _STRINGIFIED_TYPES = (
     Fraction,
     complex,
 )
-_encode = msgspec.json.Encoder(order="deterministic", decimal_format="number").encode
 _last_keys: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 """The key under which each unsaved SQLAlchemy object was last passed, by its state."""
 
@@ -119,7 +118,7 @@ class CallFingerprinter:
                     arguments[name] = text
                 if text and (models := list(_explicit_nulls(value))):
                     paths = sorted(path for model in models for path in model)
-                    nulls[name] = blake2b(_encode(paths), digest_size=6).hexdigest()
+                    nulls[name] = blake2b(to_json(paths), digest_size=6).hexdigest()
         states = {name: _find_unsaved(found) for name, found in mapped.items() if found}
         for name, own in states.items():
             # An earlier call under this key may have changed the objects that it was given.
@@ -147,17 +146,11 @@ class CallFingerprinter:
                 transaction_id=transaction,
             ) from decided
         times = id_time_ms(transaction) / 1000, time_now()
-        previous_arguments, current_arguments = previous.arguments, current.arguments
-        differing = [
-            name
-            for name in self._differing_parameters(previous_arguments, current_arguments)
-            if not (name in previous_arguments and name in current_arguments)
-            or not _equal_except_send_time(
-                _parse_argument(previous_arguments[name]),
-                _parse_argument(current_arguments[name]),
-                times,
-            )
-        ]
+
+        def equal(old: str, new: str | None) -> bool:
+            return new is not None and _equal_values(from_json(old), from_json(new), times)
+
+        differing = self._differing_parameters(previous.arguments, current.arguments, equal)
         differing += [
             name
             for name, digest in current.nulls.items()
@@ -167,9 +160,7 @@ class CallFingerprinter:
             name
             for name, text in current.unsaved.items()
             if text and previous.unsaved.get(name) and name not in differing
-            if not _equal_except_send_time(
-                _parse_argument(previous.unsaved[name]), _parse_argument(text), times
-            )
+            if not equal(previous.unsaved[name], text)
         ]
         if differing:
             differ = f"{', '.join(differing)} {'differs' if len(differing) == 1 else 'differ'}"
@@ -184,7 +175,9 @@ class CallFingerprinter:
                 transaction_id=transaction,
             ) from decided
 
-    def _differing_parameters(self, previous: dict[str, str], current: dict[str, str]) -> list[str]:
+    def _differing_parameters(
+        self, previous: dict[str, str], current: dict[str, str], equal: Callable[..., bool]
+    ) -> list[str]:
         """Return the parameters in which two calls differ, allowing for a changed signature.
 
         A renamed parameter matches if its value is the same. A new parameter without a default is
@@ -196,15 +189,15 @@ class CallFingerprinter:
             name
             for name, text in previous.items()
             if name not in current
-            and self._compared_parameters.get(name, text) != text  # not the current default
+            and not equal(text, self._compared_parameters.get(name, text))  # the current default
         ]
         new = []
         for name, text in current.items():
             if name in previous:
-                if text and previous[name] != text:
+                if text and not equal(previous[name], text):
                     differing.append(name)
-            elif text in removed:
-                removed.remove(text)
+            elif renamed := [other for other in removed if equal(other, text)]:
+                removed.remove(renamed[0])
             elif text:
                 new.append(name)
         return differing + [
@@ -289,9 +282,9 @@ def _format_argument(
         plain = _ArgumentCanonicalizer(convert_mapped).canonicalize(value)
         if plain is None and value is not None:
             return ""
-        if _is_secret(name):
-            plain = _mask(plain)
-        text = _encode(plain).decode()
+        if _is_digested(name):
+            plain = to_digest(plain)
+        text = to_json(plain).decode()
     except Exception:  # conversion runs user code, which may raise anything
         return ""
     return _truncate(text, MAX_ARGUMENT_LENGTH)
@@ -316,30 +309,17 @@ def _explicit_nulls(value: Any, path: str = "") -> Iterator[list[str]]:
         yield from _explicit_nulls(part, f"{path}.{key!a}")
 
 
-@functools.lru_cache(4096)
-def _is_secret(name: str) -> bool:
-    return _SECRET.search(name) is not None
-
-
-def _parse_argument(text: str) -> Any:
-    """Decode an argument's JSON text, or return the text itself if it was truncated."""
-    try:
-        return msgspec.json.decode(text)
-    except msgspec.MsgspecError:
-        return text
-
-
-def _equal_except_send_time(previous: Any, current: Any, times: tuple[float, float]) -> bool:
-    """Return True if two arguments are equal apart from the send times of their calls."""
+def _equal_values(previous: Any, current: Any, times: tuple[float, float]) -> bool:
+    """Return True if two arguments are equal apart from masking and their calls' send times."""
     if isinstance(previous, dict) and isinstance(current, dict):
         return previous.keys() == current.keys() and all(
-            _equal_except_send_time(previous[name], current[name], times) for name in current
+            _equal_values(previous[name], current[name], times) for name in current
         )
     if isinstance(previous, list) and isinstance(current, list):
         return len(previous) == len(current) and all(
-            _equal_except_send_time(*pair, times) for pair in zip(previous, current, strict=True)
+            _equal_values(*pair, times) for pair in zip(previous, current, strict=True)
         )
-    return previous == current or (
+    return previous in (current, to_digest(current), to_digest(current, 6)) or (
         _is_send_time(previous, times[0]) and _is_send_time(current, times[1])
     )
 
@@ -364,11 +344,6 @@ def _truncate(text: str, max_length: int) -> str:
     if len(text) <= max_length:
         return text
     return f"{text[: max_length // 2]}…{blake2b(text.encode(), digest_size=6).hexdigest()}"
-
-
-def _mask(plain: object) -> str:
-    """Return a digest that distinguishes most secrets, but is too short to reveal them."""
-    return f"…{blake2b(_encode(plain), digest_size=2).hexdigest()}"
 
 
 def _is_mapped_by_sqlalchemy(cls: type) -> bool:
@@ -450,13 +425,13 @@ class _ArgumentCanonicalizer(Canonicalizer):
 
     def filter_named(self, entries: dict[str, Any]) -> dict[str, Any]:
         return {
-            name: _mask(item) if _is_secret(name) else item
+            name: to_digest(item) if _is_digested(name) else item
             for name, item in entries.items()
             if item is not None and name not in _DELIVERY_FIELDS
         }
 
     def sort_items(self, parts: Iterable[Any]) -> list[Any]:
-        return sorted(parts, key=_encode)
+        return sorted(parts, key=to_json)
 
     def convert_scalar(self, value: object) -> object:
         if type(value) is not str and isinstance(value, Enum):

@@ -8,13 +8,24 @@ function's name, which those releases check.
 from __future__ import annotations
 
 import functools
+import re
 import zlib
+from hashlib import blake2b
+from typing import Any
 
 import msgspec
+
+from ..passwords import is_secret, iter_items, mask_in_text
 
 MAX_FINGERPRINT_BYTES = 0xFFFF
 KEY_PLACEHOLDER = "key"
 """Stored instead of an argument's text if the key was derived from that argument."""
+to_json = msgspec.json.Encoder(order="deterministic", decimal_format="number").encode
+_MASKED = b"\xc1"
+"""Invalid MessagePack. It makes 0.3.0 skip a fingerprint with digests that it cannot compare."""
+_DIGEST = re.compile("…[0-9a-f]{4,12}")
+_may_have_secret = re.compile(r"[:=\[]|Bearer |Basic |syncpoint_").search
+_NAME_IN_JSON = re.compile(r'"([^"]+)"[:,](?!"…)')
 _WHITESPACE = b" \t\n\r"
 _ENCODED_BYTES = [
     bytes(_WHITESPACE[byte >> shift & 3] for shift in (6, 4, 2, 0)) for byte in range(256)
@@ -41,12 +52,49 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
     def __str__(self) -> str:
         visible = (
             (name, text)
-            for name, text in (self.arguments | self.unsaved).items()
+            for name, text in _mask_texts(self.arguments | self.unsaved).items()
             if text not in ("", KEY_PLACEHOLDER)
         )
         formatted = (f"{name}={text}" for name, text in visible)
         name = self.function.removesuffix("()").rpartition("<locals>.")[2]
         return f"{name}({', '.join(formatted)})"
+
+
+def from_json(text: str) -> Any:
+    """Decode an argument's JSON text, or return the text itself if it was truncated."""
+    try:
+        return msgspec.json.decode(text)
+    except msgspec.MsgspecError:
+        return text
+
+
+def to_digest(plain: object, size: int = 2) -> str:
+    """Return a digest that distinguishes most secrets, but is too short to reveal them."""
+    return f"…{blake2b(to_json(plain), digest_size=size).hexdigest()}"
+
+
+def _mask_texts(texts: dict[str, str]) -> dict[str, str]:
+    """Return the texts of arguments with a digest in place of each secret."""
+    masked = dict(texts)
+    for name, text in texts.items():
+        if text in ("", KEY_PLACEHOLDER) or not (_may_have_secret(text) or is_secret(name)):
+            continue
+        plain = from_json(text)
+        names = [name, *_NAME_IN_JSON.findall(text)] if plain is text else [name]  # if truncated
+        is_named = any(is_secret(each, plain) for each in names)
+        if (shown := _mask(plain, is_named, 6 if plain is text else 2)) != plain:
+            masked[name] = to_json(shown).decode()
+    return masked
+
+
+def _mask(plain: Any, is_named: bool, size: int = 2) -> Any:
+    text = _DIGEST.sub("…", plain) if isinstance(plain, str) else ""
+    if (is_named and text != "…") or mask_in_text(text, "…") != text:
+        return to_digest(plain, size)
+    if not isinstance(plain, dict | list):
+        return plain
+    items = {key: _mask(item, named) for key, item, named in iter_items(plain)}
+    return items if isinstance(plain, dict) else list(items.values())
 
 
 @functools.lru_cache(1024)
@@ -59,7 +107,9 @@ def function_marker(function: str) -> bytes:
 def encode_fingerprint(fingerprint: CallFingerprint) -> bytes:
     """Return the suffix to append to an attachment, or nothing if it would be too long."""
     comparable = {name: text for name, text in fingerprint.arguments.items() if text}
-    data = msgspec.msgpack.encode(msgspec.structs.replace(fingerprint, arguments=comparable))
+    arguments, unsaved = _mask_texts(comparable), _mask_texts(fingerprint.unsaved)
+    stored = CallFingerprint(fingerprint.function, arguments, fingerprint.nulls, unsaved)
+    data = (b"" if arguments == comparable else _MASKED) + msgspec.msgpack.encode(stored)
     if len(data) > MAX_FINGERPRINT_BYTES:
         return b""
     return (
@@ -76,9 +126,9 @@ def split_attachment(data: bytes) -> tuple[bytes, CallFingerprint | None]:
     if size is None:
         return data, None
     start = end - 4 * int.from_bytes(size, "big")
-    payload = _decode_whitespace(data[start:end]) if start >= 0 else None
+    payload = ((start >= 0 and _decode_whitespace(data[start:end])) or b"").removeprefix(_MASKED)
     try:
-        return data[:start], msgspec.msgpack.decode(payload or b"", type=CallFingerprint)
+        return data[:start], msgspec.msgpack.decode(payload, type=CallFingerprint)
     except msgspec.MsgspecError:
         return data, None
 

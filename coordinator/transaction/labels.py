@@ -19,19 +19,14 @@ from uuid import UUID
 
 from ..description import shorten_message
 from ..errors import ConfigurationError
-from ..passwords import MASK, redacted_repr
+from ..passwords import MASK, is_secret, redacted_repr
 from ..runtime import frames
 
 MAX_NAME_CHARACTERS = 100
 MAX_SERVICE_CHARACTERS = 64
 MAX_LABELS = 10
 MAX_VALUE_CHARACTERS = 200
-_LABEL_NAME = re.compile(r"[^\W\d][\w.-]{0,63}")
-_SECRET_LABEL = re.compile(
-    r"passw|passphrase|pwd|secret|credential|(token|cookie|authorization)$"
-    r"|(api|access|private|scram_\w+)[-_.]?key",
-    re.IGNORECASE,
-)
+_match_label_name = lru_cache(1024)(re.compile(r"[^\W\d][\w.-]{0,63}").fullmatch)
 _VALUE_TYPES = str, int, float, UUID, Decimal
 _EXACT_VALUE_TYPES = frozenset(_VALUE_TYPES)
 
@@ -58,26 +53,18 @@ def check_labels(labels: object, existing: Mapping[str, str] | None = None) -> d
         )
     checked = dict(existing or ())
     for name, value in labels.items():
-        is_valid, is_secret = _classify_label(name) if isinstance(name, str) else (False, False)
-        if not is_valid:
+        if not (isinstance(name, str) and _match_label_name(name)):
             raise ConfigurationError(
                 f"a label is named {name!r:.80}: use up to 64 letters, digits and any of _ . -, "
                 "beginning with a letter"
             )
         if value is not None:
-            checked[str(name)] = MASK if is_secret else _format_value(name, value)
+            checked[str(name)] = MASK if is_secret(name, value) else _format_value(name, value)
         if len(checked) > MAX_LABELS:
             raise ConfigurationError(
                 f"label {name!r} is one too many: a transaction has up to {MAX_LABELS} labels"
             )
     return checked
-
-
-@lru_cache(maxsize=1024)
-def _classify_label(name: str) -> tuple[bool, bool]:
-    """Return whether a label's name is valid, and whether it suggests a secret."""
-    is_valid = _LABEL_NAME.fullmatch(name) is not None
-    return is_valid, is_valid and _SECRET_LABEL.search(name) is not None
 
 
 def _format_value(name: str, value: object) -> str:
@@ -90,13 +77,8 @@ def _format_value(name: str, value: object) -> str:
             raise ConfigurationError(
                 f"label {name!r} is a {type(value).__name__}: give text, a number, a UUID or a date"
             )
-    text = str(value)
-    # Without these characters, text has no password to mask and no whitespace to collapse.
-    is_plain = text.isprintable() and not (" " in text or ":" in text or "=" in text)
-    if is_plain and len(text) <= MAX_VALUE_CHARACTERS:
-        return text
     # Values come from data, so a long one is cut instead of failing the transaction.
-    return shorten_message(text, MAX_VALUE_CHARACTERS)
+    return shorten_message(str(value), MAX_VALUE_CHARACTERS)
 
 
 def check_labels_option(labels: Any) -> Mapping[str, str] | Callable[..., Labels] | None:

@@ -22,6 +22,7 @@ from ..errors import ConfigurationError, TransactionAborted, TransactionError
 from ..events import CommitRequested, Enlisted
 from ..log.base import CompletionMark, Log, Proposal
 from ..model import Branch, BranchId, Decision, Phase, SagaStart, TransactionId, Vote, VoteKind, Xid
+from ..passwords import mask_passwords
 from ..protocol import TransactionStateMachine
 from ..runtime.timers import get_deadline_timer
 from ..sanitize import get_error_message
@@ -176,7 +177,7 @@ class CalleeTransaction(GlobalTransaction):
                 raise
             cause = error or self._abort_cause
             if cause is not None:
-                message = get_error_message(cause)
+                message = mask_passwords(get_error_message(cause))
                 await self._roll_back(message, cause)
                 retryable = bool(getattr(cause, "retryable", False))
                 return CalleeVotes(refusal=message or type(cause).__name__, retryable=retryable)
@@ -199,7 +200,7 @@ class CalleeTransaction(GlobalTransaction):
         if not self._context.proposed.done():
             await asyncio.wait({self.look_for_waits()})
             self.abandon(self._deadline_message)
-            reason = self.why_late if self.expired else core.reason
+            reason = mask_passwords(self.why_late if self.expired else core.reason)
             return CalleeVotes(refusal=reason or self.why_late, retryable=core.retryable)
         named = self._context.proposed.result().branches
         driver.abandon()

@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote, urlencode
 
 from ..errors import ConfigurationError
 from ..extras import install_command
-from ..passwords import SECRET_OPTIONS, is_secret_name
+from ..passwords import SECRET_OPTIONS, names_password
 
 SCHEMES = ("postgresql", "postgres")
 
@@ -203,7 +203,7 @@ def _parse_query(query: str, known: Collection[str], has_driver: bool) -> dict[s
         key, separator, value = item[0].partition("=")
         key = unquote(key).strip()
         if not separator or not _is_option(key, known):
-            if "@" in query[item.start() :] and not is_secret_name(key):
+            if "@" in query[item.start() :] and not names_password(key):
                 raise _AddressError(_UNESCAPED)
             hint = "write each option as name=value, and & in a password as %26"
             raise _unknown_option(key if separator else "", query[: item.start()], known, hint)
@@ -246,7 +246,7 @@ def _is_option(key: str, known: Collection[str]) -> bool:
 
 def _unknown_option(key: str, preceding: str, known: Collection[str], hint: str) -> _AddressError:
     """Return the error for an unknown option, which is named unless it may continue a password."""
-    if is_secret_name(preceding) or not key.isidentifier():
+    if names_password(preceding) or not key.isidentifier():
         return _AddressError(f"has an unknown or malformed option: {hint}")
     matches = get_close_matches(key.lower(), sorted(known), 1)
     fix = f"write {matches[0]!r} or remove it" if matches else "use only the options of libpq"

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from urllib.parse import quote
 
 from ..errors import ConfigurationError
-from ..passwords import is_secret_name
+from ..passwords import names_password
 
 # A default may contain two more levels of references.
 _DEFAULT = r"(?:[^{}]|\{(?:[^{}]|\{[^{}]*+\})*+\})*+"
@@ -93,7 +93,7 @@ def _may_be_in_password(before: str, after: str) -> bool:
     """Return whether the text between `before` and `after` may be part of a malformed password."""
     if "@" in after and ":" in re.sub(r"^\s*[\w+]+://", "", before):
         return True
-    return "=" in before and is_secret_name(before) and re.search(r"[\s&]\w+=\Z", before) is None
+    return "=" in before and names_password(before) and re.search(r"[\s&]\w+=\Z", before) is None
 
 
 def _escape(password: str) -> str:

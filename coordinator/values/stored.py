@@ -13,9 +13,12 @@ the remaining keys for a class with fields.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import msgspec
+
+from ..passwords import VALUE_MASK, SecretMasker
 
 COMPATIBLE = b" "
 EXACT = b"v2:"
@@ -34,8 +37,6 @@ ALIASES = "$aliases"
 """The names that an event's fields have for a receiver without the sender's class."""
 IMPORT = "$import"
 """The type tag of a module, class or function in a pydantic `ImportString` field."""
-
-MASK = "**********"
 
 _NON_FINITE = [{TYPE: "float", VALUE: text} for text in ("nan", "inf", "-inf")]
 
@@ -62,9 +63,17 @@ def to_plain(data: bytes, *, reveal_secrets: bool = False) -> Any:
 
 def to_text(data: bytes) -> str:
     """Format a stored value as JSON for a message, with secrets masked."""
-    if is_exact(data):
-        data = msgspec.json.encode(to_plain(data))
+    with suppress(ValueError):
+        data = msgspec.json.encode(SecretMasker().mask_value(to_plain(data)))
     return data.decode(errors="replace")
+
+
+def learn_secrets(masker: SecretMasker, data: bytes) -> None:
+    """Let `masker` remember the secrets of a stored value, by their type and by their name."""
+    with suppress(ValueError):
+        masker.learn(plain := to_plain(data))
+        if SECRET.encode() in data:
+            masker.learn_masked(to_plain(data, reveal_secrets=True), plain)
 
 
 def secrets_and_extras(data: bytes) -> dict[str, Any]:
@@ -110,7 +119,7 @@ def _strip(node: Any, reveal: bool) -> Any:
     if not isinstance(node, dict):
         return node
     if SECRET in node:
-        return _strip(node[SECRET], reveal) if reveal else MASK
+        return _strip(node[SECRET], reveal) if reveal else VALUE_MASK
     if VALUE in node:
         return _strip(node[VALUE], reveal)
     if PAIRS in node:

@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
-from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
+from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, one_line
 from syncpoint.coordinator.model import (
     Branch,
     BranchId,
@@ -274,7 +274,7 @@ class CallHandler:
                 call = participant.commit if is_commit else participant.rollback
                 endings[branch.id] = await call(branch)
             except Exception as error:
-                errors.append(f"{branch.participant}: {error}")
+                errors.append(f"{branch.participant}: {one_line(error)}")
 
         await asyncio.gather(
             *(end(item, is_commit=True) for item in commit),

@@ -220,7 +220,7 @@ class SQLAlchemyIntegration:
         except TransactionError:
             raise
         except Exception as error:  # the engine's creator and listeners may raise anything
-            cause = mask_passwords(one_line(error), filter(None, [engine.url.password]))
+            cause = mask_passwords(one_line(str(error)), filter(None, [engine.url.password]))
             if isinstance(error, exc.TimeoutError):
                 reason = f"no connection to {self._name} came free in its engine's pool: {cause}"
             else:

@@ -12,10 +12,10 @@ from typing import Any
 
 import msgspec
 
+from syncpoint.coordinator.passwords import mask_by_schema
 from syncpoint.coordinator.values.stored import SECRET, to_plain
 
 from ..serialization.exceptions import format_declared_error
-from ..serialization.masking import mask_by_schema
 from .failing import FailingOperation
 from .mark_outcomes import explain_unapplied_mark
 from .model import (

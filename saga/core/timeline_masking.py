@@ -8,11 +8,11 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
-from syncpoint.coordinator.values.stored import to_plain
+from syncpoint.coordinator.passwords import SecretMasker
+from syncpoint.coordinator.values.stored import learn_secrets, to_plain
 
-from ..serialization.secrets import SecretMasker
 from .model import EventSent, JournalEntry
-from .timeline import Timeline, Work
+from .timeline import Timeline
 
 
 def mask_timeline(
@@ -27,7 +27,7 @@ def mask_timeline(
     """
     with suppress(ValueError):
         timeline.arguments = to_plain(arguments)
-    masker = _learn_secrets(timeline, entries, arguments)
+    masker = _create_masker(timeline, entries, arguments)
     value, message = masker.mask_value, masker.mask_message
     timeline.arguments, timeline.result = value(timeline.arguments), value(timeline.result)
     timeline.progress, timeline.traceback = value(timeline.progress), message(timeline.traceback)
@@ -35,9 +35,9 @@ def mask_timeline(
     for step in timeline.steps:
         step.arguments, step.result = value(step.arguments), value(step.result)
         step.error = message(step.error)
-        _mask_failures(step, masker)
-        if step.compensation is not None:
-            _mask_failures(step.compensation, masker)
+        for work in filter(None, (step, step.compensation)):
+            work.traceback = message(work.traceback)
+            work.failures = [replace(item, error=message(item.error)) for item in work.failures]
     for event in timeline.events:
         event.value, event.error = value(event.value), message(event.error)
     if timeline.failing_operations:
@@ -48,16 +48,16 @@ def mask_timeline(
     return timeline
 
 
-def _learn_secrets(
+def _create_masker(
     timeline: Timeline, entries: Sequence[JournalEntry], arguments: bytes
 ) -> SecretMasker:
     masker = SecretMasker()
-    masker.learn_stored(arguments)
+    learn_secrets(masker, arguments)
     events = {(line.name, line.key): line for line in timeline.events}
     for entry in entries:
         for event in entry.events:
             for data in _iter_payloads(event):
-                masker.learn_stored(data)
+                learn_secrets(masker, data)
             if isinstance(event, EventSent) and event.id in events:
                 with suppress(ValueError):  # its schema may have masked parts of it
                     masker.learn_masked(to_plain(event.value), events[event.id].value)
@@ -77,8 +77,3 @@ def _iter_payloads(record: msgspec.Struct) -> Iterator[bytes]:
             yield field
         elif isinstance(field, msgspec.Struct):
             yield from _iter_payloads(field)
-
-
-def _mask_failures(work: Work, masker: SecretMasker) -> None:
-    work.traceback = masker.mask_message(work.traceback)
-    work.failures = [replace(item, error=masker.mask_message(item.error)) for item in work.failures]

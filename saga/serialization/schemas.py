@@ -14,11 +14,10 @@ from typing import Annotated, Any, Literal, Union
 
 import msgspec
 
+from syncpoint.coordinator.passwords import AFTER_VALIDATOR
 from syncpoint.coordinator.values import plain, records
 from syncpoint.coordinator.values.classes import name_class
 from syncpoint.coordinator.values.hints import reachable_classes
-
-from .masking import AFTER_VALIDATOR
 
 MAX_SCHEMA_BYTES = 16 * 1024
 """A larger schema is not recorded."""

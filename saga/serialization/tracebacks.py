@@ -9,12 +9,12 @@ from contextlib import suppress
 from itertools import groupby
 
 from syncpoint.coordinator.errors import StepFailed
+from syncpoint.coordinator.passwords import SecretMasker
 from syncpoint.coordinator.runtime.frames import get_package, is_syncpoint_frame
-from syncpoint.coordinator.values.stored import to_plain
+from syncpoint.coordinator.values.stored import learn_secrets
 
 from ..core.tracebacks import CapturedTraceback
 from .exceptions import safe_str
-from .secrets import SecretMasker
 
 MAX_TRACEBACK_BYTES = 8192
 MAX_EXCEPTIONS = 6
@@ -45,9 +45,7 @@ def capture_traceback(
     with suppress(Exception):  # a diagnostic must not change the outcome of a step
         masker = SecretMasker()
         for value in values:
-            masker.learn_stored(value)
-            with suppress(ValueError):
-                masker.learn(to_plain(value))
+            learn_secrets(masker, value)
         while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
             error = error.exceptions[0]
         lines, site = [], 0

@@ -35,6 +35,7 @@ from syncpoint.coordinator.runtime.backoff import exponential_delay
 from syncpoint.coordinator.runtime.exhaustion import ResourceExhausted, is_resource_exhaustion
 from syncpoint.coordinator.runtime.listeners import add_listener
 from syncpoint.coordinator.runtime.log_setup import (
+    MaskedTraceback,
     describe_error_type,
     format_traceback_locations,
     retry_level,
@@ -83,7 +84,7 @@ from ..core.protocol import SagaPhase, SagaStateMachine
 from ..definition.saga import SagaFunction
 from ..journal import codec
 from ..journal.store import read_entries
-from ..log_records import MaskedTraceback, log_saga
+from ..log_records import log_saga
 from ..replay.context_variables import SagaContext
 from ..serialization.exceptions import to_step_failure
 from ..serialization.values import RecordedByNewerCode

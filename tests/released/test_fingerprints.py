@@ -45,3 +45,53 @@ def test_fingerprints_with_unsaved_objects_match_in_both_directions(third, prese
     assert call(present, "old 5 ann", "old 5 bob", "new 7 ann") == ["5", "conflict", "7"]
     assert call(third, "new 7 ann", "new 7 bob", "new 8 ann") == ["7", "conflict", "7"]
     assert call(present, "old 6 ann", "new 8 ann") == ["5", "conflict"]
+
+
+SECRET_PROGRAM = """
+import sys
+from contextlib import suppress
+from syncpoint import AlreadyDecided, Coordinator, IdempotencyKeyConflict
+
+coordinator = Coordinator("sqlite:///log.db", cluster="shop")
+
+@coordinator.transactional(idempotency_key=lambda key, *_, **__: key, record_result=True)
+def pay(key: str, amount: int, ssn: str = "", **options: object) -> int:
+    return amount
+
+@coordinator.transactional(idempotency_key=lambda key, *_, **__: f"{key}!")
+def notify(key: str, amount: int, ssn: str = "", **options: object) -> None:
+    pass
+
+with coordinator.blocking:
+    for call in sys.argv[1:]:
+        key, amount, name, secret = call.split()
+        extra = {"long": {"jwt": secret, "z": list(range(99))}, "url": {"url": f"/?jwt={secret}"}}
+        arguments = extra.get(name, {name: secret})
+        try:
+            with suppress(AlreadyDecided):
+                notify(key, int(amount), **arguments)
+            print(pay(key, int(amount), **arguments))
+        except IdempotencyKeyConflict as conflict:
+            print("leak" if "canary" in str(conflict) else "conflict")
+"""
+
+
+def test_fingerprints_with_secrets_match_in_both_directions(third, present, tmp_path):
+    def call(version, *groups):
+        calls = [group.format(name) for group in groups for name in ("ssn", "jwt", "long", "url")]
+        return run(version, "-c", SECRET_PROGRAM, *calls, cwd=tmp_path).split()
+
+    old, new = "old-{0} 5 {0} canary", "new-{0} 7 {0} canary"
+    changed = [text for call in (old, new) for text in (f"{call}2", call.replace(" {0}", "0 {0}"))]
+    assert call(third, old) == ["5"] * 4
+    assert call(present, old, new, new, *changed) == ["5"] * 4 + ["7"] * 8 + ["conflict"] * 16
+    assert call(third, new) == ["7"] * 4
+
+
+def test_old_release_still_compares_calls_whose_secrets_it_masks(third, present, tmp_path):
+    def call(version, *calls):
+        return run(version, "-c", SECRET_PROGRAM, *calls, cwd=tmp_path).split()
+
+    assert call(present, "a 5 password canary") == ["5"]
+    calls = "a 5 password canary", "a 6 password canary", "a 5 password other"
+    assert call(third, *calls) == ["5", "conflict", "conflict"]

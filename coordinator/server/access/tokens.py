@@ -18,10 +18,10 @@ from pathlib import Path
 import msgspec
 
 from ...errors import ConfigurationError
+from ...passwords import TOKEN_PATTERN
 from ...runtime.files import exclusive_file_lock, replace_file
 from .principal import Role
 
-TOKEN_PATTERN = re.compile(r"syncpoint_([0-9a-f]{12})_([0-9a-f]{64})")
 NAME_PATTERN = re.compile(r"[\w.@+-]{1,64}")
 DAY_MS = 86_400_000
 
@@ -135,11 +135,6 @@ def find_token(text: str, tokens: Mapping[str, AccessToken]) -> AccessToken | No
     expected = hash_secret("") if token is None else token.digest
     matches = hmac.compare_digest(hash_secret(parts[2]).encode(), expected.encode())
     return token if matches and token is not None and not token.expired else None
-
-
-def mask_tokens(text: str) -> str:
-    """Replace the secret of each token in a text, and keep its id."""
-    return TOKEN_PATTERN.sub(r"syncpoint_\1_***", text)
 
 
 def hash_secret(secret: str) -> str:

@@ -15,7 +15,7 @@ import psycopg
 from psycopg import AsyncConnection, BaseConnection, Connection, IsolationLevel
 from psycopg.pq import TransactionStatus
 
-from syncpoint.coordinator.errors import ConfigurationError, one_line
+from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.passwords import redacted_repr
 from syncpoint.coordinator.runtime.posix import require_posix
 from syncpoint.coordinator.runtime.threads import run_in_thread
@@ -109,7 +109,7 @@ class UrlConnectionFactory:
         except Exception as error:
             if isinstance(error, psycopg.Error) and is_transient(error):
                 raise
-            message = self.dsn.redact(one_line(error)).removesuffix(".")
+            message = self.dsn.redact(str(error)).removesuffix(".")
             raise ConfigurationError(
                 f"participant {self._name!r}: its configure raised {type(error).__name__}: "
                 f"{message}. Fix: correct that function. It runs on every new connection, "
@@ -161,7 +161,7 @@ class DriverEngineConnectionFactory(UrlConnectionFactory):
         except ConfigurationError:
             raise
         except Exception as error:  # the engine's creator and listeners may raise anything
-            cause = f"{type(error).__name__}: {self.dsn.redact(one_line(error))}"
+            cause = f"{type(error).__name__}: {self.dsn.redact(str(error))}"
             raise DatabaseUnavailable(f"the engine failed to connect: {cause}") from error
         self.dsn = PostgresDSN.from_parameters(self._name, parameters)
 
@@ -211,7 +211,7 @@ class EngineConnectionFactory:
         return raw
 
     def _describe_error(self, error: Exception) -> str:
-        text = self.dsn.redact(one_line(error))
+        text = self.dsn.redact(str(error))
         return f"the engine failed to connect: {type(error).__name__}: {text}"
 
     async def _connect_async(self) -> BaseConnection[Any]:

@@ -14,7 +14,12 @@ from syncpoint import Coordinator, LockLost, TransactionAborted, TransactionErro
 from syncpoint.coordinator.locks import acquire
 from syncpoint.http import Services
 from syncpoint.participants.http import participant
-from syncpoint.participants.http.messages import SECOND_PHASE_PATH
+from syncpoint.participants.http.messages import (
+    SECOND_PHASE_PATH,
+    VOTES_HEADER,
+    MessageSigner,
+    VotesMessage,
+)
 from tests.support.held_clock import clock_held
 from tests.support.participants.http.services import (
     SECRET,
@@ -74,6 +79,18 @@ async def test_called_service_failure_aborts_transaction(shop: Shop) -> None:
             response = await shop.call(-1000)
             assert response.status_code == 500
     assert await shop.settled() == (100, 100)
+
+
+async def test_vote_of_called_service_has_no_secret(shop: Shop) -> None:
+    async def fail() -> None:
+        raise RuntimeError("401 with Bearer c4naryc4nary")
+
+    shop.payments.before = fail
+    with pytest.raises(TransactionAborted, match="401 with Bearer"):
+        async with shop.coordinator.transaction():
+            response = await shop.call()
+    votes = MessageSigner(SECRET).verify(response.headers[VOTES_HEADER], VotesMessage)
+    assert votes.refusal.endswith("401 with Bearer ***")
 
 
 async def test_error_response_after_work_aborts_transaction(shop: Shop) -> None:

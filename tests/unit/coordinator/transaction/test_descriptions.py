@@ -387,7 +387,7 @@ def test_label_values_are_bounded_text_without_secrets():
 def test_labels_that_name_credentials_are_masked():
     secret = ["api_key", "apiKey", "access_token", "token", "Authorization", "cookie", "passphrase"]
     assert set(check_labels(dict.fromkeys(secret, "x")).values()) == {"***"}
-    public = dict.fromkeys(["key", "token_id", "tokens", "author", "card"], "x")
+    public = dict.fromkeys(["key", "token_type", "author", "card"], "x")
     assert check_labels(public) == public
 
 

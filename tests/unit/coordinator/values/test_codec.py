@@ -384,7 +384,7 @@ def test_display_needs_no_classes_and_masks_secrets():
         [LOGIN, Patch(credit=1), Tags(["a"]), AMBIGUOUS]
     )
     assert stored.to_plain(data) == [
-        dict.fromkeys(["password", "key", "born"], stored.MASK),
+        dict.fromkeys(["password", "key", "born"], "**********"),
         {"credit": 1.0, "email": None},
         ["a"],
         "2026-10-25T01:30:00Z",

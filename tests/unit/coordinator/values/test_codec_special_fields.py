@@ -16,10 +16,10 @@ import pytest
 from pydantic import BaseModel, BeforeValidator, ImportString, SecretStr, WrapValidator
 
 from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, TransactionError
-from syncpoint.coordinator.values.stored import MASK, differs_beyond_digest
+from syncpoint.coordinator.passwords import VALUE_MASK, mask_by_schema
+from syncpoint.coordinator.values.stored import differs_beyond_digest
 from syncpoint.saga.serialization import schemas
 from syncpoint.saga.serialization.event_values import EventType, encode_event, explain_invalid_event
-from syncpoint.saga.serialization.masking import mask_by_schema
 from syncpoint.saga.serialization.values import (
     ArgumentsCodec,
     RecordedByNewerCode,
@@ -143,7 +143,7 @@ class Logins(BaseModel):
 def test_secret_behind_a_validator_is_masked():
     names = ("before", "wrapped", "plain")
     sent = {"logins": [{"user": "ann", **dict.fromkeys(names, "hunter2")}]}
-    masked = {"logins": [{"user": "ann", **dict.fromkeys(names, MASK)}]}
+    masked = {"logins": [{"user": "ann", **dict.fromkeys(names, VALUE_MASK)}]}
     assert mask_by_schema(sent, schemas.encode_schema(Logins)) == masked
     assert (
         schemas.explain_schema_violation(schemas.encode_schema(Logins), b'{"logins": "anything"}')

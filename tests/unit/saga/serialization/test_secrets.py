@@ -7,8 +7,9 @@ from urllib.parse import quote
 
 import pytest
 
-from syncpoint.coordinator.values.stored import MASK
-from syncpoint.saga.serialization.secrets import SecretMasker
+from syncpoint.coordinator.passwords import VALUE_MASK as MASK
+from syncpoint.coordinator.passwords import SecretMasker
+from syncpoint.coordinator.values.stored import learn_secrets
 
 
 def masker_for(*values):
@@ -74,7 +75,7 @@ def test_repeated_secret_is_masked_in_its_usual_spellings(spell):
 
 def test_secret_is_learned_from_urls_numbers_and_types():
     masker = masker_for({"url": "amqp://ann:p%40ssw0rd@mq", "card_number": 4242424242424242})
-    masker.learn_stored(b' {"blob": {"$secret": "b3Blbi1zZXNhbWU="}}')
+    learn_secrets(masker, b' {"blob": {"$secret": "b3Blbi1zZXNhbWU="}}')
     masked = masker.mask_message("p@ssw0rd, 4242424242424242 or open-sesame")
     assert masked == f"{MASK}, {MASK} or {MASK}"
 

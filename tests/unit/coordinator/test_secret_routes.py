@@ -1,0 +1,168 @@
+"""One canary value is sent along every route by which data is stored, logged or displayed."""
+
+from __future__ import annotations
+
+import logging
+import time
+from uuid import uuid4
+
+import pytest
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from syncpoint import (
+    AlreadyDecided,
+    Coordinator,
+    IdempotencyKeyConflict,
+    SagaCompensated,
+    Sagas,
+    TransactionAborted,
+    TransactionError,
+)
+from syncpoint.coordinator import description, tracing
+from syncpoint.coordinator.admin.decisions import parse_reason
+from syncpoint.coordinator.cli import main
+from syncpoint.coordinator.errors import one_line
+from syncpoint.coordinator.passwords import SecretMasker, mask_passwords, redacted_repr
+from syncpoint.coordinator.runtime.log_setup import log_event
+from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.transaction.labels import check_labels
+from syncpoint.testing import QUICK, Memory, vote_no
+from tests.support.coordinator.server_app import ServerHarness
+
+CANARY = "c4naryc4nary"
+NAMES = ("password", "jwt", "ssn", "signing_key", "card_number", "cvv", "dsn", "scram_client_key")
+TEXTS = (
+    f"/pay?api_key={CANARY}",
+    f"Bearer {CANARY}",
+    f"Authorization: Token {CANARY}",
+    f"X-Api-Key: {CANARY}",
+    f"Cookie: a=1; id={CANARY}",
+    f"{{'jwt': '{CANARY}'}}",
+    f"amqp://ann:{CANARY}@mq",
+)
+MESSAGE = "401 for " + "\n".join(TEXTS)
+
+
+@pytest.fixture
+def spans():
+    exporter, provider = InMemorySpanExporter(), TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    tracing.install(provider)
+    yield exporter
+    tracing.uninstall()
+
+
+def format_records(caplog):
+    return caplog.text + repr([vars(record) for record in caplog.records])
+
+
+@pytest.mark.parametrize("text", TEXTS)
+def test_secret_in_text_is_masked_on_every_route(text, caplog):
+    error = RuntimeError(text)
+    logger = logging.getLogger("syncpoint.driver")
+    log_event(logger, logging.ERROR, "a", "%s %s", text, error, reason=text, exc_info=error)
+    log_event(logger, logging.ERROR, "a", text)
+    shown = [
+        *(format_records(caplog), repr(TransactionAborted(text)), one_line(error)),
+        *(redacted_repr(text), parse_reason(text), check_labels({"note": text})["note"]),
+        SecretMasker().mask_value(text),
+    ]
+    assert all("***" in item and CANARY not in item for item in shown), shown
+    assert mask_passwords(mask_passwords(text)) == mask_passwords(text)
+
+
+def test_description_of_an_earlier_release_is_masked_when_read(monkeypatch):
+    abort = description.AbortReason("exception", "OSError", MESSAGE)
+    old = description.TransactionDescription(labels={"jwt": CANARY, "token": "7"}, abort=abort)
+    monkeypatch.setattr(description, "shorten_message", str)
+    stored = description.encode_description(old)
+    read = description.decode_description(stored)
+    assert CANARY.encode() in stored and CANARY not in repr(read)
+    assert read.labels == {"jwt": "***", "token": "7"}
+
+
+def test_transaction_secrets_are_not_stored_logged_or_printed(tmp_path, caplog, capsys, spans):
+    caplog.set_level(logging.DEBUG, "syncpoint")
+    log, config, stock = f"sqlite:///{tmp_path}/log.db", tmp_path / "s.toml", Memory("stock")
+    config.write_text(f'cluster = "c"\nlog = "{log}"\n')
+    coordinator = Coordinator(log, cluster="c", participants=[stock])
+    labels = dict.fromkeys(NAMES, CANARY)
+
+    @coordinator.transactional(idempotency_key=lambda key, **_: key, labels=labels)
+    def pay(key, jwt, url, **more):
+        if key == "failing":
+            raise RuntimeError(MESSAGE)
+
+    with coordinator.blocking:
+        pay("paid", jwt=CANARY, url=TEXTS[0], ssn=CANARY, headers=[("X-Auth", CANARY)])
+        with pytest.raises(IdempotencyKeyConflict) as conflict:
+            pay("paid", jwt=f"{CANARY}2", url=TEXTS[0], **{"z": [0] * 99, "cvv2": CANARY})
+        with pytest.raises(AlreadyDecided) as decided, coordinator.blocking.transaction(key="paid"):
+            pass
+        with pytest.raises(RuntimeError):
+            pay("failing", jwt=CANARY, url="")
+    assert main(["list", "--state", "aborted", "--json", "--config", str(config)]) == 0
+    main(["forget", "0" * 32, "--reason", MESSAGE, "--config", str(config)])
+    main(["audit", "list", "--config", str(config)])
+    printed = "".join(capsys.readouterr())
+    stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    assert printed.count("401 for") == 2 and b"401 for" in stored
+    assert decided.value.asked.arguments.keys() == {"key", "jwt", "url", "more"}
+    traced = [span.to_json() for span in spans.get_finished_spans()]
+    shown = printed, stored, format_records(caplog), conflict.value, decided.value.asked, traced
+    assert traced and CANARY not in repr(shown)
+
+
+async def test_failure_secrets_are_not_served_logged_or_traced(tmp_path, caplog, spans):
+    caplog.set_level(logging.DEBUG, "syncpoint")
+    stock = Memory("stock")
+    coordinator = Coordinator(
+        f"memory:{uuid4()}", cluster="c", participants=[stock], settings=QUICK
+    )
+    sagas = Sagas(coordinator, service="shop")
+
+    @sagas.step(harmless=True)
+    async def call(ssn: list[str]) -> None:
+        raise RuntimeError(MESSAGE)
+
+    @sagas.saga
+    async def order(ssn: list[str]) -> None:
+        await call(ssn)
+
+    async with coordinator:
+        with pytest.raises(SagaCompensated):
+            await order.with_id("order-1")([CANARY])
+        with pytest.raises(TransactionError, match="already exists") as conflict:
+            await order.with_id("order-1")([CANARY, CANARY])
+        with vote_no(stock, reason=MESSAGE), pytest.raises(TransactionAborted) as aborted:
+            async with coordinator.transaction(labels={"jwt": CANARY}) as transaction:
+                await stock.put("a", 1)
+    async with coordinator:
+        house = ServerHarness(tmp_path, coordinator, per_second=1e6)
+        house.desk.poller.latest = await house.desk.poller._poll()
+        api, browser = house.visitor(house.token(Role.ADMIN)), await house.browser(Role.ADMIN)
+        pages = [
+            (await client.get(prefix + path)).text
+            for client, prefix in ((api, "/api/v1"), (browser, ""))
+            for path in ("/sagas/order-1", f"/transactions/{transaction.id_in_logs}")
+        ]
+    assert all("401 for" in page for page in pages)
+    traced = [span.to_json() for span in spans.get_finished_spans()]
+    shown = pages, format_records(caplog), conflict.value, aborted.value, traced
+    assert traced and CANARY not in repr(shown)
+
+
+@pytest.mark.parametrize(
+    "unit",
+    ["token==", "token=1.", "passw", "scram_", ":/a:", "/", "password='\\", "Bearer  ", "a-", "?a"],
+)
+def test_masking_takes_linear_time(unit):
+    def measure(size):
+        text, started = f":{unit * (size // len(unit))} @", time.thread_time()
+        SecretMasker().mask_message(text), redacted_repr(text), mask_passwords(text)
+        return time.thread_time() - started
+
+    # timing: compares this thread's CPU time, and quadratic time would give a factor of 64
+    assert any(measure(32_000) < 32 * measure(4_000) for _ in range(5))
