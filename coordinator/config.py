@@ -7,12 +7,15 @@ closest known name. Every command validates the whole file.
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import os
 import re
+import sys
 import tomllib
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from functools import reduce
 from importlib.metadata import EntryPoint, entry_points
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from operator import attrgetter
@@ -23,7 +26,6 @@ import msgspec
 
 from .errors import ConfigurationError, did_you_mean
 from .passwords import MASK, is_secret_address, redacted_repr
-from .runtime.payloads import import_setting
 from .urls.variables import expand_variables, mark_expanded
 
 _Table = TypeVar("_Table", bound=msgspec.Struct)
@@ -656,6 +658,29 @@ def build(read: Config) -> list[Any]:
     """
     with errors_in_file(read.path):
         return [_build_participant(each, read.path.parent) for each in read.participants]
+
+
+def import_setting(setting: str, reference: str, directory: Path) -> Any:
+    """Import the object that `MODULE:ATTRIBUTE` names, with `directory` on the import path.
+
+    Raises:
+        ConfigurationError: The reference is malformed, or the import failed.
+    """
+    module, _, attribute = (part.strip() for part in reference.partition(":"))
+    if not all(name.isidentifier() for name in f"{module}.{attribute}".split(".")):
+        raise ConfigurationError(f'{setting} names an object, as in "shop.encryption:codec"')
+    if str(directory.resolve()) not in sys.path:
+        sys.path.append(str(directory.resolve()))
+    found: Any
+    try:
+        found = reduce(getattr, attribute.split("."), importlib.import_module(module))
+    except Exception as error:
+        raise ConfigurationError(
+            f"{setting}: importing {reference} raised {type(error).__name__}: {error}"
+        ) from error
+    if found is None:
+        raise ConfigurationError(f"{setting}: {reference} is None, so it would have no effect")
+    return found
 
 
 def _build_participant(participant: ParticipantConfig, directory: Path) -> Any:

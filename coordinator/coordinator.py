@@ -30,7 +30,7 @@ from .participant import DependentParticipant, Participant, ParticipantBinding
 from .passwords import redacted_repr
 from .runtime import asyncio_compat, fork, greenlets, process_hooks
 from .runtime.log_setup import log_event
-from .runtime.payloads import PayloadCodec, Payloads, import_setting
+from .runtime.payloads import PayloadCodec, Payloads
 from .runtime.tasks import run_concurrently, stop_tasks
 from .runtime.watchdog import LoopWatchdog
 from .transaction.context import (
@@ -151,7 +151,7 @@ class Coordinator:
             if loaded.service:
                 options["service"] = loaded.service
             if loaded.payload_codec:
-                options["payload_codec"] = import_setting(
+                options["payload_codec"] = config.import_setting(
                     "payload_codec", loaded.payload_codec, loaded.path.parent
                 )
             return cls(loaded.log, cluster=loaded.cluster, **options)

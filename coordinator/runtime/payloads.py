@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-import importlib
 import logging
-import sys
-from functools import reduce
-from pathlib import Path
-from typing import Any, Protocol
+from typing import Protocol
 
 from ..errors import ConfigurationError, PayloadCodecError
 from .log_setup import describe_error_type, format_traceback_locations, log_event
@@ -118,26 +114,3 @@ class Payloads:
             fields = {"method": method, "error": problem}
             log_event(logger, logging.WARNING, "codec-failed", message, method, problem, **fields)
         return None
-
-
-def import_setting(setting: str, reference: str, directory: Path) -> Any:
-    """Import the object that `MODULE:ATTRIBUTE` names, with `directory` on the import path.
-
-    Raises:
-        ConfigurationError: The reference is malformed, or the import failed.
-    """
-    module, _, attribute = (part.strip() for part in reference.partition(":"))
-    if not all(name.isidentifier() for name in f"{module}.{attribute}".split(".")):
-        raise ConfigurationError(f'{setting} names an object, as in "shop.encryption:codec"')
-    if str(directory.resolve()) not in sys.path:
-        sys.path.append(str(directory.resolve()))
-    found: Any
-    try:
-        found = reduce(getattr, attribute.split("."), importlib.import_module(module))
-    except Exception as error:
-        raise ConfigurationError(
-            f"{setting}: importing {reference} raised {type(error).__name__}: {error}"
-        ) from error
-    if found is None:
-        raise ConfigurationError(f"{setting}: {reference} is None, so it would have no effect")
-    return found

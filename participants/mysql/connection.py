@@ -81,15 +81,30 @@ class _CursorProxy:
         return result if count is None else vars(self).setdefault("rowcount", count)
 
     def execute(self, query: str, args: Any = None) -> Any:
-        """Run a statement, as the driver's cursor does."""
+        """Run a statement, as the driver's cursor does.
+
+        Args:
+            query: The statement, with `%s` placeholders.
+            args: The values of the placeholders.
+        """
         return self._call("execute", _to_text(query), query, args)
 
     def executemany(self, query: str, args: Any) -> Any:
-        """Run a statement for each set of arguments, as the driver's cursor does."""
+        """Run a statement for each set of arguments, as the driver's cursor does.
+
+        Args:
+            query: The statement, with `%s` placeholders.
+            args: The values of the placeholders, for each run.
+        """
         return self._call("executemany", _to_text(query), query, args)
 
     def callproc(self, procname: str, args: Any = ()) -> Any:
-        """Call a stored procedure, as the driver's cursor does."""
+        """Call a stored procedure, as the driver's cursor does.
+
+        Args:
+            procname: The procedure's name.
+            args: Its arguments.
+        """
         return self._call("callproc", "CALL", procname, args)
 
 
@@ -97,7 +112,11 @@ class MySQLConnection(_ConnectionProxy):
     """An asynchronous connection in a transaction. Concurrent statements run in turn."""
 
     def cursor(self, *classes: type) -> MySQLCursor:
-        """Return a cursor of the driver's given classes, to `await` or use with `async with`."""
+        """Return a cursor to `await` or use with `async with`.
+
+        Args:
+            *classes: The driver's cursor classes, such as `DictCursor`.
+        """
         self._branch.ensure_active()
         return MySQLCursor(self, self._session.connection.cursor(*classes))
 
@@ -148,7 +167,11 @@ class BlockingMySQLConnection(_ConnectionProxy):
     """A synchronous connection in a transaction. Concurrent statements run in turn."""
 
     def cursor(self, cursor: type | None = None) -> BlockingMySQLCursor:
-        """Return a cursor of the driver's given class."""
+        """Return a cursor.
+
+        Args:
+            cursor: The driver's cursor class, such as `DictCursor`.
+        """
         self._branch.ensure_active()
         return BlockingMySQLCursor(self, self._session.connection.cursor(cursor))
 

@@ -220,7 +220,7 @@ ERROR_KINDS = {
         *("RecordedByNewerCode", "StepUnavailable", "PayloadCodecError", "AuditUnavailable"),
         *("LogUnavailable", "LogFull", "RecordUnreadable", "SagaUndecided", "KeysLocked"),
         *("ReplicationUnconfirmed", "SessionRefused", "StoreRolledBack", "KafkaUnavailable"),
-        *("DatabaseUnavailable", "ServerUnresponsive", "JournalUnreadable"),
+        *("DatabaseUnavailable", "ServerUnresponsive", "JournalUnreadable", "ReadOnlyServer"),
     ),
     ErrorKind.CONFIGURATION: (
         *("ConfigurationError", "LogCreationDenied", "ProtocolError", "PositionLost"),

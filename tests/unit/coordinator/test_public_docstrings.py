@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from docgen.api import INTERNAL
 from syncpoint import adapter
 from syncpoint.coordinator import participant
 
@@ -26,8 +27,6 @@ MODULES = (
     ".coordinator.testing",
 )
 PROTOCOLS = vars(participant) | vars(adapter)
-INTERNAL = {"PostgreSQL.commit_carrying_at_once"}
-"""Methods that belong to no protocol, and that the API reference does not show."""
 
 
 def is_ours(value: Any) -> bool:
@@ -45,7 +44,8 @@ def public_callables(module: str) -> Iterator[tuple[str, Any, str]]:
             if inspect.isfunction(value.__init__) and is_ours(value.__init__):
                 yield export, value.__init__, f"{value.__doc__}\n{value.__init__.__doc__}"
             for name, member in inspect.getmembers(value, inspect.isroutine):
-                if not name.startswith("_") and is_ours(member):
+                is_shown = not name.startswith("_") and name not in INTERNAL.get(export, ())
+                if is_shown and is_ours(member):
                     yield f"{export}.{name}", member, member.__doc__ or ""
 
 
@@ -64,7 +64,6 @@ def test_public_callables_document_their_arguments(module: str) -> None:
         name
         for name, function, docstring in callables
         if inspect.signature(function).parameters.keys() - {"self"}
-        and name not in INTERNAL
         and not documents_arguments(function, docstring)
     ]
     assert not undocumented
