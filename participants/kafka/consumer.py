@@ -13,8 +13,9 @@ import asyncio
 import dataclasses
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
+from itertools import zip_longest
 from typing import Any, NoReturn
 
 from aiokafka import (  # type: ignore[import-untyped]
@@ -68,7 +69,8 @@ class Consumer:
         group: The consumer group. Any number of processes may join it.
         timeout: Timeout of each transaction in seconds. Defaults to the coordinator's setting.
         start: Where a new group starts: `earliest` or `latest`. That position is committed before
-            any record is handled. Partitions that are added later start at their beginning.
+            any record is handled. Topics and partitions that are added later start at their
+            beginning.
         reset: Where to continue, with a warning, instead of raising `PositionLost`: `earliest`, at
             the first record that may be unhandled, or `latest`.
         on_deserialization_error: Coroutine function that runs in place of the handler, in the same
@@ -180,6 +182,9 @@ class Consumer:
         clock, idle_commit_at = asyncio.get_running_loop().time, 0.0
         try:
             await consumer.start()
+            if self._start == "latest":
+                for topic in self._topics:
+                    await self._history(topic).note_missing_topic(await self._kafka.cluster())
             consumer.subscribe(self._topics, listener=_RebalanceListener(self, consumer))
             while True:
                 for partition in list(self._paused):
@@ -219,6 +224,9 @@ class Consumer:
         """Clear the partition assignment. Called on a rebalance."""
         self._membership, self._positions, self._paused = None, {}, {}
 
+    def _history(self, topic: str) -> GroupHistory:
+        return GroupHistory(self._coordinator.engine().log, self._kafka.name, self._group, topic)
+
     def _pause(self, consumer: AIOKafkaConsumer, partition: TopicPartition) -> None:
         """Stop reading a partition until `_resume` has looked up its position again."""
         if self._positions.pop(partition, None) is not None:
@@ -230,15 +238,14 @@ class Consumer:
         membership, paused = self._membership, self._paused
         if partition not in paused:
             return
-        log = self._coordinator.engine().log
-        history = GroupHistory(log, self._kafka.name, self._group, partition.topic)
+        history = self._history(partition.topic)
         try:
             cluster = await self._kafka.cluster()
             stored, position, loss = await find_position(
                 cluster, history, partition, self._start, self._reset
             )
             if loss:
-                self._report_loss(f"{partition.topic}/{partition.partition}", loss, position.offset)
+                self._log_reset(f"{partition.topic}/{partition.partition}", loss, position.offset)
             if position != stored and not await self._commit(membership, partition, position):
                 return
             await history.add(partition.partition, position.initial_partitions)
@@ -255,13 +262,7 @@ class Consumer:
                 consumer.seek(partition, position.offset)
                 consumer.resume(partition)
 
-    def _report_loss(self, partition: str, reason: str, offset: int) -> None:
-        if self._reset is None:
-            raise PositionLost(
-                f"group {self._group} cannot continue in {partition}: {reason}. Fix: set its "
-                "offsets with `kafka-consumer-groups.sh --reset-offsets`, or pass "
-                "reset='earliest' or reset='latest' to Consumer"
-            )
+    def _log_reset(self, partition: str, reason: str, offset: int) -> None:
         fields = {"group": self._group, "partition": partition, "offset": offset, "reason": reason}
         message = "group %s resets %s to offset %s: %s"
         log_event(logger, logging.WARNING, "consumer-reset", message, *fields.values(), **fields)
@@ -271,21 +272,22 @@ class Consumer:
         consumer: AIOKafkaConsumer,
         handle: RecordHandler,
         partition: TopicPartition,
-        records: Collection[ConsumerRecord],
+        records: Sequence[ConsumerRecord],
     ) -> None:
-        """Handle records in order. Without any, commit past markers and aborted records."""
+        """Handle records in order, and commit past the markers and aborted records after each."""
         membership, position = self._membership, self._positions[partition]
-        steps: list[tuple[int, Callable[[], Awaitable[None]] | None]]
-        steps = [(record.offset + 1, partial(self._dispatch, handle, record)) for record in records]
-        if not steps and (end := await consumer.position(partition)) <= position.offset:
+        end = await consumer.position(partition)
+        if end <= position.offset:
             return
         try:  # after the fetch, to show that the records are from the log that was validated
             state = await fetch_state(await self._kafka.cluster(), partition)
             is_valid = (state.topic_id, state.epoch) == (position.topic_id, position.epoch)
         except KafkaUnavailable:
             is_valid = False
-        for offset, work in steps or [(end, None)]:
+        offsets = [*(record.offset for record in records[1:]), end]
+        for offset, record in zip_longest(offsets, records):
             position = position._replace(offset=offset)
+            work = None if record is None else partial(self._dispatch, handle, record)
             if not is_valid or not await self._commit(membership, partition, position, work):
                 self._pause(consumer, partition)
                 return

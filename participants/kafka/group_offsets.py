@@ -109,7 +109,10 @@ async def find_position(
     start: str,
     reset: str | None,
 ) -> tuple[Position | None, Position, str]:
-    """Return the committed position, the one at which to continue, and the reason for a reset."""
+    """Return the committed position, the one at which to continue, and the reason for a reset.
+
+    Raises `PositionLost` if a reset is needed and `reset` is None.
+    """
     topic, number = partition
     fetch = partial(fetch_positions, cluster, history.group, topic)
     count, consumed = await history.read()
@@ -127,7 +130,7 @@ async def find_position(
     last = await fetch_offset(list_offsets(requests.LATEST))
     # After the other two, because it fails if a leader was elected meanwhile.
     epoch_end = await fetch_offset(requests.epoch_end(topic, number, epoch, state.epoch))
-    if not count:
+    if count is None:
         others = (await fetch(range(state.partitions), stable=False)).values()
         count = min((p.initial_partitions for p in others if p.topic_id), default=state.partitions)
     if stored:
@@ -136,7 +139,17 @@ async def find_position(
         loss, offset = "its offset expired or was deleted, or the topic was recreated", first
     else:
         loss, offset = "", last if start == "latest" and number < count else first
-    offset = last if loss and reset == "latest" else offset
+    if stored == Position(first - 1) and number not in consumed:
+        # Up to 0.3.0, a consumer that had caught up left its offset at the last marker.
+        loss += ", but that is probably only a transaction marker"
+    elif loss and reset is None:
+        raise PositionLost(
+            f"group {history.group} cannot continue in {topic}/{number}: {loss}. Fix: set its "
+            "offsets with `kafka-consumer-groups.sh --reset-offsets`, or pass "
+            "reset='earliest' or reset='latest' to Consumer"
+        )
+    elif loss and reset == "latest":
+        offset = last
     return stored, Position(offset, state.topic_id, state.epoch, count), loss
 
 
@@ -162,13 +175,22 @@ class GroupHistory:
     def __init__(self, log: Log, participant: str, group: str, topic: str) -> None:
         digest = hashlib.sha256(f"{topic}/{group}".encode()).hexdigest()[:32]
         self.group, self._log, self._key = group, log, f"{participant}/groups/{digest}"
+        self._topic = topic
         self._stored: str | None = None
 
-    async def read(self) -> tuple[int, Collection[int]]:
-        """Return the initial partition count, or 0 for a new group, and the partitions."""
+    async def read(self) -> tuple[int | None, Collection[int]]:
+        """Return the initial partition count, or None for a new group, and the partitions."""
         self._stored = (await self._log.remembered()).get(self._key)
-        count, *numbers = map(int, (self._stored or "0").split())
-        return count, numbers
+        numbers = [int(word) for word in (self._stored or "").split()]
+        return numbers[0] if numbers else None, numbers[1:]
+
+    async def note_missing_topic(self, cluster: KafkaCluster) -> None:
+        """If a new group's topic does not exist yet, count all its partitions as added later."""
+        try:
+            await cluster.topic(self._topic)
+        except RequestRefused as error:
+            if error.code == KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION:
+                await self._log.exchange(self._key, "0", None)
 
     async def add(self, number: int, initial_partitions: int) -> None:
         while str(number) not in (self._stored or "").split()[1:]:

@@ -18,7 +18,7 @@ from syncpoint.kafka import Consumer, Kafka, PositionLost
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.group_offsets import Position, fetch_positions
 from tests.support.participants.kafka.billing import QUICK, notes, publish, running
-from tests.support.servers.kafka import NewBrokers, new_topic
+from tests.support.servers.kafka import NewBrokers, new_topic, read_committed
 from tests.support.waiting import PATIENCE, until
 
 
@@ -83,6 +83,11 @@ async def admin_of(reader: Reader) -> AsyncIterator[AIOKafkaAdminClient]:
         await admin.close()
 
 
+async def delete_records(reader: Reader, before: int) -> None:
+    async with admin_of(reader) as admin:
+        await admin.delete_records({TopicPartition(reader.topic, 0): RecordsToDelete(before)})
+
+
 async def recreate(broker: Brokers, reader: Reader) -> None:
     async with admin_of(reader) as admin:
         await admin.delete_topics([reader.topic])
@@ -126,6 +131,38 @@ async def test_start_latest_applies_beside_offset_of_earlier_release(broker: Bro
     assert reader.handled == ["0"]
 
 
+async def test_start_latest_reads_topic_created_later_from_beginning(
+    broker: Brokers, reader: Reader
+) -> None:
+    later = f"{reader.topic}-later"
+    topics = [later, reader.topic]
+    consumer = Consumer(reader.coordinator, reader.events, topics, reader.topic, start="latest")
+    async with running(consumer, reader.handle):
+        await reader.until_committed(3)
+    await asyncio.to_thread(broker.create_topic, later)
+    await publish(reader.servers, later, ["first"])
+
+    async def is_committed() -> bool:
+        cluster = await reader.events.cluster()
+        found = await fetch_positions(cluster, reader.topic, later, [0], stable=False)
+        return bool(found) and found[0].offset == 1
+
+    async with running(consumer, reader.handle):
+        await until(is_committed)
+    assert reader.handled == ["first"]
+
+
+async def test_record_is_committed_together_with_its_marker(reader: Reader) -> None:
+    async with reader.coordinator.transaction(timeout=PATIENCE):
+        await reader.events.send(reader.topic, b"003")
+    await read_committed(reader.servers, reader.topic)  # waits for the marker
+    await publish(reader.servers, reader.topic, ["fails"])
+    consumer = reader.consumer(value_deserializer=lambda value: b"%d" % int(value))
+    with pytest.raises(ValueError, match="fails"):
+        await asyncio.wait_for(consumer.run(reader.handle), PATIENCE)
+    await reader.until_committed(5)
+
+
 async def test_lag_reaches_zero_past_markers_and_aborted_records(reader: Reader) -> None:
     async with AIOKafkaProducer(
         bootstrap_servers=reader.servers, transactional_id=reader.topic
@@ -163,12 +200,27 @@ async def test_topic_recreated_with_more_records_stops_running_consumer(
 async def test_records_deleted_before_handling_need_reset(
     reader: Reader, caplog: pytest.LogCaptureFixture
 ) -> None:
-    await reader.set_offset(1)
-    async with admin_of(reader) as admin:
-        await admin.delete_records({TopicPartition(reader.topic, 0): RecordsToDelete(2)})
-    await reader.expect_loss("from its offset 1 up to 2 were deleted")
+    await reader.set_offset(0)
+    await delete_records(reader, 2)
+    await reader.expect_loss("from its offset 0 up to 2 were deleted")
     await reader.consume_to(3, reset="latest")
     assert reader.handled == [] and f"resets {reader.topic}/0 to offset 3" in caplog.text
+
+
+async def test_offset_of_earlier_release_before_deleted_marker_only_warns(
+    reader: Reader, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with reader.coordinator.transaction(timeout=PATIENCE):
+        await reader.events.send(reader.topic, b"003")
+    await read_committed(reader.servers, reader.topic)  # waits for the marker
+    await reader.set_offset(4)
+    await delete_records(reader, 5)
+    await publish(reader.servers, reader.topic, ["new"])
+    await reader.consume_to(6)
+    assert reader.handled == ["new"] and f"resets {reader.topic}/0 to offset 5" in caplog.text
+    await publish(reader.servers, reader.topic, ["deleted"])
+    await delete_records(reader, 7)
+    await reader.expect_loss("from its offset 6 up to 7 were deleted")
 
 
 async def test_copied_offsets_stop_consumer_until_operator_sets_them(reader: Reader) -> None:
