@@ -39,6 +39,7 @@ _GENERIC_WORDS = frozenset({"code", "number", "value", "header"})
 _PASSWORD_PART = re.compile(r"passw|pwd|secret(?!ar)|scram\w{1,16}key", re.IGNORECASE)
 _SECRET_PART = re.compile(
     rf"{_PASSWORD_PART.pattern}|passphrase|token(?!i[sz])|authori[sz]ation|credential|cookie"
+    r"|(?:api|access|auth|refresh|reset|session)token(?!s)"
     r"|(?:api|access|private|signing|encryption)key|c(?:ard|c)(?:number|num|no$)|creditcard"
 )
 _DESCRIPTIVE_WORDS = frozenset({"count", "type", "at", "in", "length"})
@@ -51,19 +52,25 @@ _URL_PASSWORD = re.compile(r"(://[^\s:/@]{0,256}+:)([^\s/]{1,1024})(?=@)")
 # Hints spell their examples "user:password@", "password=..." and "Bearer TOKEN".
 _MALFORMED_URL_PASSWORD = re.compile(
     r"(:/++[^\s:/\[]{0,256}+:)(?!password@)"
-    r"(?:(?!\d+(?:[/,?\s]|:\s))[^@\n]{0,1024}+(?:@\S{0,1024})?|\S{1,1024})(?=@)"
+    r"(?:(?!\d++['\");]*+(?:[/,?\s]|:\s))[^@\n]{0,1024}+(?:@\S{0,1024})?|\S{1,1024})(?=@)"
 )
 _PREFIXED_SECRET = re.compile(
-    r"((?i:password)=)(?!\.\.\.|password[,)])(?:'(?:\\.|[^'\\])*'\S*|\S+)"
-    r"|\b((?:Bearer|Basic) ++)(?=[a-z]*[^a-z\s])([\w.~+/=-]{8,})"
-    r"|\b(Authorization: (?:[A-Za-z]+ )?+)(?!TOKEN\b|…)[^\s'\"]+"
-    r"|\b(Cookie: )[^\s=]{1,64}=[^\n'\"]*"
+    r"((?i:password)=)(?!\.\.\.|password[,)])(?:'(?:\\.|[^'\\])*'\S*|\"[^\"\n]*\"\S*|\S+)"
+    r"|\b((?:[Bb]earer|Basic) ++)(?=[A-Z]?+[a-z]*[^a-z\s])([\w.~+/=-]{8,})"
+    r"|\b(Authorization: (?:[A-Za-z]+ )?+|authorization: (?i:bearer|basic|token) )"
+    r"(?!TOKEN\b|…)[^\s'\"]+"
+    r"|\b([Cc]ookie: )[^\s=]{1,64}=[^\n'\"]*"
 )
 _ASSIGNMENT = re.compile(
-    r"""(?<![\w-])([\w-]{3,64}+)(?:=(?!=|\.\.\.)|['"]? ?[:=] ?(?=b?['"])|['"]: ?(?=\d)"""
-    r"|(?<=-Key): |(?<=-Token): )"
+    r"""(?<![\w-])([\w-]{3,64}+)(?:=(?!=|\.\.\.)|['"]? ?[:=] ?(?=b?['"])|['"]: ?(?=[\d(\[{])"""
+    r"""|['"], (?=b?['"][^'"\n]*+['"]\))"""  # a pair, such as a header
+    r"|\)=(?=\()"  # the key in a constraint violation of PostgreSQL
+    r"|(?<=-[Kk]ey): |(?<=-[Tt]oken): )"
 )
-_ASSIGNED_VALUE = re.compile(r"""b?"(?:\\.|[^"\\\n])*"?|b?'(?:\\.|[^'\\\n])*'?|[^\s&,;)}'"]+""")
+_ASSIGNED_VALUE = re.compile(
+    r"""b?"(?:\\.|[^"\\\n])*"?|b?'(?:\\.|[^'\\\n])*'?|\w*+[(\[{][^)\]}\n]*+[)\]}]?[^\s&,;)}'"]*"""
+    r"""|\d{4}(?: \d{3,6})+\b|[^\s&,;)}'"]+"""
+)
 
 
 def is_secret(name: object, value: object = "") -> bool:
@@ -135,7 +142,7 @@ def mask_in_text(text: str, mask: str = MASK, url: re.Pattern[str] = _URL_PASSWO
         text = TOKEN_PATTERN.sub(rf"syncpoint_\1_{mask}", text)
     if "@" in text:
         text = url.sub(rf"\1{mask}", text)
-    if not ("=" in text or ":" in text or "Bearer " in text or "Basic " in text):
+    if not ("=" in text or ":" in text or ", " in text or "earer " in text or "Basic " in text):
         return text
     text = _PREFIXED_SECRET.sub(rf"\1\2\4\5{mask}", text)
     parts, position = [], 0

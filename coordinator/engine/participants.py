@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from ..errors import ConfigurationError
+from ..errors import ConfigurationError, one_line
 from ..log.base import CLOSE_SECONDS, Log
 from ..participant import CloneDetector, OptionalPrepare, Participant, ParticipantBinding
 from ..passwords import redacted_repr
@@ -205,7 +205,7 @@ class ParticipantRegistry:
                     await participant.close()
                     raise
             except Exception as error:
-                self.unreachable[name] = str(error) or type(error).__name__
+                self.unreachable[name] = one_line(error) or type(error).__name__
             else:
                 del self.unreachable[name]
                 on_opened(participant)

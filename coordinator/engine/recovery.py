@@ -19,7 +19,7 @@ from typing import Protocol, runtime_checkable
 
 import msgspec
 
-from ..errors import LogUnavailable
+from ..errors import LogUnavailable, one_line
 from ..log.base import (
     PAGE_SIZE,
     DecisionRecord,
@@ -498,7 +498,7 @@ async def scan_participants(
     failures: dict[str, str] = {}
     for participant, scan in zip(participants, scans, strict=True):
         if isinstance(scan, BaseException):
-            failures[participant.name] = str(scan) or type(scan).__name__
+            failures[participant.name] = one_line(scan) or type(scan).__name__
         else:
             prepared[participant.name] = scan
     return prepared, failures

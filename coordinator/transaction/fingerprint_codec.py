@@ -24,7 +24,7 @@ to_json = msgspec.json.Encoder(order="deterministic", decimal_format="number").e
 _MASKED = b"\xc1"
 """Invalid MessagePack. It makes 0.3.0 skip a fingerprint with digests that it cannot compare."""
 _DIGEST = re.compile("…[0-9a-f]{4,12}")
-_may_have_secret = re.compile(r"[:=\[]|Bearer |Basic |syncpoint_").search
+_may_have_secret = re.compile(r"[:=,\[]|[Bb]earer |Basic |syncpoint_").search
 _NAME_IN_JSON = re.compile(r'"([^"]+)"[:,](?!"…)')
 _WHITESPACE = b" \t\n\r"
 _ENCODED_BYTES = [

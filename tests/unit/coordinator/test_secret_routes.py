@@ -41,6 +41,15 @@ TEXTS = (
     f"Cookie: a=1; id={CANARY}",
     f"{{'jwt': '{CANARY}'}}",
     f"amqp://ann:{CANARY}@mq",
+    f"bearer {CANARY}",
+    f"authorization: Token {CANARY}",
+    f"x-api-key: {CANARY}",
+    f"cookie: id={CANARY}",
+    f"[(b'x-api-key', b'{CANARY}')]",
+    f"Client(auth=('ann', '{CANARY}'))",
+    f"{{'credentials': ['ann', '{CANARY}']}}",
+    f'password="a {CANARY}"',
+    f"Key (card_number)=({CANARY}) already exists",
 )
 MESSAGE = "401 for " + "\n".join(TEXTS)
 
@@ -71,6 +80,26 @@ def test_secret_in_text_is_masked_on_every_route(text, caplog):
     ]
     assert all("***" in item and CANARY not in item for item in shown), shown
     assert mask_passwords(mask_passwords(text)) == mask_passwords(text)
+
+
+@pytest.mark.parametrize("text", ["card_number=4111 1111 1111 1111", "reset_token=111111"])
+def test_secret_of_digits_is_masked(text):
+    assert "1" not in mask_passwords(text)
+    assert check_labels({"accessToken": 111111, "token": 7}) == {"accessToken": "***", "token": "7"}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Basic Authentication failed",
+        "card authorization: declined",
+        "'http://localhost:8000' refused ann@example.com",
+        "missing ['password', 'email']",
+        "token=7, max_tokens=100",
+    ],
+)
+def test_text_without_a_secret_is_unchanged(text):
+    assert str(TransactionAborted(text)) == text
 
 
 def test_description_of_an_earlier_release_is_masked_when_read(monkeypatch):
@@ -154,9 +183,34 @@ async def test_failure_secrets_are_not_served_logged_or_traced(tmp_path, caplog,
     assert traced and CANARY not in repr(shown)
 
 
+async def test_error_of_an_unreachable_participant_is_masked():
+    class Queue(Memory):
+        async def recover(self, *args, **kwargs):
+            raise ConnectionError(MESSAGE)
+
+    async with Coordinator(f"memory:{uuid4()}", cluster="c", participants=[Queue("mq")]) as opened:
+        reason = (await opened.recover()).unreachable["mq"]
+    assert "401 for" in reason and CANARY not in reason
+
+
 @pytest.mark.parametrize(
     "unit",
-    ["token==", "token=1.", "passw", "scram_", ":/a:", "/", "password='\\", "Bearer  ", "a-", "?a"],
+    [
+        "token==",
+        "token=1.",
+        "passw",
+        "scram_",
+        ":/a:",
+        "/",
+        "password='\\",
+        "Bearer  ",
+        "a-",
+        "?a",
+        "token=(",
+        "token=a",
+        "jwt', '",
+        "pin=1111 ",
+    ],
 )
 def test_masking_takes_linear_time(unit):
     def measure(size):
