@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import msgspec
@@ -26,7 +27,7 @@ from syncpoint.coordinator.model import Verdict, Xid
 from syncpoint.coordinator.participant import Finding, Level
 
 from ..client import requests, schemas
-from ..client.cluster import KafkaUnavailable, ProducerIdAndEpoch, TopicPartition
+from ..client.cluster import KafkaUnavailable, ProducerIdAndEpoch, RequestRefused, TopicPartition
 from ..client.requests import KafkaErrorCode, KafkaRequest, format_error_code
 from ..config import KafkaConnectionConfig
 from ..resource_manager import KafkaResourceManager
@@ -117,20 +118,45 @@ class MarkerRepairer:
         self._cluster, self._id_pool = manager.cluster, manager.id_pool
         self._branches: dict[ProducerIdAndEpoch, Xid] = {}
         """Cached, because finding one may read the whole log."""
+        self._scan_lock = asyncio.Lock()
+        self._scans = 0
+        self._open_producers: Collection[int] = ()
+        self._id_pool.has_open_records = self._has_open_records
+
+    async def _has_open_records(self, producer_id: int) -> bool:
+        """Return whether a partition shows the producer as open. Concurrent calls share a scan.
+
+        A transaction waits for the answer, so a slow or failed scan counts as no.
+        """
+        scans, cluster = self._scans, self._cluster
+        with suppress(TimeoutError, KafkaUnavailable, RequestRefused):
+            async with asyncio.timeout(cluster.request_timeout / 2), self._scan_lock:
+                if self._scans == scans:
+                    self._scans, self._open_producers = scans + 1, ()
+                    leaders, _ = await self._fetch_leaders()
+                    blocked = await _blocked_partitions(cluster.request, leaders)
+                    found = await _open_transactions(cluster.request, blocked)
+                    self._open_producers = {producer.producer_id for _, producer, _ in found}
+                return producer_id in self._open_producers
+        return False
+
+    async def _fetch_leaders(self) -> tuple[dict[TopicPartition, int], list[int]]:
+        """Return the leader of each partition that has one, and all brokers."""
+        metadata = await self._cluster.request_any_broker(all_topics_metadata())
+        brokers = [number for number, *_ in metadata.brokers]
+        return {
+            TopicPartition(topic, number): leader
+            for _, topic, _, partitions in metadata.topics
+            for _, number, leader, *_ in partitions
+            if leader in brokers
+        }, brokers
 
     async def repair(
         self, log: Log, config: KafkaConnectionConfig, *, dry_run: bool
     ) -> dict[Xid, str]:
         """Repair what is certain, and describe every lost marker, by branch."""
-        metadata = await self._cluster.request_any_broker(all_topics_metadata())
+        leaders, brokers = await self._fetch_leaders()
         send, prefix = self._cluster.request, Xid.prefix(self._log_id)
-        brokers = [number for number, *_ in metadata.brokers]
-        leaders = {
-            TopicPartition(topic, number): leader
-            for _, topic, _, partitions in metadata.topics
-            for _, number, leader, *_ in partitions
-            if leader in brokers
-        }
         found: dict[Xid, list[str]] = {}
         for lost in await find_hanging_transactions(send, leaders, brokers, prefix):
             xid = self._branches[lost.producer] = await self._find_branch(log, lost)

@@ -22,7 +22,7 @@ import asyncio
 import random
 import secrets
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, KeysView, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, KeysView, Mapping
 
 import msgspec
 
@@ -148,6 +148,8 @@ class TransactionalIdPool:
         self._in_use: dict[BranchId, PooledTransactionalId] = {}
         self._owned_keys: set[str] = set()
         """Assignment keys of the ids that are in use or idle in this process."""
+        self.has_open_records: Callable[[int], Awaitable[bool]] | None = None
+        """Asks the partitions whether a producer id still has records without an end marker."""
 
     # For branches of this process.
 
@@ -362,6 +364,8 @@ class TransactionalIdPool:
             return created
         if description.state not in _FINISHED_STATES:
             return None  # left for the recovery sweep
+        if self.has_open_records and await self.has_open_records(description.producer.producer_id):
+            return None  # a marker is lost, and our next one would end those records too
         taken = PooledTransactionalId(
             name, note, assignment.transactional_id, assignment.timeout_ms, description.producer
         )

@@ -8,9 +8,12 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from itertools import chain
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
+from aiokafka import AIOKafkaConsumer, TopicPartition
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.log.base import Word
@@ -50,8 +53,8 @@ class Shop:
         pool = self.events._manager.id_pool
         await until(lambda: not pool.held and not self.coordinator.engine().drivers)
         await wait_for_markers(self.servers)
-        (pooled,) = (pooled for idle in pool._idle.values() for pooled in idle)
-        pooled.ended_at -= 1  # past the cooldown
+        for pooled in chain(*pool._idle.values()):
+            pooled.ended_at -= 1  # past the cooldown
         return transaction_id
 
     async def evidence(self, *, dry_run: bool = False) -> str:
@@ -138,6 +141,56 @@ async def test_lost_marker_gets_outcome_from_kafka(shop: Shop, commit: bool) -> 
     assert await shop.committed() == ({"lost"} if commit else set())
 
 
+@pytest.mark.parametrize("commit", [True, long(False)])
+async def test_restart_does_not_reuse_id_with_lost_marker(
+    shop: Shop, tmp_path: Path, commit: bool
+) -> None:
+    await shop.send(shop.topic, b"lost", commit=commit)
+    await shop.coordinator.close()
+    restarted = Shop(shop.servers, shop.topic, shop.other, tmp_path)
+    await restarted.coordinator.open(sweep=False)
+    try:
+        await restarted.send(shop.topic, b"later", commit=not commit)
+        evidence = await restarted.evidence()
+    finally:
+        await restarted.coordinator.close()
+    assert await shop.committed() == {"lost" if commit else "later"}
+    assert "Recovery wrote the marker" in evidence
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("commit", [True, False])
+async def test_lost_marker_of_single_use_id(shop: Shop, commit: bool) -> None:
+    assert shop.events._manager is not None
+    shop.events._manager.id_pool._notes = None
+    await shop.send(shop.topic, b"lost", commit=commit)
+    assert "Recovery wrote the marker" in await shop.evidence()
+    assert await shop.committed() == ({"lost"} if commit else set())
+
+
+@pytest.mark.long
+async def test_lost_marker_of_offsets(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, group = await shop.events.cluster(), shop.topic
+    send = cluster.request_coordinator
+
+    async def omit(name: str, request: requests.KafkaRequest, *rest: float):
+        if request.name == "AddOffsetsToTxn":
+            return SimpleNamespace(error_code=0)
+        return await send(name, request, *rest)
+
+    monkeypatch.setattr(cluster, "request_coordinator", omit)
+    partition = TopicPartition(shop.other, 0)
+    async with shop.coordinator.transaction(timeout=PATIENCE):
+        await (await shop.events.send(shop.other, b"kept"))
+        await shop.events.send_offsets({partition: 1}, group)
+    await until(lambda: not shop.coordinator.engine().drivers)
+    await wait_for_markers(shop.servers)
+    evidence = await shop.evidence()
+    assert "__consumer_offsets" in evidence and "committed. Recovery wrote the marker" in evidence
+    async with AIOKafkaConsumer(bootstrap_servers=shop.servers, group_id=group) as consumer:
+        assert await consumer.committed(partition) == 1
+
+
 async def test_lost_marker_of_reused_id_gets_outcome_from_log(shop: Shop) -> None:
     transaction = await shop.send(shop.topic, b"lost")
     await shop.send(shop.other, b"dropped", commit=False)
@@ -187,6 +240,7 @@ async def test_lost_marker_is_repaired_in_background_by_own_log_only(
     shop: Shop, tmp_path: Path
 ) -> None:
     await shop.send(shop.topic, b"lost")
+    await shop.coordinator.engine().flush_completions()  # or the first check skips the branch
     (tmp_path / "stranger").mkdir()
     stranger = Shop(shop.servers, shop.topic, shop.other, tmp_path / "stranger")
     async with stranger.coordinator:
