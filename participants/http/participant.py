@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import posixpath
 import ssl
 from collections.abc import Collection, Iterable, Sequence
 from operator import attrgetter
@@ -355,4 +354,10 @@ def _validate_url(name: str, url: str) -> Address:
             f"participant {name!r}: {url!r} is not the address of a service: write it like "
             "'http://payments:8000' or 'https://shop.example/payments'"
         )
-    return Address(origin, posixpath.normpath(path))
+    segments: list[str] = []
+    for segment in path.split("/")[1:]:  # clients resolve dots, but keep repeated slashes
+        if segment == "..":
+            del segments[-1:]
+        elif segment != ".":
+            segments.append(segment)
+    return Address(origin, "/" + "/".join(segments).rstrip("/"))

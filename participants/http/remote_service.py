@@ -15,6 +15,7 @@ import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from ipaddress import IPv6Address
 from typing import NamedTuple
 from urllib.parse import quote, unquote, urlsplit
 
@@ -59,7 +60,7 @@ class Address(NamedTuple):
     def parse(cls, url: object) -> Address:
         parts = urlsplit(str(url))
         host = parts.hostname or ""
-        host = f"[{host}]" if ":" in host else host
+        host = f"[{IPv6Address(host)}]" if ":" in host else host  # aiohttp shortens it
         port = "" if parts.port in (None, _DEFAULT_PORTS.get(parts.scheme)) else f":{parts.port}"
         return cls(f"{parts.scheme}://{host}{port}", unquote(parts.path) or "/")
 

@@ -18,6 +18,7 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.transaction.context import active_transaction
 
 from .calls import Caller
+from .messages import VOTES_HEADER
 
 if TYPE_CHECKING:
     from .participant import Services
@@ -46,18 +47,25 @@ class TransactionAdapter(BaseAdapter):
 
     def send(self, request: Any, *args: Any, **kwargs: Any) -> requests.Response:
         """Send a request, with each attempt as a separate call of the current transaction."""
+
+        def send_once(request: Any) -> requests.Response:
+            response = self._inner.send(request, *args, **kwargs)
+            if VOTES_HEADER in response.headers and not kwargs.get("stream"):
+                _ = response.content  # a read error must count as a lost call
+            return response
+
         retries = self._retries
         while True:
             try:
-                response: requests.Response = self._caller.call_blocking(
-                    request, lambda request: self._inner.send(request, *args, **kwargs)
-                )
+                response: requests.Response = self._caller.call_blocking(request, send_once)
             except (requests.ConnectionError, requests.Timeout) as error:
                 try:
                     retries = retries.increment(request.method, request.url, error=_cause(error))
                 except (HTTPError, OSError):
                     raise error from None
                 retries.sleep()
+                if not self._caller.was_sent(error):
+                    continue  # the body is unread, and a generator could not be rewound
             else:
                 # Digest authentication sends its second request through this attribute.
                 response.connection = self  # type: ignore[assignment]

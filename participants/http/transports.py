@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import aclosing, closing
 from operator import attrgetter
 from typing import TYPE_CHECKING, cast
 
 import httpx
 
 from .calls import Caller
+from .messages import VOTES_HEADER
 
 if TYPE_CHECKING:
     from .participant import Services
@@ -24,8 +26,14 @@ class Transport(httpx.AsyncBaseTransport):
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request and add the service's votes to the current transaction."""
-        response = await self._caller.call(request, self._inner.handle_async_request)
-        return cast(httpx.Response, response)
+        return cast(httpx.Response, await self._caller.call(request, self._send))
+
+    async def _send(self, request: httpx.Request) -> httpx.Response:
+        response = await self._inner.handle_async_request(request)
+        if _awaits_body(response):
+            async with aclosing(cast(httpx.AsyncByteStream, response.stream)) as stream:
+                response.stream = httpx.ByteStream(b"".join([part async for part in stream]))
+        return response
 
     async def aclose(self) -> None:
         await self._inner.aclose()
@@ -40,10 +48,25 @@ class BlockingTransport(httpx.BaseTransport):
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request and add the service's votes to the current transaction."""
-        return cast(httpx.Response, self._caller.call_blocking(request, self._inner.handle_request))
+        return cast(httpx.Response, self._caller.call_blocking(request, self._send))
+
+    def _send(self, request: httpx.Request) -> httpx.Response:
+        response = self._inner.handle_request(request)
+        if _awaits_body(response):
+            with closing(cast(httpx.SyncByteStream, response.stream)) as stream:
+                response.stream = httpx.ByteStream(b"".join(stream))
+        return response
 
     def close(self) -> None:
         self._inner.close()
+
+
+def _awaits_body(response: httpx.Response) -> bool:
+    """Votes count after the body has arrived, since a program takes a read error for a lost call.
+
+    The body is kept undecoded and unread, so that it can still be streamed.
+    """
+    return VOTES_HEADER in response.headers and not response.is_closed
 
 
 def _was_sent(error: BaseException) -> bool:

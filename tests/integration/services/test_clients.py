@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import socket
 import ssl
 import subprocess
 import sys
@@ -106,6 +107,15 @@ async def test_lost_response_raises_and_is_rolled_back(
     assert await shop.settled() == (70, 130)
 
 
+@pytest.mark.parametrize("client", ["requests", "httpx", long("httpx-sync")])
+async def test_lost_body_raises_and_is_rolled_back(shop: Shop, client: str) -> None:
+    async with lossy_proxy(shop.url) as (proxy, url):
+        shop.services._urls = (Address.parse(url),)
+        proxy.bodies_to_lose = 1
+        assert await transfer(shop, client, GIVE, "/give?amount=0&who=nobody") == [None, 200]
+        assert await shop.settled() == (70, 100)
+
+
 @each_client
 async def test_dropped_headers_prevent_the_commit(shop: Shop, client: str) -> None:
     async with lossy_proxy(shop.url, VOTES_HEADER) as (proxy, url):
@@ -186,6 +196,23 @@ async def test_requests_digest_authentication_stays_in_transaction(shop: Shop) -
     assert await transfer(shop, "requests", "/digest", auth=auth, stream=True) == [200]
 
 
+def test_requests_retries_refused_connection_with_generator_body() -> None:
+    attempts = []
+
+    class CountingRetry(Retry):
+        def sleep(self, response: Any = None) -> None:
+            attempts.append(self.total)
+
+    with socket.socket() as not_listening:
+        not_listening.bind(("127.0.0.1", 0))
+        url = f"http://127.0.0.1:{not_listening.getsockname()[1]}"
+        services = Services("services", url, secret=SECRET)
+        adapter = services.blocking.requests_adapter(max_retries=CountingRetry(2))
+        with pytest.raises(requests.ConnectionError):
+            adapter.send(requests.Request("POST", url, data=iter([b"body"])).prepare())
+    assert attempts == [1, 0]
+
+
 def test_requests_adapter_rejects_hidden_retries() -> None:
     services = Services("services", "http://127.0.0.1", secret=SECRET)
     with pytest.raises(ConfigurationError, match="pass max_retries to requests_adapter"):
@@ -220,6 +247,9 @@ async def test_aiohttp_cancelled_call_is_rolled_back(shop: Shop, proxy: Proxy) -
     [
         ("http://Pay.test:80/a/", "http://user:pw@pay.test/a?b", True),
         ("http://pay.test/a", "http://pay.test/ab", False),
+        ("http://pay.test//a/./b/../c//", "http://pay.test//a/c/d", True),
+        ("http://pay.test/a//b", "http://pay.test/a//b/c", True),
+        ("http://[0:0:0:0:0:0:0:1]", "http://[::1]/a", True),
         ("http://pay.test", "https://pay.test", False),
         ("http://pay.test", "http://pay.test:81", False),
         ("http://[::1]:81/é b", "http://[::1]:81/%C3%A9%20b/c", True),

@@ -19,6 +19,8 @@ class LossyProxy:
         self.answers_itself: int | None = None
         """If set, calls get this status and never reach the service."""
         self.loses_answers = False
+        self.bodies_to_lose = 0
+        """The number of next calls whose responses end after the headers."""
         self.refuses_orders = False
         """If true, phase-two requests get a 503 and never reach the service."""
         self.passed: list[str] = []
@@ -42,9 +44,12 @@ class LossyProxy:
         response = await self._client.request(scope["method"], url, headers=headers, content=body)
         if is_call and self.loses_answers:
             raise ConnectionError("the server closes the connection")
-        await self._respond(
-            send, response.status_code, self._kept(response.headers.raw), response.content
-        )
+        status, headers = response.status_code, self._kept(response.headers.raw)
+        if is_call and self.bodies_to_lose:
+            self.bodies_to_lose -= 1
+            await send({"type": "http.response.start", "status": status, "headers": headers})
+            raise ConnectionError("the server closes the connection")
+        await self._respond(send, status, headers, response.content)
 
     def _kept(self, headers: Any) -> list[tuple[bytes, bytes]]:
         return [header for header in headers if header[0].decode().lower() not in self.dropped]
