@@ -421,7 +421,7 @@ def _is_mysql_conflict(error: BaseException) -> bool:
     package = type(error).__module__.partition(".")[0]
     if package not in _MYSQL_DRIVERS:
         return False
-    is_demoted = error.args[:1] == (1290,) and "read-only" in str(error)
+    is_demoted = error.args[:1] in ((1290,), (1836,)) and "read-only" in str(error)
     return is_demoted or error.args[:1] in _MYSQL_CONFLICTS
 
 

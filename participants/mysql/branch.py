@@ -59,6 +59,11 @@ _READ_COUNTERS = (  # needs no privilege; only MariaDB has some of these
     "SHOW SESSION STATUS WHERE Variable_name IN "
     f"{(*_COUNTERS, *_RECOVERIES, 'Com_create_temporary_table')}"
 )
+_RESET_POOLED = (
+    "SET wait_timeout = DEFAULT, autocommit = IF(concat(@@read_only) IN ('0', 'OFF'), "
+    "RELEASE_ALL_LOCKS() < LAST_INSERT_ID(0), 2)"  # the comparison gives 0
+)
+"""Resets a session in one round trip. On a read-only server it fails, by an invalid value."""
 _CONFLICTS = (ER.LOCK_DEADLOCK, ER.CHECKREAD)
 _ROLLED_BACK_BY_SERVER = (*_CONFLICTS, ER.XAER_RMFAIL, ER.XA_RBROLLBACK, 1613, 1614)
 
@@ -377,22 +382,26 @@ class MySQLBranch:
             self._rollback_outcome = FINISHED
 
     async def _end_on_session(self, *statements: str) -> list[tuple[str, ...]] | None:
-        """Run the final statements and release the session. Return the rows, or None on failure."""
+        """Run the final statements and release the session. Return the rows, or None on failure.
+
+        MySQL finishes a prepared branch even after its successor has taken it over, so that counts
+        only if the reset then finds the server writable.
+        """
         session, rows, is_clean = self.session, None, False
-        reset = ["DO RELEASE_ALL_LOCKS(), LAST_INSERT_ID(0)", "SET wait_timeout = DEFAULT"]
-        if not self._is_pooled:
-            locks = format_lock_name(self.xid), format_one_phase_lock_name(self.xid)
-            reset = [f"DO RELEASE_LOCK({locks[0]}), RELEASE_LOCK({locks[1]})"]
+        is_prepared = self._state is XAState.PREPARED
+        locks = format_lock_name(self.xid), format_one_phase_lock_name(self.xid)
+        release = f"RELEASE_LOCK({locks[0]}), RELEASE_LOCK({locks[1]})"
         try:
             if session is not None:
-                # MySQL finishes a prepared branch even after its successor has taken it over.
-                is_prepared = self._state is XAState.PREPARED
-                execute = session.execute_on_primary if is_prepared else session.execute
-                rows = await execute(*statements)
-                await session.execute(*reset)
+                rows = await session.execute(*statements)
+                if is_prepared and not self._is_pooled:
+                    await session.require_primary(release)
+                else:
+                    await session.execute(_RESET_POOLED if self._is_pooled else f"DO {release}")
                 is_clean = not self._has_changed_session  # the drivers cannot reset a session
         except TransactionError as error:
             self.is_demoted |= isinstance(error, ReadOnlyServer)
+            rows = None if is_prepared else rows
         finally:
             self.release(close=not is_clean)
         return rows

@@ -92,7 +92,7 @@ async def test_round_trips_of_a_branch_with_one_update(mysql_database, api):
 
         first, second = await count_statements(), await count_statements()
         await client.run_all(DEBIT, two_phase=True)
-        assert await count_statements() - second - (second - first) == 14
+        assert await count_statements() - second - (second - first) == 11
 
 
 @pytest.mark.parametrize("api", POOLED)

@@ -96,7 +96,34 @@ async def test_read_only_error_is_retryable(mysql_database, demote_mysql, api):
         await until(lambda: not mysql_database.sessions())
 
 
-def test_error_1290_for_another_option_is_not_retryable():
+@pytest.mark.parametrize("api", long_except(APIS, "pooled", "asyncmy"))
+async def test_commit_is_not_trusted_if_the_server_is_then_read_only(
+    mysql_database, demote_mysql, api
+):
+    async with (
+        Proxy(mysql_database.server.port) as proxy,
+        open_client(api, mysql_database, url=proxy.url(mysql_database.url)) as client,
+    ):
+        commit, errors = client.stock.commit, []
+
+        async def commit_during_demotion(branch):
+            proxy.hold(b"RELEASE_ALL_LOCKS")
+            committing = asyncio.create_task(commit(branch))
+            if api in POOLED:  # an enlisted connection bypasses the proxy
+                await proxy.held.wait()
+            demote_mysql()
+            proxy.deliver.set()
+            errors.extend(await asyncio.gather(committing, return_exceptions=True))
+            demote_mysql(0)
+            return await commit(branch)
+
+        client.stock.commit = commit_during_demotion
+        await client.run_all(DEBIT, two_phase=True)
+        assert (list(map(type, errors)), balance(mysql_database)) == ([ReadOnlyServer], 90)
+
+
+def test_only_read_only_errors_are_retryable():
+    assert is_retryable(DRIVER_ERRORS[0](1836, "Running in read-only mode"))
     error = DRIVER_ERRORS[0](1290, "The server is running with the --secure-file-priv option")
     assert not is_retryable(error)
 
