@@ -457,6 +457,60 @@ class RunningBranchReporter(Protocol):
         """
 
 
+class BranchActivity(msgspec.Struct, frozen=True):
+    """What an open branch is doing.
+
+    Attributes:
+        session: Names the branch's server session as `LockWait` does: equally in every process, and
+            differently on every server. Empty if there is none, or if a pooler hides it.
+        statement: The running statement or service call, or None if the branch is idle. Empty if
+            one may be running, but the driver does not tell.
+        number: Changes with each statement or call, where the driver tells.
+        is_call: True if the branch waits for a called service, which reports its own lock waits.
+    """
+
+    session: str
+    statement: str | None
+    number: int = 0
+    is_call: bool = False
+
+
+class LockWait(msgspec.Struct, frozen=True):
+    """A server session that waits for a lock.
+
+    Attributes:
+        session: The waiting session; see `BranchActivity.session`.
+        sessions: The sessions that block it.
+        prepared: The transactions whose prepared branches block it.
+        statement: The waiting statement, if the server shows it.
+        wait: Stays the same while this wait lasts, and differs for the session's next one, as far
+            as the server tells.
+    """
+
+    session: str
+    sessions: tuple[str, ...] = ()
+    prepared: tuple[TransactionId, ...] = ()
+    statement: str = ""
+    wait: str = ""
+
+
+@runtime_checkable
+class LockWaitReporter(Protocol):
+    """A participant that reports its lock waits for deadlock detection."""
+
+    def describe_branch(self, xid: Xid) -> BranchActivity | None:
+        """Return what a branch of this process is doing, without I/O, or None if it is not open."""
+
+    async def read_lock_waits(self, sessions: Collection[str]) -> Sequence[LockWait]:
+        """Return the waits of `sessions`, and of every session that blocks them, transitively.
+
+        It uses a connection that no branch can occupy, and returns nothing if the waits are hidden.
+
+        Raises:
+            TransactionError: The server could not be queried.
+        """
+
+
 @runtime_checkable
 class WaitReporter(Protocol):
     """A participant that can report what a running transaction is waiting for."""
