@@ -149,6 +149,8 @@ class Settings(
     """Whether a discarded coroutine fails its transaction or saga; uses a process-wide hook."""
     detect_saga_io: bool = True
     """Whether I/O in a running saga function is rejected; uses process-wide hooks."""
+    deadlock_timeout: float = 0.05
+    """How long a statement runs before Syncpoint checks for a deadlock. 0 turns detection off."""
 
     if TYPE_CHECKING:  # At run time these are properties; see `FORMER_SETTING_NAMES`.
         max_timeout: float = 300.0
@@ -197,7 +199,12 @@ class Settings(
             if field in ("unenlisted_work", *_DETECTION_SETTINGS):
                 continue
             value = getattr(self, field)
-            if not isinstance(value, int | float) or isinstance(value, bool) or not value > 0:
+            is_number = isinstance(value, int | float) and not isinstance(value, bool)
+            if field == "deadlock_timeout" and not (is_number and value >= 0):
+                raise ConfigurationError(
+                    f"setting {field} is {value!r}: give seconds, or 0 to turn detection off"
+                )
+            if field != "deadlock_timeout" and not (is_number and value > 0):
                 raise ConfigurationError(f"setting {field} is {value!r}: give seconds above 0")
             if value > MAX_SECONDS:
                 raise ConfigurationError(

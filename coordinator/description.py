@@ -30,6 +30,7 @@ class AbortCause(StrEnum):
 
     EXCEPTION = "exception"
     DEADLINE = "deadline"
+    DEADLOCK = "deadlock"
     VOTE = "vote"
     CONFLICT = "conflict"
     CANCELLED = "cancelled"
@@ -40,12 +41,28 @@ class AbortCause(StrEnum):
     NOT_RECORDED = "not recorded"
 
 
+class CycleMember(msgspec.Struct, frozen=True, gc=False):
+    """One wait of a deadlock. It waits for the next member, and the last one for the first.
+
+    `function` is empty for a session outside Syncpoint. `participant` is empty for a transaction
+    that is suspended by `requires_new`. `statement` may quote user data.
+    """
+
+    function: str = ""
+    participant: str = ""
+    statement: str = ""
+
+
 class AbortReason(msgspec.Struct, frozen=True, gc=False):
-    """The reason for an abort: its `cause`, the class of any exception, and a message."""
+    """The reason for an abort: its `cause`, the class of any exception, and a message.
+
+    The victim of a deadlock also has the `cycle`, which starts with its own wait.
+    """
 
     cause: str
     error: str = ""
     message: str = ""
+    cycle: tuple[CycleMember, ...] = ()
 
     @property
     def summary(self) -> str:
@@ -106,7 +123,7 @@ UNNAMED = TransactionDescription()
 
 
 class _StoredDescription(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The stored layout. `payload` holds the labels and the abort message."""
+    """The stored layout. `payload` holds the labels, the abort message and the cycle."""
 
     name: str = ""
     service: str = ""
@@ -123,6 +140,7 @@ class _StoredDescription(msgspec.Struct, array_like=True, frozen=True, gc=False)
 class _Payload(msgspec.Struct, array_like=True, frozen=True):
     labels: dict[str, str]
     message: str
+    cycle: tuple[CycleMember, ...] = ()
 
 
 # msgspec passes subclasses of `str`, which keys and labels may be, to the hook.
@@ -138,7 +156,8 @@ def encode_description(
     abort, payload, is_partial = description.abort, b"", bool(description.missing)
     message = shorten_message(abort.message) if abort else ""
     if description.labels or message:
-        payload = _encode((description.labels, message))
+        cycle = (abort.cycle,) if abort and abort.cycle else ()
+        payload = _encode((description.labels, message, *cycle))
         try:
             payload = payload if encode is None else encode(payload)
         except PayloadCodecError:
@@ -177,7 +196,7 @@ def decode_description(
             payload, is_encoded = _payload_decoder.decode(plain), plain != stored.payload
         except (ValueError, msgspec.MsgspecError, RecursionError):
             is_encoded, missing = True, NOT_DECODED
-    abort = AbortReason(stored.cause, stored.error, mask_passwords(payload.message))
+    abort = AbortReason(stored.cause, stored.error, mask_passwords(payload.message), payload.cycle)
     return TransactionDescription(
         stored.name,
         stored.service,

@@ -40,6 +40,8 @@ class CoordinatorStats:
         self.heuristics: Counter[tuple[str, BranchOutcomeKind]] = Counter()
         """The branches with a heuristic outcome, by participant and kind."""
         self.quarantined = 0
+        self.deadlocks = 0
+        """The transactions that this process aborted to end a deadlock."""
         self.actions: Counter[str] = Counter()
         """The long running actions (LRAs) that this process has finished, by final status."""
         self.actions_ending = 0

@@ -70,7 +70,8 @@ def redact_description(description: TransactionDescription) -> TransactionDescri
     abort = description.abort
     if abort is None or not abort.message or abort.cause in _CAUSES_WITHOUT_DATA:
         return description
-    return description.with_abort(replace(abort, message=REDACTED))
+    cycle = tuple(replace(wait, statement=wait.statement and REDACTED) for wait in abort.cycle)
+    return description.with_abort(replace(abort, message=REDACTED, cycle=cycle))
 
 
 def _redact_summary(summary: TransactionSummary) -> TransactionSummary:
