@@ -6,6 +6,7 @@ versions may append fields. It never affects an outcome, so unreadable data coun
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from enum import StrEnum
@@ -41,16 +42,23 @@ class AbortCause(StrEnum):
     NOT_RECORDED = "not recorded"
 
 
+def label_transaction(transaction: str) -> str:
+    """Return a name that starts with a transaction id's timestamp, but does not reveal the id."""
+    return f"{transaction[:13]}~{hashlib.sha256(transaction.encode()).hexdigest()[:16]}"
+
+
 class CycleMember(msgspec.Struct, frozen=True, gc=False):
     """One wait of a deadlock. It waits for the next member, and the last one for the first.
 
     `function` is empty for a session outside Syncpoint. `participant` is empty for a transaction
-    that is suspended by `requires_new`. `statement` may quote user data.
+    that is suspended by `requires_new`. `statement` may quote user data. `label` stands for a
+    transaction's id, which may be private.
     """
 
     function: str = ""
     participant: str = ""
     statement: str = ""
+    label: str = ""
 
 
 class AbortReason(msgspec.Struct, frozen=True, gc=False):
