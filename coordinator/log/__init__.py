@@ -40,7 +40,9 @@ if TYPE_CHECKING:
 _SQLITE_OPTION = re.compile(r"[?&](?:cache|check_same_thread|mode|timeout|uri)=\w+")
 _UNSUPPORTED_SCHEMES = frozenset({"http", "https"})
 
-_named_memory_logs: dict[str, tuple[LogState, dict[MemberId, Heartbeat]]] = {}
+_named_memory_logs: dict[
+    str, tuple[LogState, dict[MemberId, Heartbeat], dict[MemberId, bytes]]
+] = {}
 """Named in-memory logs, which last as long as the process."""
 
 
@@ -104,9 +106,9 @@ def _open_memory(name: str) -> tuple[Log, Membership]:
     if not name:
         return MemoryLog(), MemoryMembership()
     if name not in _named_memory_logs:
-        _named_memory_logs[name] = new_log_state(), {}
-    register, table = _named_memory_logs[name]
-    return MemoryLog(register), MemoryMembership(table)
+        _named_memory_logs[name] = new_log_state(), {}, {}
+    register, table, waits = _named_memory_logs[name]
+    return MemoryLog(register), MemoryMembership(table, waits)
 
 
 def _open_sqlite(rest: str) -> tuple[Log, Membership]:

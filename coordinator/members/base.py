@@ -107,6 +107,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """The seconds of silence after which other members of a shared log may take over its work."""
     service: str = ""
     """The name of its service, for display. Empty for earlier releases."""
+    reports_waits: bool = False
+    """True if it publishes its lock waits for deadlock detection, as releases from 0.4.0 can."""
 
 
 class Membership(Protocol):
@@ -135,6 +137,15 @@ class Membership(Protocol):
         Unlike `alive`, this includes a member that is only silent. `clock_ms` is an estimate of the
         holder's clock at present. `count` is 0 if no heartbeat of the holder was seen.
         """
+
+    async def publish_waits(self, data: bytes) -> None:
+        """Replace this member's report of its lock waits. Empty `data` withdraws it.
+
+        Reports are stored apart from heartbeats, so that members without waiters never read them.
+        """
+
+    async def read_waits(self) -> Mapping[MemberId, bytes]:
+        """Return the reports of the other live members, and delete those of dead ones."""
 
     def has_changes(self) -> bool:
         """Return whether a member may have joined, died or sent an order since the last `alive`.

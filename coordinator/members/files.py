@@ -8,7 +8,8 @@ take the lock briefly and in shared mode, so that they do not mistake each other
 A heartbeat is written in place, which keeps the locked file. A checksum reveals a torn read.
 
 Each member watches only the next one by name, and deletes its file when it dies. All others notice
-that from the directory's mtime, so the cost does not grow with the number of members.
+that from the directory's mtime, so the cost does not grow with the number of members. Reports of lock
+waits are in a subdirectory, so that they leave this mtime alone.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ class FileMembership:
 
     def __init__(self, directory: Path | str) -> None:
         self.directory = Path(os.path.abspath(directory))
+        self._waits = self.directory / "waits"
         self._member: MemberId | None = None
         self._descriptor = -1
         self._forked = False
@@ -105,6 +107,34 @@ class FileMembership:
             # Both times come from the file system, so this process's clock does not matter.
             return advance_clock(heartbeat, os.fstat(self._descriptor).st_mtime - written)
 
+    async def publish_waits(self, data: bytes) -> None:
+        self._check_not_forked()
+        if self._member is None:
+            raise ProtocolError("cannot publish waits for a member that has not joined")
+        path = self._waits / self._member
+        with self._convert_errors():
+            if not data:
+                path.unlink(missing_ok=True)
+                return
+            self._waits.mkdir(mode=0o700, exist_ok=True)
+            draft = path.with_suffix(".new")
+            draft.write_bytes(data)
+            draft.replace(path)
+
+    async def read_waits(self) -> Mapping[MemberId, bytes]:
+        self._check_not_forked()
+        reports: dict[MemberId, bytes] = {}
+        with self._convert_errors():
+            for path in self._waits.iterdir() if self._waits.exists() else ():
+                if path.stem == self._member or not MEMBER_ID_PATTERN.fullmatch(path.stem):
+                    continue
+                with contextlib.suppress(FileNotFoundError):  # withdrawn meanwhile
+                    if self._probe(self.directory / path.stem) is None:
+                        path.unlink()
+                    elif not path.suffix:
+                        reports[MemberId(path.name)] = path.read_bytes()
+        return reports
+
     def has_changes(self) -> bool:
         self._check_not_forked()
         with self._convert_errors():
@@ -126,6 +156,7 @@ class FileMembership:
         with contextlib.suppress(OSError):
             if os.fstat(descriptor).st_nlink:
                 os.unlink(self.directory / member)
+            os.unlink(self._waits / member)
         os.close(descriptor)
 
     def _create(self, member: MemberId, heartbeat: Heartbeat) -> int:

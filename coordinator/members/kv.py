@@ -15,8 +15,8 @@ import asyncio
 import os
 import socket
 import time
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
 
 import msgspec
 
@@ -154,6 +154,9 @@ class KVMembership:
         self._connect = connect
         self._start = f"{prefix}/member/".encode()
         self._all = Get(self._start, self._start[:-1] + b"0")
+        self._waits = f"{prefix}/wait/".encode()
+        self._report: bytes | None = None
+        """The waits that this member published last, if it ever has."""
         self._process = os.getpid()
         self._member: MemberId | None = None
         self._joined_at = 0.0
@@ -210,18 +213,52 @@ class KVMembership:
 
     async def alive(self, *, promptly: bool = False) -> Mapping[MemberId, Heartbeat]:
         """Return the live members, after waiting for a sign of life from unconfirmed ones."""
-        self._check_not_forked()
-        if self._store is not None:
+        async with self._reading() as (store, detector):
+            if detector is not self._detector:
+                return await self._watch(store, detector)
             seconds = self._remaining_join_wait() if promptly else None
-            result = await self._watch(self._store, self._detector, seconds)
+            result = await self._watch(store, detector, seconds)
             self._reported_keys = {self._key(member) for member in result}
             return result
+
+    @asynccontextmanager
+    async def _reading(self) -> AsyncIterator[tuple[KeyValueStore, FailureDetector]]:
+        """Yield this member's client and detector, or temporary ones if it has not joined."""
+        self._check_not_forked()
+        if self._store is not None:
+            yield self._store, self._detector
+            return
         store = self._connect()
         await store.open()
         try:
-            return await self._watch(store, FailureDetector())
+            yield store, FailureDetector()
         finally:
             await store.close()
+
+    async def publish_waits(self, data: bytes) -> None:
+        self._check_not_forked()
+        if self._store is None or self._member is None:
+            raise ProtocolError("cannot publish waits for a member that has not joined")
+        key, self._report = self._waits + self._member.encode(), data
+        txn = KVTransaction(then=(Put(key, data) if data else Delete(key),))
+        await self._store.perform(txn, seconds=REQUEST_SECONDS)
+
+    async def read_waits(self) -> Mapping[MemberId, bytes]:
+        async with self._reading() as (store, detector):
+            everyone = Get(self._waits, self._waits[:-1] + b"0")
+            pairs = (await store.get(everyone, seconds=REQUEST_SECONDS)).pairs
+            reports = {self._member_id(pair): pair for pair in pairs}
+            if self._report and self._member not in reports:  # it was presumed dead
+                await self.publish_waits(self._report)
+            others = {member for member in reports if member != self._member}
+            if absent := others - {self._member_id(pair) for pair in detector.live}:
+                # One may have joined since the last heartbeat.
+                absent.difference_update(await self._watch(store, detector, 0.0))
+            if absent:
+                txn = KVTransaction(then=_delete_unchanged([reports[m] for m in absent], store))
+                with suppress(LogFull):
+                    await store.perform(txn, seconds=REQUEST_SECONDS)
+            return {member: reports[member].value for member in others - absent}
 
     def _remaining_join_wait(self) -> float:
         """Return the seconds left until twice the default failure timeout after joining."""
@@ -246,15 +283,8 @@ class KVMembership:
             self._registration_due = started + REGISTRATION_REFRESH_SECONDS
 
     async def find_holder(self, member: MemberId) -> Heartbeat | None:
-        self._check_not_forked()
-        if self._store is not None:
-            return await self._find_holder(self._store, self._detector, member)
-        store = self._connect()
-        await store.open()
-        try:
-            return await self._find_holder(store, FailureDetector(), member)
-        finally:
-            await store.close()
+        async with self._reading() as (store, detector):
+            return await self._find_holder(store, detector, member)
 
     async def _find_holder(
         self, store: KeyValueStore, detector: FailureDetector, member: MemberId
@@ -310,6 +340,9 @@ class KVMembership:
             if self._registration_due is not None:
                 self._registration_due = None
                 deletes.append(Delete(self._holders.key(member)))
+            if self._report is not None:
+                self._report = None
+                deletes.append(Delete(self._waits + member.encode()))
             txn = KVTransaction(then=tuple(deletes))
             await store.perform(txn, seconds=REQUEST_SECONDS)
         finally:
@@ -356,11 +389,7 @@ class KVMembership:
         own = self._key(self._member)
         async with self._writing:
             self._next_write_at = asyncio.get_running_loop().time() + KEEPALIVE_SECONDS
-            removed = (
-                KVTransaction((_is_unchanged(pair),), (Delete(pair.key),))
-                for pair in self._detector.dead[: min(MAX_REMOVED, store.limits.operations - 4)]
-                if pair.key != own
-            )
+            removed = _delete_unchanged([p for p in self._detector.dead if p.key != own], store)
             written, self._written_at = self._written_at, None
             try:
                 txn = KVTransaction(then=(Put(own, self._heartbeat), *removed, self._all))
@@ -381,7 +410,8 @@ class KVMembership:
         return self._start + member.encode()
 
     def _member_id(self, pair: KeyValue) -> MemberId:
-        return MemberId(pair.key[len(self._start) :].decode(errors="replace"))
+        start = self._waits if pair.key.startswith(self._waits) else self._start
+        return MemberId(pair.key[len(start) :].decode(errors="replace"))
 
     def _check_not_forked(self) -> None:
         if self._process != os.getpid():
@@ -389,6 +419,12 @@ class KVMembership:
                 f"the members in {self._start.decode()} were opened before this process was "
                 "forked: open them in the child, after the fork"
             )
+
+
+def _delete_unchanged(pairs: list[KeyValue], store: KeyValueStore) -> tuple[KVTransaction, ...]:
+    """Return as many conditional deletions as fit into one request."""
+    pairs = pairs[: min(MAX_REMOVED, store.limits.operations - 4)]
+    return tuple(KVTransaction((_is_unchanged(pair),), (Delete(pair.key),)) for pair in pairs)
 
 
 def _is_unchanged(pair: KeyValue) -> Compare:

@@ -15,8 +15,13 @@ from .base import Heartbeat
 class MemoryMembership:
     """`Membership` in a dictionary that several coordinators of the process may share."""
 
-    def __init__(self, table: dict[MemberId, Heartbeat] | None = None) -> None:
+    def __init__(
+        self,
+        table: dict[MemberId, Heartbeat] | None = None,
+        waits: dict[MemberId, bytes] | None = None,
+    ) -> None:
         self._table = table if table is not None else {}
+        self._waits = waits if waits is not None else {}
         self._member: MemberId | None = None
 
     async def join(self, member: MemberId, heartbeat: Heartbeat) -> None:
@@ -39,10 +44,19 @@ class MemoryMembership:
     async def find_holder(self, member: MemberId) -> Heartbeat | None:
         return self._table.get(member)
 
+    async def publish_waits(self, data: bytes) -> None:
+        if self._member is None:
+            raise ProtocolError("cannot publish waits for a member that has not joined")
+        self._waits[self._member] = data
+
+    async def read_waits(self) -> Mapping[MemberId, bytes]:
+        return {name: data for name, data in self._waits.items() if data and name != self._member}
+
     def has_changes(self) -> bool:
         return True  # calling `alive` is just as cheap
 
     async def leave(self) -> None:
         if self._member is not None:
             self._table.pop(self._member, None)
+            self._waits.pop(self._member, None)
             self._member = None

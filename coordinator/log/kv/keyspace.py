@@ -18,6 +18,7 @@ The keys below the prefix:
     forgotten/, gone/, id-count    ids of purged sagas; see `tombstones` and `tombstone_count`
     resource/, past/, incident/, word/    JSON, with the content of SQLite's tables of these names
     member/, holder/        live processes, and those that took a lock; see `coordinator.members`
+    wait/                   the lock waits of each process that has any, for deadlock detection
     compaction              the time of etcd's last compaction
 
 A log is created only where the prefix has no other keys, and one with a later format is rejected

@@ -27,8 +27,8 @@ TABLES = (
     *BUCKET_DIGITS, ATTEMPTS, CLAIMS, "saga", "forgotten", "resource", "past", "incident", "word",
     "member", "part",
 )  # fmt: skip
-_HOLDERS = "holder"
-"""Created on first use: release 0.2.0 refuses to start a log under a prefix that has this node."""
+_LAZY_TABLES = ("holder", "wait")
+"""Created on first use: earlier releases refuse to start a log under a prefix with such a node."""
 NO_BUCKET = "-"
 
 
@@ -53,7 +53,7 @@ class ZnodePaths:
             return ZnodeLocation(f"{self.root}/{table}")
         bucket, leaf = _split_bucket(table, name)
         table_path = f"{self.root}/{table}"
-        if table == _HOLDERS:
+        if table in _LAZY_TABLES:
             return ZnodeLocation(f"{table_path}/{leaf}", table_path)
         return (
             ZnodeLocation(f"{table_path}/{bucket}/{leaf}", f"{table_path}/{bucket}")
