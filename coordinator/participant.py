@@ -512,6 +512,14 @@ class LockWaitReporter(Protocol):
 
 
 @runtime_checkable
+class CallReporter(Protocol):
+    """A participant that calls services, and so waits without a branch of its own."""
+
+    def _describe_calls(self, transaction: Any) -> Sequence[BranchActivity]:
+        """Return the unanswered calls of a `GlobalTransaction`, without I/O."""
+
+
+@runtime_checkable
 class WaitReporter(Protocol):
     """A participant that can report what a running transaction is waiting for."""
 

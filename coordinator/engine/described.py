@@ -17,6 +17,7 @@ from ..description import (
     UNNAMED,
     AbortCause,
     AbortReason,
+    CycleMember,
     TransactionDescription,
     encode_description,
 )
@@ -70,13 +71,18 @@ class Described:
             self._encoded = description, encode_description(description, self.payloads.encode)
         return self._encoded[1]
 
-    def note_abort(self, cause: AbortCause, message: str, error: str = "") -> None:
+    def note_abort(
+        self, cause: AbortCause, message: str, error: str = "", cycle: tuple[CycleMember, ...] = ()
+    ) -> None:
         """Set the reason for an abort, unless there is one of another cause."""
         if self.description.saga and cause in _CAUSES_WITH_USER_TEXT:
             message = ""  # it may quote a secret, which only the saga's own displays can mask
+        if self.description.saga:
+            cycle = tuple(replace(member, statement="") for member in cycle)
         known = self.description.abort
         if known is None or known.cause == cause is AbortCause.DEADLINE:
-            self.description = self.description.with_abort(AbortReason(cause, error, message))
+            reason = AbortReason(cause, error, message, cycle)
+            self.description = self.description.with_abort(reason)
 
     def note_exception(self, error: BaseException, *, is_rollback_only: bool) -> None:
         """Set the reason for an abort from the body's exception, or from the rollback-only mark."""

@@ -50,6 +50,7 @@ from ..runtime.tasks import stop_tasks
 from . import transaction_logging
 from .branch_sessions import BranchSessionLister
 from .checked_clock import CheckedClock
+from .deadlocks import DeadlockDetector
 from .described import AbortRecorder
 from .driver import TransactionDriver
 from .driver_context import DriverContext
@@ -176,11 +177,12 @@ class TransactionEngine:
         self.fast_path: Mapping[str, FastPathParticipant] = {}
         self.logging_resources: Mapping[str, LoggingLastResource] = {}
         self.prepare_support = PrepareSupport()
+        self.payloads = payloads or Payloads()
+        self.deadlocks = DeadlockDetector(members, self.payloads, settings.deadlock_timeout)
         for participant in participants.values():
             self.add_participant(participant)
         self.settings = settings
         self.stats = stats or CoordinatorStats()
-        self.payloads = payloads or Payloads()
         self.names = TransactionNames(log, member, self.payloads, self.run_until_closed)
         self.aborts = AbortRecorder(log)
         self.initial_backoff = settings.initial_backoff
@@ -241,6 +243,7 @@ class TransactionEngine:
             and participant.identity == location.identity
         ):
             self.logging_resources = {**self.logging_resources, participant.name: participant}
+        self.deadlocks.add_participant(participant)
         self.prepare_support.add(participant, has_log=participant.name in self.logging_resources)
 
     async def start(self) -> None:
@@ -253,6 +256,7 @@ class TransactionEngine:
             self.loop.create_task(self._heartbeat_loop()),
             self.loop.create_task(self._completion_loop()),
             self.loop.create_task(self.aborts.run()),
+            self.loop.create_task(self.deadlocks.run()),
         ]
 
     async def refresh_clock(self) -> None:

@@ -261,12 +261,14 @@ def _wrap_async(
             async with TransactionScope(engine, options, action):
                 return await function(*args, **kwargs)
         carried: RetryCallbacks = []
+        started = time.time()
         for attempt in range(1, attempts):
             try:
                 return await run(action, options, args, kwargs, carried)
             except Exception as error:
                 if not is_retryable(error):
                     raise
+            options = msgspec.structs.replace(options, first_started=started)
             await asyncio.sleep(backoff_delay(attempt))
         return await run(action, options, args, kwargs, carried)
 
@@ -318,12 +320,14 @@ def _wrap_sync(function: F, body: _TransactionalFunction, host: LoopHost) -> F:
         )
         options = body.constant_options or body.options_for_call(args, kwargs)
         attempts = body.config.attempts if action is PropagationAction.BEGIN else 1
+        started = time.time()
         for attempt in range(1, attempts):
             try:
                 return run_with_locks(action, options, args, kwargs)
             except Exception as error:
                 if not is_retryable(error):
                     raise
+            options = msgspec.structs.replace(options, first_started=started)
             time.sleep(backoff_delay(attempt))
         return run_with_locks(action, options, args, kwargs)
 

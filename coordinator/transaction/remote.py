@@ -9,6 +9,7 @@ only the log determines the outcome, and any branch that is missing from the rec
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Iterable, Mapping
 from logging import DEBUG
 from typing import TYPE_CHECKING, Any, cast
@@ -24,6 +25,7 @@ from ..log.base import CompletionMark, Log, Proposal
 from ..model import Branch, BranchId, Decision, Phase, SagaStart, TransactionId, Vote, VoteKind, Xid
 from ..passwords import mask_passwords
 from ..protocol import TransactionStateMachine
+from ..runtime import asyncio_compat
 from ..runtime.timers import get_deadline_timer
 from ..sanitize import get_error_message
 from .transaction import GRACE_SECONDS, GlobalTransaction
@@ -88,6 +90,8 @@ class CalleeTransaction(GlobalTransaction):
         headers: The request's trace headers.
     """
 
+    _is_callee = True
+
     def __init__(
         self,
         engine: TransactionEngine,
@@ -133,6 +137,9 @@ class CalleeTransaction(GlobalTransaction):
     def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
         if not self._is_mode_fixed:
             self._is_mode_fixed, self.blocking = True, blocking
+        if not self._runner:  # the handler is the first to use the transaction
+            task = asyncio.current_task() if asyncio_compat.running_loop() else None
+            self._runner = threading.get_ident() if task is None else id(task)
         super().refuse_unless_of(verb, blocking=blocking)
 
     def start_saga(self, start: SagaStart) -> SagaStart:
@@ -184,6 +191,7 @@ class CalleeTransaction(GlobalTransaction):
             return await self._prepare()
         finally:
             self._has_voted = True
+            self._engine.deadlocks.forget(self)
             tracing.end_trace(self._driver)
             if self.token is not None and self._owns_slot:
                 self.token.release()
@@ -197,6 +205,8 @@ class CalleeTransaction(GlobalTransaction):
         awaited: set[asyncio.Future[Any]] = {done, self._context.proposed}
         await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
         done.cancel()
+        if self._deadlock is not None:
+            return CalleeVotes(refusal=str(self._deadlock), retryable=self._deadlock.retryable)
         if not self._context.proposed.done():
             await asyncio.wait({self.look_for_waits()})
             self.abandon(self._deadline_message)

@@ -76,6 +76,8 @@ class TransactionOptions(msgspec.Struct, frozen=True, kw_only=True):
     labels: Mapping[str, str] | None = None
     saga: str = ""
     step: str = ""
+    first_started: float = 0.0
+    """For a retry, the Unix time at which the first attempt started."""
 
 
 class TransactionScope:
@@ -99,7 +101,7 @@ class TransactionScope:
         self._token: Token[GlobalTransaction | None] | None = None
         self._body_task: asyncio.Task[Any] | None = None
         self._earlier_cancellations = 0
-        self._has_cancelled_body = False
+        self._own_cancellations = 0
 
     async def __aenter__(self) -> GlobalTransaction:
         if self._transaction is not None:
@@ -132,19 +134,19 @@ class TransactionScope:
         self._transaction = transaction
         self._token = set_current(transaction)
         self._body_task, self._earlier_cancellations = task, task.cancelling()
+        transaction._runner, transaction._cancel_body = id(task), self._cancel_body
         on_deadline = partial(self._diagnose_then_cancel, transaction)
         transaction._driver.timer.set(transaction, transaction.deadline, on_deadline)
         return transaction
 
     def _diagnose_then_cancel(self, transaction: GlobalTransaction) -> None:
         """Handle the deadline: record what the body is waiting for, then cancel it."""
+        transaction.look_for_waits().add_done_callback(self._cancel_body)
 
-        def cancel(_: object) -> None:
-            if self._body_task is not None:  # otherwise the body has just finished
-                self._has_cancelled_body = True
-                self._body_task.cancel()
-
-        transaction.look_for_waits().add_done_callback(cancel)
+    def _cancel_body(self, _: object = None) -> None:
+        if self._body_task is not None:  # otherwise the body has just finished
+            self._own_cancellations += 1
+            self._body_task.cancel()
 
     async def __aexit__(
         self,
@@ -171,8 +173,9 @@ class TransactionScope:
             _log_generator_closed(transaction)
         task, self._body_task = self._body_task, None
         transaction._driver.timer.clear(transaction)
-        if self._has_cancelled_body:
-            self._has_cancelled_body = False
+        transaction._cancel_body = None
+        while self._own_cancellations:
+            self._own_cancellations -= 1
             # As in `asyncio.timeout`, a cancellation from elsewhere must still propagate.
             is_only_cause = task.uncancel() <= self._earlier_cancellations
             if is_only_cause and isinstance(error, asyncio.CancelledError):
@@ -242,7 +245,7 @@ class BlockingTransactionScope:
             partial(self._begin, outer or suspended_transaction()),
             lambda begun: begun.conclude(TransactionAborted("the caller was interrupted")),
         )
-        transaction._thread_id = threading.get_ident()
+        transaction._runner = transaction._thread_id = threading.get_ident()
         self._token = enter_blocking(transaction)
         return transaction
 
@@ -342,6 +345,8 @@ async def begin_transaction(
     else:
         driver = await idempotency.begin_with_key(engine, options.key, options.timeout, named)
     transaction = GlobalTransaction(engine, driver, options.timeout, blocking=blocking, outer=outer)
+    if options.first_started:
+        transaction._started = options.first_started
     if options.fingerprint is not None:
         transaction.asked = encode_fingerprint(options.fingerprint)
     for lock in locks:

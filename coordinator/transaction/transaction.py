@@ -15,13 +15,15 @@ until it leaves the scope. Otherwise the rest of its work would commit in a new 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Mapping, Sequence
+import time
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from logging import DEBUG, INFO
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
 
-from ..description import AbortCause, AbortReason
+from ..description import AbortCause, AbortReason, CycleMember
+from ..engine.deadlocks import explain_cycle
 from ..engine.limiter import ConcurrencySlot
 from ..errors import (
     ConfigurationError,
@@ -66,6 +68,8 @@ _T = TypeVar("_T")
 
 GRACE_SECONDS = 1.0
 """How long a caller waits past its deadline for an outcome that is already in progress."""
+VICTIM_GRACE_SECONDS = 0.25
+"""How long the cancelled body of a deadlock's victim may keep its locks."""
 
 
 class GlobalTransaction:
@@ -78,6 +82,14 @@ class GlobalTransaction:
         blocking: True for a synchronous transaction.
         outer: The enclosing transaction, if any.
     """
+
+    _is_callee = False
+    _deadlock: TransactionAborted | None = None
+    """The caller's error, if the transaction is the victim of a deadlock."""
+    _cancel_body: Callable[[], None] | None = None
+    """Set while the body runs in a task."""
+    _runner = 0
+    """Identifies the task or thread of the body."""
 
     def __init__(
         self,
@@ -101,7 +113,7 @@ class GlobalTransaction:
         self.has_external_connection = False
         """True if the transaction holds a connection of the application's own pool."""
         self.expired = False
-        """True if the deadline passed before the body returned."""
+        """True if the deadline passed before the body returned, or a deadlock cancelled it."""
         self.is_left = False
         """True after the body has returned. Tasks that still run in it have outlived it."""
         self._engine = engine
@@ -128,6 +140,9 @@ class GlobalTransaction:
         self.waits: Sequence[str] = ()
         """What the transaction was waiting for when its deadline passed."""
         self.hooks = TransactionHooks()
+        self._started = time.time()
+        """The start of the first attempt. The youngest transaction of a deadlock is aborted."""
+        engine.deadlocks.watch(self)
 
     @property
     def id(self) -> TransactionId:
@@ -533,6 +548,42 @@ class GlobalTransaction:
             self.expired = True
             self._abort_late()
 
+    @property
+    def _awaiting_outer(self) -> GlobalTransaction | None:
+        """The outer transaction, if it certainly waits for this one. Another task need not."""
+        outer = self.outer
+        return outer if outer and outer._runner == self._runner and not outer.is_left else None
+
+    def _abort_as_victim(self, cycle: tuple[CycleMember, ...], *, is_self_blocking: bool) -> None:
+        """End a deadlock as the deadline would: cancel the body, or roll back beneath it."""
+        driver = self._driver
+        if self._deadlock is not None or driver.core.phase not in (Phase.ACTIVE, Phase.PREPARING):
+            return
+        self._deadlock = TransactionAborted(
+            explain_cycle(cycle, is_self_blocking=is_self_blocking),
+            transaction_id=driver.core.id,
+            retryable=not is_self_blocking,
+        )
+        self.doom(self._deadlock)
+        reason = "it blocked itself" if is_self_blocking else "it was aborted to end a cycle"
+        driver.note_abort(AbortCause.DEADLOCK, reason, cycle=cycle)
+        self._engine.stats.deadlocks += 1
+        waits = [
+            f"{member.function or 'another session'} in {member.participant or 'requires_new'}"
+            for member in cycle
+        ]
+        driver.event_logger.log(INFO, "deadlock", "deadlock of %s", ", ".join(waits), cycle=waits)
+
+        def roll_back() -> None:
+            if driver.core.phase in (Phase.ACTIVE, Phase.PREPARING):
+                driver.post(AbortRequested(reason, not is_self_blocking))
+
+        if self._cancel_body is None:
+            roll_back()
+        else:  # a cancelled statement keeps its connection, but the body may ignore that
+            self._cancel_body()
+            self.loop.call_later(VICTIM_GRACE_SECONDS, roll_back)
+
     def look_for_waits(self) -> asyncio.Task[None]:
         """Start diagnosing what the timed-out transaction is waiting for.
 
@@ -569,6 +620,11 @@ class GlobalTransaction:
         if self.token is not None:
             self.token.busy(now)  # keep the slot from being suspended during completion
         try:
+            if self._deadlock is not None and (self.expired or isinstance(error, Exception | None)):
+                await self._roll_back("deadlock", self._deadlock)
+                if error is self._deadlock:
+                    raise error
+                raise self._deadlock from error
             # Report the timeout however the body handled its cancellation. Ctrl-C still propagates.
             if now >= self.deadline and isinstance(error, Exception | None):
                 self.expired = True
@@ -599,6 +655,7 @@ class GlobalTransaction:
             if self._driver.debug_logger is not None:
                 self._driver.debug_logger.caller_result(error)
         finally:
+            self._engine.deadlocks.forget(self)
             if self.token is not None:
                 self.token.idle()
                 if self._owns_slot:
@@ -736,6 +793,8 @@ class GlobalTransaction:
             return
         cause = self.why_late if core.reason == self._deadline_message else core.reason
         if core.outcome is Outcome.ABORTED:
+            if self._deadlock is not None:
+                raise self._deadlock
             reason = cause or "an abort was recorded first, by recovery or on request"
             raise TransactionAborted(reason, transaction_id=core.id, retryable=core.retryable)
         recorded = core.phase is not Phase.ONE_PHASE

@@ -14,7 +14,7 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError, TransactionError
 from syncpoint.coordinator.extras import requires_extra
 from syncpoint.coordinator.model import Branch, BranchOutcome, LogId, TransactionId, Vote, Xid
-from syncpoint.coordinator.participant import Finding, ParticipantBinding
+from syncpoint.coordinator.participant import BranchActivity, Finding, ParticipantBinding
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -273,6 +273,10 @@ class Services:
         return [
             wait for services in called for service in services.values() for wait in service.waits
         ]
+
+    def _describe_calls(self, transaction: GlobalTransaction) -> Sequence[BranchActivity]:
+        services = self._remote_services.get(transaction, {})
+        return [call for service in services.values() for call in service.calls]
 
     def role_sql(self) -> str:
         """Return "", since services need no database role. See `Checkable.role_sql`."""

@@ -24,6 +24,7 @@ import httpcore
 
 from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
+from syncpoint.coordinator.participant import BranchActivity
 from syncpoint.coordinator.transaction.remote import enlist_votes, get_decision_log
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -147,6 +148,12 @@ class RemoteService:
     def waits(self) -> Sequence[str]:
         """A description of each unanswered call, for timeout messages."""
         return [f"{address} had not answered" for address in self._pending_calls.values()]
+
+    @property
+    def calls(self) -> Sequence[BranchActivity]:
+        """The unanswered calls, for deadlock detection."""
+        pending = self._pending_calls.items()
+        return [BranchActivity("", url, int(call, 16), is_call=True) for call, url in pending]
 
     async def begin(self, transaction: GlobalTransaction, url: Address) -> CallMessage:
         """Register a new call and return the message for its header.

@@ -1,0 +1,359 @@
+"""Detect the deadlocks of one engine's transactions, and abort the victims that wait here.
+
+While transactions are open, a task looks at their branches every `deadlock_timeout`, without I/O.
+It queries a server only for a statement that it has seen twice. If a lasting wait leads out of the
+process, it also publishes its report and reads those of the other members. `wait_graph` decides.
+
+Servers and reports are read at different moments, so a cycle counts only if it is found again with
+the same waits. If anything cannot be read, the transactions' timeouts still end the cycle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Protocol, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from ..description import CycleMember, label_transaction, shorten_message
+from ..errors import PayloadCodecError, TransactionAborted
+from ..members.base import Membership
+from ..model import Phase
+from ..participant import BranchActivity, CallReporter, LockWaitReporter, Participant
+from ..runtime.log_setup import describe_error_type, log_event
+from ..runtime.payloads import Payloads
+from .driver import TransactionDriver
+from .wait_graph import Deadlock, Wait, Waiter, WaitReport, find_deadlocks
+
+logger = logging.getLogger("syncpoint.engine")
+
+_T = TypeVar("_T")
+
+MAX_POLL_SECONDS = 0.25
+"""The interval between queries grows to this as the newest wait gets older."""
+REQUEST_TIMEOUT = 1.0
+FAILURE_PAUSE_SECONDS = 1.0
+"""How long a source is left out after it failed, so that it does not delay the others."""
+LOCAL_CONFIRM_SECONDS = 0.005
+REMOTE_CONFIRM_SECONDS = 0.05
+UNCLAIMED_CONFIRM_SECONDS = 0.3
+"""The time for another member to claim a session of the cycle, which may change the victim."""
+SERVER_CONFIRM_SECONDS = 2.0
+"""The time for a server to end a cycle that it sees, with the error that applications expect."""
+MAX_STATEMENT_CHARACTERS = 200
+
+_ABORTABLE_PHASES = Phase.ACTIVE, Phase.PREPARING
+_MEMBERS = "the other members"
+
+
+class WatchedTransaction(Protocol):
+    """The detector's view of a `GlobalTransaction`."""
+
+    _driver: TransactionDriver
+    _started: float
+    _deadlock: TransactionAborted | None
+
+    @property
+    def _is_callee(self) -> bool: ...
+
+    @property
+    def _awaiting_outer(self) -> WatchedTransaction | None: ...
+
+    def _abort_as_victim(
+        self, cycle: tuple[CycleMember, ...], *, is_self_blocking: bool
+    ) -> None: ...
+
+
+_Activity = tuple[WatchedTransaction, str, BranchActivity]
+"""A branch or call of a transaction, with its participant's name."""
+
+
+class _StoredReport(msgspec.Struct, frozen=True):
+    """A report whose statements are kept apart, since a reader may lack the payload codec."""
+
+    report: WaitReport
+    statements: bytes = b""
+
+
+class DeadlockDetector:
+    """The deadlock detector of one engine. `delay` is the setting `deadlock_timeout`."""
+
+    def __init__(self, members: Membership, payloads: Payloads, delay: float) -> None:
+        self._members, self._payloads, self._delay = members, payloads, delay
+        self._now = asyncio.get_running_loop().time
+        self._reporters: dict[str, LockWaitReporter] = {}
+        self._callers: dict[str, CallReporter] = {}
+        self._open: dict[WatchedTransaction, None] = {}
+        self._has_open = asyncio.Event()
+        self._running_since: dict[_Activity, float] = {}
+        self._waits_seen: set[tuple[str, str]] = set()
+        self._cycles_since: dict[Hashable, float] = {}
+        self._checked_at = 0.0
+        self._paused_until: dict[str, float] = {}
+        self._published: WaitReport | None = WaitReport()
+        """None if a publication may or may not have been stored."""
+
+    def add_participant(self, participant: Participant) -> None:
+        """Use the participant's reports, if it makes any."""
+        if self._delay and isinstance(participant, LockWaitReporter):
+            self._reporters[participant.name] = participant
+        if self._delay and isinstance(participant, CallReporter):
+            self._callers[participant.name] = participant
+
+    def watch(self, transaction: WatchedTransaction) -> None:
+        """Watch a transaction until `forget` or its deadline."""
+        if self._reporters or self._callers:
+            self._open[transaction] = None
+            self._has_open.set()
+
+    def forget(self, transaction: WatchedTransaction) -> None:
+        """Stop watching a transaction."""
+        self._open.pop(transaction, None)
+
+    async def run(self) -> None:
+        """Check periodically while there is anything to check, until cancelled."""
+        while await self._has_open.wait():
+            pause = self._delay
+            while self._open or self._published != WaitReport():
+                await asyncio.sleep(pause)
+                pause = await self._ask("the detector", self._check) or self._delay
+            self._running_since, self._cycles_since = {}, {}
+            self._has_open.clear()
+
+    async def _ask(
+        self, source: str, request: Callable[[], Awaitable[_T]], timeout: float | None = None
+    ) -> _T | None:
+        """Return the result of a request, or None if it fails or `source` has failed recently."""
+        if self._now() < self._paused_until.get(source, 0.0):
+            return None
+        try:
+            async with asyncio.timeout(timeout):
+                result = await request()
+        except Exception as error:  # its text may quote a statement
+            level = logging.DEBUG if source in self._paused_until else logging.WARNING
+            message = "deadlocks may last until their timeout: no lock waits from %s: %s"
+            kind = describe_error_type(error)
+            log_event(
+                logger, level, "waits-unread", message, source, kind, asked=source, error=kind
+            )
+            self._paused_until[source] = self._now() + FAILURE_PAUSE_SECONDS
+            return None
+        self._paused_until.pop(source, None)
+        return result
+
+    def _describe(self, transaction: WatchedTransaction) -> Iterator[_Activity]:
+        for branch in transaction._driver.core.branches:
+            reporter = self._reporters.get(branch.participant)
+            if reporter and (activity := reporter.describe_branch(branch.xid)):
+                yield transaction, branch.participant, activity
+        for name, caller in self._callers.items():
+            for activity in caller._describe_calls(transaction):
+                yield transaction, name, activity
+
+    async def _check(self) -> float:
+        """Look for deadlocks if a statement has lasted. Return the seconds until the next check."""
+        now = self._now()
+        self._open = {each: None for each in self._open if each._driver.deadline > now}
+        self._running_since = {
+            activity: self._running_since.get(activity, now)
+            for transaction in self._open
+            for activity in self._describe(transaction)
+            if activity[2].statement is not None and (activity[2].session or activity[2].is_call)
+        }
+        ages = {key: now - since for key, since in self._running_since.items()}
+        # A timer may fire slightly early.
+        lasting = [key for key, age in ages.items() if age >= self._delay * 0.9]
+        if lasting and not self._cycles_since:
+            interval = min(min(ages[key] for key in lasting) / 4, MAX_POLL_SECONDS)
+            if now < self._checked_at + interval:
+                return self._delay
+        self._checked_at = now
+        if not lasting and self._published == WaitReport():
+            return self._abort_victims((), {})
+        report, parts, leaves_process = await self._build_report(lasting)
+        shared = report if leaves_process else WaitReport()
+        remote = None
+        if leaves_process or self._published != shared:
+            remote = await self._ask(_MEMBERS, partial(self._exchange, shared), REQUEST_TIMEOUT)
+        return self._abort_victims(find_deadlocks(report, remote or ()), parts)
+
+    async def _read_waits(self, name: str, sessions: Sequence[str]) -> list[Wait]:
+        read = partial(self._reporters[name].read_lock_waits, sessions)
+        return [
+            Wait(
+                wait.session,
+                wait.sessions,
+                tuple(map(label_transaction, wait.prepared)),
+                name,
+                wait.statement,
+                wait.wait,
+            )
+            for wait in await self._ask(name, read, REQUEST_TIMEOUT) or ()
+        ]
+
+    async def _build_report(
+        self, lasting: Sequence[_Activity]
+    ) -> tuple[WaitReport, dict[Waiter, WatchedTransaction], bool]:
+        """Return the report, its transactions, and whether other members need to see it."""
+        asked: dict[str, list[str]] = {}
+        for _, name, activity in lasting:
+            if not activity.is_call:
+                asked.setdefault(name, []).append(activity.session)
+        results = await asyncio.gather(*(self._read_waits(*each) for each in asked.items()))
+        waits = {wait.session: wait for result in results for wait in result}
+        sessions: dict[WatchedTransaction, list[str]] = {}
+        waiting: dict[WatchedTransaction, None] = {}
+        callers = {transaction for transaction, _, activity in lasting if activity.is_call}
+        for transaction in self._open:
+            own = sessions[transaction] = []
+            for key in self._describe(transaction):
+                _, name, activity = key
+                if activity.session:
+                    own.append(activity.session)
+                wait = waits.pop(activity.session, None)
+                # A statement that began during the query may belong to another transaction.
+                if wait and key in self._running_since and transaction._deadlock is None:
+                    statement = activity.statement or wait.statement
+                    token = f"{activity.number} {wait.token}"
+                    waits[wait.session] = replace(
+                        wait, participant=name, statement=statement, token=token
+                    )
+                    waiting[transaction] = None
+            # A victim stays listed without its waits, so that its sessions do not look unclaimed.
+            if transaction in callers or transaction._deadlock is not None:
+                waiting[transaction] = None
+        parts = {
+            self._build_waiter(each, sessions[each]): each
+            for transaction in waiting
+            for each in self._list_chain(transaction)
+        }
+        local = {session for own in sessions.values() for session in own}
+        seen, self._waits_seen = self._waits_seen, {(w.session, w.token) for w in waits.values()}
+        has_callee = any(waiter.is_callee for waiter in parts)
+        leaves_process = bool(callers) or any(
+            has_callee or wait.prepared or not local.issuperset(wait.sessions)
+            for wait in waits.values()
+            if (wait.session, wait.token) in seen
+        )
+        return WaitReport(tuple(parts), tuple(waits.values())), parts, leaves_process
+
+    def _list_chain(self, transaction: WatchedTransaction) -> list[WatchedTransaction]:
+        """Return a transaction and those that it suspends, innermost first."""
+        chain = [transaction]
+        while (outer := chain[-1]._awaiting_outer) is not None and outer in self._open:
+            chain.append(outer)
+        return chain
+
+    def _build_waiter(self, transaction: WatchedTransaction, sessions: Sequence[str]) -> Waiter:
+        chain, driver = self._list_chain(transaction), transaction._driver
+        label, *outers = (label_transaction(each._driver.core.id) for each in chain)
+        return Waiter(
+            label,
+            driver.description.name or "a transaction",
+            transaction._started,
+            tuple(sessions),
+            tuple(outers),
+            driver.core.phase in _ABORTABLE_PHASES or transaction._deadlock is not None,
+            transaction._is_callee,
+        )
+
+    async def _exchange(self, report: WaitReport) -> list[WaitReport]:
+        """Publish a changed report. Return those of the others, if a victim could be here."""
+        if report != self._published:
+            self._published = None
+            await self._members.publish_waits(self._encode(report) if report.waiters else b"")
+            self._published = report
+        if not (report.waits or any(waiter.outers for waiter in report.waiters)):
+            return []
+        stored = await self._members.read_waits()
+        return [self._decode(stored[member]) for member in sorted(stored)]
+
+    def _encode(self, report: WaitReport) -> bytes:
+        statements = b""
+        with suppress(PayloadCodecError):
+            texts = [_shorten_statement(wait) for wait in report.waits]
+            statements = self._payloads.encode(msgspec.msgpack.encode(texts))
+        waits = tuple(replace(wait, statement="") for wait in report.waits)
+        return msgspec.msgpack.encode(_StoredReport(replace(report, waits=waits), statements))
+
+    def _decode(self, data: bytes) -> WaitReport:
+        """Reverse `_encode` as far as possible."""
+        report = WaitReport()
+        with suppress(ValueError, msgspec.MsgspecError):
+            stored = msgspec.msgpack.decode(data, type=_StoredReport)
+            report = stored.report
+            texts = msgspec.msgpack.decode(self._payloads.decode(stored.statements), type=list[str])
+            pairs = zip(report.waits, texts, strict=True)
+            report = replace(report, waits=tuple(replace(w, statement=text) for w, text in pairs))
+        return report
+
+    def _abort_victims(
+        self, deadlocks: Sequence[Deadlock], parts: Mapping[Waiter, WatchedTransaction]
+    ) -> float:
+        """Abort the local victims of confirmed cycles. Return the seconds until the next check."""
+        now, pause = self._now(), self._delay
+        earlier, self._cycles_since = self._cycles_since, {}
+        local = {(waiter.label, waiter.sessions): part for waiter, part in parts.items()}
+        for deadlock in deadlocks:
+            waiters = [edge.waiter for edge in deadlock.edges]
+            members = [waiter and local.get((waiter.label, waiter.sessions)) for waiter in waiters]
+            if (victim := members[0]) is None:
+                continue
+            if deadlock.is_within_one_server:
+                seconds = SERVER_CONFIRM_SECONDS
+            elif not all(waiters):
+                seconds = UNCLAIMED_CONFIRM_SECONDS
+            elif all(members) and not any(waiter and waiter.is_callee for waiter in waiters):
+                seconds = LOCAL_CONFIRM_SECONDS
+            else:
+                seconds = REMOTE_CONFIRM_SECONDS
+            key = tuple((edge.node, edge.wait.session, edge.wait.token) for edge in deadlock.edges)
+            since = earlier.get(key, now)
+            if now - since < seconds * 0.9:
+                self._cycles_since[key] = since
+                pause = min(pause, seconds)
+            elif victim in self._open:
+                cycle = _describe_cycle(deadlock)
+                victim._abort_as_victim(cycle, is_self_blocking=deadlock.is_self_blocking)
+        return pause
+
+
+def _shorten_statement(wait: Wait) -> str:
+    return shorten_message(wait.statement, MAX_STATEMENT_CHARACTERS)
+
+
+def _describe_cycle(deadlock: Deadlock) -> tuple[CycleMember, ...]:
+    return tuple(
+        CycleMember(
+            edge.waiter.function if edge.waiter else "",
+            edge.wait.participant,
+            _shorten_statement(edge.wait),
+            edge.node if edge.waiter else "",
+        )
+        for edge in deadlock.edges
+    )
+
+
+def explain_cycle(cycle: Sequence[CycleMember], *, is_self_blocking: bool) -> str:
+    """Return the message for the caller of a victim."""
+    waits = "; ".join(
+        f"{member.function or 'a session outside Syncpoint'} waits "
+        + (f"in {member.participant}" if member.participant else "for its requires_new call")
+        + (member.statement and f" at `{member.statement}`")
+        for member in cycle
+    )
+    if is_self_blocking:
+        return (
+            f"the transaction blocks itself: {waits}. The lock belongs to the transaction that "
+            "requires_new has suspended, or to another call or connection of the same transaction, "
+            "so a retry cannot succeed. Change these rows through one connection or one call"
+        )
+    return (
+        f"deadlock detected, and this transaction was aborted to end it: {waits}. Each waits for "
+        "the next, and the last for the first. Retry with `attempts`, or lock rows in one order"
+    )
