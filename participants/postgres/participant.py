@@ -34,7 +34,9 @@ from syncpoint.coordinator.model import (
 )
 from syncpoint.coordinator.participant import (
     BlockedSession,
+    BranchActivity,
     Finding,
+    LockWait,
     Participant,
     ParticipantBinding,
     SendRequest,
@@ -58,8 +60,8 @@ from .connection.factory import (
 )
 from .connection.pool import DEFAULT_IDLE_TIMEOUT
 from .connection.server_connection import Configure
+from .diagnostics import lock_waits
 from .diagnostics.check import build_schema, check_database, role_sql
-from .diagnostics.lock_waits import find_blocked_by_running, find_blocked_sessions
 from .fencing import PostgresFences, fenced, fenced_blocking
 from .orm.database import PostgresDatabase
 from .resource_manager import PostgresResourceManager
@@ -91,8 +93,8 @@ class PostgreSQL:
             pydantic `PostgresDsn` or `SecretStr`, or a SQLAlchemy engine. Transactions check their
             connections out from an engine, so its pool, listeners and options apply.
         pool_size: Maximum number of transactions that use this database concurrently. Four more
-            connections, outside an engine's pool, are used to complete branches. If it is omitted,
-            an engine's smaller limit (`pool_size` plus `max_overflow`) applies.
+            connections, outside an engine's pool, complete branches and read lock waits. If it is
+            omitted, an engine's smaller limit (`pool_size` plus `max_overflow`) applies.
         lock_timeout: Maximum lock wait of each statement, in seconds.
         statement_timeout: Maximum duration of each statement, in seconds.
         idle_timeout: Seconds after which an unused connection is closed. Behind a pooler it is at
@@ -556,12 +558,26 @@ class PostgreSQL:
         """Describe the wait of each running statement; see `WaitReporter.waits_of`."""
         return () if self._manager is None else await self._manager.waits_of(transaction, seconds)
 
+    def describe_branch(self, xid: Xid) -> BranchActivity | None:
+        """Return what an open branch is doing; see `LockWaitReporter.describe_branch`."""
+        branch = None if self._manager is None else self._manager.branches.get(xid.branch)
+        if branch is None:
+            return None
+        backend, pid = branch.backend, branch.process_id
+        session = lock_waits.name_session(backend, pid) if backend and pid else ""
+        return BranchActivity(session, *branch.activity)
+
+    async def read_lock_waits(self, sessions: Collection[str]) -> Sequence[LockWait]:
+        """Return the chains of waits of `sessions`; see `LockWaitReporter.read_lock_waits`."""
+        pool = self._require_open().completion_pool
+        return await lock_waits.read_lock_waits(self._name, pool, sessions)
+
     async def waiting(self, branches: Collection[Branch]) -> Sequence[BlockedSession]:
         """List the sessions that prepared branches block; see `BlockedSessionReporter.waiting`.
 
         Raises `DatabaseUnavailable` if the server cannot be queried.
         """
-        return await find_blocked_sessions(self._name, self._factory, branches)
+        return await lock_waits.find_blocked_sessions(self._name, self._factory, branches)
 
     def find_session(self, xid: Xid) -> BranchSession | None:
         """Identify the backend of a running branch; see `RunningBranchReporter.find_session`."""
@@ -574,7 +590,7 @@ class PostgreSQL:
         self, sessions: Collection[BranchSession]
     ) -> tuple[Sequence[BlockedSession], str]:
         """Like `waiting`, for running branches; see `RunningBranchReporter.waiting_for_running`."""
-        return await find_blocked_by_running(self._name, self._factory, sessions)
+        return await lock_waits.find_blocked_by_running(self._name, self._factory, sessions)
 
     def schemas(self) -> Sequence[PostgresSchema]:
         """Describe the fence, barrier and LRA barrier tables; see `SchemaProvider`."""

@@ -133,7 +133,7 @@ class PostgresResourceManager:
             max_lifetime=limits.recycle if limits.reuses_connections else 0,
         )
         min_idle = int(first.is_pooled)  # other clients might exhaust the pooler
-        completion_pool = PostgresPool(
+        self.completion_pool = completion_pool = PostgresPool(
             completion_limit.connect,
             COMPLETION_CONNECTIONS,
             participant.idle_timeout,

@@ -102,6 +102,8 @@ class DriverSession:
         """True once the server has reported that an earlier statement failed."""
         self.statement = ""
         """The text of the running statement, if it is known."""
+        self.statement_number = 0
+        """Counts the statements that pass through SQLAlchemy."""
         self.end_reason = ""
         """Why the user may send no more statements; empty while the branch is active."""
         self.rollback_reason = ""

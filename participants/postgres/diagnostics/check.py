@@ -160,6 +160,7 @@ def evaluate_server(
             yield from _check_branches(server, server.prepared, log, settings)
     yield from _check_connections(server, pools)
     yield from _check_pooler(server)
+    yield from _check_lock_waits(server)
     yield from _check_pooler_size(server, pools[0])
     yield from _check_durability(server)
     if not server.in_recovery:
@@ -365,6 +366,22 @@ def _check_pooler(server: PostgresSnapshot) -> Iterator[Finding]:
             "make sure that it has pool_mode = session for this database; better, connect to the "
             "server itself, since the adapter has a pool of its own",
         )
+
+
+def _check_lock_waits(server: PostgresSnapshot) -> Iterator[Finding]:
+    effect = "a deadlock across databases lasts until one of its transactions times out"
+    if server.has_pooler:
+        message = f"the pooler hides which server process waits for a lock: {effect}"
+        fix = "connect to the server itself; or set the participant's lock_timeout"
+        yield Finding("deadlocks", Level.NOTE, message, fix)
+    elif not server.sees_waits:
+        role = quote_identifier(server.role)
+        fix = (
+            f"as a superuser: GRANT SELECT ON pg_locks, pg_stat_activity TO {role}; "
+            f"GRANT EXECUTE ON FUNCTION pg_lock_status, pg_blocking_pids TO {role}"
+        )
+        message = f"role {server.role} may not read lock waits: {effect}"
+        yield Finding("deadlocks", Level.NOTE, message, fix)
 
 
 def _check_pooler_size(server: PostgresSnapshot, pool_size: int) -> Iterator[Finding]:

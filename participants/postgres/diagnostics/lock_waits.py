@@ -22,14 +22,17 @@ from contextlib import asynccontextmanager
 
 import msgspec
 import psycopg
+from msgspec.structs import replace
 from psycopg.sql import Literal
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
 from syncpoint.coordinator.model import Branch, BranchId, BranchSession, TransactionId, Xid
-from syncpoint.coordinator.participant import BlockedSession
+from syncpoint.coordinator.participant import BlockedSession, LockWait
 
 from ..connection.factory import ConnectionFactory
+from ..connection.pool import PostgresPool
 from ..sql.responses import DatabaseUnavailable, PostgresReply
+from ..sql.statements import PostgresServerInfo
 from .read_only_session import ReadOnlySession, open_read_only, text_array
 
 QUERY_TIMEOUT = 5.0
@@ -128,6 +131,33 @@ _MODES = (
     "AccessExclusiveLock",
 )
 _CONFLICTS = ("7", "67", "4567", "34567", "23567", "234567", "1234567", "01234567")
+
+# One row per waiter and conflicting holder, from one snapshot of `pg_locks`, which is read only if
+# one of `pids` waits. `pg_blocking_pids` locks the whole lock table and lists everyone ahead in the
+# queue, so it is left for waiters that conflict with no holder, such as reads behind ALTER TABLE.
+_WAIT_EDGES = f"""SET LOCAL jit = off;
+WITH locks AS MATERIALIZED (
+    SELECT pid, granted, locktype, transactionid, virtualtransaction,
+           array_position({text_array(_MODES)}, mode) AS level,
+           ROW(locktype, database, relation, page, tuple, virtualxid, transactionid,
+               classid, objid, objsubid)::text AS target
+    FROM pg_locks WHERE mode <> 'SIReadLock' AND EXISTS (
+        SELECT FROM unnest(ARRAY[{{pids}}]) AS asked WHERE cardinality(pg_blocking_pids(asked)) > 0)
+)
+SELECT waiter.pid, waiter.locktype, left(nullif(activity.query, '{_HIDDEN}'), 1000),
+       concat_ws(' ', waiter.virtualtransaction, waiter.target, extract(epoch FROM query_start)),
+       CASE WHEN held.granted THEN held.pid::text
+            ELSE array_to_string(array_remove(pg_blocking_pids(waiter.pid), 0), ' ') END,
+       CASE WHEN held.granted AND held.pid IS NULL THEN (
+           SELECT min(gid) FROM pg_prepared_xacts JOIN locks AS own ON transactionid = transaction
+           WHERE own.granted AND own.virtualtransaction = held.virtualtransaction) END
+FROM locks AS waiter
+LEFT JOIN pg_stat_activity AS activity ON activity.pid = waiter.pid AND datname = current_database()
+LEFT JOIN locks AS held ON held.granted AND held.target = waiter.target
+    AND held.pid IS DISTINCT FROM waiter.pid
+    AND strpos(({text_array(_CONFLICTS)})[held.level], (waiter.level - 1)::text) > 0
+WHERE NOT waiter.granted
+"""
 
 
 class LockWaitRow(msgspec.Struct, frozen=True):
@@ -253,6 +283,62 @@ def _modes_conflict(held: str, requested: str) -> bool:
 def _shorten(query: str) -> str:
     line = one_line(query)
     return line if len(line) <= MAX_QUERY_LENGTH else line[: MAX_QUERY_LENGTH - 1] + "…"
+
+
+def name_session(server: PostgresServerInfo, pid: int | str) -> str:
+    """Return a backend's name in a `LockWait`. The incarnation tells cloned servers apart."""
+    return f"{pid}@{server.system_identifier ^ server.incarnation:x}"
+
+
+async def read_lock_waits(
+    name: str, pool: PostgresPool, sessions: Collection[str]
+) -> list[LockWait]:
+    """Implement `LockWaitReporter.read_lock_waits` in one round trip on a connection of `pool`."""
+    pids = ", ".join(str(int(session.partition("@")[0])) for session in sessions if session)
+    if not pids:
+        return []
+    failure = f"could not read the lock waits of {name}"
+    try:
+        connection = await pool.acquire(asyncio.get_running_loop().time() + QUERY_TIMEOUT)
+    except (psycopg.Error, TimeoutError) as error:  # the driver's message may quote the URL
+        raise DatabaseUnavailable(f"{failure}: no connection is available") from error
+    try:
+        reply = await connection.execute(_WAIT_EDGES.format(pids=pids).encode(), QUERY_TIMEOUT)
+    finally:
+        pool.release(connection)
+    if not reply.succeeded and reply.sqlstate != "42501":  # `check` reports a missing privilege
+        raise DatabaseUnavailable(f"{failure}: {reply}")
+    waits = _parse_waits(reply, connection.server_info)
+    reached, pending = [], list(sessions)
+    while pending:
+        if (wait := waits.pop(pending.pop(), None)) is not None:
+            reached.append(wait)
+            pending += wait.sessions
+    return reached
+
+
+def _parse_waits(reply: PostgresReply, server: PostgresServerInfo) -> dict[str, LockWait]:
+    waits: dict[str, LockWait] = {}
+    queued = set()
+    for pid, locktype, query, token, blockers, gid in reply.rows:
+        session = name_session(server, pid or "")
+        known = waits.get(session) or LockWait(session, (), (), _shorten(query or ""), token or "")
+        sessions = tuple(name_session(server, each) for each in (blockers or "").split())
+        prepared = (xid.transaction,) if gid and (xid := Xid.parse(gid)) else ()
+        sessions, prepared = known.sessions + sessions, known.prepared + prepared
+        waits[session] = replace(known, sessions=sessions, prepared=prepared)
+        if locktype == "tuple":
+            queued.add(session)
+    # The holder of a tuple lock is only the first in the row's queue. Aborting it would end no
+    # cycle, so those behind it are reported as waiting for the transactions that have the row.
+    for session in queued:
+        wait = waits[session]
+        first = [waits[each] for each in wait.sessions if each in waits and each not in queued]
+        owners = tuple(each for ahead in first for each in ahead.sessions)
+        if first and len(first) == len(wait.sessions) and session not in owners:
+            prepared = tuple(each for ahead in first for each in ahead.prepared)
+            waits[session] = replace(wait, sessions=owners, prepared=prepared)
+    return waits
 
 
 async def describe_wait(

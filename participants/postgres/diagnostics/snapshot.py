@@ -77,6 +77,10 @@ SELECT current_user::text AS role,
        (SELECT datconnlimit FROM pg_database WHERE datname = current_database()) AS database_limit,
        (SELECT sum(numbackends)::integer FROM pg_stat_database) AS sessions,
        has_table_privilege('pg_prepared_xacts', 'SELECT') AS sees_prepared,
+       has_table_privilege('pg_locks', 'SELECT')
+           AND has_table_privilege('pg_stat_activity', 'SELECT')
+           AND has_function_privilege('pg_lock_status()', 'EXECUTE')
+           AND has_function_privilege('pg_blocking_pids(integer)', 'EXECUTE') AS sees_waits,
        ARRAY(SELECT name FROM unnest({text_array(REQUIRED_FUNCTIONS)}) AS name
              WHERE NOT has_function_privilege(to_regproc('pg_catalog.' || name), 'EXECUTE'))
            AS forbidden
@@ -145,6 +149,7 @@ class PostgresSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     sees_prepared: bool
     forbidden: Sequence[str]
     values: dict[str, ServerSetting]
+    sees_waits: bool = True
     ahead: float = 0.0
     unsure: float = 0.0
     has_pooler: bool = False

@@ -246,6 +246,11 @@ class BaseManagedConnection(BaseConnection[Row]):
         return self._running.text if self._waiting else ""
 
     @property
+    def statement_number(self) -> int:
+        """A number that changes with each exchange with the server."""
+        return int(self._exchange_started_at * 1e6)
+
+    @property
     def is_lost(self) -> bool:
         return self._lost or self.pgconn.status != ConnStatus.OK
 

@@ -489,6 +489,7 @@ class _DriverBranch:
             run_coroutine(self._transaction, session.wait_for_own_statements())
         session.check_usable()
         session.statement = statement
+        session.statement_number += 1
         if not session.has_guard and not _TAKES_NO_SNAPSHOT.fullmatch(statement):
             session.has_guard = True  # first, since other tasks run while it is declared
             with closing(self._connection.cursor()) as cursor:

@@ -179,6 +179,17 @@ class PostgresBranch:
             return text
         return "COMMIT" if self.in_doubt is None or self._log_table else "PREPARE TRANSACTION"
 
+    @property
+    def activity(self) -> tuple[str | None, int]:
+        """The `statement` and `number` of the branch's `BranchActivity`."""
+        session, text = self._connection.session, self.running_statement
+        if not isinstance(session, DriverSession):
+            return text, 0 if self.managed is None else self.managed.statement_number
+        # asyncpg does not reveal a running statement, so only SQLAlchemy's are seen.
+        is_tracked = session.statement_number and not session.end_reason
+        may_be_running = text is not None or (session.driver.is_async and not is_tracked)
+        return session.statement if may_be_running else None, session.statement_number
+
     async def prepare(self, slots: PreparedSlots, log_location: LogLocation | None = None) -> Vote:
         """Prepare the branch and return its vote.
 

@@ -277,8 +277,9 @@ class LibpqConnection:
         session, managed = self.session, self.managed
         if session is None or session.pgconn.transaction_status != TransactionStatus.ACTIVE:
             return None
-        if _is_readable(session):  # the response has arrived but is still unread
-            return None
+        with suppress(psycopg.OperationalError):  # the user's thread may just have lost the socket
+            if _is_readable(session):  # the response has arrived but is still unread
+                return None
         text = "" if managed is None else managed.statement
         return text or ("" if self._ended else "a statement")
 
