@@ -44,7 +44,13 @@ async def test_server_may_change_behind_pooler(database: str) -> None:
 
 
 async def test_check_reports_no_pooler_on_direct_connection(database: str) -> None:
-    assert "pooler" not in await findings(database)
+    assert not {"pooler", "deadlocks"} & set(await findings(database))
+
+
+async def test_check_notes_that_a_pooler_hides_deadlocks(database: str) -> None:
+    async with pooled(database, "session") as url:
+        finding = (await findings(url))["deadlocks"]
+    assert finding.level is Level.NOTE and "times out" in finding.message
 
 
 async def test_check_notes_pooler_in_session_mode(database: str) -> None:
