@@ -6,6 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, nullcontext, suppress
 from contextvars import copy_context
 from functools import partial
+from threading import Barrier
 from wsgiref.simple_server import make_server
 
 import httpx
@@ -26,7 +27,7 @@ from syncpoint.testing import rolled_back_blocking, vote_no
 from tests.support.deadlines import expire
 from tests.support.django_project.models import Entry, Order
 from tests.support.django_project.shop import coordinator, ledger, orders, place
-from tests.support.waiting import until_blocking
+from tests.support.waiting import PATIENCE, until_blocking
 
 IS_MYSQL = connection.vendor == "mysql"
 NOTHING, LAMP = ([], []), (["lamp"], ["lamp"])
@@ -211,6 +212,19 @@ class Committing(Common, TransactionTestCase):
         with vote_no(ledger), pytest.raises(TransactionAborted, match="refused by the test"):
             run(place)
         assert committed() == NOTHING
+
+    def test_deadlock_across_aliases_has_one_victim(self):
+        barrier = Barrier(2)
+
+        def insert(first, second):
+            steps = [partial(model.objects.create, name="lamp") for model in (first, second)]
+            return in_thread(lambda: run(steps[0], barrier.wait, steps[1], timeout=PATIENCE))
+
+        with ThreadPoolExecutor(2) as threads:
+            calls = [threads.submit(insert, Order, Entry), threads.submit(insert, Entry, Order)]
+        (error,) = filter(None, (call.exception() for call in calls))
+        assert isinstance(error, TransactionAborted) and "deadlock detected" in str(error)
+        assert committed() == LAMP
 
     def test_new_thread_connects_only_to_the_alias_that_it_uses(self):
         def work():
