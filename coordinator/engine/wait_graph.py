@@ -120,7 +120,7 @@ def find_deadlocks(local: WaitReport, remote: Sequence[WaitReport] = ()) -> list
 
     kept: dict[str, Mapping[str, Edge]] = {}
     awaited: set[str] = set()
-    for can_abort, _, _, node in sorted(map(rank, _trim(graph))):
+    for can_abort, _, _, node in sorted(map(rank, _trim(_trim(graph)))):
         kept[node] = graph[node]
         if can_abort and node in awaited and (cycle := _find_cycle(kept, node)):
             deadlocks.append(Deadlock(cycle))
@@ -191,9 +191,9 @@ def _find_self_blocking(graph: _Graph, heads: Mapping[str, Waiter]) -> list[Dead
     return deadlocks
 
 
-def _trim(graph: _Graph) -> set[str]:
-    """Return the nodes from which a cycle can be reached."""
-    sources = defaultdict(list)
+def _trim(graph: Mapping[str, Iterable[str]]) -> dict[str, list[str]]:
+    """Return the reversed graph of the nodes that reach a cycle. Twice removes all queues."""
+    sources: defaultdict[str, list[str]] = defaultdict(list)
     remaining = dict.fromkeys(graph, 0)
     for node, edges in graph.items():
         for target in edges:
@@ -206,7 +206,7 @@ def _trim(graph: _Graph) -> set[str]:
             remaining[source] -= 1
             if not remaining[source]:
                 free.append(source)
-    return {node for node, count in remaining.items() if count}
+    return {node: sources[node] for node, count in remaining.items() if count}
 
 
 def _find_cycle(graph: _Graph, start: str) -> tuple[Edge, ...]:
