@@ -20,9 +20,10 @@ from ..coordinator import Coordinator
 from ..engine.engine import generate_member_id
 from ..engine.participants import ensure_distinct_resource
 from ..engine.prepare_support import MOVE_LOG, ModeAdvisor
-from ..errors import ConfigurationError, one_line
+from ..errors import ConfigurationError, TransactionError, one_line
 from ..log import open_log
 from ..log.base import Log
+from ..members.base import Membership
 from ..model import LogId, LogLocation
 from ..participant import (
     Checkable,
@@ -49,6 +50,7 @@ _NEEDS_PREPARE = (
     "writes to another database that cannot prepare"
 )
 _AVOID_PREPARE = "use a saga or the outbox, or raise max_prepared_transactions"
+_MAX_LISTED = 5
 
 
 class CheckResult(msgspec.Struct, frozen=True):
@@ -75,7 +77,7 @@ class CheckReport(msgspec.Struct, frozen=True):
 
 async def run_checks(coordinator: Coordinator) -> CheckReport:
     """Check the log and all participants. The coordinator need not be open."""
-    log, _ = open_log(coordinator.log_url)
+    log, members = open_log(coordinator.log_url)
     log_check = await _check_log(log, coordinator.settings)
     identity_findings: dict[str, list[Finding]] = {}
     engine = coordinator._engine
@@ -100,7 +102,31 @@ async def run_checks(coordinator: Coordinator) -> CheckReport:
         CheckResult(item.name, [*item.findings, *identity_findings.get(item.name, ())])
         for item in await asyncio.gather(*checks)
     ]
-    return CheckReport(CheckResult("decision log", log_check.findings), results)
+    hidden = await _check_hidden_waits(members) if log_check.log else []
+    return CheckReport(CheckResult("decision log", [*log_check.findings, *hidden]), results)
+
+
+async def _check_hidden_waits(members: Membership) -> list[Finding]:
+    """Report the live processes that do not publish their lock waits."""
+    try:
+        alive = await members.alive(promptly=True)
+    except TransactionError as error:
+        message = f"it is unknown whether all processes report their lock waits: {one_line(error)}"
+        return [Finding("deadlocks", Level.NOTE, message)]
+    hiding = [
+        f"{member} (pid {heartbeat.process} on {heartbeat.host})"
+        for member, heartbeat in sorted(alive.items())
+        if not (heartbeat.reports_waits or heartbeat.is_daemon)
+    ]
+    if not hiding:
+        return []
+    more = f" and {len(hiding) - _MAX_LISTED} more" if len(hiding) > _MAX_LISTED else ""
+    message = (
+        "a deadlock ends only by a timeout if it involves one of these members, which hide their "
+        f"lock waits: {', '.join(hiding[:_MAX_LISTED])}{more}"
+    )
+    fix = "run them on release 0.4.0 or later, with deadlock_timeout above 0"
+    return [Finding("deadlocks", Level.NOTE, message, fix)]
 
 
 async def _compare_identities(

@@ -592,6 +592,7 @@ class TransactionEngine:
             os.getpid(),
             self.is_daemon,
             reads_notes=True,
+            reports_waits=self.settings.deadlock_timeout > 0,
             service=self.names.service,
             awaits=self._lock_waits(now),
             failure_detection_timeout=float(self.settings.failure_detection_timeout),

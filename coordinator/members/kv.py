@@ -215,7 +215,9 @@ class KVMembership:
         """Return the live members, after waiting for a sign of life from unconfirmed ones."""
         async with self._reading() as (store, detector):
             if detector is not self._detector:
-                return await self._watch(store, detector)
+                return await self._watch(
+                    store, detector, MIN_FAILURE_TIMEOUT * 2 if promptly else None
+                )
             seconds = self._remaining_join_wait() if promptly else None
             result = await self._watch(store, detector, seconds)
             self._reported_keys = {self._key(member) for member in result}

@@ -23,8 +23,10 @@ from syncpoint.coordinator.members.base import (
     Membership,
 )
 from syncpoint.coordinator.members.files import FileMembership
+from syncpoint.coordinator.members.kv import KVMembership
 from syncpoint.coordinator.members.memory import MemoryMembership
 from syncpoint.coordinator.model import MemberId, TransactionId
+from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from tests.support.servers.clusters import STORES, shared_log
 from tests.support.uvloop_reruns import long_on_uvloop
 from tests.support.waiting import PATIENCE, until
@@ -72,11 +74,12 @@ async def make(
 ) -> AsyncIterator[Callable[[], Membership]]:
     """Return a factory for members of one cluster, which all leave at teardown."""
     table: dict[MemberId, Heartbeat] = {}
+    waits: dict[MemberId, bytes] = {}
     created: list[Membership] = []
     if request.param in STORES:
         url = shared_log(request.param, request)
     kinds: dict[str, Callable[[], Membership]] = {
-        "local": lambda: MemoryMembership(table),
+        "local": lambda: MemoryMembership(table, waits),
         "files": lambda: FileMembership(directory),
     }
 
@@ -153,6 +156,57 @@ async def test_has_changes_reports_joins_orders_and_leaves(make: Callable[[], Me
     await until_change({ONE, OTHER})
     await other.leave()
     await until_change({ONE})
+
+
+async def test_waits_are_replaced_withdrawn_and_gone_after_leaving(
+    make: Callable[[], Membership],
+) -> None:
+    one, other = make(), make()
+    with pytest.raises(ProtocolError):
+        await one.publish_waits(b"early")
+    await one.join(ONE, FIRST)
+    assert await one.read_waits() == {}
+    await one.publish_waits(b"")
+    await other.join(OTHER, FIRST)
+    await one.publish_waits(b"one")
+    for report in (bytes(range(256)) * 400, b"\0short"):
+        await other.publish_waits(report)
+        assert await one.read_waits() == {OTHER: report}
+    assert await make().read_waits() == {ONE: b"one", OTHER: b"\0short"}
+    assert set(await one.alive()) == {ONE, OTHER}
+    await other.publish_waits(b"")
+    assert await one.read_waits() == {}
+    await one.leave()
+    await one.join(ONE, FIRST)
+    assert await one.read_waits() == await other.read_waits() == {}
+
+
+@pytest.mark.parametrize("make", STORES, indirect=True)
+async def test_waits_of_dead_member_are_deleted_and_those_of_live_one_restored(
+    make: Callable[[], KVMembership],
+) -> None:
+    one = make()
+    await one.join(ONE, FIRST)
+    await one.publish_waits(b"one")
+    store, own, dead = one._store, one._waits + ONE.encode(), one._waits + OTHER.encode()
+    assert store is not None
+    await store.perform(KVTransaction(then=(Delete(own), Put(dead, b"left behind"))))
+    assert await one.read_waits() == {}
+    stored = await store.get(Get(one._waits, one._waits[:-1] + b"0"))
+    assert {pair.key: pair.value for pair in stored.pairs} == {own: b"one"}
+
+
+async def test_wait_files_of_dead_member_are_deleted_without_a_rescan(directory: Path) -> None:
+    one = FileMembership(directory)
+    await one.join(ONE, FIRST)
+    await one.publish_waits(b"first")
+    changed_ns = directory.stat().st_mtime_ns
+    for name in (OTHER, f"{OTHER}.new", "notes.txt"):
+        (directory / "waits" / name).write_bytes(b"left behind")
+    await one.publish_waits(b"second")
+    assert await one.read_waits() == {}
+    assert names_in(directory / "waits") == {ONE, "notes.txt"}
+    assert directory.stat().st_mtime_ns == changed_ns
 
 
 JOIN_AND_WAIT = """
