@@ -8,8 +8,8 @@ take the lock briefly and in shared mode, so that they do not mistake each other
 A heartbeat is written in place, which keeps the locked file. A checksum reveals a torn read.
 
 Each member watches only the next one by name, and deletes its file when it dies. All others notice
-that from the directory's mtime, so the cost does not grow with the number of members. Reports of lock
-waits are in a subdirectory, so that they leave this mtime alone.
+that from the directory's mtime, so the cost does not grow with the number of members. Reports of
+lock waits are in a subdirectory, so that they leave this mtime alone.
 """
 
 from __future__ import annotations

@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 
 from .. import tracing
+from ..description import AbortCause, CycleMember
+from ..engine.deadlocks import explain_cycle
 from ..engine.driver import TransactionDriver
 from ..engine.names import NameKind
 from ..errors import ConfigurationError, TransactionAborted, TransactionError
@@ -134,6 +136,13 @@ class CalleeTransaction(GlobalTransaction):
         """The reason why it will abort regardless of the handler's response, if any."""
         return self._abort_cause
 
+    @property
+    def deadlock_cycle(self) -> tuple[CycleMember, ...] | None:
+        """The cycle of waits, if it aborts because it is the victim of a deadlock."""
+        reason = self._driver.description.abort
+        is_victim = self._deadlock is not None and self._deadlock is self._abort_cause
+        return reason.cycle if reason and is_victim else None
+
     def refuse_unless_of(self, verb: str, *, blocking: bool) -> None:
         if not self._is_mode_fixed:
             self._is_mode_fixed, self.blocking = True, blocking
@@ -250,6 +259,23 @@ def enlist_votes(
             "Participant", service
         )  # it is never asked to prepare
         driver.post(Enlisted(Branch(branch.xid, branch.participant), vote))
+
+
+def adopt_deadlock(
+    transaction: GlobalTransaction, cycle: tuple[CycleMember, ...], refusal: str, *, retryable: bool
+) -> TransactionAborted:
+    """Roll back the caller of a deadlock's victim, and return its error.
+
+    The called service has counted and logged the deadlock. Call this on the transaction's loop.
+    """
+    message = explain_cycle(cycle, is_self_blocking=not retryable) if cycle else refusal
+    error = TransactionAborted(message, transaction_id=transaction.id, retryable=retryable)
+    transaction._deadlock = error
+    transaction.doom(error)
+    reason = "a called service aborted it to end a cycle"
+    transaction._driver.note_abort(AbortCause.DEADLOCK, reason, cycle=cycle)
+    transaction._abort(DEBUG, reason, retryable=retryable)
+    return error
 
 
 def trace_headers(transaction: GlobalTransaction) -> Mapping[str, str]:

@@ -36,6 +36,7 @@ class Caller(NamedTuple):
 
         Raises:
             TransactionError: The transaction can no longer commit, or has started to finish.
+            TransactionAborted: The service aborted the transaction to end a deadlock.
             OutcomeUnknown: The service may have done the work outside the transaction.
         """
         services, method = self.services, request.method

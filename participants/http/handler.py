@@ -16,7 +16,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Generic, TypeVar
 
+import msgspec
+
 from syncpoint.coordinator.coordinator import Coordinator
+from syncpoint.coordinator.description import CycleMember
 from syncpoint.coordinator.engine.engine import TransactionEngine, now_ms
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, one_line
 from syncpoint.coordinator.model import (
@@ -78,6 +81,8 @@ class ExpiringMap(Generic[_K, _V]):
 logger = logging.getLogger("syncpoint.http")
 
 MAX_REASON_LENGTH = 500
+MAX_CYCLE_BYTES = 1500
+"""With the reason and in base64, this fits the 4 KiB that nginx allows for response headers."""
 MAX_RESPONSE_BYTES = 4 * 1024 * 1024
 """The votes are sent in a response header, so the body is buffered until they are known."""
 
@@ -221,7 +226,8 @@ class CallHandler:
                 logger, logging.DEBUG, transaction_id, "voted-no", "a call ends without its work"
             )
         failpoint.reach("answer:before", transaction)
-        return self._signer.sign(_votes_message(call, votes, outside=unknown is not None))
+        cycle = transaction.deadlock_cycle if unknown is None else None
+        return self._signer.sign(_votes_message(call, votes, cycle, outside=unknown is not None))
 
     async def second_phase(self, body: bytes, *, has_call_header: bool) -> str:
         """Commit or roll back branches as the request in `body` says. Raises `CallRejected`.
@@ -308,6 +314,12 @@ def _require_same_log(engine: TransactionEngine, log: LogId) -> None:
         )
 
 
-def _votes_message(call: str, votes: CalleeVotes, *, outside: bool) -> VotesMessage:
+def _votes_message(
+    call: str, votes: CalleeVotes, cycle: tuple[CycleMember, ...] | None, *, outside: bool
+) -> VotesMessage:
     branches = tuple(WireBranch.from_branch(branch) for branch in votes.branches)
-    return VotesMessage(call, branches, votes.refusal[:MAX_REASON_LENGTH], votes.retryable, outside)
+    if cycle and len(msgspec.json.encode(cycle)) > MAX_CYCLE_BYTES:
+        cycle = tuple(msgspec.structs.replace(member, statement="") for member in cycle)
+        cycle = cycle if len(msgspec.json.encode(cycle)) <= MAX_CYCLE_BYTES else ()
+    refusal = votes.refusal[:MAX_REASON_LENGTH]
+    return VotesMessage(call, branches, refusal, votes.retryable, outside, cycle)

@@ -16,6 +16,7 @@ from typing import TypeVar
 
 import msgspec
 
+from syncpoint.coordinator.description import CycleMember
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.model import Branch, BranchId, BranchOutcome, LogId, TransactionId, Xid
 
@@ -81,6 +82,8 @@ class VotesMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     retryable: bool = False
     outside: bool = False
     """True if a downstream call may have committed regardless of the transaction's outcome."""
+    cycle: tuple[CycleMember, ...] | None = None
+    """The deadlock that the refusal has ended, if any. Empty if it is too long for a header."""
 
 
 class SecondPhaseRequest(msgspec.Struct, frozen=True, omit_defaults=True):

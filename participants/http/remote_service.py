@@ -25,7 +25,7 @@ import httpcore
 from syncpoint.coordinator.errors import OutcomeUnknown, TransactionAborted, TransactionError
 from syncpoint.coordinator.model import FINISHED, Branch, BranchOutcome, BranchOutcomeKind
 from syncpoint.coordinator.participant import BranchActivity
-from syncpoint.coordinator.transaction.remote import enlist_votes, get_decision_log
+from syncpoint.coordinator.transaction.remote import adopt_deadlock, enlist_votes, get_decision_log
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .messages import (
@@ -136,6 +136,7 @@ class RemoteService:
         self._pending_calls: dict[str, str] = {}
         """The URL of each unanswered call, by call id."""
         self._lost_calls: set[str] = set()
+        self._has_lost_response = False
         self._commit: list[Branch] = []
         self._rollback: list[Branch] = []
         self._sending: asyncio.Task[SecondPhaseResponse] | None = None
@@ -177,6 +178,7 @@ class RemoteService:
         """Record that a call got no response. The decision will not include its branches."""
         self._pending_calls.pop(call.call, None)
         self._lost_calls.add(call.call)
+        self._has_lost_response = True
         if method not in _SAFE_METHODS:
             transaction.hooks.outside_work_checks.append(
                 partial(self._check_lost_call, transaction, call, was_sent)
@@ -213,8 +215,9 @@ class RemoteService:
     ) -> None:
         """Add a response's votes to the transaction, or doom the transaction with the reason.
 
-        Raises `TransactionError` if the commit or rollback started before the response arrived, and
-        `OutcomeUnknown` if the service may have worked outside the transaction.
+        Raises `TransactionError` if the commit or rollback started before the response arrived,
+        `OutcomeUnknown` if the service may have worked outside the transaction, and
+        `TransactionAborted` if the service aborted it to end a deadlock.
         """
         self._pending_calls.pop(call.call, None)
         may_be_outside = (
@@ -240,6 +243,10 @@ class RemoteService:
         self._urls_that_voted.add(self.name)
         if votes.refusal:
             reason = f"{self.name} cannot commit: {votes.refusal}"
+            if votes.cycle is not None and not (transaction.is_doomed or transaction.is_over):
+                # Another worker may still hold a lost call's locks, which a new attempt is free of.
+                retryable = votes.retryable or self._has_lost_response
+                raise adopt_deadlock(transaction, votes.cycle, reason, retryable=retryable)
             cause = TransactionAborted(reason, transaction_id=self._id, retryable=votes.retryable)
             transaction.doom(cause)
             if votes.outside:

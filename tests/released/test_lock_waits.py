@@ -52,7 +52,8 @@ async def test_old_member_ignores_waits_and_is_named_by_check(log_url, third, tm
     async with Coordinator(log_url, cluster="shop") as new:
         await new.engine().members.publish_waits(b"\xff waits")
         assert await find_hidden_waits(log_url) == ""
-        with subprocess.Popen(
+        with await asyncio.to_thread(
+            subprocess.Popen,
             command("-c", SERVICE, "order"),
             cwd=tmp_path,
             env=environment(third),
