@@ -1,4 +1,4 @@
-"""Find the sessions that a transaction blocks, through its prepared and its running branches.
+"""Find the sessions that a transaction blocks, and those that it waits for.
 
 A prepared branch is found at its resource. A running one is identified by the session that its
 owner publishes in heartbeats. Every branch that cannot be checked is reported as unknown.
@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from ..description import decode_description, shorten_message
 from ..engine.engine import TransactionEngine, now_ms
 from ..errors import one_line
 from ..members.base import Heartbeat, InFlightTransaction
@@ -19,12 +20,14 @@ from ..participant import (
     BlockedSession,
     BlockedSessionReporter,
     BranchStateReporter,
+    LockWaitReporter,
     RunningBranchReporter,
 )
 from .snapshot import ClusterSnapshot, TransactionView, TransactionViewState
 
 MAX_HEARTBEAT_WAIT_SECONDS = 2.0
 HEARTBEAT_POLL_SECONDS = 0.1
+MAX_QUERY_SECONDS = 5.0
 
 _NOT_PUBLISHED = (
     "the transaction's owner has not published its session: the branch has just changed, or the "
@@ -37,24 +40,43 @@ class BlockedSessionDetail(BlockedSession, frozen=True, kw_only=True):
     """A database session that is blocked by one of a transaction's branches."""
 
     participant: str
+    transaction: str = ""  # the session's own, if its id is public
+
+
+class WaitDetail(msgspec.Struct, frozen=True):
+    """A `statement` that waits at `participant`.
+
+    `name` describes the blocker or, in a cycle, the waiter. `transaction` is its id, if public.
+    """
+
+    name: str
+    participant: str
+    statement: str = ""
+    transaction: str = ""
 
 
 class WaiterReport(msgspec.Struct):
     """The sessions blocked by a transaction, as reported by the `asked` participants.
 
     `unknown` maps participants that could not report, or not completely, to the reason.
+    `blockers` and `blockers_unknown` are the same for the transaction's own waits.
     """
 
     asked: set[str] = msgspec.field(default_factory=set)
     waiters: list[BlockedSessionDetail] = msgspec.field(default_factory=list)
     unknown: dict[str, str] = msgspec.field(default_factory=dict)
+    blockers: list[WaitDetail] = msgspec.field(default_factory=list)
+    blockers_unknown: dict[str, str] = msgspec.field(default_factory=dict)
 
 
 async def find_waiters(
     engine: TransactionEngine, view: TransactionView, snapshot: ClusterSnapshot
 ) -> WaiterReport:
     """Query every participant in which the transaction may hold locks."""
-    flights, is_current = await _read_flights(engine, view.transaction, snapshot.members)
+    members, is_current = await _read_heartbeats(engine, view.transaction, snapshot.members)
+    flights = list(_list_flights(view.transaction, members).values())
+    everyone = [flight for heartbeat in members.values() for flight in heartbeat.in_flight]
+    owners = {(s.participant, s.session): f.transaction for f in everyone for s in f.sessions}
     held = snapshot.held.get(view.transaction, ())
     held_ids = {branch.id for branch in held}
     sessions = [s for flight in flights for s in flight.sessions if s.branch not in held_ids]
@@ -63,10 +85,46 @@ async def find_waiters(
     for name in sorted(set(located)):
         prepared = [branch for branch in held if branch.participant == name]
         running = [session for session in sessions if session.participant == name]
-        await _query_participant(engine, name, prepared, running, report)
+        await _query_participant(engine, name, prepared, running, owners, report)
     for name, reason in _list_unchecked(engine, view, snapshot, flights, located, is_current):
         report.unknown.setdefault(name, reason)
+    for flight in flights:
+        await _find_blockers(engine, flight, everyone, report)
     return report
+
+
+async def _find_blockers(
+    engine: TransactionEngine,
+    flight: InFlightTransaction,
+    everyone: Sequence[InFlightTransaction],
+    report: WaiterReport,
+) -> None:
+    """Add the direct blockers of a transaction's open branches."""
+    owners = {session: other for other in everyone for _, session, _ in other.activity or ()}
+    for name in flight.branches if flight.activity is None else ():
+        report.blockers_unknown[name] = _NOT_PUBLISHED
+    for name, session, is_calling in flight.activity or ():
+        participant = engine.participants.get(name)
+        if is_calling:
+            report.blockers.append(WaitDetail("a service call", name))
+        elif not (session and isinstance(participant, LockWaitReporter)):
+            report.blockers_unknown[name] = "its session is hidden, or it is not available here"
+        else:
+            try:
+                async with asyncio.timeout(MAX_QUERY_SECONDS):
+                    waits = await participant.read_lock_waits([session])
+            except Exception as error:
+                waits, report.blockers_unknown[name] = (), one_line(error) or type(error).__name__
+            for wait in (wait for wait in waits if wait.session == session):
+                holders = [_name_session(other, owners.get(other)) for other in wait.sessions]
+                holders += [("a prepared branch", id) for id in wait.prepared]
+                statement = shorten_message(wait.statement)
+                report.blockers += [WaitDetail(text, name, statement, id) for text, id in holders]
+
+
+def _name_session(session: str, owner: InFlightTransaction | None) -> tuple[str, str]:
+    function = owner and decode_description(owner.description).name
+    return function or f"session {session}", owner.transaction if owner else ""
 
 
 def _list_flights(
@@ -81,10 +139,10 @@ def _list_flights(
     }
 
 
-async def _read_flights(
+async def _read_heartbeats(
     engine: TransactionEngine, transaction: TransactionId, members: Mapping[MemberId, Heartbeat]
-) -> tuple[list[InFlightTransaction], bool]:
-    """Return the transaction's listings, and whether they include every branch enlisted so far.
+) -> tuple[Mapping[MemberId, Heartbeat], bool]:
+    """Return the heartbeats, and whether they include every branch enlisted so far.
 
     An active transaction may have enlisted a database since the last heartbeat, so this waits for
     the next one.
@@ -100,9 +158,9 @@ async def _read_flights(
         latest = await engine.members.alive()
         if not active.keys() <= latest.keys():
             break
-        flights = _list_flights(transaction, latest)
+        members = latest
         is_current = all(latest[name].count > old.count for name, old in active.items())
-    return list(flights.values()), is_current
+    return members, is_current
 
 
 async def _query_participant(
@@ -110,6 +168,7 @@ async def _query_participant(
     name: str,
     prepared: Sequence[Branch],
     running: Sequence[BranchSession],
+    owners: Mapping[tuple[str, int], str],
     report: WaiterReport,
 ) -> None:
     if name not in engine.participants:
@@ -132,9 +191,9 @@ async def _query_participant(
     except Exception as error:
         report.unknown[name] = one_line(error) or type(error).__name__
     report.asked.add(name)
-    report.waiters += [
-        BlockedSessionDetail(**msgspec.structs.asdict(item), participant=name) for item in waiters
-    ]
+    for item in waiters:
+        fields, owner = msgspec.structs.asdict(item), owners.get((name, item.session), "")
+        report.waiters.append(BlockedSessionDetail(**fields, participant=name, transaction=owner))
 
 
 def _explain_unsupported(participant: object, *, is_held: bool) -> str:

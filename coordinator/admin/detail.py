@@ -10,19 +10,30 @@ from collections.abc import Collection
 import msgspec
 
 from ..coordinator import Coordinator
+from ..description import label_transaction
 from ..engine.engine import TransactionEngine
 from ..errors import ConfigurationError, one_line
 from ..log.base import DecisionRecord, Word
-from ..model import Branch, BranchId, Status, TransactionId, parse_transaction_id
+from ..model import (
+    Branch,
+    BranchId,
+    Status,
+    TransactionId,
+    id_floor,
+    id_time_ms,
+    parse_transaction_id,
+)
 from ..participant import (
     BranchStateReporter,
     ResourceBranchState,
 )
 from ..transaction.fingerprint_codec import split_attachment
-from .blocked import WaiterReport, find_waiters
+from .blocked import WaitDetail, WaiterReport, find_waiters
 from .collect import take_snapshot
 from .next_action import NextTransactionAction, predict_next_action
 from .snapshot import BranchView, ClusterSnapshot, TransactionView
+
+MAX_IDS_PER_MILLISECOND = 100
 
 
 class BranchDetail(msgspec.Struct, frozen=True):
@@ -47,10 +58,11 @@ class HoldingsReport(msgspec.Struct):
 
 
 class ParticipantReports(msgspec.Struct, frozen=True):
-    """The diagnostics collected from a transaction's participants."""
+    """The diagnostics collected from a transaction's participants, and a victim's `cycle`."""
 
     waiting: WaiterReport = msgspec.field(default_factory=WaiterReport)
     told: HoldingsReport = msgspec.field(default_factory=HoldingsReport)
+    cycle: list[WaitDetail] = msgspec.field(default_factory=list)
 
 
 class TransactionDetail(msgspec.Struct, frozen=True):
@@ -96,7 +108,8 @@ async def describe_transaction(
     branches = {branch.id: branch for branch in (*held, *named)}
     engine = coordinator.engine()
     waiting = await find_waiters(engine, view, snapshot)
-    reports = ParticipantReports(waiting, await _query_holdings(engine, branches.values()))
+    holdings = await _query_holdings(engine, branches.values())
+    reports = ParticipantReports(waiting, holdings, await _describe_cycle(engine, view, snapshot))
     # Abort is not presumed for a prepared branch older than the log's horizon.
     forgotten = (
         record is None
@@ -120,6 +133,23 @@ def explain_missing(status: Status | None, unreachable: Collection[str] = ()) ->
         "nothing is recorded and nothing prepared, so it has not begun, is younger than a second, "
         "runs unlisted on a database that cannot prepare, or ended without needing a record"
     )
+
+
+async def _describe_cycle(
+    engine: TransactionEngine, view: TransactionView, snapshot: ClusterSnapshot
+) -> list[WaitDetail]:
+    """Return a victim's cycle, with the ids that a record or a heartbeat has published."""
+    cycle = []
+    for item in view.description.abort.cycle if view.description.abort else ():
+        ids = [*snapshot.in_flight]
+        if item.label:
+            after = id_floor(id_time_ms(TransactionId(item.label)))
+            page = await engine.log.scan(after, MAX_IDS_PER_MILLISECOND, unfinished_only=False)
+            ids += [record.transaction for record in page.records]
+        found = next((id for id in ids if label_transaction(id) == item.label), "")
+        name = item.function or ("a transaction" if item.label else "a session outside Syncpoint")
+        cycle.append(WaitDetail(name, item.participant or "requires_new", item.statement, found))
+    return cycle
 
 
 async def _query_holdings(

@@ -279,9 +279,9 @@ def show(
     """Show one transaction: its decision, its branches, what they block, and the next step.
 
     For each branch, shows its state in the log, its actual state at the participant, and the
-    sessions that it blocks. Then shows the next step, when it is due, and the commands that you can
-    run. Also accepts the id of a saga or a long running action. Changes nothing; safe to run while
-    services are running.
+    sessions that it blocks or waits for. Shows a deadlock victim's cycle, the next step, when it is
+    due, and the commands that you can run. Also accepts the id of a saga or a long running action.
+    Changes nothing; safe to run while services are running.
 
     PostgreSQL shows the queries of other roles only to `pg_read_all_stats` and superusers. On
     PostgreSQL 13, a session's waiting time is the age of its statement.

@@ -568,6 +568,7 @@ class TransactionEngine:
                     branches,
                     driver.locks,
                     description=driver.encode_description(),
+                    activity=lister.list_activity(driver.core.branches),
                     sessions=lister.list_sessions(driver.core.branches),
                 )
             )

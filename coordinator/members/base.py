@@ -39,6 +39,8 @@ class InFlightTransaction(msgspec.Struct, frozen=True):
     """Its names for operators; see `coordinator.description`."""
     sessions: tuple[BranchSession, ...] = ()
     """The server sessions of its open branches, as far as they are known."""
+    activity: Sequence[tuple[str, str, bool]] | None = None
+    """For each open branch: the participant, `BranchActivity.session`, and whether a call runs."""
 
 
 class MemberCounters(msgspec.Struct, frozen=True):

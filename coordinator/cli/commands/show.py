@@ -1,4 +1,4 @@
-"""`syncpoint show ID`: a transaction's state, the sessions that it blocks, and its next step.
+"""`syncpoint show ID`: a transaction's state, its lock waits in both directions, and its next step.
 
 Each branch's recorded state is printed next to its actual state at the participant, followed by the
 resource's own details. The id of a saga or a long running action is handled as by `syncpoint sagas
@@ -97,6 +97,12 @@ def _print_transaction(detail: TransactionDetail, console: Console) -> None:
     if detail.words and view.description.abort and view.description.abort.cause == "operator":
         fields["abort reason"] = "an operator's decision"  # printed below
     lines = [f"{name:13} {value}" for name, value in fields.items()]
+    waiting = detail.answers.waiting
+    for heading, waits in (("cycle", detail.answers.cycle), ("waits for", waiting.blockers)):
+        for wait in waits:
+            parts = wait.name, wait.transaction, f"in {wait.participant}", wait.statement
+            lines.append(f"{heading:13} {', '.join(filter(None, parts))}")
+    lines += [f"{'waits for':13} unknown in {n}: {x}" for n, x in waiting.blockers_unknown.items()]
     lines += [f"{'command':13} {command}" for command in detail.next.commands]
     lines += [f"{'operator':13} {format_decision(decision)}" for decision in detail.words]
     for line in lines:
@@ -171,7 +177,7 @@ def _print_blocked_sessions(detail: TransactionDetail, console: Console) -> None
             str(waiter.session),
             "?" if waiter.seconds is None else format_age(waiter.seconds),
             "the branch" if waiter.behind is None else str(waiter.behind),
-            waiter.query or f"({waiter.note})",
+            f"{waiter.query or f'({waiter.note})'}\n{waiter.transaction}".strip(),
         )
     console.print(table)
 
@@ -184,6 +190,9 @@ def _to_json(detail: TransactionDetail, snapshot: ClusterSnapshot) -> dict[str, 
         "branches": msgspec.to_builtins(detail.branches),
         "waiters": msgspec.to_builtins(detail.answers.waiting.waiters),
         "waiters_unknown": detail.answers.waiting.unknown,
+        "waits_for": msgspec.to_builtins(detail.answers.waiting.blockers),
+        "waits_for_unknown": detail.answers.waiting.blockers_unknown,
+        "cycle": msgspec.to_builtins(detail.answers.cycle),
         "details_unknown": detail.answers.told.unknown,
         "words": msgspec.to_builtins(detail.words),
         "next": detail.next.text,

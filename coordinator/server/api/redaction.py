@@ -45,6 +45,8 @@ def _(response: TransactionResponse) -> TransactionResponse:
     return replace(
         response,
         blocked=[replace(x, query="", note=REDACTED) for x in response.blocked],
+        waits_for=[replace(x, statement=x.statement and REDACTED) for x in response.waits_for],
+        cycle=[replace(x, statement=x.statement and REDACTED) for x in response.cycle],
         description=redact_description(response.description),
     )
 

@@ -16,7 +16,7 @@ from syncpoint.saga.child_sagas.relatives import Relative
 from syncpoint.saga.core.failing import FailingOperation
 from syncpoint.saga.core.timeline import Timeline
 
-from ...admin.blocked import BlockedSessionDetail
+from ...admin.blocked import BlockedSessionDetail, WaitDetail
 from ...admin.detail import BranchDetail
 from ...admin.locks import LockView
 from ...admin.next_action import NextTransactionAction
@@ -104,8 +104,9 @@ class TransactionResponse(TransactionBase, frozen=True, kw_only=True):
 
     `decision` is the decision in the log, or "nothing". For each branch, `recorded` is its state in
     the log and `holds` its current state at the resource. `blocked` lists the sessions that wait
-    for the transaction, and `blocked_unknown` the participants that could not report them. `tries`
-    counts this daemon's failed attempts to complete it.
+    for the transaction, and `blocked_unknown` the participants that could not report them.
+    `waits_for` and `waits_for_unknown` are the same for its own waits. `cycle` is the deadlock that
+    aborted it. `tries` counts this daemon's failed attempts to complete it.
     """
 
     decision: str
@@ -118,6 +119,9 @@ class TransactionResponse(TransactionBase, frozen=True, kw_only=True):
     timeline: Sequence[TimelineEvent]
     tries: int
     unreachable: Mapping[str, str]
+    waits_for: Sequence[WaitDetail] = ()
+    waits_for_unknown: Mapping[str, str] = {}
+    cycle: Sequence[WaitDetail] = ()
 
 
 class Alert(msgspec.Struct, frozen=True):
