@@ -101,8 +101,9 @@ async def _find_blockers(
 ) -> None:
     """Add the direct blockers of a transaction's open branches."""
     owners = {session: other for other in everyone for _, session, _ in other.activity or ()}
-    for name in flight.branches if flight.activity is None else ():
-        report.blockers_unknown[name] = _NOT_PUBLISHED
+    if flight.activity is None and flight.phase == Phase.ACTIVE:
+        reason = "its owner has deadlock detection off, or has not published its session"
+        report.blockers_unknown |= dict.fromkeys(flight.branches, reason)
     for name, session, is_calling in flight.activity or ():
         participant = engine.participants.get(name)
         if is_calling:

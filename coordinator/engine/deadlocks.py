@@ -27,6 +27,7 @@ from ..model import Phase
 from ..participant import BranchActivity, CallReporter, LockWaitReporter, Participant
 from ..runtime.log_setup import describe_error_type, log_event
 from ..runtime.payloads import Payloads
+from .branch_sessions import MAX_PUBLISHED_SESSIONS
 from .driver import TransactionDriver
 from .wait_graph import Deadlock, Wait, Waiter, WaitReport, find_deadlocks
 
@@ -114,6 +115,14 @@ class DeadlockDetector:
     def forget(self, transaction: WatchedTransaction) -> None:
         """Stop watching a transaction."""
         self._open.pop(transaction, None)
+
+    def list_activity(self, started_by: float) -> dict[object, list[tuple[str, str, bool]]]:
+        """Return `InFlightTransaction.activity` by driver, for the oldest transactions."""
+        old = [each for each in self._open if each._driver.started_at <= started_by]
+        return {
+            each._driver: [(name, it.session, it.is_call) for _, name, it in self._describe(each)]
+            for each in old[: MAX_PUBLISHED_SESSIONS // 2]
+        }
 
     async def run(self) -> None:
         """Check periodically while there is anything to check, until cancelled."""

@@ -547,6 +547,7 @@ class TransactionEngine:
         self._heartbeat_count += 1
         in_flight = []
         lister = BranchSessionLister(self.participants)
+        activity = self.deadlocks.list_activity(now - PUBLISH_AFTER_SECONDS)
         for driver in self.drivers.values():
             if (
                 now - driver.started_at < PUBLISH_AFTER_SECONDS
@@ -568,7 +569,7 @@ class TransactionEngine:
                     branches,
                     driver.locks,
                     description=driver.encode_description(),
-                    activity=lister.list_activity(driver.core.branches),
+                    activity=activity.get(driver),
                     sessions=lister.list_sessions(driver.core.branches),
                 )
             )

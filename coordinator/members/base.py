@@ -40,7 +40,7 @@ class InFlightTransaction(msgspec.Struct, frozen=True):
     sessions: tuple[BranchSession, ...] = ()
     """The server sessions of its open branches, as far as they are known."""
     activity: Sequence[tuple[str, str, bool]] | None = None
-    """For each open branch: the participant, `BranchActivity.session`, and whether a call runs."""
+    """The participant, session and `is_call` of each `BranchActivity`, or None if unknown."""
 
 
 class MemberCounters(msgspec.Struct, frozen=True):
