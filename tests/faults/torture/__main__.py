@@ -25,6 +25,7 @@ from tests.faults.torture.run import TortureReport, check_run, torture
 from tests.support.servers.clusters import STORES
 
 MAX_PRINTED_VIOLATIONS = 20
+TWO_WAY_SHARE = 0.15
 
 
 def print_line(line: str) -> None:
@@ -62,6 +63,7 @@ def main() -> int:
         kafka=arguments.kafka,
         store=arguments.store,
         mysql=arguments.mysql,
+        two_way=TWO_WAY_SHARE,
         longest=arguments.longest,
         interval=(arguments.every * 4 / 7, arguments.every * 10 / 7),
     )

@@ -7,8 +7,9 @@ and the records seen in the log.
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 
 import msgspec
@@ -16,6 +17,7 @@ import msgspec
 from tests.faults.torture.model import (
     BALANCE,
     DATABASES,
+    MAX_CYCLE_SECONDS,
     SETTINGS,
     Change,
     Ended,
@@ -24,6 +26,7 @@ from tests.faults.torture.model import (
     Marker,
     OutcomeLine,
     StatusLine,
+    WaitLine,
 )
 from tests.faults.torture.topic import check_records
 
@@ -42,6 +45,7 @@ INVARIANTS = {
     "money": "every balance is what its marker rows add up to, and the total never changes",
     "keys": "an idempotency key commits once, and repeats are told of that one",
     "order": "the records of a key are in the order of its transactions",
+    "deadlock": "no transaction ends by its timeout because of a cycle of lock waits",
     "purge": "MySQL's table syncpoint_marker is empty once the retention has passed",
     "person": "nobody meddled, so no branch needs a person",
     "told": "no caller meets an exception that is a bug, and no process dies by itself",
@@ -50,6 +54,9 @@ INVARIANTS = {
 MAX_SCAN_GAP_SECONDS = SETTINGS.retention - SETTINGS.timeout_max - 4
 """With longer pauses between its scans, the observer may have missed a record."""
 MAX_CLOSE_SECONDS = 25.0
+HARMLESS_FAULTS = ("no prepared slots", "recover beside")
+"""The faults that do not hinder deadlock detection. Any other may, until it has healed."""
+HEALING_SECONDS = 1.0
 
 
 class Violation(msgspec.Struct, frozen=True):
@@ -67,10 +74,52 @@ def check(evidence: Evidence) -> list[Violation]:
     run = _Run(evidence)
     checks = (
         run.histories, run.rows, run.reported_outcomes, run.keys, run.statuses, run.records,
-        run.decisions,
+        run.decisions, run.deadlocks,
         run.left_behind, run.money, run.topic, run.processes, run.end,
     )  # fmt: skip
     return [violation for item in checks for violation in item()]
+
+
+class Cycle(msgspec.Struct, frozen=True):
+    """Waits that were each for the row that the next one held."""
+
+    waits: tuple[WaitLine, ...]
+
+    @property
+    def since(self) -> float:
+        return max(wait.since for wait in self.waits)
+
+    @property
+    def seconds(self) -> float:
+        return min(wait.mono for wait in self.waits) - self.since
+
+
+def find_timed_out_cycles(evidence: Evidence) -> list[Cycle]:
+    """Return the cycles that lasted `MAX_CYCLE_SECONDS`, and in which a transaction timed out."""
+    lines = (line for history in evidence.histories for line in history.lines)
+    waits = [line for line in lines if isinstance(line, WaitLine)]
+    return [
+        cycle
+        for number, wait in enumerate(waits)
+        for cycle in _close_cycles((wait,), waits[number + 1 :])
+        if any(member.mono >= member.deadline for member in cycle.waits)
+    ]
+
+
+def _close_cycles(path: tuple[WaitLine, ...], others: Sequence[WaitLine]) -> Iterator[Cycle]:
+    if Cycle(path).seconds < MAX_CYCLE_SECONDS:
+        return
+    if _blocks(path[0], path[-1]):
+        yield Cycle(path)
+        return
+    for wait in others:
+        if wait not in path and _blocks(wait, path[-1]):
+            yield from _close_cycles((*path, wait), others)
+
+
+def _blocks(holder: WaitLine, waiter: WaitLine) -> bool:
+    held, wanted = holder.holds, waiter.wants
+    return (held.database, held.account) == (wanted.database, wanted.account)
 
 
 class _Run:
@@ -280,6 +329,24 @@ class _Run:
                 yield Violation("I5", f"{op} is there without a record that commits it")
             elif len(by) > 1:
                 yield Violation("I1", f"{op} is there by several decisions: {by}")
+
+    def deadlocks(self) -> Iterator[Violation]:
+        """Check the cycles that no fault disturbed, from their first lock until they were overdue.
+
+        A fault may delay the detector, or release a lock that its client still believes it holds.
+        """
+        disturbed = [
+            (fault.mono, fault.mono + fault.seconds + HEALING_SECONDS)
+            for fault in self.evidence.faults
+            if fault.kind not in HARMLESS_FAULTS
+        ]
+        disturbed.append((self.found.calm_until or math.inf, math.inf))
+        for cycle in find_timed_out_cycles(self.evidence):
+            first_lock = min(wait.held_since for wait in cycle.waits)
+            overdue = cycle.since + MAX_CYCLE_SECONDS
+            if not any(start < overdue and first_lock < end for start, end in disturbed):
+                ops = ", ".join(wait.op for wait in cycle.waits)
+                yield Violation("deadlock", f"{ops} waited for each other {cycle.seconds:.1f} s")
 
     def left_behind(self) -> Iterator[Violation]:
         prepared = Counter(self.found.prepared)

@@ -41,9 +41,10 @@ from tests.faults.torture.operations import (
     SyncRunner,
     Topic,
     draw_operation,
+    make_two_way,
 )
 from tests.faults.torture.outcomes import outcome_fields
-from tests.faults.torture.planted import GuessingMySQL
+from tests.faults.torture.planted import WITHOUT_DETECTION, GuessingMySQL
 
 LOCK_TIMEOUT_SECONDS = 1.0
 POOL_SIZE = 6
@@ -76,6 +77,9 @@ class Client:
                 blocking=self._blocking,
                 kafka=bool(self._plan.brokers),
             )
+            if self._plan.two_way and self.draw.random() < self._plan.two_way:
+                elapsed = time.monotonic() - self._plan.epoch
+                operation = make_two_way(operation, self.draw, self._plan.accounts, elapsed)
             self._service.history.write(
                 Invoked,
                 op=operation.op,
@@ -97,7 +101,8 @@ class Client:
             logging.error("%s: %s", operation.op, fields["error"], exc_info=error)
         ids = self._service.ids
         name = fields.get("transaction") or ids.get(operation.op)
-        self._service.history.write(OutcomeLine, **fields | {"transaction": name})
+        victims = self._service.coordinator.engine().stats.deadlocks
+        self._service.history.write(OutcomeLine, **fields | {"transaction": name}, victims=victims)
         if name:
             ids[operation.op] = name
         while len(ids) > MAX_RECENT_IDS:
@@ -186,7 +191,7 @@ class Service:
             plan.log,
             cluster=CLUSTER,
             participants=[*self.participants.values(), *events],
-            settings=SETTINGS,
+            settings=SETTINGS if plan.detects_deadlocks else WITHOUT_DETECTION,
         )
         signal.signal(signal.SIGTERM, lambda *_: self.stop.set())
 
@@ -228,7 +233,9 @@ class Service:
                 self._raise_unless_transient(error)
                 await pace(OPEN_RETRY_DELAY)
         self._log_member_id()
-        runner = AsyncRunner(self.coordinator, self.participants, self.ids, self.topic)
+        runner = AsyncRunner(
+            self.coordinator, self.participants, self.ids, self.history, self.topic
+        )
         last = self.plan.clients - 1
         thread = asyncio.create_task(asyncio.to_thread(self._in_a_thread, last))
         on_the_loop = [
@@ -252,7 +259,7 @@ class Service:
             raise error
 
     def _in_a_thread(self, number: int) -> None:
-        runner = SyncRunner(self.coordinator, self.participants, self.ids, self.topic)
+        runner = SyncRunner(self.coordinator, self.participants, self.ids, self.history, self.topic)
         client = Client(self, number, blocking=True)
         client_in_a_thread(client, runner, self.coordinator, self.stop)
 

@@ -10,10 +10,12 @@ import msgspec
 from tests.faults.torture.model import (
     BALANCE,
     DATABASES,
+    Change,
     Ended,
     Evidence,
     Exit,
     Fault,
+    History,
     Invoked,
     Line,
     Marker,
@@ -21,6 +23,7 @@ from tests.faults.torture.model import (
     Recorded,
     Sent,
     StatusLine,
+    WaitLine,
 )
 from tests.faults.torture.sample_run import OWN_GID, SCANS, transaction
 
@@ -389,6 +392,31 @@ def a_mysql_branch_is_lost(evidence: Evidence) -> Evidence:
 @damage("I7")
 def a_row_stays_locked(evidence: Evidence) -> Evidence:
     return with_final_state(evidence, locked=("account 2 of ledger",))
+
+
+def with_cycle(evidence: Evidence, size: int = 2, **last: Any) -> Evidence:
+    """Add a cycle from 100 s to a timeout at 105 s. `last` changes the wait of its last member."""
+    rows = [Change(DATABASES[n % 2], n, 1) for n in range(size)]
+    waits = [
+        WaitLine(
+            n=0, at=105.0, mono=105.0, op=f"member {n}", holds=rows[n], wants=rows[(n + 1) % size],
+            held_since=99.0, since=100.0, deadline=110.0 if n < size - 1 else 105.0,
+        )
+        for n in range(size)
+    ]  # fmt: skip
+    waits[-1] = change(waits[-1], **last)
+    added = (History(wait.op, (wait,)) for wait in waits)
+    return change(evidence, histories=(*evidence.histories, *added))
+
+
+@damage("deadlock")
+def a_cycle_lasts_until_a_timeout(evidence: Evidence) -> Evidence:
+    return with_cycle(evidence)
+
+
+@damage("deadlock")
+def a_cycle_of_four_lasts_until_a_timeout(evidence: Evidence) -> Evidence:
+    return with_cycle(evidence, 4)
 
 
 @damage("purge")

@@ -30,6 +30,9 @@ SETTINGS = Settings(
 )
 """Short timeouts and retention, so that a run of minutes exercises both thousands of times."""
 
+MAX_CYCLE_SECONDS = 2.0
+"""The time that deadlock detection gets to break a cycle: twice its target across processes."""
+
 
 class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The parameters of a run.
@@ -55,6 +58,10 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The second database's server, "mysql" or "mariadb". If empty, it is PostgreSQL."""
     planted_bug: bool = False
     """Whether the clients use the faulty MySQL adapter of `planted`."""
+    two_way: float = 0.0
+    """The share of operations that are transfers in both directions between a few accounts."""
+    detects_deadlocks: bool = True
+    """False is a planted bug: only timeouts end the cycles."""
 
     @property
     def is_replicated(self) -> bool:
@@ -80,6 +87,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     brokers: str = ""
     topic: str = ""
     planted_bug: bool = False
+    two_way: float = 0.0
+    detects_deadlocks: bool = True
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True):
@@ -131,6 +140,25 @@ class OutcomeLine(msgspec.Struct, frozen=True, tag="told", kw_only=True):
     transaction: str | None = None
     first: str | None = None
     error: str = ""
+    victims: int = 0
+    """The deadlock victims of the process so far, including attempts that were retried."""
+
+
+class WaitLine(msgspec.Struct, frozen=True, tag="waited", kw_only=True):
+    """A two-way transfer's long wait for its second row, from `since` to `mono`.
+
+    It had locked the row of `holds` at `held_since`. `deadline` is that of its transaction.
+    """
+
+    n: int
+    at: float
+    mono: float
+    op: str
+    holds: Change
+    wants: Change
+    held_since: float
+    since: float
+    deadline: float
 
 
 class StatusLine(msgspec.Struct, frozen=True, tag="asked", kw_only=True):
@@ -153,7 +181,7 @@ class Ended(msgspec.Struct, frozen=True, tag="end", kw_only=True):
     mono: float
 
 
-Line = Invoked | OutcomeLine | StatusLine | Ended
+Line = Invoked | OutcomeLine | WaitLine | StatusLine | Ended
 
 
 class History(msgspec.Struct, frozen=True):
@@ -251,6 +279,8 @@ class FinalState(msgspec.Struct, frozen=True, kw_only=True):
     """Transactions recovered for other processes: by sweeps, and by the final command."""
     calm_commits: int = 1
     """Commits after the faults ended and before the clients were stopped."""
+    calm_until: float | None = None
+    """When the run began to stop its clients, for which it also blocks the log."""
     close_seconds: float = 0.0
     sent: tuple[Sent, ...] = ()
     waiting: str = ""

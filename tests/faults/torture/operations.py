@@ -3,14 +3,18 @@
 An operation moves money in one or two branches, and inserts a marker row for each change in the
 same branch. Some are meant to fail: by an exception, a no vote, a timeout or cancellation. The no
 vote comes from a deferred constraint in PostgreSQL, and from a swallowed statement error in MySQL.
+
+Two-way transfers go in both directions between a few accounts, so that they deadlock across the
+databases. They record their long waits, from which the checker finds cycles without the detector.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Mapping
-from contextlib import AbstractContextManager, suppress
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any
 
 import msgspec
@@ -20,20 +24,29 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from syncpoint import Coordinator
+from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.kafka import Kafka
 from syncpoint.mysql import MySQL
 from syncpoint.postgres import PostgreSQL
 from tests.faults.timing import pace, pace_blocking
-from tests.faults.torture.model import DATABASES, EVENTS, Change
+from tests.faults.torture.history import HistoryFile
+from tests.faults.torture.model import DATABASES, EVENTS, MAX_CYCLE_SECONDS, Change, WaitLine
 
 KEY_SECONDS = 3.0
 """All clients use the same few keys for this long, along with those of the previous period."""
 KEYS_AT_A_TIME = 4
 REQUEST_TIMEOUT = 3.0
+TWO_WAY_TIMEOUT = 5.0
+TWO_WAY_ACCOUNTS = 2
+"""The accounts per database that two-way transfers share. They change every second, so that a row
+that a fault keeps locked stops only a few clients.
+"""
 
 MOVE = "UPDATE account SET balance = balance + {amount} WHERE id = {account}"
 READ_TOTAL = "SELECT sum(balance) FROM account"
+NO_LOCK_TIMEOUT = "SET LOCAL lock_timeout = 0"
+"""The participants' lock timeout would end a cycle early, and hide a detector that misses it."""
 FUNCTION_NAME = "operation"
 """Shared by both APIs, because reusing a key from another function is a conflict."""
 VIOLATE_CONSTRAINT = "INSERT INTO refused (note) VALUES ('twice'), ('twice')"
@@ -72,6 +85,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     joined: bool = False
     savepoint: bool = False
     sends: bool = False
+    two_way: bool = False
     attempts: int = 1
     key: str | None = None
     fate: str = "none"
@@ -92,6 +106,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
         labels.append("decorated" if self.decorated else "block")
         labels += [name for name in ("joined", "savepoint") if getattr(self, name)]
         labels += ["sends"] if self.sends else []
+        labels += ["two-way"] if self.two_way else []
         labels += [f"reads {name}" for name in self.reads]
         labels += [self.fate] if self.fate != "none" else []
         return ", ".join(labels)
@@ -132,6 +147,46 @@ def draw_operation(
         fate=failure,
         after=draw.uniform(0.8, 1.3) * seconds if failure == "slow" else draw.uniform(0, 0.03),
     )
+
+
+def make_two_way(
+    operation: Operation, draw: random.Random, accounts: int, elapsed: float
+) -> Operation:
+    """Turn an operation into a two-way transfer that uses the same API."""
+    first = int(elapsed) * TWO_WAY_ACCOUNTS
+    changes = tuple(
+        Change(database, (first + draw.randrange(TWO_WAY_ACCOUNTS)) % accounts, amount)
+        for database, amount in zip(draw.sample(DATABASES, 2), (-1, 1), strict=True)
+    )
+    return Operation(
+        op=operation.op,
+        changes=changes,
+        seconds=TWO_WAY_TIMEOUT,
+        sessions=operation.sessions,
+        decorated=operation.decorated,
+        savepoint=operation.savepoint,
+        sends=operation.sends,
+        two_way=True,
+        attempts=operation.attempts,
+        after=draw.uniform(0, 0.1),
+    )
+
+
+@contextmanager
+def _record_long_wait(
+    history: HistoryFile, operation: Operation, held_since: float
+) -> Iterator[None]:
+    """Record the second change of a two-way transfer, if it takes longer than a cycle may last."""
+    since, transaction = time.monotonic(), active_transaction()
+    try:
+        yield
+    finally:
+        if transaction is not None and time.monotonic() - since >= MAX_CYCLE_SECONDS:
+            holds, wants = operation.changes
+            history.write(
+                WaitLine, op=operation.op, holds=holds, wants=wants, held_since=held_since,
+                since=since, deadline=transaction.deadline,
+            )  # fmt: skip
 
 
 def _changes(draw: random.Random, accounts: int) -> tuple[tuple[Change, ...], tuple[str, ...]]:
@@ -217,11 +272,13 @@ class AsyncRunner:
         coordinator: Coordinator,
         participants: Mapping[str, SQLParticipant],
         ids: dict[str, str],
+        history: HistoryFile,
         topic: Topic | None = None,
     ) -> None:
         self._coordinator = coordinator
         self._participants = participants
         self._ids = ids
+        self._history = history
         self._topic = topic
 
     async def run(self, operation: Operation) -> str:
@@ -252,7 +309,14 @@ class AsyncRunner:
         if transaction is not None:
             name = self._ids[operation.op] = transaction.id
         for number in range(len(operation.changes)):
-            if operation.joined and number == len(operation.changes) - 1:
+            if operation.two_way and number:
+                held_since, database = time.monotonic(), operation.changes[number].database
+                await pace(operation.after)
+                if isinstance(self._participants[database], PostgreSQL):
+                    await self._execute(operation, database, NO_LOCK_TIMEOUT)
+                with _record_long_wait(self._history, operation, held_since):
+                    await self._change(operation, number, name)
+            elif operation.joined and number == len(operation.changes) - 1:
                 join = self._coordinator.transactional(self._change)
                 await join(operation, number, name)
             else:
@@ -318,11 +382,13 @@ class SyncRunner:
         coordinator: Coordinator,
         participants: Mapping[str, SQLParticipant],
         ids: dict[str, str],
+        history: HistoryFile,
         topic: Topic | None = None,
     ) -> None:
         self._coordinator = coordinator
         self._participants = participants
         self._ids = ids
+        self._history = history
         self._topic = topic
 
     def run(self, operation: Operation) -> str:
@@ -346,7 +412,14 @@ class SyncRunner:
         if transaction is not None:
             name = self._ids[operation.op] = transaction.id
         for number in range(len(operation.changes)):
-            if operation.joined and number == len(operation.changes) - 1:
+            if operation.two_way and number:
+                held_since, database = time.monotonic(), operation.changes[number].database
+                pace_blocking(operation.after)
+                if isinstance(self._participants[database], PostgreSQL):
+                    self._execute(operation, database, NO_LOCK_TIMEOUT)
+                with _record_long_wait(self._history, operation, held_since):
+                    self._change(operation, number, name)
+            elif operation.joined and number == len(operation.changes) - 1:
                 join = self._coordinator.blocking.transactional(self._change)
                 join(operation, number, name)
             else:

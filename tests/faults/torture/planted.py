@@ -1,10 +1,15 @@
-"""A MySQL adapter with a planted bug, which shows only under faults. The torture must find it."""
+"""Planted bugs that the torture must find: no deadlock detection, and a faulty MySQL adapter."""
 
 from __future__ import annotations
+
+from msgspec.structs import replace
 
 from syncpoint.adapter import ParticipantBinding, Xid
 from syncpoint.mysql import MySQL
 from syncpoint.participants.mysql.recovery import BranchRecovery
+from tests.faults.torture.model import SETTINGS
+
+WITHOUT_DETECTION = replace(SETTINGS, deadlock_timeout=0)
 
 
 class _GuessingRecovery(BranchRecovery):

@@ -15,7 +15,12 @@ import msgspec
 
 from syncpoint.coordinator.embedded.mysql_binaries import MARIADB
 from tests.faults.timing import holds_within, pace
-from tests.faults.torture.checker import MAX_SCAN_GAP_SECONDS, Violation, check
+from tests.faults.torture.checker import (
+    MAX_SCAN_GAP_SECONDS,
+    Violation,
+    check,
+    find_timed_out_cycles,
+)
 from tests.faults.torture.environment import TortureEnvironment
 from tests.faults.torture.evidence import Observer, collect, load, recovered_by_sweeps
 from tests.faults.torture.faults import log_held
@@ -76,6 +81,7 @@ async def _finish_run(
     report_line(
         f"{calm} commits in calm; half of the processes are stopped, then the others killed"
     )
+    calm_until = time.monotonic()
     close_seconds = await _end_clients(stage)
     code, last = await _recover(stage)
     if hidden := await _restart_for_hidden_branches(stage):
@@ -91,6 +97,7 @@ async def _finish_run(
         recovered_by_sweeps=by_sweeps,
         recovered_by_command=last,
         calm_commits=calm,
+        calm_until=calm_until,
         close_seconds=close_seconds,
         hidden_branches=hidden,
     )
@@ -187,6 +194,8 @@ class TortureReport(msgspec.Struct, frozen=True):
     close_seconds: float
     hidden_branches: int
     markers_at_end: int
+    victims: int
+    timed_out_cycles: int
 
     @property
     def seen(self) -> str:
@@ -200,6 +209,8 @@ class TortureReport(msgspec.Struct, frozen=True):
         return (
             f"{self.operations} operations: {_outcomes(self.outcomes)}\n"
             f"{sum(self.faults.values())} faults: {faults or 'none'}\n"
+            f"{self.victims} deadlock victims; {self.timed_out_cycles} cycles lasted until a "
+            "timeout, which only a fault excuses\n"
             f"{self.recovered_by_sweeps} transactions recovered by sweeps, "
             f"{self.recovered_by_command} by `syncpoint recover` at the end\n"
             f"{self.records} decisions and {self.statuses} statuses seen; longest pause between "
@@ -228,6 +239,11 @@ def check_run(directory: Path) -> TortureReport:
         close_seconds=evidence.found.close_seconds,
         hidden_branches=evidence.found.hidden_branches,
         markers_at_end=evidence.found.markers_at_end,
+        victims=sum(
+            max((line.victims for line in item.lines if isinstance(line, OutcomeLine)), default=0)
+            for item in evidence.histories
+        ),
+        timed_out_cycles=len(find_timed_out_cycles(evidence)),
     )
 
 

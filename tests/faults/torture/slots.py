@@ -128,6 +128,8 @@ class ClientSlot(Slot):
             brokers="" if stage.brokers is None else stage.brokers.bootstrap_servers,
             topic=TOPIC,
             planted_bug=stage.options.planted_bug,
+            two_way=stage.options.two_way,
+            detects_deadlocks=stage.options.detects_deadlocks,
         )
         return "tests.faults.torture.client", msgspec.json.encode(plan).decode()
 

@@ -31,6 +31,7 @@ WITH_A_TOPIC = msgspec.structs.replace(
     OPTIONS, seed=20, seconds=4.0, clients=6, interval=(0.8, 1.2), kafka=True
 )
 REPLICATED = msgspec.structs.replace(OPTIONS, seconds=12.0, clients=6, longest=3.0, store="etcd")
+TWO_WAY = msgspec.structs.replace(OPTIONS, interval=(2.0, 3.0), longest=0.5, two_way=0.5)
 
 
 def run_torture(
@@ -91,6 +92,23 @@ def test_torture_with_mysql_finds_no_violation(flavor: str) -> None:
     directory, report, message = run_torture(options, applicable_faults(options), committed=10)
     assert report.recovered_by_sweeps + report.recovered_by_command >= 1, message
     assert report.markers_at_end >= 1, message
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+def test_torture_with_two_way_transfers_breaks_every_cycle() -> None:
+    directory, report, message = run_torture(TWO_WAY, ["no prepared slots"], committed=200)
+    assert report.victims >= 1, message
+    shutil.rmtree(directory)
+
+
+@pytest.mark.long
+def test_torture_finds_cycles_without_deadlock_detection() -> None:
+    options = msgspec.structs.replace(TWO_WAY, detects_deadlocks=False)
+    directory, report, message = run_torture(
+        options, ["no prepared slots"], violated="deadlock", committed=200
+    )
+    assert report.victims == 0, message
     shutil.rmtree(directory)
 
 

@@ -15,12 +15,13 @@ from tests.faults.torture.damage import (
     markers,
     on_mysql,
     records,
+    with_cycle,
     with_final_state,
     without,
 )
 from tests.faults.torture.evidence import load
 from tests.faults.torture.history import HistoryFile, read, read_histories
-from tests.faults.torture.model import Change, Ended, Invoked, OutcomeLine
+from tests.faults.torture.model import Change, Ended, Fault, Invoked, OutcomeLine
 from tests.faults.torture.sample_run import SampleRun, transaction
 
 
@@ -55,6 +56,34 @@ class TestChecker:
         _, do = DAMAGE["two databases without a record"]
         evidence = do(SampleRun().evidence())
         assert check(with_final_state(evidence, longest_gap=MAX_SCAN_GAP_SECONDS + 1)) == []
+
+    @pytest.mark.parametrize(
+        "last",
+        [{"wants": Change("accounts", 7, 1)}, {"since": 104.0}, {"deadline": 110.0}],
+        ids=["a queue", "closed just before the timeout", "no timeout"],
+    )
+    def test_waits_pass_unless_lasting_cycle_times_out(self, last: dict[str, object]) -> None:
+        assert check(with_cycle(SampleRun().evidence(), 2, **last)) == []
+
+    @pytest.mark.parametrize(
+        ("kind", "start", "is_excused"),
+        [
+            ("pause server", 90.0, False),
+            ("pause server", 97.5, True),
+            ("pause server", 101.0, True),
+            ("pause server", 103.0, False),
+            ("recover beside", 101.0, False),
+        ],
+    )
+    def test_cycle_is_excused_only_by_fault_that_hinders_detection(
+        self, kind: str, start: float, is_excused: bool
+    ) -> None:
+        faults = (Fault(kind, "", start, start, 1.0),)
+        evidence = change(with_cycle(SampleRun().evidence()), faults=faults)
+        assert [item.name for item in check(evidence)] == ([] if is_excused else ["deadlock"])
+
+    def test_cycle_is_excused_while_clients_are_stopped(self) -> None:
+        assert check(with_final_state(with_cycle(SampleRun().evidence()), calm_until=101.0)) == []
 
 
 class TestHistoryFile:
