@@ -26,7 +26,7 @@ def bench(
         typer.Option(
             metavar="NAME,NAME,…",
             help="Only these parts (transfers, log, processes, growth, sagas, kafka, mysql, "
-            "mariadb), the sequential or parallel transfers, or single cases.",
+            "mariadb), the sequential, parallel or two-way transfers, or single cases.",
         ),
     ] = None,
     finished: Annotated[
@@ -59,6 +59,7 @@ def bench(
     Starts its own two servers. The sequential transfers update one database after the other, on
     psycopg and through SQLAlchemy. Their baseline is the floor: a crash-safe commit written by hand
     in five messages. If Java 17 and Maven are installed, Narayana runs the same transfers.
+    The two-way transfers deadlock across the databases; their baseline locks in one order.
 
     Further parts measure transfers that use both databases in parallel; the decision log alone;
     several coordinators on one log; a log with a million finished transactions; three-step sagas
@@ -68,7 +69,7 @@ def bench(
     `--log postgresql` or `--log etcd` compares that log with a file and with the baselines: for
     transfers, for the log alone, and with several coordinators.
 
-    A full run takes 40 minutes; `--only sequential --clients 1,32 --rounds 1` takes about two.
+    A full run takes 45 minutes; `--only sequential --clients 1,32 --rounds 1` takes about two.
     Ctrl-C stops it and prints the results so far. `docs/performance.md` explains each figure.
 
     `--rtt` delays the databases, but not Kafka or etcd. Its proxy shares the machine's cores, and

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from syncpoint._bench.kafka.cases import KAFKA_CASES
 from syncpoint._bench.log.processes import PROCESSES
 from syncpoint._bench.sagas.benchmark import SAGA_CASES, SAGAS
+from syncpoint._bench.transfers import sequential
 from syncpoint._bench.transfers.baselines import (
     BestEffortBaseline,
     LoggedBaseline,
@@ -18,7 +19,6 @@ from syncpoint._bench.transfers.baselines import (
     TwoPhaseBaseline,
 )
 from syncpoint._bench.transfers.narayana import NARAYANA
-from syncpoint._bench.transfers.sequential import DatabaseLogCase, FileLogCase, FloorBaseline
 from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
 from syncpoint._bench.workload import BenchCase
 from syncpoint.coordinator.embedded.mysql_binaries import FLAVORS, MYSQL
@@ -35,6 +35,7 @@ SQLALCHEMY_PSYCOPG = "syncpoint-sqlalchemy-psycopg"
 SQLALCHEMY_ASYNCPG = "syncpoint-sqlalchemy-asyncpg"
 UNBOUNDED = "by-hand-unbounded"
 SYNCPOINT = "syncpoint-sqlite"
+ORDERED, DEBIT_FIRST = "two-way-ordered", "two-way-debit-first"
 
 
 def _create_sqlalchemy_case(driver: str) -> BenchCase:
@@ -44,9 +45,9 @@ def _create_sqlalchemy_case(driver: str) -> BenchCase:
 
 
 SEQUENTIAL_CASES: dict[str, Callable[[], BenchCase]] = {
-    FLOOR: FloorBaseline,
-    DATABASE_LOG: DatabaseLogCase,
-    FILE_LOG: FileLogCase,
+    FLOOR: sequential.FloorBaseline,
+    DATABASE_LOG: sequential.DatabaseLogCase,
+    FILE_LOG: sequential.FileLogCase,
     SQLALCHEMY_PSYCOPG: lambda: _create_sqlalchemy_case("psycopg"),
     SQLALCHEMY_ASYNCPG: lambda: _create_sqlalchemy_case("asyncpg"),
 }
@@ -73,7 +74,12 @@ PARALLEL_CASES: dict[str, Callable[[], BenchCase]] = {
 }
 """Cases that update both databases at the same time, and a single database for comparison."""
 
-TRANSFER_CASES = (*SEQUENTIAL_CASES, *PARALLEL_CASES, NARAYANA)
+TWO_WAY_CASES: dict[str, Callable[[], BenchCase]] = {
+    ORDERED: lambda: sequential.TwoWayCase(ordered=True),
+    DEBIT_FIRST: lambda: sequential.TwoWayCase(ordered=False),
+}
+
+TRANSFER_CASES = (*SEQUENTIAL_CASES, *PARALLEL_CASES, NARAYANA, *TWO_WAY_CASES)
 """All transfer cases, including the one that runs in Java."""
 
 MYSQL_CASES = {
@@ -91,11 +97,12 @@ TRANSFERS, LOG, GROWTH, KAFKA = "transfers", "log", "growth", "kafka"
 PARTS = (TRANSFERS, LOG, PROCESSES, GROWTH, SAGAS, KAFKA, MYSQL)
 """The parts of a full run. The part `mariadb` runs only if it is selected."""
 
-SEQUENTIAL, PARALLEL = "sequential", "parallel"
+SEQUENTIAL, PARALLEL, TWO_WAY = "sequential", "parallel", "two-way"
 TRANSFER_GROUPS = {
     TRANSFERS: TRANSFER_CASES,
     SEQUENTIAL: (*SEQUENTIAL_CASES, NARAYANA),
     PARALLEL: tuple(PARALLEL_CASES),
+    TWO_WAY: tuple(TWO_WAY_CASES),
 }
 
 _LIMIT_BY_CASE = {
@@ -141,7 +148,7 @@ def parse_only(text: str | None, *, shared: bool = False, hot_row: bool = False)
             raise ConfigurationError(
                 f"--only {text}: there is no case {name!r}; the parts are "
                 f"{', '.join(dict.fromkeys((*PARTS, *FLAVORS)))}, the "
-                f"groups of transfers {SEQUENTIAL} and {PARALLEL}, their cases "
+                f"groups of transfers {SEQUENTIAL}, {PARALLEL} and {TWO_WAY}, their cases "
                 f"{', '.join(TRANSFER_CASES)}, those of sagas "
                 f"{', '.join(SAGA_CASES)}, those of kafka {', '.join(KAFKA_CASES)}"
             )

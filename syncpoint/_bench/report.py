@@ -18,6 +18,7 @@ from syncpoint._bench.cases import (
     POSTGRESQL,
     SEQUENTIAL,
     TRANSFER_GROUPS,
+    TWO_WAY_CASES,
 )
 from syncpoint._bench.kafka.cases import KAFKA_CASES
 from syncpoint._bench.log import growth
@@ -47,6 +48,10 @@ CPU ms: CPU time per transfer, of the application / of both database servers
 log writes: writes that a transaction waits for + batched background writes
 vs. best, vs. unbounded: throughput relative to the fastest bounded by-hand case (or the unbounded
 one, if no limit applies), and to by-hand-unbounded; medians of the per-round ratios"""
+
+_NOTE_ON_TWO_WAY = """\
+*-debit-first deadlocks across the databases; *-ordered runs the same transfers in one lock order
+slowest: the longest call, with its retries; victims: total of all rounds and warm-ups"""
 
 _NOTE_ON_MYSQL = """\
 *-floor: the baseline, crash-safe XA written by hand on aiomysql and psycopg in five messages
@@ -100,7 +105,7 @@ def _print_tables(
     for name in (result.case for result in all_results if result.case.startswith(f"{LOG}-")):
         logs.setdefault(name, f"in {name.removeprefix(f'{LOG}-')}")
     mysql_cases = {name for names in MYSQL_CASES.values() for name in names.values()}
-    others = {*logs, *growth.CASES, *SAGA_CASES, *KAFKA_CASES, *mysql_cases}
+    others = {*logs, *growth.CASES, *SAGA_CASES, *KAFKA_CASES, *mysql_cases, *TWO_WAY_CASES}
     multiprocess = [result for result in all_results if result.case.startswith(PROCESSES)]
     others |= {result.case for result in multiprocess}
     transfers = [result for result in all_results if result.case not in others]
@@ -108,6 +113,8 @@ def _print_tables(
     parallel = [result for result in transfers if result not in sequential]
     _print_by_clients(console, sequential, _sequential_table, _NOTE_ON_SEQUENTIAL)
     _print_by_clients(console, parallel, _parallel_table, _NOTE_ON_PARALLEL)
+    two_way = [result for result in all_results if result.case in TWO_WAY_CASES]
+    _print_by_clients(console, two_way, _sequential_table, _NOTE_ON_TWO_WAY)
     for name, location in logs.items():
         if log := [result for result in all_results if result.case == name]:
             console.print(_log_table(location, log))
@@ -164,19 +171,20 @@ def _sequential_table(clients: int, rows: Sequence[BenchResult]) -> Table:
         title += ", one hot row"
     if rows[0].rtt_ms is not None:
         title += f", {rows[0].rtt_ms:g} ms round trip"
-    peer = ["vs.\nNarayana"] if any(row.ratio_to_narayana for row in rows) else []
+    columns = {"vs.\nfloor": [_format_float(row.ratio_to_floor) for row in rows]}
+    if two_way := rows[0].case in TWO_WAY_CASES:
+        columns = {"vs.\nordered": [_format_float(row.ratio_to_baseline) for row in rows]}
+        columns["slowest\nms"] = [f"{row.max_ms:,.0f}" for row in rows]
+    if any(row.ratio_to_narayana for row in rows):
+        columns["vs.\nNarayana"] = [_format_float(row.ratio_to_narayana) for row in rows]
+    if two_way or rows[0].hot_row:
+        columns["deadlock\nvictims"] = [_format_int(row.deadlocks) for row in rows]
     table = _create_table(
-        title, "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, "vs.\nfloor",
-        *peer,
-    )  # fmt: skip
-    for row in rows:
-        table.add_row(
-            row.case,
-            *_format_timings(row),
-            f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}",
-            _format_float(row.ratio_to_floor),
-            *(_format_float(row.ratio_to_narayana) for _ in peer),
-        )
+        title, "case", "per\nsecond", "spread", "p50\nms", "p99\nms", _CPU_HEADING, *columns
+    )
+    for row, *cells in zip(rows, *columns.values(), strict=True):
+        cpu = f"{row.cpu_ms:.2f} / {_format_float(row.servers_cpu_ms)}"
+        table.add_row(row.case, *_format_timings(row), cpu, *cells)
     return table
 
 

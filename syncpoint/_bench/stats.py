@@ -53,11 +53,16 @@ class BenchResult(msgspec.Struct, frozen=True, omit_defaults=True):
     measured_rtt_ms: float | None = None
     """The median time of an empty query through the simulated network, without load."""
     hot_row: bool = False
+    max_ms: float = 0.0
+    """The slowest call of all rounds, including its retries."""
+    deadlocks: int | None = None
+    """Deadlock victims in all rounds, including warm-ups."""
 
 
 def summarize(case: str, clients: int, rounds: Rounds) -> BenchResult:
     """Return the medians and the spread of the rounds, without ratios."""
     rates = [measurement.per_second for measurement in rounds]
+    victims = [measurement.deadlocks for measurement in rounds if measurement.deadlocks is not None]
     return BenchResult(
         case=case,
         clients=clients,
@@ -72,6 +77,8 @@ def summarize(case: str, clients: int, rounds: Rounds) -> BenchResult:
         log_writes=_median([measurement.log_writes for measurement in rounds]),
         lazy_writes=_median([measurement.lazy_writes for measurement in rounds]),
         fsyncs=_median([measurement.fsyncs for measurement in rounds]),
+        max_ms=round(max(measurement.max_ms for measurement in rounds), 3),
+        deadlocks=sum(victims) if victims else None,
     )
 
 

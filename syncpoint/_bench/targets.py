@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from syncpoint._bench.cases import DATABASE_LOG, LOG, SYNCPOINT
+from syncpoint._bench.cases import DATABASE_LOG, DEBIT_FIRST, LOG, SYNCPOINT
 from syncpoint._bench.kafka.cases import LAST_RESOURCE, PREPARED
 from syncpoint._bench.log import growth
 from syncpoint._bench.sagas.benchmark import BARRIER, OLD, PLAIN, TRANSACTIONAL
@@ -46,6 +46,9 @@ def _sequential_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceT
         yield from _evaluate(f"{label} Narayana, 32 clients", many.ratio_to_narayana, at_least=0.85)
     if one is not None:
         yield from _evaluate(f"{label} Narayana, 1 client", one.ratio_to_narayana, at_least=1.0)
+    if two_way := _find_result(results, DEBIT_FIRST, 16):
+        label = "throughput of two-way transfers vs. one lock order, 16 clients"
+        yield from _evaluate(label, two_way.ratio_to_baseline, at_least=0.8)
 
 
 def _hot_row_targets(results: Sequence[BenchResult]) -> Iterator[PerformanceTarget]:

@@ -1,8 +1,8 @@
 """The benchmark's workload: transfers between two tables.
 
-No two clients share a row, unless all use the same hot row. A client's sequence of accounts is
-determined by its number. A measurement lasts until its last transfer has finished, and counts only
-if the final balances are correct.
+No two clients share a row, except for the hot row and in two-way transfers. A client's sequence of
+accounts is determined by its number. A measurement lasts until its last transfer has finished, and
+counts only if the final balances are correct.
 """
 
 from __future__ import annotations
@@ -49,6 +49,10 @@ class BenchCase(Protocol):
 
     changes: tuple[int, ...] = (-1, 1)
     """The change of each database's total per transfer. Surplus entries are ignored."""
+    reversed_transfers: int = 0
+    """The number of transfers that went from the second database to the first."""
+    deadlocks: int | None = None
+    """The number of deadlock victims, once the case is closed. None without a detector."""
 
     async def open(self, urls: Sequence[str], clients: int) -> None:
         """Open all the connections that `clients` clients will need."""
@@ -78,6 +82,8 @@ class Measurement(msgspec.Struct, frozen=True):
     p50_ms: float
     p99_ms: float
     cpu_ms: float
+    max_ms: float = 0.0
+    deadlocks: int | None = None
     servers_cpu_ms: float | None = None
     log_writes: float | None = None
     """Write transactions that callers waited for; see `LogUsage.decision_writes`."""
@@ -106,8 +112,8 @@ def measure(
     measurement, transfers = asyncio.run(
         measure_share(case, databases, clients, seconds, hot_row=hot_row)
     )
-    verify_balances(databases, transfers, case.changes)
-    return measurement
+    verify_balances(databases, transfers - 2 * case.reversed_transfers, case.changes)
+    return replace(measurement, deadlocks=case.deadlocks)
 
 
 async def measure_share(
@@ -193,6 +199,7 @@ def build_measurement(
         per_second=count / elapsed,
         p50_ms=statistics.median(ordered) * 1000,
         p99_ms=ordered[min(count * 99 // 100, count - 1)] * 1000,
+        max_ms=ordered[-1] * 1000,
         cpu_ms=cpu / count * 1000,
         servers_cpu_ms=None if before is None or after is None else (after - before) / count * 1000,
     )

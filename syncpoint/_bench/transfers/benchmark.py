@@ -14,11 +14,13 @@ from msgspec.structs import replace
 
 from syncpoint._bench.cases import (
     FLOOR,
+    ORDERED,
     PARALLEL_CASES,
     REQUIRED_PACKAGES,
     SEQUENTIAL,
     SEQUENTIAL_CASES,
     TRANSFER_GROUPS,
+    TWO_WAY_CASES,
     UNBOUNDED,
     baseline_candidates,
     select_transfer_cases,
@@ -117,7 +119,7 @@ class TransferBenchmark:
     def _create_case(self, name: str) -> BenchCase:
         if name in self._logs:
             return SyncpointCase(log=self._logs[name]())
-        return (SEQUENTIAL_CASES | PARALLEL_CASES)[name]()
+        return (SEQUENTIAL_CASES | PARALLEL_CASES | TWO_WAY_CASES)[name]()
 
 
 def _compare(clients: int, measured: dict[str, list[Measurement]]) -> Iterator[BenchResult]:
@@ -127,7 +129,7 @@ def _compare(clients: int, measured: dict[str, list[Measurement]]) -> Iterator[B
             continue
         result = summarize(name, clients, rounds)
         candidates = [FLOOR] if name in SEQUENTIAL_CASES else baseline_candidates(clients)
-        baseline = find_fastest(candidates, measured)
+        baseline = find_fastest([ORDERED] if name in TWO_WAY_CASES else candidates, measured)
         if baseline is not None:
             result = replace(
                 result,
@@ -137,8 +139,8 @@ def _compare(clients: int, measured: dict[str, list[Measurement]]) -> Iterator[B
             )
         if floor and name in TRANSFER_GROUPS[SEQUENTIAL]:
             result = replace(result, ratio_to_floor=throughput_ratio(rounds, floor))
-        if unbounded and name not in SEQUENTIAL_CASES:
+        if unbounded and name not in SEQUENTIAL_CASES | TWO_WAY_CASES:
             result = replace(result, ratio_to_unbounded=throughput_ratio(rounds, unbounded))
-        if peer:
+        if peer and name not in TWO_WAY_CASES:
             result = replace(result, ratio_to_narayana=throughput_ratio(rounds, peer))
         yield result

@@ -6,6 +6,7 @@ with its default settings.
 
 from __future__ import annotations
 
+import random
 import secrets
 import uuid
 from collections.abc import Sequence
@@ -18,6 +19,7 @@ from syncpoint._bench.workload import UPDATE_BALANCE
 from syncpoint.participants.postgres import PostgreSQL
 
 CREATE_DECISIONS = "DROP TABLE IF EXISTS decision; CREATE TABLE decision (id uuid PRIMARY KEY)"
+TWO_WAY_ACCOUNTS = 50
 
 
 class FloorBaseline(HandwrittenCase):
@@ -71,3 +73,32 @@ class DatabaseLogCase(FileLogCase):
         # Otherwise autovacuum would process the log while later cases are measured.
         async with await AsyncConnection.connect(self._log_database) as connection:
             await connection.execute(f"DROP SCHEMA {self._schema} CASCADE".encode())
+
+
+class TwoWayCase(DatabaseLogCase):
+    """Transfers in both directions between a few accounts that all clients share.
+
+    Debiting first causes deadlocks across the databases. With `ordered`, the same sequence of
+    transfers always locks the first database first, which causes none.
+    """
+
+    _attempts = 20
+
+    def __init__(self, *, ordered: bool) -> None:
+        super().__init__()
+        self._ordered = ordered
+        self._random = random.Random(0)
+
+    async def transfer(self, source: int, target: int) -> None:
+        # Replace the client's own accounts. Even ones are in the first database, odd in the second.
+        side = self._random.randrange(2)
+        source, target = (2 * self._random.randint(1, TWO_WAY_ACCOUNTS) for _ in range(2))
+        await super().transfer(source + side, target + 1 - side)
+        self.reversed_transfers += side
+
+    async def _run_transfer(
+        self, first: PostgreSQL, second: PostgreSQL, source: int, target: int
+    ) -> None:
+        changes = [(source % 2, -1, source), (target % 2, 1, target)]
+        for side, amount, account in sorted(changes) if self._ordered else changes:
+            await self._update_balance(second if side else first, amount, account)

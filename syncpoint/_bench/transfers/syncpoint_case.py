@@ -27,6 +27,8 @@ class SyncpointCase(BenchCase):
         retention: Seconds for which the log keeps records.
     """
 
+    _attempts = 1
+
     def __init__(
         self,
         max_concurrency: int | None = None,
@@ -55,7 +57,7 @@ class SyncpointCase(BenchCase):
             log, cluster="bench", participants=[first, second], settings=settings
         )
 
-        @coordinator.transactional
+        @coordinator.transactional(attempts=self._attempts)
         async def transfer(source: int, target: int) -> None:
             await self._run_transfer(first, second, source, target)
 
@@ -71,6 +73,7 @@ class SyncpointCase(BenchCase):
         return None if self._counter is None else self._counter.usage()
 
     async def close(self) -> None:
+        self.deadlocks = self._coordinator.engine().stats.deadlocks
         await self._coordinator.close()
         self._stack.close()
 

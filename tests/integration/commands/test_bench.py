@@ -47,7 +47,7 @@ def test_bench_json_has_one_line_per_case(
     output, errors = capsys.readouterr()
     assert errors == ""
     lines: list[dict[str, Any]] = [json.loads(line) for line in output.splitlines()]
-    plain = ["best-effort", "one-database", "narayana"]
+    plain = ["best-effort", "one-database", "narayana", "two-way-ordered", "two-way-debit-first"]
     assert [(line["clients"], line["case"]) for line in lines] == [
         *((1, name) for name in SEQUENTIAL),
         *((1, name) for name in ("by-hand-unbounded", "logged-by-hand")),

@@ -68,7 +68,8 @@ def test_baseline_is_fastest_bounded_loop(clients: int, names: list[str]) -> Non
 
 def test_case_with_ineffective_limit_is_skipped() -> None:
     everything = parse_only(None)
-    plain = ["best-effort", "one-database", "narayana"]
+    two_way = ["two-way-ordered", "two-way-debit-first"]
+    plain = ["best-effort", "one-database", "narayana", *two_way]
     assert select_transfer_cases(8, everything) == [
         *SEQUENTIAL_CASES,
         UNBOUNDED,
@@ -76,7 +77,13 @@ def test_case_with_ineffective_limit_is_skipped() -> None:
         "syncpoint-sqlite",
         *plain,
     ]
-    assert select_transfer_cases(64, everything) == [*SEQUENTIAL_CASES, *PARALLEL_CASES, "narayana"]
+    assert select_transfer_cases(64, everything) == [
+        *SEQUENTIAL_CASES,
+        *PARALLEL_CASES,
+        "narayana",
+        *two_way,
+    ]
+    assert select_transfer_cases(64, ["two-way"]) == two_way
     assert select_transfer_cases(64, ["parallel"]) == list(PARALLEL_CASES)
     assert select_transfer_cases(64, parse_only(None, hot_row=True)) == [
         *SEQUENTIAL_CASES,
@@ -95,6 +102,14 @@ def test_kafka_runs_with_few_clients_only() -> None:
     assert select_kafka_cases(33, everything) == select_kafka_cases(1, ["transfers", "log"]) == []
     assert select_kafka_cases(1, ["kafka-outbox", "by-hand-8"]) == ["kafka-outbox"]
     assert select_transfer_cases(64, ["kafka", "kafka-outbox"]) == []
+
+
+def test_summary_has_slowest_call_and_all_victims() -> None:
+    first, second = rounds(100, 200)
+    measured = [replace(first, max_ms=9.0, deadlocks=2), replace(second, max_ms=4.0, deadlocks=3)]
+    summary = summarize("case", 1, measured)
+    assert (summary.max_ms, summary.deadlocks) == (9.0, 5)
+    assert summarize("case", 1, [first, second]).deadlocks is None
 
 
 def test_rounds_interleave_and_rotate_cases() -> None:
@@ -130,6 +145,7 @@ def passing_results() -> list[BenchResult]:
         replace(result("syncpoint-database-log", 32), ratio_to_floor=0.9, hot_row=True, rtt_ms=1),
         replace(result("saga-barrier", 32), ratio_to_journal=0.35),
         replace(result("saga-transactional", 32), ratio_to_journal=0.35),
+        replace(result("two-way-debit-first", 16), ratio_to_baseline=0.8),
     ]
 
 
@@ -152,6 +168,7 @@ FAILING_VALUES = [
     (9, "ratio_to_floor", 0.899),
     (10, "ratio_to_journal", 0.349),
     (11, "ratio_to_journal", 0.349),
+    (12, "ratio_to_baseline", 0.799),
 ]
 
 
@@ -160,7 +177,7 @@ def targets_met(results: Sequence[BenchResult]) -> list[bool]:
 
 
 def test_targets_are_met_at_limit_and_reported_only_if_measured() -> None:
-    assert targets_met(passing_results()) == [True] * 15
+    assert targets_met(passing_results()) == [True] * 16
     assert targets_met(passing_results()[2:3]) == [True]
     assert targets_met([result("syncpoint-sqlite", 32), result("by-hand-8", 32)]) == []
     assert targets_met([replace(row, rtt_ms=2) for row in passing_results()]) == []
@@ -170,7 +187,7 @@ def test_targets_are_met_at_limit_and_reported_only_if_measured() -> None:
 def test_target_is_missed_beyond_limit(place: int, field: str, value: float) -> None:
     results = passing_results()
     results[place] = replace(results[place], **{field: value})
-    assert sorted(targets_met(results)) == [False] + [True] * 14
+    assert sorted(targets_met(results)) == [False] + [True] * 15
 
 
 def test_growth_compares_empty_retained_and_purged_logs(

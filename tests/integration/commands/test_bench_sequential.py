@@ -9,7 +9,7 @@ import psycopg
 import pytest
 
 from syncpoint._bench.delay_proxy import run_delay_proxy
-from syncpoint._bench.transfers import benchmark
+from syncpoint._bench.transfers import benchmark, sequential
 from syncpoint._bench.transfers.sequential import FloorBaseline
 from syncpoint._bench.workload import BALANCE, HOT_ACCOUNT, BenchDatabases, reset_databases
 from tests.support.bench import SEQUENTIAL, bench, databases, reuse_test_servers
@@ -61,6 +61,7 @@ def test_bench_hot_row_over_simulated_network(
     assert bench("--json", "--hot-row", "--rtt", "5", "--clients", "3", "--only", case) == 0
     (row,) = map(json.loads, capsys.readouterr().out.splitlines())
     assert (row["case"], row["hot_row"], row["rtt_ms"]) == (case, True, 5)
+    assert row.get("deadlocks") == (None if case == "narayana" else 0)
     # These are lower bounds, which hold under any load: no transfer has under four round trips.
     assert row["measured_rtt_ms"] >= 5 and row["p50_ms"] >= 4 * 5
     assert "simulated round trip of 5 ms" in row["machine"]
@@ -68,6 +69,20 @@ def test_bench_hot_row_over_simulated_network(
         with psycopg.connect(url) as connection:
             changed = connection.execute("SELECT id FROM account WHERE balance <> %s", (BALANCE,))
             assert changed.fetchall() == [(HOT_ACCOUNT,)]
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("reuse_test_servers")
+def test_bench_two_way_has_victims_only_without_lock_order(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    # The first transfers start together and go both ways, so with one account they deadlock.
+    monkeypatch.setattr(sequential, "TWO_WAY_ACCOUNTS", 1)
+    assert bench("--json", "--clients", "4", "--only", "two-way", "--seconds", "1") == 0
+    ordered, debit_first = map(json.loads, capsys.readouterr().out.splitlines())
+    assert ordered["deadlocks"] == 0 < debit_first["deadlocks"]
+    assert debit_first["baseline"] == ordered["case"] == "two-way-ordered"
+    assert debit_first["max_ms"] >= debit_first["p99_ms"]
 
 
 @pytest.mark.usefixtures("reuse_test_servers")
