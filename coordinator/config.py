@@ -200,12 +200,9 @@ class Settings(
                 continue
             value = getattr(self, field)
             is_number = isinstance(value, int | float) and not isinstance(value, bool)
-            if field == "deadlock_timeout" and not (is_number and value >= 0):
-                raise ConfigurationError(
-                    f"setting {field} is {value!r}: give seconds, or 0 to turn detection off"
-                )
-            if field != "deadlock_timeout" and not (is_number and value > 0):
-                raise ConfigurationError(f"setting {field} is {value!r}: give seconds above 0")
+            off = ", or 0 to turn detection off" if field == "deadlock_timeout" else ""
+            if not (is_number and (value > 0 or (off and value == 0))):
+                raise ConfigurationError(f"setting {field} is {value!r}: give seconds above 0{off}")
             if value > MAX_SECONDS:
                 raise ConfigurationError(
                     f"setting {field} is {value!r}: give at most {MAX_SECONDS} seconds (30 years)"

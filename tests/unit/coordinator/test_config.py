@@ -185,6 +185,8 @@ def test_out_of_range_duration_is_rejected(value: float) -> None:
     for field in (*Settings.__struct_fields__, *FORMER_SETTING_NAMES):
         if field in ("unenlisted_work", "detect_missing_await", "detect_saga_io"):
             continue
+        if (field, value) == ("deadlock_timeout", 0):
+            continue
         name = standard_names.get(field, field)
         expected = (
             "whole number"
