@@ -36,9 +36,22 @@ _SETTINGS = {
     "skip-name-resolve": "",
 }
 _FLAVOR_SETTINGS = {
-    MYSQL: {"innodb-redo-log-capacity": "16M", "mysqlx": "OFF", "sync-binlog": "1"},
+    MYSQL: {
+        "innodb-redo-log-capacity": "16M",
+        "mysqlx": "OFF",
+        "sync-binlog": "1",
+        "performance-schema": "ON",  # for its lock waits, which need no instrument
+        "performance-schema-instrument": "%=OFF",
+        "performance-schema-digests-size": "0",
+        "performance-schema-error-size": "0",
+        "performance-schema-events-statements-history-long-size": "0",
+    },
     MARIADB: {"innodb-log-file-size": "16M", "aria-pagecache-buffer-size": "8M"},
 }
+_MYSQL_GRANTS = (
+    "GRANT XA_RECOVER_ADMIN ON *.* TO app",
+    "GRANT SELECT ON performance_schema.* TO app",
+)
 # Their names begin with "mysql_" up to MariaDB 10, and with "mariadb_" after it.
 _MARIADB_SCRIPTS = ("system_tables", "performance_tables", "system_tables_data")
 
@@ -200,7 +213,8 @@ class EmbeddedMySQL(EmbeddedCluster[MySQLNode]):
             f"CREATE USER IF NOT EXISTS root IDENTIFIED BY '{self.password}'",
             f"CREATE USER IF NOT EXISTS app IDENTIFIED BY '{self.password}'",
             "GRANT ALL ON *.* TO root WITH GRANT OPTION",
-            *(["GRANT XA_RECOVER_ADMIN ON *.* TO app"] if self.flavor == MYSQL else []),
+            "GRANT PROCESS ON *.* TO app",
+            *(_MYSQL_GRANTS if self.flavor == MYSQL else ()),
         ]
         (directory / "users.sql").write_text("".join(f"{line};\n" for line in statements))
 

@@ -12,6 +12,7 @@ from pymysql.constants import ER
 
 from syncpoint.adapter import (
     FINISHED,
+    BranchActivity,
     BranchOutcome,
     BranchOutcomeKind,
     ConfigurationError,
@@ -97,6 +98,8 @@ class MySQLBranch:
         self._start = f"XA START {self._xa_id}", f"GET_LOCK({format_lock_name(xid)}, 0)"
         self._state = XAState.ACTIVE
         self._is_pooled = self._has_changed_session = False
+        self._session_id, self._statement_count = "", 0
+        self._running: str | None = None
         self._failure: BaseException | None = None
         self._rollback_outcome: BranchOutcome | None = FINISHED
         """None from XA START until the result of a rollback is known."""
@@ -146,7 +149,7 @@ class MySQLBranch:
             if previous and _count_changes(session.counters) != _count_changes(previous) + 2:
                 raise DatabaseUnavailable("a trigger or stored function has changed the session")
             await session.execute(self._start[0])
-            await session.require_primary(self._start[1])
+            _, self._session_id = await session.require_primary(self._start[1], "connection_id()")
         except BaseException:
             session.close()
             raise
@@ -166,12 +169,12 @@ class MySQLBranch:
             self.session = None
             raise
         try:
-            _, schema, user, session_id = await session.require_primary(
+            _, schema, user, self._session_id = await session.require_primary(
                 self._start[1], "database(), user(), connection_id()"
             )
             # The lock is visible only on the same server, and only the same user may KILL.
             owner = await database.find_lock_owner(format_lock_name(self.xid))
-            expected = database.schema, database.user, session_id
+            expected = database.schema, database.user, self._session_id
             if (schema, user.rpartition("@")[0], owner) != expected:
                 await session.require_primary()  # a switchover may have come between the two
                 fix = f"connect as {database.user!r} to {database.url}"
@@ -196,6 +199,14 @@ class MySQLBranch:
     def is_lost(self) -> bool:
         """True if the branch's connection has been closed."""
         return self._last_session is None or self._last_session.is_closed
+
+    def describe(self) -> BranchActivity | None:
+        """See `LockWaitReporter.describe_branch`."""
+        if self.session is None or not self._session_id:
+            return None
+        is_hidden = self._state is XAState.ACTIVE and not (self._is_pooled or self.is_in_orm)
+        session = self._database.name_session(self._session_id)
+        return BranchActivity(session, "" if is_hidden else self._running, self._statement_count)
 
     def ensure_active(self) -> None:
         """Raise `TransactionError` unless `is_active`."""
@@ -225,6 +236,8 @@ class MySQLBranch:
         if failure is not None and not (self.session and is_rollback_to_savepoint(statement or "")):
             raise self._explain(failure) from failure
         self.ensure_active()
+        self._statement_count += 1
+        self._running = statement or ""
         if statement is not None and self._is_pooled:
             self._has_changed_session |= may_change_session(statement)
 
@@ -234,6 +247,7 @@ class MySQLBranch:
         Raises:
             TransactionAborted: The server has become read-only. Retryable.
         """
+        self._running = None
         if is_read_only_error(error):
             self._failure = self._explain(ReadOnlyServer(self.name))
             self.transaction.doom(self._failure)  # a rollback to a savepoint cannot help
@@ -243,7 +257,8 @@ class MySQLBranch:
             self._failure = self._failure or error
 
     def after_statement(self, statement: str | None, rowcount: int = -1) -> None:
-        """Forget a failure once the application has rolled back to a savepoint."""
+        """Record a statement's success. A rollback to a savepoint clears an earlier failure."""
+        self._running = None
         if self._failure is not None and statement and is_rollback_to_savepoint(statement):
             self._failure = None
 

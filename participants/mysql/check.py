@@ -13,6 +13,7 @@ from pymysql.constants import ER
 from syncpoint.adapter import Finding, Level, TransactionError, one_line
 
 from .drivers import OVERRIDE_DEFAULTS, AsyncServerSession, Query, ServerError
+from .lock_waits import ACCESS_DENIED
 from .markers import PRIVILEGES, SCHEMA_FIX
 from .statements import XA_RECOVER, quote_name
 from .url import MySQLURL
@@ -20,6 +21,7 @@ from .url import MySQLURL
 MIN_VERSIONS = {"MySQL": (8, 0), "MariaDB": (10, 5)}
 """Earlier versions of MariaDB roll back a prepared branch when its session ends."""
 RECOVERY_FIX = "run GRANT XA_RECOVER_ADMIN ON *.* TO the user of the url"
+LOCK_TABLES = ("performance_schema.data_lock_waits", "performance_schema.data_locks")
 
 _SETTINGS = {
     "read_only": (("OFF",), "the server is read-only", "name the primary in the url"),
@@ -62,8 +64,10 @@ async def check_database(url: MySQLURL) -> list[Finding]:
         async with await url.connect() as connection:
             query = AsyncServerSession(str(url), connection).execute
             await query(OVERRIDE_DEFAULTS)
-            findings = list(evaluate_settings(await read_settings(query), url.database))
-            checks = _check_recovery, _check_own_tables, _check_engines
+            settings = await read_settings(query)
+            findings = list(evaluate_settings(settings, url.database))
+            lock_waits = partial(_check_lock_waits, settings)
+            checks = _check_recovery, _check_own_tables, _check_engines, lock_waits
             return findings + [await check(query) for check in checks]
     except (MySQLError, OSError) as error:
         problem, fix = url.explain_error(error)
@@ -168,12 +172,29 @@ async def _check_engines(query: Query) -> Finding:
     return Finding("engines", Level.OK, "every table that the user can see is transactional")
 
 
+async def _check_lock_waits(settings: Mapping[str, str], query: Query) -> Finding:
+    tables, fixes = {"information_schema.innodb_trx": "PROCESS ON *.*"}, []
+    if "MariaDB" not in settings["version"]:
+        tables |= {table: f"SELECT ON {table}" for table in LOCK_TABLES}
+        if settings.get("performance_schema") != "ON":
+            fixes.append("set performance_schema = ON, and restart the server")
+    fixes += [
+        f"run GRANT {grant} TO the user"
+        for table, grant in tables.items()
+        if await _run(query, f"SELECT 1 FROM {table} LIMIT {int('PROCESS' in grant)}")
+    ]
+    if fixes:
+        message = "lock waits are hidden, so only the timeout ends a deadlock across databases"
+        return Finding("deadlocks", Level.NOTE, message, "; ".join(fixes))
+    return Finding("deadlocks", Level.OK, "the user may read lock waits")
+
+
 async def _run(query: Query, statement: str) -> int:
     """Run a statement. Return the error code if a table or a privilege is missing, or else 0."""
     try:
         await query(statement)
     except ServerError as error:
-        if error.code not in (ER.NO_SUCH_TABLE, ER.TABLEACCESS_DENIED_ERROR, ER.XAER_RMERR):
+        if error.code not in (ER.NO_SUCH_TABLE, ER.XAER_RMERR, *ACCESS_DENIED):
             raise
         return error.code
     return 0
@@ -188,5 +209,9 @@ def format_user_sql(name: str, url: MySQLURL) -> str:
 CREATE USER IF NOT EXISTS {user} ACCOUNT LOCK;
 GRANT SELECT, INSERT, UPDATE, DELETE ON {quote_name(url.database)}.* TO {user};
 /*!80000 GRANT XA_RECOVER_ADMIN, REPLICATION CLIENT ON *.* TO {user} */;
+-- Only deadlock detection needs these. PROCESS also shows the statements of other users.
+GRANT PROCESS ON *.* TO {user};
+/*!80000 GRANT SELECT ON {LOCK_TABLES[0]} TO {user} */;
+/*!80000 GRANT SELECT ON {LOCK_TABLES[1]} TO {user} */;
 -- For Syncpoint's own tables, also run what `syncpoint schema` prints.
 """

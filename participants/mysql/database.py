@@ -7,6 +7,7 @@ import os
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from hashlib import sha256
 from typing import TypeVar
 
 import pymysql
@@ -31,7 +32,7 @@ from .url import MySQLURL
 
 _T = TypeVar("_T")
 CONTROL_SESSIONS = 4
-"""The sessions for recovery and KILL. They are separate, since branches may hold all others."""
+"""The sessions for recovery, KILL and lock waits, since branches may hold all others."""
 _CONTROL_SETUP = (OVERRIDE_DEFAULTS, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 LOCATION = "@@hostname, @@port, @@datadir, database()"
 _IDENTITY = "SELECT identity FROM syncpoint_state LIMIT 1"  # whatever sql_select_limit is
@@ -49,7 +50,7 @@ class MySQLDatabase:
         connect = partial(self._connect, _CONTROL_SETUP)
         self._control = SessionPool(CONTROL_SESSIONS, connect, self.drop_sessions)
         self.markers = MarkerTable(url.database, self.query)
-        self.identity = self.schema = self.user = ""
+        self.identity = self.schema = self.user = self._server = ""
         self.location: tuple[str, ...] = ()
         """The values of `LOCATION` on the latest connection."""
         self.is_mariadb = self.loses_one_phase_commits = False
@@ -104,11 +105,11 @@ class MySQLDatabase:
 
     async def query(self, *statements: str) -> Rows:
         """Run idempotent statements on the primary, outside any branch. Return the last rows."""
-        return await self._run(lambda session: session.execute_on_primary(*statements))
+        return await self.run(lambda session: session.execute_on_primary(*statements))
 
     async def find_lock_owner(self, lock: str) -> str:
         """Return the id of the session that holds a named lock on the primary, or ""."""
-        return (await self._run(lambda own: own.require_primary(f"IS_USED_LOCK({lock})")))[0]
+        return (await self.run(lambda own: own.require_primary(f"IS_USED_LOCK({lock})")))[0]
 
     async def is_apart_from(self, other: MySQLDatabase) -> bool:
         """Return True if `other` is on another server, where a lock taken here is not visible."""
@@ -120,9 +121,14 @@ class MySQLDatabase:
             await session.execute(f"DO RELEASE_LOCK({lock})")  # fails if the lock was lost
             return not owner
 
-        return await self._run(compare)
+        return await self.run(compare)
 
-    async def _run(self, use: Callable[[ServerSession], Awaitable[_T]]) -> _T:
+    def name_session(self, session_id: str) -> str:
+        """Return the name of a session on this server; see `BranchActivity.session`."""
+        return f"{session_id}@{self._server}"
+
+    async def run(self, use: Callable[[ServerSession], Awaitable[_T]]) -> _T:
+        """Call `use` with a control session, and again with another if that one is dead."""
         session, result = await self._control.acquire(use)
         self._control.release(session)
         return result
@@ -158,6 +164,9 @@ class MySQLDatabase:
             if self.identity and await session.execute(_IDENTITY) != [(self.identity,)]:
                 problem = f"now reaches another database at {self.url}"
                 raise self._refusal(problem, "restore the original one, or restart this process")
+            if self.location != tuple(location):  # containers can have the same host name and port
+                server = location[:3], await session.execute("SHOW VARIABLES LIKE 'server_u%id'")
+                self._server = sha256(repr(server).encode()).hexdigest()[:12]
             self.location = tuple(location)
             await session.execute(*setup)
         except BaseException:

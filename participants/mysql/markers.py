@@ -48,6 +48,11 @@ class MarkerTable:
         """Return the statement with which a branch inserts its marker."""
         return f"INSERT INTO {self._table} VALUES ('{_key(xid)}')"
 
+    def format_probe(self, xids: Sequence[Xid]) -> str:
+        """Return a statement that makes MySQL list the branches' locks on their markers."""
+        keys = ", ".join(f"'{_key(xid)}'" for xid in xids)
+        return f"SELECT 1 FROM syncpoint_marker WHERE branch IN ({keys}) FOR SHARE SKIP LOCKED"
+
     async def has_committed(self, xid: Xid) -> bool | None:
         """Read a branch's marker. Return None if it is absent and may have been purged.
 

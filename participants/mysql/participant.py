@@ -12,12 +12,14 @@ from typing import TYPE_CHECKING, Any
 from syncpoint.adapter import (
     FINISHED,
     Branch,
+    BranchActivity,
     BranchId,
     BranchOutcome,
     ConfigurationError,
     DatabaseSchema,
     EnlistmentHandle,
     Finding,
+    LockWait,
     LogId,
     Participant,
     ParticipantBinding,
@@ -44,6 +46,7 @@ from .branch import READ_ONLY_TOKEN, MySQLBranch
 from .check import check_database, format_user_sql
 from .connection import BlockingMySQLConnection, MySQLConnection
 from .database import MySQLDatabase
+from .lock_waits import LockWaitReader
 from .markers import MySQLSchema
 from .orm import MySQLORMDatabase
 from .recovery import BranchRecovery
@@ -87,7 +90,7 @@ class MySQL:
         url: A `mysql://` or `mariadb://` URL with or without a `+driver`, a `sqlalchemy.URL`, a
             pydantic `MySQLDsn` or `SecretStr`, or a SQLAlchemy engine.
         pool_size: Maximum number of transactions that use this database concurrently. Up to four
-            more connections are used for recovery.
+            more connections are used for recovery and deadlock detection.
         auto_enlist: Make every session and connection of the engine join the transaction in which
             it is used, as if enlisted with `flush_on_commit`.
 
@@ -337,6 +340,15 @@ class MySQL:
         xids = await self._require_open().recovery.list_in_doubt(self._log)
         return [Branch(xid, self._name) for xid in xids]
 
+    def describe_branch(self, xid: Xid) -> BranchActivity | None:
+        """Return what an open branch is doing; see `LockWaitReporter.describe_branch`."""
+        own = self._branches.by_id.get(xid.branch) if self._database else None
+        return None if own is None else own.describe()
+
+    async def read_lock_waits(self, sessions: Collection[str]) -> Sequence[LockWait]:
+        """Return the waits for InnoDB's locks; see `LockWaitReporter.read_lock_waits`."""
+        return await self._require_open().lock_waits.read(sessions)
+
     async def check(self, log: LogId | None, settings: Settings) -> Sequence[Finding]:
         """Inspect the server, the privileges and the tables; see `Checkable.check`."""
         return await check_database(self._url)
@@ -433,6 +445,7 @@ class OpenBranches:
 
     def __init__(self, participant: Participant, database: MySQLDatabase) -> None:
         self.database, self.recovery = database, BranchRecovery(database)
+        self.lock_waits = LockWaitReader(database, self.recovery)
         self.by_id: dict[BranchId, MySQLBranch] = {}
         self.by_transaction: dict[Transaction, MySQLBranch] = {}
         self.participant, self._joining = participant, asyncio.Lock()

@@ -49,20 +49,21 @@ class BranchRecovery:
 
         Such a commit either still holds its lock, or has ended before the second listing.
         """
-        xids = await self._list_prepared(log)
+        xids = await self.list_prepared(log)
         if self._database.is_mariadb or not xids:
             return xids
         tests = ", ".join(f"IS_FREE_LOCK({format_one_phase_lock_name(xid)})" for xid in xids)
         ((flags,),) = await self._database.query(f"SELECT concat({tests}) AS flags")
         unlocked = {xid for xid, is_free in zip(xids, flags, strict=True) if is_free == "1"}
-        return [xid for xid in await self._list_prepared(log) if xid in unlocked]
+        return [xid for xid in await self.list_prepared(log) if xid in unlocked]
 
-    async def _list_prepared(self, log: LogId) -> list[Xid]:
+    async def list_prepared(self, log: LogId | None = None) -> list[Xid]:
+        """List the database's prepared branches, by default those of every log."""
         ids = [row[-1] for row in await self._database.query(XA_RECOVER)]
         if not self._database.is_mariadb:
             ids = [bytes.fromhex(data.removeprefix("0x")).decode("latin1") for data in ids]
         xids = (parse_xa_id(data, self._database.schema) for data in ids)
-        return [xid for xid in xids if xid is not None and xid.log == log]
+        return [xid for xid in xids if xid is not None and log in (None, xid.log)]
 
     async def commit(self, xid: Xid) -> BranchOutcome:
         """Commit a prepared branch. Raises `TransactionError` while it is in doubt."""
@@ -79,7 +80,7 @@ class BranchRecovery:
 
         `has_run` is True if the branch is known to have existed.
         """
-        if has_run or xid in await self._list_prepared(xid.log):
+        if has_run or xid in await self.list_prepared(xid.log):
             self._rolled_back.add(xid.branch)
         if await self.finish(xid, "ROLLBACK"):
             evidence = "the branch is gone, and its row in syncpoint_marker is committed"
@@ -130,7 +131,7 @@ class BranchRecovery:
     async def _send_if_prepared(self, xid: Xid, verb: str) -> bool:
         """Return True if the server acknowledged the statement, which proves nothing."""
         database = self._database
-        if xid not in await self._list_prepared(xid.log):
+        if xid not in await self.list_prepared(xid.log):
             return False
         if database.is_mariadb:
             await asyncio.sleep(DETACH_SECONDS)

@@ -171,6 +171,23 @@ def case_deadline_interrupts_statement() -> None:
     assert_aborted_and_reusable()
 
 
+def case_self_blocking_is_detected() -> None:
+    @coordinator.transactional(propagation="requires_new")
+    def withdraw_on_django() -> None:
+        old.blocking.enlist(connection)
+        Account.objects.filter(id="alice").update(balance=0)
+
+    @coordinator.transactional
+    def lock_and_withdraw() -> None:
+        old.blocking.connection().cursor().execute(f"{BALANCE} FOR UPDATE")
+        withdraw_on_django()
+
+    if not connection.in_atomic_block:  # Django does not reconnect inside a block
+        with pytest.raises(TransactionAborted, match="blocks itself"):
+            lock_and_withdraw()
+    assert_aborted_and_reusable()
+
+
 def case_on_commit_runs_after_connection_is_lost() -> None:
     prepare, seen = old.prepare, []
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.adapter import Level
-from syncpoint.participants.mysql.check import evaluate_settings
+from syncpoint.participants.mysql.check import _check_lock_waits, evaluate_settings
 from tests.support.coordinator.mysql_config import shop
 from tests.support.servers.mysql import FLAVOR
 
@@ -69,7 +69,28 @@ def test_check_role_sql_creates_a_sufficient_user(shop):
     assert set(shop.list_problems()) == {"tables"}
     assert shop.run("schema", "--apply", "--admin-url", shop.admin_url)[0] == 0
     assert shop.list_problems() == {}
-    assert "REPLICATION CLIENT" not in shop.run("check")[1]
+    assert "GRANT" not in shop.run("check")[1]
+
+
+async def test_check_reports_disabled_performance_schema():
+    async def permit(_):
+        return []
+
+    finding = await _check_lock_waits({"version": "8.4.0", "performance_schema": "OFF"}, permit)
+    assert finding.level is Level.NOTE and "performance_schema = ON" in finding.fix
+
+
+def test_check_names_the_grants_for_deadlock_detection(shop):
+    def find():
+        findings = shop.run_json("check")["participants"][0]["findings"]
+        return next(found for found in findings if found["subject"] == "deadlocks")
+
+    user, finding = shop.restrict(), find()
+    assert finding["level"] == "note" and "only the timeout" in finding["message"]
+    for fix in finding["fix"].split("; "):
+        assert find()["level"] == "note"
+        shop.database.query(fix.removeprefix("run ").replace("the user", user))
+    assert find()["level"] == "ok"
 
 
 @pytest.mark.parametrize(
