@@ -141,7 +141,7 @@ class Metrics(Collector):
         return (family.collect(state) for family in FAMILIES)
 
 
-def _outcomes(counts: Mapping[Outcome, int]) -> MetricValues:
+def _outcomes(counts: Mapping[Any, float]) -> MetricValues:
     """Return a count for every outcome, including zeros, which `rate()` needs as a start."""
     return {(outcome,): counts.get(outcome, 0) for outcome in Outcome}
 
@@ -212,6 +212,29 @@ def _define_saga_metric(metric: SagaMetric) -> MetricDefinition:
         metric.labels,
         lambda state: metric.read(state.stats.sagas),
     )
+
+
+_CONTENTION = (
+    (_COUNTER, "transaction_failures", "failed", "Aborts that the application did not choose"),
+    (_COUNTER, "deadlocks", "deadlocks", "Transactions aborted to end a deadlock"),
+    (_GAUGE, "stalled", "stalled", "Overdue transactions, after 10 s without a commit"),
+    (_GAUGE, "gate_wait_seconds", "slot_wait", "Longest current wait for a concurrency slot"),
+)
+
+
+def _define_contention_metrics(
+    kind: Callable[..., Any], name: str, field: str, text: str
+) -> Iterator[MetricDefinition]:
+    """Define the metric of one process, and the one that a daemon computes for all members."""
+
+    def read_own(state: MetricsSnapshot) -> MetricValues:
+        return {} if kind is _GAUGE and state.engine is None else {(): getattr(state.stats, field)}
+
+    def read_all(state: MetricsSnapshot) -> MetricValues:
+        return {(): state.stats._cluster[field]} if state.stats._cluster else {}
+
+    yield MetricDefinition(kind, name, f"{text}, in this process", (), read_own)
+    yield MetricDefinition(kind, f"cluster_{name}", f"{text}, in all members", (), read_all)
 
 
 FAMILIES = (
@@ -380,5 +403,13 @@ FAMILIES = (
         (),
         _engine_reader(lambda engine: engine.limiter.waiting),
     ),
+    MetricDefinition(
+        _COUNTER,
+        "cluster_transactions",
+        "Transactions that any member has finished, according to heartbeats",
+        ("outcome",),
+        lambda state: _outcomes(state.stats._cluster) if state.stats._cluster else {},
+    ),
+    *(metric for row in _CONTENTION for metric in _define_contention_metrics(*row)),
     *map(_define_saga_metric, SAGA_METRICS),
 )

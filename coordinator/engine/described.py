@@ -21,13 +21,13 @@ from ..description import (
     TransactionDescription,
     encode_description,
 )
-from ..errors import LockLost, TransactionError
+from ..errors import LockLost, TransactionAborted, TransactionError
 from ..events import AbortRequested, ClaimConflict, Decided, Event, NotRecorded, ProposalRejected
 from ..log.base import Log, Proposal
 from ..log.timing import for_background
 from ..model import ABORT, TransactionId
 from ..protocol import TransactionStateMachine
-from ..runtime.log_setup import describe_error_type
+from ..runtime.log_setup import describe_error_type, find_sqlstate
 from ..runtime.payloads import Payloads
 from ..sanitize import get_error_message
 from .names import RegisteredName
@@ -48,6 +48,15 @@ _CAUSES: Mapping[type, AbortCause] = {
     Decided: AbortCause.REQUESTED,
 }
 _CAUSES_WITH_USER_TEXT = AbortCause.EXCEPTION, AbortCause.VOTE, AbortCause.REQUESTED
+_FAILURES = (
+    AbortCause.DEADLINE,
+    AbortCause.DEADLOCK,
+    AbortCause.VOTE,
+    AbortCause.CANCELLED,
+    AbortCause.NOT_RECORDED,
+)
+_TRANSIENT = ("08", "40", "53", "55P03", "57", "58")
+"""The SQLSTATEs of lost connections, conflicts, exhaustion, timeouts and server faults."""
 _NO_NAME = RegisteredName(UNNAMED, "0" * 8)
 _NO_CODEC = Payloads()
 
@@ -59,6 +68,13 @@ class Described:
     description = UNNAMED
     payloads = _NO_CODEC
     _encoded: tuple[TransactionDescription, bytes] = UNNAMED, b""
+    _raised_failure = False
+
+    @property
+    def has_failed(self) -> bool:
+        """True if the reason for the abort is a fault, and not the application's own choice."""
+        abort = self.description.abort
+        return self._raised_failure or (abort is not None and abort.cause in _FAILURES)
 
     def encode_description(self, *, is_abort: bool = True) -> bytes:
         """Return the stored form. That of a commit has no abort reason."""
@@ -94,6 +110,8 @@ class Described:
             error = (is_rollback_only and error.__cause__) or error
             cause = AbortCause.CONFLICT if isinstance(error, LockLost) else AbortCause.EXCEPTION
             self.note_abort(cause, get_error_message(error), describe_error_type(error))
+            is_retryable = isinstance(error, TransactionAborted) and error.retryable
+            self._raised_failure = is_retryable or find_sqlstate(error).startswith(_TRANSIENT)
 
     async def wait_for_name(self, core: TransactionStateMachine, deadline: float) -> None:
         """Wait briefly until a new name is in the catalog, if a branch is going to be prepared."""

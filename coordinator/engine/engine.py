@@ -58,7 +58,7 @@ from .limiter import ConcurrencyLimiter
 from .names import RegisteredName, TransactionNames, generate_branch_prefixes
 from .prepare_support import PrepareSupport
 from .recovery_rules import RecoveryCase
-from .stats import CoordinatorStats
+from .stats import CoordinatorStats, count_stalled
 from .unlisted import UnlistedParticipant
 
 logger = logging.getLogger("syncpoint.engine")
@@ -210,6 +210,7 @@ class TransactionEngine:
         self._completions: list[CompletionMark] = []
         self._has_completions = asyncio.Event()
         self._heartbeat_count = 0
+        self._committed_at = float("-inf")
         self._closing = False
         self.awaited_locks: dict[object, tuple[str, float]] = {}
         """For each task that waits for a lock, the lock's name and the wait's start in loop time.
@@ -472,8 +473,13 @@ class TransactionEngine:
 
     def _record_stats(self, driver: TransactionDriver) -> None:
         if driver.retry_policy is RetryMode.FOREVER:
-            self.stats.ended[driver.outcome] += 1
-            self.stats.durations.add(self.loop.time() - driver.started_at)
+            now, outcome = self.loop.time(), driver.outcome
+            self.stats.ended[outcome] += 1
+            self.stats.durations.add(now - driver.started_at)
+            if outcome is Outcome.COMMITTED:
+                self._committed_at = now
+            elif outcome is Outcome.ABORTED and driver.has_failed:
+                self.stats.failed += 1
         elif driver.core.phase is Phase.ENDED:  # otherwise the next sweep retries
             self.stats.recovered[driver.outcome] += 1
 
@@ -581,6 +587,13 @@ class TransactionEngine:
                 InFlightTransaction(name, max(deadline - now, 0.0), Phase.PREPARING.value)
             )
         swept = tuple(self.participants) if self.runs_recovery else ()
+        running = [
+            (now - driver.started_at, driver.deadline - driver.started_at)
+            for driver in self.drivers.values()
+            if driver.retry_policy is RetryMode.FOREVER
+        ]
+        self.stats.stalled = count_stalled(running, now - self._committed_at)
+        self.stats.slot_wait = self.limiter.longest_wait
         return Heartbeat(
             clock_ms,
             self._heartbeat_count,
@@ -589,7 +602,7 @@ class TransactionEngine:
             self.stats.heartbeat_counters(),
             self.drain_state.current_order,
             self.drain_state.issued_orders,
-            sum(entry.retry_policy is RetryMode.FOREVER for entry in self.drivers.values()),
+            len(running),
             socket.gethostname(),
             os.getpid(),
             self.is_daemon,
@@ -598,6 +611,8 @@ class TransactionEngine:
             service=self.names.service,
             awaits=self._lock_waits(now),
             failure_detection_timeout=float(self.settings.failure_detection_timeout),
+            stalled=self.stats.stalled,
+            slot_wait=self.stats.slot_wait,
         )
 
     def _lock_waits(self, now: float) -> dict[str, float]:

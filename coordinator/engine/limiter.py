@@ -249,6 +249,12 @@ class ConcurrencyLimiter:
         """The number of transactions that are waiting for a slot."""
         return len(self._queue.waiters)
 
+    @property
+    def longest_wait(self) -> float:
+        """The seconds that the first transaction in the queue has waited, or 0."""
+        first = next(iter(self._queue.waiters.values()), None)
+        return 0.0 if first is None else self.clock() - first._since
+
     def holders(self) -> list[tuple[str, float]]:
         """Return the name of each slot holder and the seconds it has held it, oldest first."""
         now = self.clock()
@@ -280,7 +286,7 @@ class ConcurrencyLimiter:
         if slot is not None:
             return slot
         slot = ConcurrencySlot(self, name)
-        started = self.clock()
+        started = slot._since = self.clock()
         if self._timer is None:
             self._timer = self._call_at(started, self._suspend_idle_slots)
         if has_connection:

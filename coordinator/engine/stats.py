@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from time import monotonic
 from typing import Any
@@ -21,7 +21,20 @@ from ..model import BranchOutcomeKind, Outcome, Phase
 from ..runtime.listeners import add_listener
 from .histogram import BUCKET_BOUNDS as BUCKET_BOUNDS
 from .histogram import Histogram as Histogram
+from .histogram import split_counts
 from .saga_stats import SagaStats
+
+STALL_SECONDS = 10.0
+
+
+def count_stalled(running: Iterable[tuple[float, float]], since_commit: float) -> int:
+    """Count the overdue transactions of a process, unless it has committed recently.
+
+    `running` has the age and the timeout of each transaction. One with a long timeout is expected
+    to be slow, so it is overdue only after a third of that time.
+    """
+    overdue = sum(age >= max(STALL_SECONDS, timeout / 3) for age, timeout in running)
+    return overdue if since_commit >= STALL_SECONDS else 0
 
 
 class CoordinatorStats:
@@ -33,8 +46,10 @@ class CoordinatorStats:
         """The time that transactions driven here spent in each completed phase."""
         self.ended: Counter[Outcome] = Counter()
         """The transactions started here, by their outcome as known to this process."""
+        self.failed = 0
+        """Those that aborted although the application had not chosen to roll back."""
         self.durations = Histogram()
-        """The time from the start of those transactions until every branch had finished."""
+        """The time from the start of a transaction until every branch had finished."""
         self.recovered: Counter[Outcome] = Counter()
         """The transactions finished by this process's recovery, by outcome."""
         self.heuristics: Counter[tuple[str, BranchOutcomeKind]] = Counter()
@@ -54,16 +69,23 @@ class CoordinatorStats:
         self.sweeps = Histogram()
         """The durations of completed recovery sweeps."""
         self.sweep_failures = 0
+        self.stalled, self.slot_wait = 0, 0.0
+        """At the last heartbeat: `count_stalled`, and the longest current wait for a slot."""
+        self._cluster: Mapping[str, float] = {}  # in a daemon, `TimeSeries.totals`
 
     def heartbeat_counters(self) -> MemberCounters:
         """Return the counters to publish in heartbeats."""
+        took, took_long = split_counts(self.durations.counts)
         return MemberCounters(
             self.ended[Outcome.COMMITTED],
             self.ended[Outcome.ABORTED],
             self.ended[Outcome.UNKNOWN],
-            tuple(self.durations.counts),
+            took,
             self.recovered.total(),
             self.sagas.heartbeat_counters(),
+            took_long,
+            self.failed,
+            self.deadlocks,
         )
 
     def time_log_request(self, operation: str, request: Awaitable[Any]) -> asyncio.Future[Any]:

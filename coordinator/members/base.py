@@ -47,8 +47,9 @@ class MemberCounters(msgspec.Struct, frozen=True):
     """A member's cumulative counters, which never decrease.
 
     `committed`, `aborted` and `unknown` count the transactions that the member started, by outcome.
-    `took` is a histogram of their times until all branches completed, with the buckets of
-    `coordinator.engine.stats`. `recovered` counts the transactions that its sweep completed.
+    `took` and `took_long` are a histogram of their times until all branches completed; see
+    `coordinator.engine.histogram.split_counts`. `recovered` counts the transactions that its sweep
+    completed. `failed` and `deadlocks` are described in `CoordinatorStats`.
     """
 
     committed: int = 0
@@ -57,6 +58,9 @@ class MemberCounters(msgspec.Struct, frozen=True):
     took: tuple[int, ...] = ()
     recovered: int = 0
     sagas: SagaCounters | None = None
+    took_long: tuple[int, ...] = ()
+    failed: int = 0
+    deadlocks: int = 0
 
 
 class DrainOrder(msgspec.Struct, frozen=True):
@@ -81,7 +85,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
         count: A sequence number that increases with each heartbeat.
         in_flight: The transactions that it is driving.
         sweeps: The participants whose in-doubt branches its recovery sweep resolves.
-        tally: Its cumulative counters.
+        tally: Its cumulative counters. `stalled` and `slot_wait` are gauges of `CoordinatorStats`.
         obeys: The drain order in effect for it; see `DrainOrder`.
         orders: The drain orders that it sends to other members.
         working: The number of its unfinished transactions of any age. For display only, like
@@ -109,6 +113,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     """The seconds of silence after which other members of a shared log may take over its work."""
     service: str = ""
     """The name of its service, for display. Empty for earlier releases."""
+    stalled: int = 0
+    slot_wait: float = 0.0
     reports_waits: bool = False
     """True if it publishes its lock waits for deadlock detection, as releases from 0.4.0 can."""
 

@@ -163,16 +163,22 @@ def get_sqlstate(error: BaseException) -> str | None:
     return state if isinstance(state, str) else None
 
 
-def describe_error_type(error: BaseException) -> str:
-    """Return the exception's class name and any SQLSTATE in its chain, but never its text."""
+def find_sqlstate(error: BaseException) -> str:
+    """Return the first SQLSTATE in the exception's chain of causes, or an empty string."""
     cause: BaseException | None = error
     seen: set[int] = set()  # `raise error from error` creates a cycle
     while cause is not None and id(cause) not in seen:
         seen.add(id(cause))
         if state := get_sqlstate(cause):
-            return f"{type(error).__name__} (SQLSTATE {state})"
+            return state
         cause = cause.__cause__
-    return type(error).__name__
+    return ""
+
+
+def describe_error_type(error: BaseException) -> str:
+    """Return the exception's class name and any SQLSTATE in its chain, but never its text."""
+    state = find_sqlstate(error)
+    return f"{type(error).__name__} (SQLSTATE {state})" if state else type(error).__name__
 
 
 def format_traceback_locations(error: BaseException) -> str:

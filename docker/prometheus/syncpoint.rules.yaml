@@ -92,6 +92,70 @@ groups:
           description: Transactions that crashes leave behind keep their locks. Start `syncpoint serve`, or check its log.
           runbook: docs/operations/troubleshooting.md#syncpointnosweep
 
+  # Each rule reads the daemons' totals or the services' own metrics, so either may be scraped.
+  - name: syncpoint-contention
+    rules:
+      # Timeouts empty these gauges for a moment, which `max_over_time` ignores.
+      - alert: SyncpointStalled
+        expr: >-
+          max(max_over_time(syncpoint_cluster_stalled[1m])) >= 3
+          or max_over_time(sum(syncpoint_stalled)[1m:10s]) >= 3
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} transactions are overdue in processes that commit nothing"
+          description: They may be waiting for locks. `syncpoint list` names them.
+          runbook: docs/operations/troubleshooting.md#syncpointstalled
+
+      - alert: SyncpointSaturated
+        expr: >-
+          max(max_over_time(syncpoint_cluster_gate_wait_seconds[1m])) >= 5
+          or max(max_over_time(syncpoint_gate_wait_seconds[1m])) >= 5
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Transactions wait {{ $value | humanizeDuration }} for a concurrency slot"
+          description: The slots are held by slow transactions, or the load is too high.
+          runbook: docs/operations/troubleshooting.md#syncpointsaturated
+
+      - alert: SyncpointAborts
+        expr: >-
+          (max(increase(syncpoint_cluster_transaction_failures_total[5m])) >= 5)
+          >= 0.1 * sum(max by (outcome) (increase(syncpoint_cluster_transactions_total[5m])))
+          or (sum(increase(syncpoint_transaction_failures_total[5m])) >= 5)
+          >= 0.1 * sum(increase(syncpoint_transactions_total[5m]))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} transactions failed in 5 minutes, at least 10% of all"
+          description: Rollbacks that the application chose are not counted. `syncpoint list --state aborted` shows the causes.
+          runbook: docs/operations/troubleshooting.md#syncpointaborts
+
+      - alert: SyncpointUnknownOutcomes
+        expr: >-
+          (max(increase(syncpoint_cluster_transactions_total{outcome="unknown"}[5m])) >= 3)
+          >= 0.01 * sum(max by (outcome) (increase(syncpoint_cluster_transactions_total[5m])))
+          or (sum(increase(syncpoint_transactions_total{outcome="unknown"}[5m])) >= 3)
+          >= 0.01 * sum(increase(syncpoint_transactions_total[5m]))
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value | humanize }} transactions ended with an unknown outcome in 5 minutes"
+          description: Their callers do not know whether they committed. `syncpoint check` inspects the databases and the log.
+          runbook: docs/operations/troubleshooting.md#syncpointunknownoutcomes
+
+      - alert: SyncpointDeadlocks
+        expr: >-
+          (max(increase(syncpoint_cluster_deadlocks_total[5m])) >= 5)
+          >= 0.01 * sum(max by (outcome) (increase(syncpoint_cluster_transactions_total[5m])))
+          or (sum(increase(syncpoint_deadlocks_total[5m])) >= 5)
+          >= 0.01 * sum(increase(syncpoint_transactions_total[5m]))
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanize }} transactions were aborted in 5 minutes to end deadlocks"
+          description: Functions lock rows in different orders. `syncpoint show ID` prints a victim's cycle.
+          runbook: docs/operations/troubleshooting.md#syncpointdeadlocks
+
   # Daemons and services report the same sagas, so these rules take the maximum over all jobs.
   - name: syncpoint-sagas
     rules:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from syncpoint.coordinator.engine.stats import CoordinatorStats
 from syncpoint.coordinator.lra import journal
 from syncpoint.coordinator.lra.model import ParticipantResponded
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.members.saga_counters import SagaCounters
+from syncpoint.coordinator.server.monitor.timeseries import TimeSeries
 from syncpoint.participants.lra.protocol import ParticipantStatus
 from tests.released.versions import run
 
@@ -45,3 +47,30 @@ def test_release_0_3_0_ignores_undeclared_error_counters(third, tmp_path):
     counters = msgspec.json.encode(SagaCounters({"completed": 1}, undeclared={"order": 2}))
     rewritten = run(third, "-c", REWRITE, counters.decode(), cwd=tmp_path)
     assert msgspec.json.decode(rewritten, type=SagaCounters) == SagaCounters({"completed": 1})
+
+
+LATENCY = """
+import sys, msgspec
+from syncpoint.coordinator.engine.stats import CoordinatorStats
+from syncpoint.coordinator.members.base import Heartbeat
+from syncpoint.coordinator.server.monitor.timeseries import TimeSeries
+history, stats = TimeSeries(), CoordinatorStats()
+for text in sys.argv[1:]:
+    history.add({"new": msgspec.json.decode(text, type=Heartbeat)}, 0, 0)
+    stats.durations.add(45)
+    print(msgspec.json.encode(Heartbeat(1, 1, tally=stats.heartbeat_counters())).decode())
+print(history.spans[0].quantile(0.5))
+"""
+
+
+def test_latency_histograms_are_exchanged_with_release_0_3_0(third, tmp_path):
+    stats, history, sent = CoordinatorStats(), TimeSeries(), []
+    for _ in range(2):
+        stats.durations.add(45)
+        stats.failed += 1
+        heartbeat = Heartbeat(1, 1, tally=stats.heartbeat_counters(), stalled=3, slot_wait=6)
+        sent.append(msgspec.json.encode(heartbeat).decode())
+    *received, median = run(third, "-c", LATENCY, *sent, cwd=tmp_path).split()
+    for text in received:
+        history.add({"old": msgspec.json.decode(text, type=Heartbeat)}, 0, 0)
+    assert (float(median), history.spans[0].quantile(0.5)) == (10, 15)

@@ -6,7 +6,7 @@ Built from the latest poll, without any I/O.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from urllib.parse import urlencode
 
 from ...admin.snapshot import TransactionView, TransactionViewState, format_age
@@ -32,6 +32,12 @@ MAX_LONGEST_WAITING = 6
 MAX_FAILING_SAGAS = 5
 UNDECLARED_ALERT_MINUTES = 15
 MAX_POLL_AGE_SECONDS = 30.0
+# The alert rules in docker/prometheus use the same thresholds.
+MIN_STALLED = 3
+SATURATED_SECONDS = 5.0
+OUTCOME_ALERT_MINUTES = 5
+MIN_FAILED, FAILED_SHARE = 5, 0.1
+MIN_UNKNOWN, UNKNOWN_SHARE = 3, 0.01
 
 
 def build_overview(coordinator: Coordinator, poller: ClusterPoller, obstacle: str) -> Overview:
@@ -45,6 +51,8 @@ def build_overview(coordinator: Coordinator, poller: ClusterPoller, obstacle: st
         *map(_server_incident_alert, incidents),
         *_daemon_alerts(stale),
         *_transaction_alerts(poll),
+        *_congestion_alerts(poller.history.totals),
+        *_outcome_alerts(poller.history.spans, now_ms()),
         *_saga_alerts(poll),
         *_undeclared_error_alerts(poller.history.spans),
         *_participant_alerts(summaries),
@@ -164,6 +172,30 @@ def _transaction_alerts(poll: PollResult) -> Iterator[Alert]:
     if oldest is not None and oldest.age_seconds > IN_DOUBT_ALERT_SECONDS:
         text = f"The oldest transaction in doubt began {format_age(oldest.age_seconds)} ago"
         yield Alert("in doubt for long", text, f"/transactions/{oldest.transaction}")
+
+
+def _congestion_alerts(totals: Mapping[str, float]) -> Iterator[Alert]:
+    if (stalled := totals["stalled"]) >= MIN_STALLED:
+        text = f"{stalled:,} transactions are overdue in processes that commit nothing"
+        yield Alert("commits stalled", text, "/transactions", grave=True)
+    if (seconds := totals["slot_wait"]) >= SATURATED_SECONDS:
+        text = f"Transactions have waited {format_age(seconds)} for a concurrency slot"
+        yield Alert("saturated", text, "/transactions")
+
+
+def _outcome_alerts(buckets: Iterable[TimeBucket], at_ms: int) -> Iterator[Alert]:
+    recent = [item for item in buckets if item.at_ms >= at_ms - OUTCOME_ALERT_MINUTES * 60_000]
+    total = sum(bucket.committed + bucket.aborted + bucket.unknown for bucket in recent)
+    among = f"of {total:,} transactions in the last {OUTCOME_ALERT_MINUTES} minutes"
+    failed = sum(bucket.failed for bucket in recent)
+    if failed >= max(MIN_FAILED, FAILED_SHARE * total):
+        deadlocks = sum(bucket.deadlocks for bucket in recent)
+        text = f"{failed:,} {among} failed" + (f", {deadlocks:,} in deadlocks" if deadlocks else "")
+        yield Alert("frequent aborts", text, "/transactions?state=aborted")
+    unknown = sum(bucket.unknown for bucket in recent)
+    if unknown >= max(MIN_UNKNOWN, UNKNOWN_SHARE * total):
+        text = f"{unknown:,} {among} ended with an unknown outcome"
+        yield Alert("unknown outcomes", text, "/participants", grave=True)
 
 
 def _saga_alerts(poll: PollResult) -> Iterator[Alert]:

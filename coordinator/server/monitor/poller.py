@@ -216,6 +216,7 @@ class ClusterPoller:
         survey = await survey_sagas(self._coordinator, self._sagas, members)
         stats = self._coordinator.measures.sagas
         stats.log_census, stats.cluster = survey.census, self.history.saga_totals
+        self._coordinator.measures._cluster = self.history.totals
         return survey
 
     async def _read_saga_locks(

@@ -12,20 +12,23 @@ from itertools import accumulate, zip_longest
 
 import msgspec
 
-from ...engine.stats import BUCKET_BOUNDS
+from ...engine.histogram import BUCKET_BOUNDS, SHORT_BUCKETS, join_counts
 from ...members.base import Heartbeat, MemberCounters
 from ...members.saga_counters import SagaCounters
 from ...model import MemberId
 
 BUCKET_MS = 30_000
 BUCKET_COUNT = 120
+_COUNTERS = "committed", "aborted", "unknown", "recovered", "failed", "deadlocks"
 
 
 class TimeBucket(msgspec.Struct):
     """Transactions that finished within one 30-second interval.
 
-    `took` is a latency histogram with the bounds of the coordinator's stats. `in_doubt` is the peak
-    number of in-doubt transactions.
+    `took` is a latency histogram whose last bucket takes everything above 10 s. `took_long` counts
+    those above 20 s again, up to 30, 40, 60, 120, 300, 900 and 3,600 s, and beyond. `in_doubt` is
+    the peak number of in-doubt transactions. `failed` counts the aborts that the application did
+    not choose, including the victims of `deadlocks`.
     """
 
     at_ms: int
@@ -34,7 +37,7 @@ class TimeBucket(msgspec.Struct):
     unknown: int = 0
     recovered: int = 0
     in_doubt: int = 0
-    took: list[int] = msgspec.field(default_factory=lambda: [0] * (len(BUCKET_BOUNDS) + 1))
+    took: list[int] = msgspec.field(default_factory=lambda: [0] * (SHORT_BUCKETS + 1))
     sagas_completed: int = 0
     sagas_compensated: int = 0
     step_failures: int = 0
@@ -45,10 +48,13 @@ class TimeBucket(msgspec.Struct):
     """False if the daemon could not read the cluster during this interval."""
     undeclared_errors: dict[str, int] = {}
     """The undeclared exceptions of saga functions, by function."""
+    took_long: list[int] = []
+    failed: int = 0
+    deadlocks: int = 0
 
     def quantile(self, fraction: float) -> float | None:
         """Return the latency quantile in seconds, or None if the bucket is empty."""
-        return quantile(self.took, fraction)
+        return quantile(join_counts(self.took, self.took_long), fraction)
 
 
 class TimeSeries:
@@ -58,6 +64,8 @@ class TimeSeries:
         self.spans: deque[TimeBucket] = deque(maxlen=BUCKET_COUNT)
         self.saga_totals = SagaCounters()
         """The sum of all saga counter deltas."""
+        self.totals: dict[str, float] = dict.fromkeys((*_COUNTERS, "stalled", "slot_wait"), 0)
+        """The sums of the transaction counters' deltas, and the latest gauges of all members."""
         self._last_counters: dict[MemberId, MemberCounters] = {}
 
     def add(
@@ -79,18 +87,29 @@ class TimeSeries:
             if member in self._last_counters and heartbeat.tally.sagas is not None:
                 before = self._last_counters[member].sagas or SagaCounters()
                 _add_saga_delta(bucket, self.saga_totals, before, heartbeat.tally.sagas)
-            _add_delta(bucket, self._last_counters.get(member, heartbeat.tally), heartbeat.tally)
+            previous = self._last_counters.get(member, heartbeat.tally)
+            _add_delta(bucket, self.totals, previous, heartbeat.tally)
+        self.totals["stalled"] = sum(beat.stalled for beat in members.values())
+        self.totals["slot_wait"] = max((beat.slot_wait for beat in members.values()), default=0)
         self._last_counters = {member: heartbeat.tally for member, heartbeat in members.items()}
 
 
-def _add_delta(bucket: TimeBucket, before: MemberCounters, now: MemberCounters) -> None:
-    bucket.committed += max(now.committed - before.committed, 0)
-    bucket.aborted += max(now.aborted - before.aborted, 0)
-    bucket.unknown += max(now.unknown - before.unknown, 0)
-    bucket.recovered += max(now.recovered - before.recovered, 0)
+def _add_delta(
+    bucket: TimeBucket, totals: dict[str, float], before: MemberCounters, now: MemberCounters
+) -> None:
+    for name in _COUNTERS:
+        delta = max(getattr(now, name) - getattr(before, name), 0)
+        setattr(bucket, name, getattr(bucket, name) + delta)
+        totals[name] += delta
     if len(now.took) == len(before.took) == len(bucket.took):
-        pairs = zip(bucket.took, now.took, before.took, strict=True)
-        bucket.took = [count + max(new - old, 0) for count, new, old in pairs]
+        bucket.took = _add_counts(bucket.took, before.took, now.took)
+        if len(now.took_long) == len(before.took_long) == len(BUCKET_BOUNDS) - SHORT_BUCKETS:
+            bucket.took_long = _add_counts(bucket.took_long, before.took_long, now.took_long)
+
+
+def _add_counts(totals: Sequence[int], before: Sequence[int], now: Sequence[int]) -> list[int]:
+    counts = zip_longest(totals, now, before, fillvalue=0)
+    return [total + max(new - old, 0) for total, new, old in counts]
 
 
 def _add_saga_delta(
@@ -106,8 +125,7 @@ def _add_saga_delta(
     undeclared = Counter(now.undeclared) - Counter(before.undeclared)
     bucket.undeclared_errors = dict(undeclared + Counter(bucket.undeclared_errors))
     totals.undeclared = dict(undeclared + Counter(totals.undeclared))
-    counts = zip_longest(totals.durations, now.durations, before.durations, fillvalue=0)
-    totals.durations = [total + max(new - old, 0) for total, new, old in counts]
+    totals.durations = _add_counts(totals.durations, before.durations, now.durations)
     totals.seconds += max(now.seconds - before.seconds, 0)
 
 

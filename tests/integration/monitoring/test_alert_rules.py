@@ -84,6 +84,11 @@ CAUSES = {
     "SyncpointSlots": ("prepared_slots_used", "81x10", "80x10"),
     "SyncpointLogSlow": ('log_failures_total{work="decide"}', "0+1x10", "3x10"),
     "SyncpointNoSweep": ("sweep_seconds_count", "7x10", "0+1x10"),
+    "SyncpointStalled": ("stalled", "3 0 3 3 0 3 3 3 3 3 3", "2x7 9 2 2"),
+    "SyncpointSaturated": ("gate_wait_seconds", "5x10", "4x7 20 4 4"),
+    "SyncpointAborts": ("transaction_failures_total", "0+101x10", "0+99x10"),
+    "SyncpointUnknownOutcomes": ('transactions_total{outcome="unknown"}', "0+11x10", "0+9x10"),
+    "SyncpointDeadlocks": ("deadlocks_total", "0+11x10", "0+9x10"),
     "SyncpointSagaFailing": (f"saga_steps_failing{STEP}", "1x10", "0x8 1 1"),
     "SyncpointSagaParked": ('sagas_unfinished{function="order",state="parked"}', "1x10", "0x10"),
     "SyncpointSagaBug": ('saga_undeclared_errors_total{function="order"}', "0x8 1 1", "0x10"),
@@ -99,11 +104,36 @@ CAUSES = {
 def test_each_alert_fires_only_for_its_cause(tmp_path):
     assert sorted(CAUSES) == sorted(re.findall(r"- alert: (\w+)", RULES))
     base, cases = HEALTHY | {"syncpoint_prepared_slots": "100x10"}, []
+    base['syncpoint_transactions_total{outcome="aborted"}'] = "0+1000x10"
     for alert, (series, firing, quiet) in CAUSES.items():
         name = f"{PREFIX}_{series}"
         cases += [(base | {name: firing}, [alert]), (base | {name: quiet}, [])]
     assert check_alerts(tmp_path, *cases) == ""
     assert "SyncpointInDoubt" in check_alerts(tmp_path, (HEALTHY, ["SyncpointInDoubt"]))
+
+
+def test_contention_alerts_fire_once_from_daemons_and_not_for_rare_events(tmp_path):
+    def report(series):
+        """Return the series as two daemons and one service report them."""
+        labeled = {name if "{" in name else name + "{}": values for name, values in series.items()}
+        return [
+            {
+                f"{prefix}_{name}".replace("{", f'{{instance="{instance}",'): values
+                for name, values in labeled.items()
+                for prefix, instance in sources
+            }
+            for sources in (daemons, [*daemons, (PREFIX, "c")])
+        ]
+
+    daemons = [(f"{PREFIX}_cluster", "a"), (f"{PREFIX}_cluster", "b")]
+    aborted, cases = 'transactions_total{outcome="aborted"}', []
+    for name in ("Stalled", "Saturated", "Aborts", "UnknownOutcomes", "Deadlocks"):
+        series, firing, quiet = CAUSES[f"Syncpoint{name}"]
+        for values, alerts in ((firing, [f"Syncpoint{name}"]), (quiet, [])):
+            reports = report({aborted: "0+1000x10", series: values})
+            cases += [(HEALTHY | each, alerts) for each in reports]
+        cases += [(HEALTHY | each, []) for each in report({aborted: "0x6 1x3", series: "0x6 1x3"})]
+    assert check_alerts(tmp_path, *cases) == ""
 
 
 def test_saga_alert_fires_once_for_all_replicas_and_not_for_waiting_sagas(tmp_path):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from syncpoint.coordinator.engine.histogram import split_counts
 from syncpoint.coordinator.engine.stats import BUCKET_BOUNDS, Histogram
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.model import MemberId
@@ -23,7 +24,8 @@ def heartbeat(committed: int, *, seconds: float = 0.02, aborted: int = 0) -> Hea
     times = Histogram()
     for _ in range(committed):
         times.add(seconds)
-    return Heartbeat(0, 1, tally=MemberCounters(committed, aborted, took=tuple(times.counts)))
+    took, long = split_counts(times.counts)
+    return Heartbeat(0, 1, tally=MemberCounters(committed, aborted, took=took, took_long=long))
 
 
 def test_member_counters_are_summed_from_first_observation() -> None:
@@ -66,6 +68,22 @@ def test_quantile_lies_within_its_bucket(part: float) -> None:
     low = max((bound for bound in BUCKET_BOUNDS if bound < part), default=0.0)
     assert low <= estimate <= min(bound for bound in BUCKET_BOUNDS if bound >= part)
     assert quantile([0] * len(times.counts), part) is None
+
+
+@pytest.mark.parametrize(("seconds", "median"), [(7, 7.5), (12, 15), (30.01, 35), (9999, 3600)])
+def test_latency_chart_shows_long_transactions(seconds: float, median: float) -> None:
+    history = TimeSeries()
+    for count in (1, 5):
+        history.add({ONE: heartbeat(count, seconds=seconds)}, 0, NOON_MS)
+    assert build_charts(list(history.spans))[1].lines[0].latest == format_duration(median)
+
+
+def test_histograms_of_earlier_releases_are_merged() -> None:
+    history = TimeSeries()
+    for count in (0, 4):
+        earlier = Heartbeat(0, 1, tally=MemberCounters(count, took=(*[0] * 14, count)))
+        history.add({ONE: earlier, TWO: heartbeat(count, seconds=100)}, 0, NOON_MS)
+    assert [history.spans[0].quantile(part) for part in (0.25, 0.75)] == [15, 90]
 
 
 def test_charts_scale_to_available_data() -> None:
