@@ -10,6 +10,8 @@ import pytest
 
 from syncpoint import Coordinator, Settings
 from syncpoint.coordinator.admin.check import run_checks
+from syncpoint.coordinator.description import CycleMember
+from syncpoint.participants.http.messages import MessageSigner, VotesMessage
 from tests.released.versions import command, environment, run
 from tests.support.marks import long_except
 
@@ -20,8 +22,8 @@ from syncpoint import Coordinator
 
 async def main():
     async with Coordinator.from_config("syncpoint.toml") as coordinator:
-        async with coordinator.transaction(idempotency_key=sys.argv[1]):
-            pass
+        async with coordinator.transaction() as transaction:
+            assert transaction.id
         print(coordinator.engine().member, flush=True)
         await asyncio.to_thread(sys.stdin.read)
 
@@ -37,6 +39,13 @@ async def main():
         os._exit(0)
 
 asyncio.run(main())
+"""
+READ_VOTES = """
+import sys
+from syncpoint.participants.http.messages import MessageSigner, VotesMessage
+
+votes = MessageSigner(sys.argv[1]).verify(sys.argv[2], VotesMessage)
+print(votes.refusal, votes.retryable)
 """
 
 
@@ -54,7 +63,7 @@ async def test_old_member_ignores_waits_and_is_named_by_check(log_url, third, tm
         assert await find_hidden_waits(log_url) == ""
         with await asyncio.to_thread(
             subprocess.Popen,
-            command("-c", SERVICE, "order"),
+            command("-c", SERVICE),
             cwd=tmp_path,
             env=environment(third),
             stdin=subprocess.PIPE,
@@ -86,3 +95,11 @@ def test_waits_of_crashed_member_disturb_neither_check_nor_copy(
     findings = {item["subject"]: item["level"] for item in json.loads(report)["log"]["findings"]}
     assert not findings.keys() & {"other keys", "deadlocks"} and findings["log"] == "ok"
     run(release, "-m", "syncpoint", "log", "copy", log_url, "sqlite:///copy.db", cwd=tmp_path)
+
+
+@pytest.mark.long
+def test_old_caller_reads_votes_that_carry_a_cycle(third, tmp_path):
+    secret = "sixteen characters"
+    votes = VotesMessage("a1", refusal="deadlock", retryable=True, cycle=(CycleMember("pay"),))
+    header = MessageSigner(secret).sign(votes)
+    assert run(third, "-c", READ_VOTES, secret, header, cwd=tmp_path) == "deadlock True\n"

@@ -15,11 +15,22 @@ import requests
 from flask import Flask
 
 from syncpoint import Coordinator, TransactionAborted
-from syncpoint.http import WSGITransactionMiddleware
+from syncpoint.coordinator.description import CycleMember
+from syncpoint.coordinator.transaction.remote import CalleeVotes
+from syncpoint.http import Services, WSGITransactionMiddleware
+from syncpoint.participants.http.handler import _votes_message
+from syncpoint.participants.http.messages import MessageSigner
 from syncpoint.participants.http.remote_service import Address
 from syncpoint.postgres import PostgreSQL
 from tests.support.marks import long
-from tests.support.participants.http.services import SECRET, SETTINGS, Payments, Shop, serving_wsgi
+from tests.support.participants.http.services import (
+    SECRET,
+    SETTINGS,
+    Payments,
+    Shop,
+    serving,
+    serving_wsgi,
+)
 from tests.support.waiting import until
 
 TAKE = "UPDATE account SET balance = balance - 30 WHERE id = 'alice'"
@@ -107,6 +118,7 @@ async def test_victim_in_called_service_is_run_again(shop: Shop, client: str) ->
     assert await shop.settled() == (69, 131)
 
 
+@pytest.mark.long
 async def test_victim_in_wsgi_service_is_retryable_for_its_caller(shop: Shop) -> None:
     ledger = PostgreSQL("ledger", shop.databases[1])
     log = shop.coordinator.log_url
@@ -128,6 +140,32 @@ async def test_victim_in_wsgi_service_is_retryable_for_its_caller(shop: Shop) ->
     finally:
         await asyncio.to_thread(coordinator.blocking.close)
     assert_lists_cycle(raised.value)
+
+
+@pytest.mark.long
+async def test_victim_two_calls_away_is_retryable_for_the_first_caller(shop: Shop) -> None:
+    services = Services("payments", shop.url, secret=SECRET)
+    gateway = Payments(shop.coordinator.log_url, shop.databases[0], services, name="accounts")
+    client = httpx.AsyncClient(transport=services.transport(), base_url=shop.url, timeout=None)
+
+    @gateway.app.post("/forward/give")
+    async def forward(amount: int) -> None:
+        (await client.post("/give", params={"amount": amount})).raise_for_status()
+
+    async with gateway.coordinator, client, serving(gateway.app) as url:
+        shop.services._urls = (Address.parse(f"{url}/forward/"),)
+        with pytest.raises(TransactionAborted) as raised:
+            await (await cross(shop, "httpx"))
+        assert await shop.settled() == (99, 101)
+    assert_lists_cycle(raised.value)
+
+
+@pytest.mark.parametrize(("length", "kept"), [(2, 2), (10, 10), (100, 0)])
+def test_votes_with_a_long_cycle_fit_the_header_buffer_of_nginx(length: int, kept: int) -> None:
+    cycle = (CycleMember("pay", "ledger", "x" * 200, "y" * 30),) * length
+    votes = _votes_message("a1", CalleeVotes(refusal="z" * 9000), cycle, outside=False)
+    assert len(MessageSigner(SECRET).sign(votes)) < 3000
+    assert votes.cycle is not None and len(votes.cycle) == kept
 
 
 async def test_older_transaction_that_waits_in_called_service_commits(
@@ -158,7 +196,6 @@ async def test_older_transaction_that_waits_in_called_service_commits(
 async def test_call_that_waits_for_a_lost_one_is_retryable(shop: Shop) -> None:
     """Another worker process of the service cannot roll the lost call back."""
     worker = Payments(shop.coordinator.log_url, shop.databases[1])
-    first = shop.payments.app
     async with worker.coordinator:
         with pytest.raises(TransactionAborted, match="deadlock detected") as raised:
             async with shop.coordinator.transaction():
@@ -167,11 +204,10 @@ async def test_call_that_waits_for_a_lost_one_is_retryable(shop: Shop) -> None:
                     await shop.call()
                 shop.payments.app = worker.app
                 await shop.call()
-        shop.payments.app = first
         assert raised.value.retryable and await shop.settled() == (100, 100)
 
 
-@pytest.mark.parametrize("is_concurrent", [False, True])
+@pytest.mark.parametrize("is_concurrent", [False, long(True)])
 async def test_second_call_that_waits_for_the_first_is_not_retried(
     shop: Shop, is_concurrent: bool, record_property: Any
 ) -> None:
