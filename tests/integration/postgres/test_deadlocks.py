@@ -193,22 +193,21 @@ async def test_cycle_passes_through_a_prepared_branch(bank, database, second_dat
 @pytest.mark.parametrize(
     "kind", ["task own", long("thread own"), long("asyncpg"), long("psycopg2")]
 )
-async def test_victim_waits_in_the_commit_that_carries_its_decision(
-    kind, database, second_database
-):
+async def test_commit_that_carries_the_decision_is_spared(kind, database, second_database):
+    """It may already have taken effect, so the older transaction is the victim."""
     query(database, DEFERRED.format(TAKE))
     bank = DurableBank(f"{database}?schema=log_{secrets.token_hex(4)}", database, second_database)
     bank.direct, client = bank.urls, Client(kind, database)
-    async with bank.coordinator:
+
+    async def run_cycle():
+        async with opposite_transfer(bank):
+            await (client.transfer(bank, SELL) if kind in KINDS else transfer(bank, kind, SELL))
+
+    async with bank.coordinator, AsyncExitStack() as stack:
+        stack.push_async_callback(client.close)
         for _ in range(2):  # only a session's later transactions take the shortest path
-            async with opposite_transfer(bank):
-                is_psycopg = kind in PSYCOPG_KINDS
-                await expect_victim(
-                    transfer(bank, kind, SELL) if is_psycopg else client.transfer(bank, SELL)
-                )
-                await until(lambda: not has_lock_wait(database))
+            assert "to end it: older waits" in await expect_victim(run_cycle())
         await until(lambda: not bank.in_doubt())
-    await client.close()
     assert bank.balances("alice")[0] == 98 and bank.balances("bob")[1] == 102
 
 
