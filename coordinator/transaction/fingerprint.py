@@ -125,7 +125,8 @@ class CallFingerprinter:
             if own and all(_last_keys.get(state) != key for state in own):
                 unsaved[name] = _format_unsaved(name, given[name], own)
         _last_keys.update({state: key for own in states.values() for state in own})
-        return CallFingerprint(self._name, arguments, nulls, unsaved)
+        required = frozenset(name for name in arguments if compared[name] is None)
+        return CallFingerprint(self._name, arguments, nulls, unsaved, required=required)
 
     def ensure_same_request(self, decided: AlreadyDecided, current: CallFingerprint) -> None:
         """Raise `IdempotencyKeyConflict` if the key was used for a different request.

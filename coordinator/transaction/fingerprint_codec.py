@@ -22,7 +22,7 @@ KEY_PLACEHOLDER = "key"
 """Stored instead of an argument's text if the key was derived from that argument."""
 to_json = msgspec.json.Encoder(order="deterministic", decimal_format="number").encode
 _MASKED = b"\xc1"
-"""Invalid MessagePack. It makes 0.3.0 skip a fingerprint with digests that it cannot compare."""
+"""Invalid MessagePack, which makes 0.3.0 skip a fingerprint that it would find to differ."""
 _DIGEST = re.compile("…[0-9a-f]{4,12}")
 _may_have_secret = re.compile(r"[:=,\[]|[Bb]earer |Basic |syncpoint_").search
 _NAME_IN_JSON = re.compile(r'"([^"]+)"[:,](?!"…)')
@@ -41,13 +41,17 @@ class CallFingerprint(msgspec.Struct, frozen=True, array_like=True, omit_default
     An empty text marks an argument that cannot be compared, and is not stored. For each argument
     with pydantic models, `nulls` has a digest of the fields that were set to None; 0.2.0 ignores
     it. `unsaved` has a second text for each argument with unsaved SQLAlchemy objects, which
-    includes them; 0.3.0 ignores it.
+    includes them; 0.3.0 ignores it. `masked` exists only in the stored form, where it has the
+    arguments with secrets that 0.3.0 does not mask. `required` names the parameters without a
+    default, and is not stored.
     """
 
     function: str
     arguments: dict[str, str] = {}
     nulls: dict[str, str] = {}
     unsaved: dict[str, str] = {}
+    masked: dict[str, str] = {}
+    required: frozenset[str] = frozenset()
 
     def __str__(self) -> str:
         visible = (
@@ -107,9 +111,13 @@ def function_marker(function: str) -> bytes:
 def encode_fingerprint(fingerprint: CallFingerprint) -> bytes:
     """Return the suffix to append to an attachment, or nothing if it would be too long."""
     comparable = {name: text for name, text in fingerprint.arguments.items() if text}
-    arguments, unsaved = _mask_texts(comparable), _mask_texts(fingerprint.unsaved)
-    stored = CallFingerprint(fingerprint.function, arguments, fingerprint.nulls, unsaved)
-    data = (b"" if arguments == comparable else _MASKED) + msgspec.msgpack.encode(stored)
+    masked = {n: text for n, text in _mask_texts(comparable).items() if text != comparable[n]}
+    arguments = {name: text for name, text in comparable.items() if name not in masked}
+    unsaved = _mask_texts(fingerprint.unsaved)
+    stored = CallFingerprint(fingerprint.function, arguments, fingerprint.nulls, unsaved, masked)
+    # 0.3.0 takes a missing argument for a new parameter, or for the default if there is one.
+    prefix = b"" if masked.keys() <= fingerprint.required else _MASKED
+    data = prefix + msgspec.msgpack.encode(stored)
     if len(data) > MAX_FINGERPRINT_BYTES:
         return b""
     return (
@@ -128,9 +136,11 @@ def split_attachment(data: bytes) -> tuple[bytes, CallFingerprint | None]:
     start = end - 4 * int.from_bytes(size, "big")
     payload = ((start >= 0 and _decode_whitespace(data[start:end])) or b"").removeprefix(_MASKED)
     try:
-        return data[:start], msgspec.msgpack.decode(payload, type=CallFingerprint)
+        stored = msgspec.msgpack.decode(payload, type=CallFingerprint)
     except msgspec.MsgspecError:
         return data, None
+    arguments = stored.arguments | stored.masked
+    return data[:start], CallFingerprint(stored.function, arguments, stored.nulls, stored.unsaved)
 
 
 def _encode_whitespace(data: bytes) -> bytes:

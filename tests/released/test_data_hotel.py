@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from tests.released.hotel_scenario import FINISH, LEAVE, VARIANTS, restore_rooms, run_hotel
+from tests.released.hotel_scenario import (
+    FINISH,
+    FINISH_WITHOUT_JWT_CONFLICTS,
+    LEAVE,
+    VARIANTS,
+    restore_rooms,
+    run_hotel,
+)
 from tests.released.versions import THIRD, unpack_data
 from tests.support.marks import long_except
 
@@ -33,5 +40,7 @@ def test_data_of_0_3_0_is_not_finished_without_its_markers(present, mysql_databa
 @pytest.mark.parametrize("variant", long_except(VARIANTS, "encoded"))
 def test_0_3_0_finishes_hotel_of_present_code(variant, third, present, mysql_database, tmp_path):
     run_hotel(present, LEAVE, tmp_path / variant, mysql_database)
-    assert run_hotel(third, FINISH, tmp_path / variant, mysql_database) == "done\n"
+    runner = FINISH_WITHOUT_JWT_CONFLICTS
+    output = run_hotel(third, FINISH, tmp_path / variant, mysql_database, runner)
+    assert output == "jwt not compared: paid\njwt not compared: pay decided\ndone\n"
     assert mysql_database.prepared() == []

@@ -95,3 +95,33 @@ def test_old_release_still_compares_calls_whose_secrets_it_masks(third, present,
     assert call(present, "a 5 password canary") == ["5"]
     calls = "a 5 password canary", "a 6 password canary", "a 5 password other"
     assert call(third, *calls) == ["5", "conflict", "conflict"]
+
+
+REQUIRED_PROGRAM = """
+import sys
+from syncpoint import Coordinator, IdempotencyKeyConflict
+
+coordinator = Coordinator("sqlite:///log.db", cluster="shop")
+
+@coordinator.transactional(idempotency_key=lambda key, *_: key, record_result=True)
+def pay(key: str, amount: int, jwt: str, payer: dict, note: str = "") -> int:
+    return amount
+
+with coordinator.blocking:
+    for call in sys.argv[1:]:
+        amount, jwt, ssn, *note = call.split()
+        try:
+            print(pay("order", int(amount), jwt, {"ssn": ssn}, *note))
+        except IdempotencyKeyConflict as conflict:
+            print("leak" if "canary" in str(conflict).partition("has committed")[0] else "conflict")
+"""
+
+
+def test_old_release_compares_arguments_beside_required_secrets(third, present, tmp_path):
+    def call(version, *calls):
+        return run(version, "-c", REQUIRED_PROGRAM, *calls, cwd=tmp_path).split()
+
+    same, changed = "5 canary canary", ("6 canary canary", "5 canary canary note")
+    secrets = "5 other canary", "5 canary other"
+    assert call(present, same, same, *changed, *secrets) == ["5"] * 2 + ["conflict"] * 4
+    assert call(third, same, *changed, *secrets) == ["5", "conflict", "conflict", "5", "5"]
