@@ -14,6 +14,7 @@ from hypothesis import HealthCheck, settings
 from syncpoint.coordinator import log
 from syncpoint.coordinator.embedded.etcd_binary import PREFER_DEBIAN
 from syncpoint.coordinator.embedded.process import ProcessGroup
+from syncpoint.coordinator.engine import recovery
 from tests.support.coordinator.demo_databases import config, made_log, stage
 from tests.support.coordinator.log_records import records
 from tests.support.servers.consul import consul
@@ -77,6 +78,17 @@ def pytest_configure(config: pytest.Config) -> None:
 def default_interrupt_handler() -> None:
     """Make Ctrl-C work, even if an earlier test module changed its handler."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def no_background_marker_checks() -> Iterator[None]:
+    """Postpone the periodic check for lost Kafka markers beyond the end of any test.
+
+    Its requests, connections and warnings would appear at random among those that a test observes.
+    """
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(recovery, "MARKER_CHECK_SECONDS", 86_400.0)
+        yield
 
 
 @pytest.hookimpl(wrapper=True)

@@ -404,9 +404,10 @@ class RecoveryLoop:
     async def _watch_markers(self) -> None:
         """Check for lost markers apart from the sweeps, which a search of the log would delay."""
         while True:
+            # Wait first: a check reads every partition, which a short-lived process should not do.
+            await asyncio.sleep(MARKER_CHECK_SECONDS)
             unreachable = {} if self.latest is None else dict(self.latest.unreachable)
             await self._check_markers(SweepResult(unreachable=unreachable), dry_run=False)
-            await asyncio.sleep(MARKER_CHECK_SECONDS)
 
     async def _check_markers(self, report: SweepResult, dry_run: bool) -> None:
         """Repair lost markers, and add an incident for each affected branch to log and report."""
