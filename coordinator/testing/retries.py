@@ -12,6 +12,7 @@ from syncpoint.saga.core.events import CallStep, FenceStep
 from syncpoint.saga.core.model import OperationKind, StepId
 from syncpoint.saga.definition.options import NETWORK_ATTEMPTS
 from syncpoint.saga.sagas import Sagas
+from syncpoint.saga.serialization.exceptions import ErrorKind, classify_error
 from syncpoint.saga.worker.driver import SagaDriver
 from syncpoint.saga.worker.executor import PERMANENT_ERRORS
 from syncpoint.saga.worker.retry_observer import RetryObserver
@@ -47,9 +48,9 @@ def retry_limit(
     `RetryLimitExceeded`. Unless `saga_clock` is in use, the backoff of such steps is shortened to
     milliseconds. `clean_log` and the fixtures apply this limit; the innermost block takes effect.
 
-    The limit covers compensations, non-transactional pivots and the steps after a pivot. A missing
-    barrier table fails the test in the same way. Under `saga_clock`, raise the limit to simulate an
-    outage of more than a few minutes.
+    The limit covers compensations, non-transactional pivots and the steps after a pivot. A saga
+    that `ConfigurationError` parks, such as for a missing barrier table, fails the test at once.
+    Under `saga_clock`, raise the limit to simulate an outage of more than a few minutes.
 
     Args:
         *coordinators: The coordinators whose sagas are watched.
@@ -127,7 +128,10 @@ class _RetryLimiter(RetryObserver):
         own_limit = _get_attempt_limit(call, driver)
         # Outages use up no attempt, so a call with a limit of its own can also fail forever.
         allowed = self._max_attempts + (max(own_limit, NETWORK_ATTEMPTS) if own_limit else 0)
-        is_parked = is_step and not own_limit and isinstance(error, PERMANENT_ERRORS)
+        is_parked = is_step and (
+            (not own_limit and isinstance(error, PERMANENT_ERRORS))
+            or (_is_misconfigured(error) and driver.machine.journal_state.cause is None)
+        )
         if failures < allowed and not is_parked:
             return
         subject = "step" if is_step else "the compensation of step"
@@ -142,6 +146,10 @@ class _RetryLimiter(RetryObserver):
     def on_fence_failure(self, run: RunId, action: FenceStep, error: ConfigurationError) -> None:
         if self._max_attempts is not None and not self._is_stopping:
             self._fail(f"step {action.started.name} would wait forever for its barrier", error)
+
+    def on_function_parked(self, name: str, error: BaseException) -> None:
+        if self._max_attempts is not None and not self._is_stopping:
+            self._fail(f"saga {name} cannot succeed, and would wait for an operator", error)
 
     def _fail(self, problem: str, error: BaseException) -> None:
         last = f"{type(error).__name__}: {get_error_message(error)}"
@@ -184,12 +192,18 @@ class _LenientRetryLimiter(_RetryLimiter):
         self._first_failures: dict[tuple[RunId, StepId, OperationKind], float] = {}
 
     def on_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
-        if self._appears_to_hang(run, call) and not isinstance(error, PERMANENT_ERRORS):
+        may_park = isinstance(error, PERMANENT_ERRORS) or (
+            call.operation is OperationKind.STEP and _is_misconfigured(error)
+        )
+        if self._appears_to_hang(run, call) and not may_park:
             super().on_failure(run, call, error)
 
     def on_fence_failure(self, run: RunId, action: FenceStep, error: ConfigurationError) -> None:
         if self._appears_to_hang(run, action):
             super().on_fence_failure(run, action, error)
+
+    def on_function_parked(self, name: str, error: BaseException) -> None:
+        """Do nothing: the test may resolve the saga."""
 
     def _get_max_backoff(self, run: RunId, call: CallStep) -> float:
         return max(MAX_BACKOFF_SECONDS, REAL_BACKOFF_SECONDS - self._measure_failing(run, call))
@@ -207,6 +221,10 @@ class _LenientRetryLimiter(_RetryLimiter):
         """Return the real seconds since the first failure of a call, which may be this one."""
         now = time.monotonic()
         return now - self._first_failures.setdefault((run, call.started.step, call.operation), now)
+
+
+def _is_misconfigured(error: BaseException) -> bool:
+    return classify_error(error) is ErrorKind.CONFIGURATION
 
 
 def _get_attempt_limit(call: CallStep, driver: SagaDriver) -> int:

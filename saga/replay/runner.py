@@ -120,6 +120,7 @@ class FunctionRunner(DeterministicLoop):
         """The function's outcome, once it has ended and none of its commands is outstanding."""
         self.traceback: CapturedTraceback | None = None
         """The traceback of the exception in `outcome`."""
+        self.configuration_error: BaseException | None = None
         self.thread: SyncFunctionThread | None = None
         """The thread of a synchronous function; None for a coroutine function."""
         self.can_retry_on_shortage = False
@@ -284,6 +285,7 @@ class FunctionRunner(DeterministicLoop):
         codecs = {**self._error_codecs, "": self._saga.errors}
         cause = to_cause(error, codecs.items())
         is_misconfigured = not cause.step and classify_error(error) is ErrorKind.CONFIGURATION
+        self.configuration_error = error if is_misconfigured else None
         is_bug = is_misconfigured or is_undeclared(error, codecs.values())
         parks = is_misconfigured or (is_bug and self._saga.undeclared_errors == "park")
         return FunctionRaised(cause, parks, is_bug, place)

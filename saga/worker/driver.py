@@ -301,6 +301,9 @@ class SagaDriver:
                 error=raised.cause.error,
                 place=raised.place,
             )
+            error, observer = function.configuration_error, self._host.executor.find_observer()
+            if SagaParked in kinds and error is not None and observer is not None:
+                observer.on_function_parked(self._saga.name, error)
 
     def _process_events(self, deferred: StartFunction | ResumeFunction | None = None) -> None:
         self._is_posting = True

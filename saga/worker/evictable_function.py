@@ -44,6 +44,7 @@ class EvictableFunction:
     ) -> None:
         self.outcome: FunctionOutcome | None = None
         self.traceback: CapturedTraceback | None = None
+        self.configuration_error: BaseException | None = None
         self.failures = 0
         """The number of consecutive resource shortages."""
         self._saga = saga
@@ -110,6 +111,7 @@ class EvictableFunction:
         runner = self._load()
         commands = self._deliver(runner, action)
         self.outcome, self.traceback = runner.outcome, runner.traceback
+        self.configuration_error = runner.configuration_error
         return commands
 
     def _load(self) -> FunctionRunner:

@@ -173,7 +173,7 @@ class StepExecutor:
     ) -> CallCompleted | CallDeferred:
         if call.failures and not call.skip_backoff:
             delay = backoff_delay(step.options.backoff, call.failures)
-            if (observer := self._find_observer()) is not None:
+            if (observer := self.find_observer()) is not None:
                 delay = observer.adjust_backoff(run, call, delay)
             await self._back_off(delay * _jitter_factor(run, call, call.failures))
         if _get_function(call, step).is_coroutine:
@@ -264,10 +264,10 @@ class StepExecutor:
     def report_failure(self, run: RunId, call: CallStep, error: BaseException) -> None:
         """Log a failed attempt, and pass it to the retry observer if there is one."""
         log_step_failure(self._get_saga_id(run), run, call, error)
-        if (observer := self._find_observer()) is not None:
+        if (observer := self.find_observer()) is not None:
             observer.on_failure(run, call, error)
 
-    def _find_observer(self) -> RetryObserver | None:
+    def find_observer(self) -> RetryObserver | None:
         """Return the observer that was installed last."""
         extensions = reversed(self._coordinator.companions)
         return next((item for item in extensions if isinstance(item, RetryObserver)), None)
@@ -299,7 +299,7 @@ class StepExecutor:
             barriers = self._get_barriers(action.started.kind.resource)
             result = await barriers.close(BarrierRow(run, step, action.operation))
         except ConfigurationError as error:
-            if (observer := self._find_observer()) is not None:
+            if (observer := self.find_observer()) is not None:
                 observer.on_fence_failure(run, action, error)
             raise
         return None if result is None else self._decode_barrier_result(result)

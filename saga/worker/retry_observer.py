@@ -24,3 +24,7 @@ class RetryObserver(ABC):
     @abstractmethod
     def on_fence_failure(self, run: RunId, action: FenceStep, error: ConfigurationError) -> None:
         """Handle a fence that will be retried until the configuration is corrected."""
+
+    @abstractmethod
+    def on_function_parked(self, name: str, error: BaseException) -> None:
+        """Handle a configuration error in the saga function `name`, which has parked its saga."""

@@ -28,7 +28,7 @@ from syncpoint.saga.core import interventions
 from syncpoint.saga.journal import codec
 from syncpoint.saga.journal.store import intervene
 from syncpoint.saga.serialization.exceptions import ERROR_KINDS, ErrorKind, classify_error
-from syncpoint.testing import QUICK
+from syncpoint.testing import QUICK, RetryLimitExceeded, retry_limit
 from tests.support.saga.ordering import Order, Shop
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until
@@ -264,6 +264,37 @@ async def test_configuration_error_in_function_parks_until_fixed_deploy() -> Non
     coordinator, job = deploy(1)
     async with coordinator:
         assert await job() == 1
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+@pytest.mark.parametrize("place", ["step", "function"])
+async def test_configuration_error_fails_test_under_retry_limit(place, is_child) -> None:
+    coordinator = Coordinator("memory:", cluster="shop", settings=QUICK)
+    sagas, error = Sagas(coordinator), ConfigurationError("no such queue")
+
+    @sagas.step(harmless=True, attempts=2)
+    async def send() -> None:
+        raise error
+
+    @sagas.saga
+    async def job() -> None:
+        if place == "function":
+            raise error
+        await send()
+
+    @sagas.step(harmless=True)
+    async def delegate() -> None:
+        await job.with_id(sagas.idempotency_key())()
+
+    @sagas.saga
+    async def parent() -> None:
+        await delegate()
+
+    with retry_limit(coordinator):
+        async with coordinator, asyncio.timeout(600):
+            with pytest.raises(RetryLimitExceeded, match=r"operator.*no such queue") as raised:
+                await (parent() if is_child else job())
+    assert raised.value.__cause__ is error
 
 
 class Declined(Exception):
