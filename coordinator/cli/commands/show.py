@@ -103,6 +103,7 @@ def _print_transaction(detail: TransactionDetail, console: Console) -> None:
             parts = wait.name, wait.transaction, f"in {wait.participant}", wait.statement
             lines.append(f"{heading:13} {', '.join(filter(None, parts))}")
     lines += [f"{'waits for':13} unknown in {n}: {x}" for n, x in waiting.blockers_unknown.items()]
+    lines += [f"{'blocks':13} {item.transaction}" for item in waiting.waiters if item.transaction]
     lines += [f"{'command':13} {command}" for command in detail.next.commands]
     lines += [f"{'operator':13} {format_decision(decision)}" for decision in detail.words]
     for line in lines:
@@ -177,7 +178,7 @@ def _print_blocked_sessions(detail: TransactionDetail, console: Console) -> None
             str(waiter.session),
             "?" if waiter.seconds is None else format_age(waiter.seconds),
             "the branch" if waiter.behind is None else str(waiter.behind),
-            f"{waiter.query or f'({waiter.note})'}\n{waiter.transaction}".strip(),
+            waiter.query or f"({waiter.note})",
         )
     console.print(table)
 
