@@ -105,7 +105,7 @@ async def _find_blockers(
         reason = "its owner has deadlock detection off, or has not published its session"
         report.blockers_unknown |= dict.fromkeys(flight.branches, reason)
     for name, session, is_calling in flight.activity or ():
-        participant = engine.participants.get(name)
+        participant: object = engine.participants.get(name)
         if is_calling:
             report.blockers.append(WaitDetail("a service call", name))
         elif not (session and isinstance(participant, LockWaitReporter)):
