@@ -166,13 +166,15 @@ def _create_table(title: str, *headings: str) -> Table:
 
 
 def _sequential_table(clients: int, rows: Sequence[BenchResult]) -> Table:
-    title = f"Transfers, one database after the other, {_pluralize(clients, 'client')}"
+    two_way = rows[0].case in TWO_WAY_CASES
+    how = "in both directions" if two_way else "one database after the other"
+    title = f"Transfers, {how}, {_pluralize(clients, 'client')}"
     if rows[0].hot_row:
         title += ", one hot row"
     if rows[0].rtt_ms is not None:
         title += f", {rows[0].rtt_ms:g} ms round trip"
     columns = {"vs.\nfloor": [_format_float(row.ratio_to_floor) for row in rows]}
-    if two_way := rows[0].case in TWO_WAY_CASES:
+    if two_way:
         columns = {"vs.\nordered": [_format_float(row.ratio_to_baseline) for row in rows]}
         columns["slowest\nms"] = [f"{row.max_ms:,.0f}" for row in rows]
     if any(row.ratio_to_narayana for row in rows):

@@ -78,8 +78,7 @@ class DatabaseLogCase(FileLogCase):
 class TwoWayCase(DatabaseLogCase):
     """Transfers in both directions between a few accounts that all clients share.
 
-    Debiting first causes deadlocks across the databases. With `ordered`, the same sequence of
-    transfers always locks the first database first, which causes none.
+    Debiting first deadlocks. With `ordered`, the same transfers lock the first database first.
     """
 
     _attempts = 20
