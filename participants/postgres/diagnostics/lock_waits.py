@@ -319,6 +319,7 @@ async def read_lock_waits(
 
 def _parse_waits(reply: PostgresReply, server: PostgresServerInfo) -> dict[str, LockWait]:
     waits: dict[str, LockWait] = {}
+    prepared: tuple[TransactionId, ...]
     queued = set()
     for pid, locktype, query, token, blockers, gid in reply.rows:
         session = name_session(server, pid or "")
