@@ -49,7 +49,7 @@ def retry_limit(
     milliseconds. `clean_log` and the fixtures apply this limit; the innermost block takes effect.
 
     The limit covers compensations, non-transactional pivots and the steps after a pivot. A saga
-    that `ConfigurationError` parks, such as for a missing barrier table, fails the test at once.
+    that `ConfigurationError` parks, such as for a missing barrier table, also fails the test.
     Under `saga_clock`, raise the limit to simulate an outage of more than a few minutes.
 
     Args:
