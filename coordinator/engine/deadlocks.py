@@ -46,6 +46,11 @@ UNCLAIMED_CONFIRM_SECONDS = 0.3
 """The time for another member to claim a session of the cycle, which may change the victim."""
 SERVER_CONFIRM_SECONDS = 2.0
 """The time for a server to end a cycle that it sees, with the error that applications expect."""
+HANDOVER_SECONDS = 0.2
+"""How long after an abort, while a survivor still waits, queued transactions get no delay.
+
+The victim's lock has then passed to the next in its queue, which often closes a new cycle.
+"""
 MAX_STATEMENT_CHARACTERS = 200
 
 _ABORTABLE_PHASES = Phase.ACTIVE, Phase.PREPARING
@@ -94,7 +99,9 @@ class DeadlockDetector:
         self._running_since: dict[_Activity, float] = {}
         self._waits_seen: set[tuple[str, str]] = set()
         self._cycles_since: dict[Hashable, float] = {}
-        self._checked_at = 0.0
+        self._checked_at = self._aborted_at = 0.0
+        self._survivors: set[_Activity] = set()
+        self._have_waited: set[WatchedTransaction] = set()
         self._paused_until: dict[str, float] = {}
         self._published: WaitReport | None = WaitReport()
         """None if a publication may or may not have been stored."""
@@ -115,6 +122,7 @@ class DeadlockDetector:
     def forget(self, transaction: WatchedTransaction) -> None:
         """Stop watching a transaction."""
         self._open.pop(transaction, None)
+        self._have_waited.discard(transaction)
 
     def list_activity(self, started_by: float) -> dict[object, list[tuple[str, str, bool]]]:
         """Return `InFlightTransaction.activity` by driver, for the oldest transactions."""
@@ -131,7 +139,7 @@ class DeadlockDetector:
             while self._open or self._published != WaitReport():
                 await asyncio.sleep(pause)
                 pause = await self._ask("the detector", self._check) or self._delay
-            self._running_since, self._cycles_since = {}, {}
+            self._running_since, self._cycles_since, self._survivors = {}, {}, set()
             self._has_open.clear()
 
     async def _ask(
@@ -175,9 +183,12 @@ class DeadlockDetector:
             if activity[2].statement is not None and (activity[2].session or activity[2].is_call)
         }
         ages = {key: now - since for key, since in self._running_since.items()}
+        is_recent = now < self._aborted_at + HANDOVER_SECONDS
+        self._survivors = self._survivors & ages.keys() if is_recent else set()
+        queued = self._have_waited if self._survivors else ()
         # A timer may fire slightly early.
-        lasting = [key for key, age in ages.items() if age >= self._delay * 0.9]
-        if lasting and not self._cycles_since:
+        lasting = [key for key, age in ages.items() if age >= self._delay * 0.9 or key[0] in queued]
+        if lasting and not (self._cycles_since or queued):
             interval = min(min(ages[key] for key in lasting) / 4, MAX_POLL_SECONDS)
             if now < self._checked_at + interval:
                 return self._delay
@@ -185,6 +196,7 @@ class DeadlockDetector:
         if not lasting and self._published == WaitReport():
             return self._abort_victims((), {})
         report, parts, leaves_process = await self._build_report(lasting)
+        self._have_waited = self._open.keys() & {*self._have_waited, *parts.values()}
         shared = report if leaves_process else WaitReport()
         remote = None
         if leaves_process or self._published != shared:
@@ -329,7 +341,9 @@ class DeadlockDetector:
             elif victim in self._open:
                 cycle = _describe_cycle(deadlock)
                 victim._abort_as_victim(cycle, is_self_blocking=deadlock.is_self_blocking)
-        return pause
+                self._aborted_at = now
+                self._survivors.update(key for key in self._running_since if key[0] in members[1:])
+        return min(pause, LOCAL_CONFIRM_SECONDS) if self._survivors else pause
 
 
 def _shorten_statement(wait: Wait) -> str:

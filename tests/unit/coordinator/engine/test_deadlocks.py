@@ -35,6 +35,11 @@ class Server:
         self.queries = 0
         self.is_hanging = False
 
+    def acquire(self, xid: Xid, row: str) -> bool:
+        """Give a free row to the first in its queue. Return whether `xid` holds it."""
+        first = next(each for each, wanted in self.waiting.items() if wanted == row)
+        return (self.holders.setdefault(row, xid) if xid == first else self.holders.get(row)) == xid
+
 
 class Database(ScriptedParticipant):
     def __init__(self, name: str, server: Server) -> None:
@@ -56,7 +61,7 @@ class Database(ScriptedParticipant):
     async def _lock(self, xid: Xid, row: str) -> None:
         self.server.waiting[xid] = row
         try:
-            while xid in self.server.open and self.server.holders.setdefault(row, xid) != xid:
+            while xid in self.server.open and not self.server.acquire(xid, row):
                 await asyncio.sleep(0.01)
         finally:
             del self.server.waiting[xid]
@@ -183,6 +188,16 @@ async def test_each_of_several_cycles_has_one_victim(cluster: Cluster) -> None:
         )
     )
     assert [number for number, error in enumerate(results) if error] == [2, 4]
+
+
+async def test_cycles_of_a_lock_handover_are_broken_without_the_delay(cluster: Cluster) -> None:
+    process = await cluster.start(deadlock_timeout=0.5)
+    began = now()
+    queue = [process.run("young", "b1", "a1", after=0.01) for _ in range(8)]
+    old, *young = await asyncio.gather(process.run("old", "a1", 0.02, "b1"), *queue)
+    assert old is None
+    assert all("deadlock detected" in str(error) for error in young)
+    assert now() - began < 2
 
 
 async def test_retry_keeps_the_age_of_its_first_attempt(cluster: Cluster) -> None:
