@@ -15,6 +15,7 @@ from syncpoint.coordinator import log
 from syncpoint.coordinator.embedded.etcd_binary import PREFER_DEBIAN
 from syncpoint.coordinator.embedded.process import ProcessGroup
 from syncpoint.coordinator.engine import recovery
+from tests.support.coordinator.deadlock_detection import deadlock_detection, no_lock_wait_queries
 from tests.support.coordinator.demo_databases import config, made_log, stage
 from tests.support.coordinator.log_records import records
 from tests.support.servers.consul import consul
@@ -134,6 +135,7 @@ __all__ = [
     "config",
     "consul",
     "database",
+    "deadlock_detection",
     "demote_mysql",
     "etcd",
     "etcd_servers",
@@ -144,6 +146,7 @@ __all__ = [
     "mysql_database",
     "mysql_server",
     "new_brokers",
+    "no_lock_wait_queries",
     "paxos",
     "paxos_servers",
     "postgres_server",

@@ -13,7 +13,10 @@ from syncpoint.coordinator.admin.check import run_checks
 from syncpoint.coordinator.description import CycleMember
 from syncpoint.participants.http.messages import MessageSigner, VotesMessage
 from tests.released.versions import command, environment, run
+from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.marks import long_except
+
+pytestmark = detects_deadlocks
 
 LOGS = ("sqlite", "postgresql", "paxos", "etcd", "zookeeper", "consul")
 SERVICE = """

@@ -32,6 +32,7 @@ from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.support.bench import SECONDS, SEQUENTIAL, bench, databases, reuse_test_servers
+from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.frozen_heap import keep_heap_frozen
 from tests.support.servers.maven import narayana_made
 
@@ -39,6 +40,7 @@ __all__ = ["databases", "keep_heap_frozen", "narayana_made", "reuse_test_servers
 
 
 @pytest.mark.long
+@detects_deadlocks
 def test_bench_json_has_one_line_per_case(
     narayana_made: None, reuse_test_servers: None, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -13,6 +13,7 @@ from syncpoint._bench.transfers import benchmark, sequential
 from syncpoint._bench.transfers.sequential import FloorBaseline
 from syncpoint._bench.workload import BALANCE, HOT_ACCOUNT, BenchDatabases, reset_databases
 from tests.support.bench import SEQUENTIAL, bench, databases, reuse_test_servers
+from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.frozen_heap import keep_heap_frozen
 from tests.support.round_trips import RoundTripCounter
 from tests.support.servers.maven import narayana_made
@@ -73,6 +74,7 @@ def test_bench_hot_row_over_simulated_network(
 
 @pytest.mark.long
 @pytest.mark.usefixtures("reuse_test_servers")
+@detects_deadlocks
 def test_bench_two_way_has_victims_only_without_lock_order(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

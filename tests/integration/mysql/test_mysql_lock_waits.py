@@ -16,6 +16,7 @@ from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.mysql import MySQL
 from syncpoint.participants.mysql import lock_waits
 from syncpoint.postgres import PostgreSQL
+from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.deadlines import expire
 from tests.support.marks import long, long_except
 from tests.support.participants.mysql.clients import (
@@ -29,6 +30,8 @@ from tests.support.participants.mysql.clients import (
 from tests.support.participants.mysql.migration import BALANCE, DEPOSIT
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
+
+pytestmark = detects_deadlocks
 
 DEBIT_BOB = DEBIT.replace("alice", "bob")
 LOCK_BOB = "SELECT 1 FROM account WHERE id = 'bob' FOR UPDATE NOWAIT"

@@ -15,6 +15,7 @@ import pytest
 from sqlalchemy import text
 
 from syncpoint import TransactionAborted
+from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.deadlines import expire
 from tests.support.marks import long, long_except
 from tests.support.participants.postgres.bank import GIVE, TAKE, Bank
@@ -24,6 +25,8 @@ from tests.support.participants.postgres.lock_waits import ADVISORY, Sessions, h
 from tests.support.servers.pgbouncer import Pgbouncer
 from tests.support.servers.postgres import gids, new_database, query
 from tests.support.waiting import PATIENCE, until
+
+pytestmark = detects_deadlocks
 
 PSYCOPG_KINDS = tuple(
     f"{api} {shape}" for api in ("task", "thread") for shape in ("own", "enlisted", "session")

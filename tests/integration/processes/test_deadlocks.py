@@ -11,10 +11,13 @@ import pytest
 
 from syncpoint import Coordinator, TransactionAborted
 from syncpoint.postgres import PostgreSQL
+from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.marks import long_except
 from tests.support.servers.clusters import STORES, shared_log
 from tests.support.servers.postgres import query
 from tests.support.waiting import PATIENCE, until
+
+pytestmark = detects_deadlocks
 
 ADD = "UPDATE account SET balance = balance + {} WHERE id = 'alice'"
 REFUND = f"""

@@ -13,9 +13,12 @@ from syncpoint.coordinator.cli.commands import show
 from syncpoint.coordinator.engine import engine
 from syncpoint.coordinator.server.access.principal import Role
 from syncpoint.postgres import PostgreSQL
+from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.participants.postgres.lock_waits import ADVISORY
 from tests.support.waiting import until
+
+pytestmark = detects_deadlocks
 
 MARKUP = "<b>[red]private</b>"
 STATEMENT = f"{ADVISORY} /* {MARKUP} */"

@@ -22,6 +22,7 @@ from syncpoint.participants.http.handler import _votes_message
 from syncpoint.participants.http.messages import MessageSigner
 from syncpoint.participants.http.remote_service import Address
 from syncpoint.postgres import PostgreSQL
+from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.marks import long
 from tests.support.participants.http.services import (
     SECRET,
@@ -32,6 +33,8 @@ from tests.support.participants.http.services import (
     serving_wsgi,
 )
 from tests.support.waiting import until
+
+pytestmark = detects_deadlocks
 
 TAKE = "UPDATE account SET balance = balance - 30 WHERE id = 'alice'"
 

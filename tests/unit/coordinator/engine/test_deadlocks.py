@@ -18,11 +18,12 @@ from syncpoint.adapter import require_transaction
 from syncpoint.coordinator.description import decode_description
 from syncpoint.coordinator.model import Branch, BranchOutcome, Vote, Xid
 from syncpoint.coordinator.participant import BranchActivity, LockWait
+from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import PATIENCE, until
 from tests.unit.scripted import ScriptedParticipant
 
-pytestmark = virtual_clock
+pytestmark = [virtual_clock, detects_deadlocks]
 
 
 class Server:
