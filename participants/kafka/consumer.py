@@ -13,6 +13,7 @@ import asyncio
 import dataclasses
 import inspect
 import logging
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from itertools import zip_longest
@@ -302,10 +303,11 @@ class Consumer:
         work: Callable[[], Awaitable[None]] | None = None,
     ) -> bool:
         """Commit `work` and a position, with retries. False if reassigned or in doubt."""
-        failures = 0
+        failures, started = 0, time.time()
         while membership is self._membership:
             try:
-                async with self._coordinator.transaction(timeout=self._timeout):
+                async with self._coordinator.transaction(timeout=self._timeout) as transaction:
+                    transaction._started = started  # a retry keeps its age in a deadlock
                     if work is not None:
                         await work()
                     await self._kafka.send_offsets({partition: position.encode()}, membership)

@@ -187,6 +187,7 @@ class CallStep(msgspec.Struct, frozen=True, gc=False):
         result: For a compensation, the step's result; None if the step's effect is unknown.
         failures: The number of failures so far, which determines the backoff.
         skip_backoff: An operator has asked for an immediate retry.
+        first_attempt: After a failure, the first transaction, whose age counts in a deadlock.
     """
 
     started: StepStarted
@@ -195,6 +196,7 @@ class CallStep(msgspec.Struct, frozen=True, gc=False):
     result: bytes | None
     failures: int
     skip_backoff: bool = False
+    first_attempt: TransactionId | None = None
 
 
 class EndBackoff(msgspec.Struct, frozen=True, gc=False):

@@ -1081,6 +1081,7 @@ class SagaStateMachine:
             result,
             operation_state.failures,
             skip_backoff=operation_state.is_urgent,
+            first_attempt=operation_state.first_attempt if operation_state.failures else None,
         )
         operation_state.is_urgent = False
         self._emit(operation_state.in_flight)

@@ -87,6 +87,7 @@ class StepOperation:
         "counted_failures",
         "failures",
         "fenced",
+        "first_attempt",
         "in_flight",
         "is_durable",
         "is_urgent",
@@ -100,6 +101,7 @@ class StepOperation:
         self.counted_failures = 0
         self.in_flight: SagaAction | None = None
         self.is_urgent = False
+        self.first_attempt = attempt
         self.set_mark(None)
         self.start_attempt(attempt, durable=durable)
 
@@ -124,6 +126,7 @@ class StepOperation:
     def mark_durable(self, attempt: TransactionId | None) -> None:
         """Note that this owner's start event is durable, so the first call may be made."""
         self.attempt = attempt
+        self.first_attempt = self.first_attempt or attempt
         self.is_durable = True
 
 

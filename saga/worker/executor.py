@@ -392,6 +392,7 @@ class StepExecutor:
         marker = context.marker
         assert call.attempt is not None and marker is not None
         operation, attempt = self._create_operation(context.run, call), call.attempt
+        operation.first_attempt = call.first_attempt
         timeout = self._coordinator.settings.max_timeout  # the call's own deadline is earlier
         if body.worker is None:
             async with operation.attempt(attempt, timeout=timeout) as transaction:

@@ -19,7 +19,7 @@ import msgspec
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.description import AbortCause, AbortReason, encode_description
-from syncpoint.coordinator.model import Claim, TransactionId
+from syncpoint.coordinator.model import Claim, TransactionId, id_time_ms
 from syncpoint.coordinator.transaction.idempotency import resolve_attempt
 from syncpoint.coordinator.transaction.propagation import Propagation
 from syncpoint.coordinator.transaction.scope import (
@@ -50,6 +50,7 @@ class TransactionalOperation:
         self._names: dict[str, Any] = {"name": name, "saga": saga, "step": step}
         self._coordinator = coordinator
         self._claim = claim
+        self.first_attempt: TransactionId | None = None
 
     def new_attempt_id(self) -> TransactionId:
         """Generate the transaction id for an attempt that will start soon.
@@ -84,6 +85,7 @@ class TransactionalOperation:
             claims=(self._claim,),
             transaction=transaction,
             description=f"the step {self._claim.key}",
+            first_started=id_time_ms(self.first_attempt) / 1000 if self.first_attempt else 0.0,
             **self._names,
         )
 

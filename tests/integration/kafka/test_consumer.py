@@ -19,6 +19,7 @@ import pytest
 from aiokafka import ConsumerRecord, TopicPartition
 
 from syncpoint import Coordinator
+from syncpoint.adapter import require_transaction
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import FINISHED, Branch, VoteKind
 from syncpoint.kafka import Consumer, Kafka
@@ -91,8 +92,10 @@ async def test_consumer_retries_retryable_abort(
 ) -> None:
     await publish(broker.bootstrap_servers, topic, notes(0, 3))
     failed: list[bytes] = []
+    starts: list[float] = []
 
     async def enter(record: ConsumerRecord) -> None:
+        starts.append(require_transaction("enter()")._started)
         await billing.enter(record)
         if not failed:
             failed.append(record.value)
@@ -101,6 +104,7 @@ async def test_consumer_retries_retryable_abort(
     async with running(billing.consumer(topic), enter):
         rows = await until_entered(billing, lambda rows: len(rows) >= 3)
     assert failed == [b"000"] and rows == notes(0, 3)
+    assert starts[0] == starts[1], "a retry must keep its age for deadlock detection"
 
 
 async def test_rebalance_neither_duplicates_nor_skips_records(

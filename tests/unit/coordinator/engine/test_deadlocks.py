@@ -18,6 +18,7 @@ from syncpoint.adapter import require_transaction
 from syncpoint.coordinator.description import decode_description
 from syncpoint.coordinator.model import Branch, BranchOutcome, Vote, Xid
 from syncpoint.coordinator.participant import BranchActivity, LockWait
+from syncpoint.saga import Sagas
 from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import PATIENCE, until
@@ -215,6 +216,36 @@ async def test_retry_keeps_the_age_of_its_first_attempt(cluster: Cluster) -> Non
         await process.update("a1", "b1")
 
     _, later = await asyncio.gather(retried(), process.run("later", "b1", 0.5, "a1", after=0.01))
+    assert "deadlock detected" in str(later)
+
+
+async def test_saga_step_keeps_the_age_of_its_first_attempt(cluster: Cluster) -> None:
+    process = Process(cluster.log, cluster.servers, Settings(timeout=5))
+    sagas, retried, holds_row = Sagas(process.coordinator), asyncio.Event(), asyncio.Event()
+
+    @sagas.step(transactional=True, harmless=True)
+    async def book() -> None:
+        if not retried.is_set():
+            retried.set()
+            await holds_row.wait()
+            raise TransactionAborted("try again", retryable=True)
+        await process.update("a1", "b1")
+
+    @sagas.saga
+    async def trip() -> None:
+        await book()
+
+    async def run_later() -> None:
+        await retried.wait()
+        await asyncio.sleep(0.1)
+        async with process.coordinator.transaction():
+            await process.update("b1")
+            holds_row.set()
+            await until(lambda: cluster.servers["b"].waiting)
+            await process.update("a1")
+
+    async with process.coordinator:
+        _, later = await asyncio.gather(trip(), run_later(), return_exceptions=True)
     assert "deadlock detected" in str(later)
 
 
