@@ -499,12 +499,19 @@ class LockWaitReporter(Protocol):
     """A participant that reports its lock waits for deadlock detection."""
 
     def describe_branch(self, xid: Xid) -> BranchActivity | None:
-        """Return what a branch of this process is doing, without I/O, or None if it is not open."""
+        """Return what a branch of this process is doing, without I/O, or None if it is not open.
+
+        Args:
+            xid: The branch's xid.
+        """
 
     async def read_lock_waits(self, sessions: Collection[str]) -> Sequence[LockWait]:
         """Return the waits of `sessions`, and of every session that blocks them, transitively.
 
         It uses a connection that no branch can occupy, and returns nothing if the waits are hidden.
+
+        Args:
+            sessions: Names from `BranchActivity.session`.
 
         Raises:
             TransactionError: The server could not be queried.

@@ -77,6 +77,8 @@ EXCEPTIONS: dict[tuple[type, str], str] = {
     (BlockingCoordinator, "run"): "internal: the interface of a synchronous scope",
     (BlockingCoordinator, "how_to_close"): "internal: for messages",
     (PostgreSQL, "is_apart_from"): "internal: the interface of a coordinator",
+    (PostgreSQL, "describe_branch"): "internal: the interface of a coordinator",
+    (PostgreSQL, "read_lock_waits"): "internal: the interface of a coordinator",
     (PostgreSQL, "meet"): "internal: the interface of a coordinator",
     (Memory, "committed"): "a plain value in both APIs",
     (Memory, "name"): "a plain value in both APIs",
