@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from logging import WARNING, getLogger
+import logging
+from logging import WARNING
 
 from ..engine.engine import now_ms
 from ..errors import ConfigurationError, one_line
@@ -12,7 +13,7 @@ from ..passwords import mask_passwords
 from ..runtime.log_setup import log_transaction
 from .snapshot import format_age
 
-logger = getLogger("syncpoint.commands")
+logger = logging.getLogger("syncpoint.commands")
 
 MAX_REASON_LENGTH = 1_000
 """Reasons are stored indefinitely, and a drain order's reason is in every heartbeat."""

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from concurrent.futures import Future
 from typing import Any, Protocol
 
-from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
+from aiokafka.structs import RecordMetadata
 
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction

@@ -19,13 +19,13 @@ from functools import partial
 from itertools import zip_longest
 from typing import Any, NoReturn
 
-from aiokafka import (  # type: ignore[import-untyped]
+from aiokafka import (
     AIOKafkaConsumer,
     ConsumerRebalanceListener,
     TopicPartition,
 )
-from aiokafka.errors import OffsetOutOfRangeError  # type: ignore[import-untyped]
-from aiokafka.structs import ConsumerRecord  # type: ignore[import-untyped]
+from aiokafka.errors import OffsetOutOfRangeError
+from aiokafka.structs import ConsumerRecord
 
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.errors import (

@@ -16,13 +16,14 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from aiokafka import TopicPartition  # type: ignore[import-untyped]
+from aiokafka import TopicPartition
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import Log
 
 from .client import requests
-from .client.cluster import KafkaCluster, KafkaUnavailable, RequestRefused
+from .client.cluster import KafkaCluster, RequestRefused
+from .client.pool import KafkaUnavailable
 from .client.requests import KafkaErrorCode, format_error_code
 from .producer.errors import RETRIABLE_ERRORS
 

@@ -18,7 +18,7 @@ from collections.abc import (
 )
 from typing import Any, TypeVar
 
-from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
+from aiokafka.structs import RecordMetadata
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.engine.participants import check_name

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import psycopg
-from aiokafka.errors import KafkaError  # type: ignore[import-untyped]
+from aiokafka.errors import KafkaError
 
 from syncpoint._demo.crashes import (
     CONCURRENCY,

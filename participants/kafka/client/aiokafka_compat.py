@@ -15,13 +15,13 @@ from functools import cache
 from math import inf
 from typing import Any
 
-import aiokafka  # type: ignore[import-untyped]
+import aiokafka
 from aiokafka import codec
-from aiokafka.conn import AIOKafkaConnection  # type: ignore[import-untyped]
-from aiokafka.consumer.group_coordinator import GroupCoordinator  # type: ignore[import-untyped]
-from aiokafka.errors import KafkaError  # type: ignore[import-untyped]
-from aiokafka.partitioner import DefaultPartitioner  # type: ignore[import-untyped]
-from aiokafka.record.default_records import (  # type: ignore[import-untyped]
+from aiokafka.conn import AIOKafkaConnection
+from aiokafka.consumer.group_coordinator import GroupCoordinator
+from aiokafka.errors import KafkaError
+from aiokafka.partitioner import DefaultPartitioner
+from aiokafka.record.default_records import (
     DefaultRecordBatchBuilder,
 )
 

@@ -13,7 +13,7 @@ import random
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
+from aiokafka.structs import RecordMetadata
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.coordinator.model import Xid

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from aiokafka.structs import RecordMetadata  # type: ignore[import-untyped]
+from aiokafka.structs import RecordMetadata
 
 from syncpoint.coordinator.errors import TransactionAborted
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 import psycopg
-from aiokafka import AIOKafkaProducer  # type: ignore[import-untyped]
+from aiokafka import AIOKafkaProducer
 
 from syncpoint._bench.transfers.baselines import Connection, HandwrittenCase
 from syncpoint._bench.usage import LogUsage, LogUsageCounter

@@ -13,7 +13,7 @@ import secrets
 import sys
 
 import psycopg
-from aiokafka import AIOKafkaProducer  # type: ignore[import-untyped]
+from aiokafka import AIOKafkaProducer
 from psycopg import sql
 
 from syncpoint._demo.kill import wait_to_be_killed

@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from aiokafka.protocol.coordination import (  # type: ignore[import-untyped]
+from aiokafka.protocol.coordination import (
     FindCoordinatorRequest_v1,
 )
-from aiokafka.protocol.metadata import MetadataRequest_v5  # type: ignore[import-untyped]
-from aiokafka.protocol.offset import OffsetRequest_v2  # type: ignore[import-untyped]
-from aiokafka.protocol.produce import ProduceRequest_v7  # type: ignore[import-untyped]
-from aiokafka.protocol.transaction import (  # type: ignore[import-untyped]
+from aiokafka.protocol.metadata import MetadataRequest_v5
+from aiokafka.protocol.offset import OffsetRequest_v2
+from aiokafka.protocol.produce import ProduceRequest_v7
+from aiokafka.protocol.transaction import (
     AddOffsetsToTxnRequest_v0,
     AddPartitionsToTxnRequest_v0,
     EndTxnRequest_v0,
