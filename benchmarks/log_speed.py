@@ -15,7 +15,7 @@ from functools import partial
 
 from syncpoint._bench import runner
 from syncpoint._bench.cases import LOG, POSTGRESQL
-from syncpoint._bench.steps import LogFactory
+from syncpoint._bench.stats import LogFactory
 from tests.support.servers.clusters import CLUSTERS, MEMBERS
 from tests.support.servers.etcd import new_prefix
 from tests.support.servers.paxos import EmbeddedDatabases

@@ -30,7 +30,7 @@ from opentelemetry import trace
 
 from syncpoint import Coordinator
 from syncpoint.coordinator import tracing
-from syncpoint.coordinator.engine.described import Described
+from syncpoint.coordinator.engine.driver import Described
 from syncpoint.coordinator.engine.names import NameKind
 from syncpoint.coordinator.log import codec
 from syncpoint.coordinator.model import ABORT, LogId, id_floor

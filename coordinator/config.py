@@ -26,7 +26,7 @@ import msgspec
 
 from .errors import ConfigurationError, did_you_mean
 from .passwords import MASK, is_secret_address, redacted_repr
-from .urls.variables import expand_variables, mark_expanded
+from .urls.sources import expand_variables, mark_expanded
 
 _Table = TypeVar("_Table", bound=msgspec.Struct)
 UnenlistedPolicy = Literal["warn", "refuse", "allow"]

@@ -30,10 +30,11 @@ from .participant import DependentParticipant, Participant, ParticipantBinding
 from .passwords import redacted_repr
 from .runtime import asyncio_compat, fork, greenlets, process_hooks
 from .runtime.log_setup import log_event
+from .runtime.loop_thread import LoopWatchdog
 from .runtime.payloads import PayloadCodec, Payloads
-from .runtime.tasks import run_concurrently, stop_tasks
-from .runtime.watchdog import LoopWatchdog
+from .runtime.scheduling import run_concurrently, stop_tasks
 from .transaction.context import (
+    Propagation,
     active_transaction,
     ensure_no_transaction_for_lock,
     ensure_not_in_saga_function,
@@ -52,7 +53,6 @@ from .transaction.labels import (
     default_service_name,
     get_block_name,
 )
-from .transaction.propagation import Propagation
 from .transaction.scope import TransactionOptions, TransactionScope
 from .transaction.unawaited import WARNING_HOOK
 from .urls.sources import URLSource

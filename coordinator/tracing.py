@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Protocol
 
-from .errors import ConfigurationError
+from .errors import ConfigurationError, install_command
 from .events import (
     Action,
     AskLastResource,
@@ -33,7 +33,6 @@ from .events import (
     Rollback,
     Voted,
 )
-from .extras import install_command
 from .model import BranchId, Phase
 from .protocol import TransactionStateMachine
 

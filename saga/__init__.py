@@ -15,7 +15,6 @@ else:
     from syncpoint.coordinator.errors import CompensationFailed, SagaCompensated, StepFailed
 
     from .core.model import SagaState, State
-    from .definition.compensation import Unknown
     from .definition.registry import (
         ExactlyOnceStepDecorator,
         PlainStepDecorator,
@@ -23,7 +22,8 @@ else:
         StepKeywords,
     )
     from .definition.saga import SagaInvocation
-    from .listing.summary import ListedSaga
+    from .definition.step import Unknown
+    from .listing.query import ListedSaga
     from .sagas import Sagas
 
 __all__ = [

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from .definition.compensation import Unknown
+from .definition.step import Unknown
 
 __all__ = ["Unknown"]

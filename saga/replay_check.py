@@ -18,10 +18,11 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.model import MemberId, SagaStart, TransactionId, id_time_ms
 
-from .core.commands import EventDelivered, FunctionRaised
 from .core.events import (
     ActivationCompleted,
     ActivationFailed,
+    EventDelivered,
+    FunctionRaised,
     JournalLoaded,
     ReleaseSaga,
     ResumeFunction,
@@ -39,8 +40,8 @@ from .replay.context_variables import SagaContext
 from .replay.loop import verify_asyncio
 from .sagas import Sagas
 from .serialization.values import RecordedByNewerCode
+from .worker.engine import explain_newer_step
 from .worker.evictable_function import EvictableFunction
-from .worker.newer_code import explain_newer_step
 from .worker.thread_pool import SagaThreadPool
 
 ProblemKind = Literal["parked", "unclaimed", "fails", "unreadable", "moved", "expired"]

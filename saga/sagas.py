@@ -18,7 +18,7 @@ from syncpoint.coordinator.errors import (
     PayloadCodecError,
     TransactionError,
 )
-from syncpoint.coordinator.locks import rules
+from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.locks.lock import check_seconds
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.model import Outcome, RunId, SagaStart
@@ -27,9 +27,8 @@ from syncpoint.coordinator.transaction.context import active_transaction, ensure
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.values import stored
 
-from .child_sagas.linking import link_to_parent
 from .core.failing import FailureThreshold
-from .core.model import LOCK_STEP
+from .core.model import LOCK_STEP, ChildLinked, ChildStart, OperationKind, ParentLink
 from .core.service import ServiceResolver
 from .definition.options import (
     DEFAULT_BACKOFF,
@@ -42,19 +41,76 @@ from .definition.registry import SagaRegistry, check_unique_saga_names
 from .definition.saga import SagaFunction
 from .handles import BlockingHandle, Handle
 from .journal import codec, envelopes
-from .journal.external_events import create_event, send_event
 from .journal.retention import read_start_record
-from .journal.store import find_run, resolve_saga_id
-from .listing.summary import BlockingSagaListing, SagaListing
+from .journal.store import create_event, find_run, resolve_saga_id, send_event
+from .listing.query import BlockingSagaListing, SagaListing
 from .replay import context as within
 from .replay.context_variables import ContextVariables, find_conflict
 from .replay.loop import verify_asyncio
-from .worker import locks, step_context, suspended
+from .worker import evictable_function, locks, step_context
 from .worker.clock import WorkerClock
+from .worker.driver import SagaDriver
 from .worker.engine import SagaEngine
 from .worker.executor import no_barriers_error
 from .worker.handle import BlockingHandleAdapter, LookupHandle, RunHandle
 from .worker.locks import SagaLock
+from .worker.step_context import StepContext, current_step
+
+# Link a saga that is about to start to the step that starts it.
+#
+# The link is written to the parent's journal first, so any process that takes over the parent knows
+# the child. If the parent is undone between the link and the start, the child is recorded as
+# `COMPENSATED` and does not run. A step that is being undone cannot start a child.
+
+
+async def link_to_parent(
+    coordinator: Coordinator, saga_id: str, run: RunId, function: str, *, detached: bool
+) -> ParentLink | None:
+    """Record a saga as a child of the running step, before the saga starts.
+
+    Returns:
+        The parent to name in the child's start record, or None if the saga is not a child.
+
+    Raises:
+        TransactionError: The step is being undone, or this process no longer runs its saga.
+        LogUnavailable: The link may or may not be recorded. The child must not start.
+    """
+    step = current_step()
+    if step is None or step.coordinator is not coordinator:
+        return None
+    # Nothing undoes a compensation, so nothing cancels the sagas that it starts.
+    detached = detached or step.operation is OperationKind.COMPENSATION
+    link = ChildLinked(step.step, saga_id, run, function, _get_start_mode(step), detached)
+    driver = _find_driver(coordinator, step.run)
+    if driver is not None and await driver.children.link(link):
+        return ParentLink(driver.children.parent.saga, step.run, step.step, detached)
+    # A background task can inherit the context of a step and outlive the whole saga.
+    if detached or (step.has_returned and (driver is None or driver.is_stopped)):
+        return None
+    raise TransactionError(
+        f"child saga {saga_id} was not started: {step.name} is being undone, or this process no "
+        f"longer runs its saga. Use {function}.detached() for a saga that must start regardless"
+    )
+
+
+def _get_start_mode(step: StepContext) -> ChildStart:
+    transaction = active_transaction()
+    if transaction is None:
+        return ChildStart.DIRECT
+    is_own = transaction is step.timeout.transaction
+    return ChildStart.WITH_STEP if is_own else ChildStart.WITH_TRANSACTION
+
+
+def _find_driver(coordinator: Coordinator, run: RunId) -> SagaDriver | None:
+    """Search every `Sagas` of the coordinator, since parent and child may belong to two."""
+    for companion in coordinator.companions:
+        engine = getattr(companion, "running", None)
+        if isinstance(engine, SagaEngine) and run in engine.drivers:
+            return engine.drivers[run]
+    return None
+
+
+# `Sagas`, the entry point for defining and running steps and sagas, and its synchronous API.
 
 T = TypeVar("T")
 
@@ -256,7 +312,7 @@ class Sagas(SagaRegistry, SagaListing):
             LockTimeout: A name was still locked after `wait` seconds.
         """
         check_seconds("wait", wait, MAX_STEP_SECONDS, minimum=0)
-        return self._take_lock(list(rules.check_names(names)), wait)
+        return self._take_lock(list(acquire.check_names(names)), wait)
 
     def context_variable(
         self, variable: ContextVar[_T], kind: Any, *, compare: bool = True
@@ -360,7 +416,7 @@ class Sagas(SagaRegistry, SagaListing):
         coordinator_engine = self._coordinator.engine()
         if self._engine is None or self._engine.engine is not coordinator_engine:
             verify_asyncio()
-            suspended.close_abandoned()
+            evictable_function.close_abandoned()
             self._system_clock.source = coordinator_engine.clock.now_ms
             self._engine = SagaEngine(
                 self._coordinator, self, self._services, self._clock, self.context_variables

@@ -16,8 +16,8 @@ from syncpoint.coordinator.errors import (
     TransactionAborted,
     TransactionError,
     one_line,
+    requires_extra,
 )
-from syncpoint.coordinator.extras import requires_extra
 from syncpoint.coordinator.model import (
     FINISHED,
     Branch,
@@ -55,8 +55,8 @@ from syncpoint.coordinator.participant import (
 )
 from syncpoint.coordinator.passwords import mask_passwords, redacted_repr
 from syncpoint.coordinator.runtime.log_setup import log_event
-from syncpoint.coordinator.runtime.threads import run_in_thread
-from syncpoint.coordinator.schema.interface import DatabaseSchema, SchemaProvider, SchemaTarget
+from syncpoint.coordinator.runtime.loop_thread import run_in_thread
+from syncpoint.coordinator.schema.postgresql import DatabaseSchema, SchemaProvider, SchemaTarget
 from syncpoint.coordinator.transaction.adapter_view import (
     Transaction,
     create_handle,
@@ -64,7 +64,7 @@ from syncpoint.coordinator.transaction.adapter_view import (
     require_await,
     require_transaction,
 )
-from syncpoint.coordinator.transaction.enlistment_handle import EnlistmentHandle
+from syncpoint.coordinator.transaction.unawaited import EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource, read_url
 
 __all__ = [

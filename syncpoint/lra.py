@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.extras import requires_extra
+from syncpoint.coordinator.errors import requires_extra
 
 with requires_extra("http"):
     from syncpoint.participants.lra.asgi import LRAMiddleware

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from syncpoint.coordinator import log
-from syncpoint.coordinator.embedded.etcd_binary import PREFER_DEBIAN
+from syncpoint.coordinator.embedded.etcd import PREFER_DEBIAN
 from syncpoint.coordinator.embedded.process import ProcessGroup
 from syncpoint.coordinator.engine import recovery
 from tests.support.coordinator.deadlock_detection import deadlock_detection, no_lock_wait_queries

@@ -14,8 +14,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.runtime.files import cache_directory
+from syncpoint.coordinator.embedded import downloads
+from syncpoint.coordinator.runtime.posix import cache_directory
 from tests.dependencies import CONSTRAINTS
 
 VERSIONS = ("3.11", "3.12", "3.13", "3.14", "3.15")
@@ -40,7 +40,7 @@ def _environment(version: str) -> Path:
     cache = cache_directory()
     directory = cache / f"environment-{version}"
     if not (directory / "bin" / "python").exists():
-        interpreter = conda.ensure_installed("python", version, cache) / "bin" / "python"
+        interpreter = downloads.ensure_installed("python", version, cache) / "bin" / "python"
         subprocess.run([interpreter, "-m", "venv", directory], check=True)
     install = [
         directory / "bin" / "python",

@@ -12,12 +12,12 @@ import msgspec
 from msgspec.structs import replace
 
 from syncpoint.saga.core import interventions, marks
-from syncpoint.saga.core.consequences import describe_consequences
 from syncpoint.saga.core.interventions import InterventionResult
+from syncpoint.saga.core.marks import describe_consequences
 from syncpoint.saga.core.model import LOCK_STEP, OperationKind, StepMarked
 from syncpoint.saga.core.state import SagaJournalState
 from syncpoint.saga.journal import store
-from syncpoint.saga.journal.encoded import without_payload_codec
+from syncpoint.saga.journal.envelopes import without_payload_codec
 from syncpoint.saga.worker.locks import list_saga_locks
 
 from ..errors import ConfigurationError, ProtocolError

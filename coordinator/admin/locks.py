@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 import msgspec
 
-from ..locks import acquire, rules
+from ..locks import acquire
 from ..log.base import PAGE_SIZE, KeyAttempt, Log
 from ..members.base import Heartbeat, Membership
 from ..model import LOCKS, Claim, MemberId, id_time_ms
@@ -49,7 +49,7 @@ async def list_held_locks(log: Log, members: Membership) -> list[LockView]:
         for name, held in page.items():
             if not held.timeout_ms:
                 continue
-            if held.member not in holders and rules.holder_to_run(held.member) is None:
+            if held.member not in holders and acquire.holder_to_run(held.member) is None:
                 holders[held.member] = await members.find_holder(held.member)
             if (
                 view := await _build_view(log, alive, name, held, holders.get(held.member))
@@ -67,11 +67,11 @@ async def _build_view(
     held: KeyAttempt,
     heartbeat: Heartbeat | None,
 ) -> LockView | None:
-    run = rules.holder_to_run(held.member)
+    run = acquire.holder_to_run(held.member)
     if (
         heartbeat is not None
         and held.member not in alive
-        and not rules.seconds_remaining(held, heartbeat.clock_ms)
+        and not acquire.seconds_remaining(held, heartbeat.clock_ms)
     ):
         return None  # the holder is unresponsive and its TTL has expired
     saga = None if run is None else await acquire.find_holding_saga(log, run)
@@ -92,7 +92,7 @@ async def _build_view(
         token=since_ms,
         seconds_left=None
         if heartbeat is None
-        else rules.seconds_remaining(held, heartbeat.clock_ms),
+        else acquire.seconds_remaining(held, heartbeat.clock_ms),
         version=f"{held.transaction}+{held.timeout_ms}",
         waiting=[
             LockWaiter(member, _format_process(waiter_heartbeat), waiter_heartbeat.awaits[name])

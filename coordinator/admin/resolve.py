@@ -8,17 +8,26 @@ changes nothing.
 
 from __future__ import annotations
 
+import logging
 import re
+from logging import WARNING
 
 import msgspec
 
 from ..coordinator import Coordinator
 from ..description import AbortCause, AbortReason
-from ..engine.engine import TransactionEngine
+from ..engine.engine import TransactionEngine, now_ms
 from ..engine.recovery import read_record, scan_participants
 from ..engine.recovery_rules import RecoveryCase
 from ..errors import ConfigurationError, TransactionError, one_line
 from ..log.base import DecisionRecord, Incident, Log, Proposal, Recorded, UndecodableRecord, Word
+from ..log.incidents import (
+    acknowledge_promotion,
+    incident_kind,
+    is_restore,
+    is_server_incident,
+    pending_promotions,
+)
 from ..model import (
     ABORT,
     Branch,
@@ -26,14 +35,108 @@ from ..model import (
     BranchOutcome,
     BranchOutcomeKind,
     Phase,
+    Status,
     TransactionId,
     Verdict,
     Xid,
 )
 from ..participant import Participant
-from .decisions import format_decision, parse_reason, record_decision
+from ..passwords import mask_passwords
+from ..runtime.log_setup import log_event, log_transaction
+from .collect import take_snapshot
 from .detail import parse_id
-from .next_action import forget_command
+from .next_action import forget_command, incident_commands
+from .snapshot import ClusterSnapshot, format_age
+
+# Validation, recording and formatting of operator decisions.
+
+logger = logging.getLogger("syncpoint.commands")
+
+MAX_REASON_LENGTH = 1_000
+"""Reasons are stored indefinitely, and a drain order's reason is in every heartbeat."""
+
+
+class InvalidReason(ConfigurationError):
+    """An operator's reason is invalid. `problem` says why, and `fix` how to correct it."""
+
+    def __init__(self, problem: str, fix: str) -> None:
+        super().__init__(f"--reason {problem}: {fix}")
+        self.problem = problem
+        self.fix = fix
+
+
+def parse_reason(text: str) -> str:
+    """Return a reason as one masked line; raise `InvalidReason` if it is empty or too long."""
+    reason = one_line(text)
+    if not reason:
+        raise InvalidReason("is empty", "say why: the reason is recorded")
+    if len(reason) > MAX_REASON_LENGTH:
+        raise InvalidReason(
+            f"has {len(reason)} characters",
+            f"use at most {MAX_REASON_LENGTH}, and link to the rest",
+        )
+    return mask_passwords(reason)
+
+
+async def record_decision(
+    log: Log, subject: str, verdict: Verdict | None, reason: str, by: str
+) -> Word:
+    """Record an operator's decision, and log it so that it appears next to its effects.
+
+    Args:
+        log: The decision log.
+        subject: A transaction id or a branch gid.
+        verdict: The outcome to apply, or None to acknowledge an incident.
+        reason: The operator's reason.
+        by: The operator's name.
+
+    Returns:
+        The stored decision, which is an earlier one if the subject already had one.
+    """
+    proposed = Word(subject, verdict, reason, by, now_ms())
+    recorded = await log.give_word(proposed)
+    if recorded == proposed:
+        _log_decision(proposed)
+    return recorded
+
+
+def _log_decision(decision: Word) -> None:
+    xid = Xid.parse(decision.subject)
+    transaction = TransactionId(decision.subject) if xid is None else xid.transaction
+    branch = None if xid is None else xid.branch
+    fields = {
+        "branch": branch,
+        "verdict": decision.verdict,
+        "by": decision.by,
+        "reason": decision.reason,
+    }
+    arguments = (_describe_action(decision), decision.by, decision.reason)
+    log_transaction(
+        logger,
+        WARNING,
+        transaction,
+        "word",
+        "operator decision: %s, by %s: %s",
+        *arguments,
+        **fields,
+    )
+
+
+def format_decision(decision: Word) -> str:
+    """Format an operator decision with its author, age and reason on one line."""
+    ago = format_age(max(now_ms() - decision.given_ms, 0) / 1000)
+    return f"{_describe_action(decision)}, by {decision.by} {ago} ago: {one_line(decision.reason)}"
+
+
+def _describe_action(decision: Word) -> str:
+    """Describe a decision in a few words, such as "roll back branch 7f3a"."""
+    xid = Xid.parse(decision.subject)
+    about = "" if xid is None else f" branch {xid.branch}"
+    verb = {None: "acknowledge", Verdict.COMMIT: "commit"}.get(decision.verdict, "roll back")
+    return f"{verb}{about}"
+
+
+# Manual resolution of transactions and quarantined branches.
 
 _BRANCH_ID = re.compile("[0-9a-f]{16}")
 _BRANCH_VERDICTS = {"commit": Verdict.COMMIT, "rollback": Verdict.ABORT}
@@ -361,3 +464,99 @@ async def _complete_branch(
             f"could not resolve branch {branch.id} on {participant.name}: {one_line(error)}. Your "
             "decision has been recorded; run the same command again to retry"
         ) from error
+
+
+# Acknowledge incidents that an operator has dealt with, such as heuristic outcomes.
+#
+# Used by `syncpoint forget` and the dashboard. A branch that is still prepared cannot be
+# acknowledged; it must be resolved. The operator's decision is recorded before the incident is
+# deleted, so its author can be traced.
+
+
+class AcknowledgeResult(msgspec.Struct):
+    """Result of acknowledging a transaction's incidents.
+
+    Attributes:
+        known: False if there is no such transaction; `status` then says why.
+        forgotten: The acknowledged incidents.
+        left: For each other incident's gid, why it cannot be acknowledged.
+    """
+
+    known: bool = True
+    status: Status | None = None
+    forgotten: list[Incident] = msgspec.field(default_factory=list)
+    left: dict[str, str] = msgspec.field(default_factory=dict)
+
+
+async def acknowledge(
+    coordinator: Coordinator,
+    transaction: TransactionId,
+    reason: str,
+    by: str,
+    *,
+    dry_run: bool = False,
+) -> AcknowledgeResult:
+    """Acknowledge every incident of a transaction whose branch is no longer prepared.
+
+    The coordinator must be open. With `dry_run`, nothing is changed.
+
+    Raises:
+        LogUnavailable: The log did not respond.
+    """
+    snapshot = await take_snapshot(coordinator, only=transaction)
+    if snapshot.view(transaction) is None:
+        return AcknowledgeResult(known=False, status=await coordinator.status(transaction))
+    result = AcknowledgeResult()
+    log = coordinator.engine().log
+    for incident in snapshot.incidents.get(transaction, ()):
+        if problem := _blocking_reason(incident, snapshot):
+            result.left[incident.gid] = problem
+            continue
+        if not dry_run:
+            await record_decision(log, incident.gid, None, reason, by)
+            await log.acknowledge(incident.gid)
+        result.forgotten.append(incident)
+    return result
+
+
+async def acknowledge_server_incident(log: Log, gid: str, reason: str, by: str) -> Incident | None:
+    """Acknowledge a restore or a promotion. Returns None if there is no such incident.
+
+    The reason is logged, not stored: earlier releases expect a stored one to name a transaction.
+    """
+    incidents = [*await log.incidents(), *pending_promotions(await log.remembered())]
+    incident = next((incident for incident in incidents if incident.gid == gid), None)
+    if incident is None:
+        return None
+    if is_restore(incident):
+        await log.acknowledge(gid)
+    else:
+        await acknowledge_promotion(log, incident)
+    fields = {"incident": gid, "by": by, "reason": reason}
+    message = "%s acknowledged by %s: %s"
+    log_event(logger, logging.WARNING, "acknowledged", message, *fields.values(), **fields)
+    return incident
+
+
+def _blocking_reason(incident: Incident, snapshot: ClusterSnapshot) -> str:
+    """Return why an incident cannot be acknowledged yet, or an empty string if it can."""
+    xid = Xid.parse(incident.gid)
+    if incident.kind is not None or xid is None:
+        return ""
+    if not snapshot.was_scanned(incident.participant):
+        problem = snapshot.unreachable.get(incident.participant, "it is not configured here")
+        return (
+            f"{format_incident(incident)} may still be prepared: {incident.participant}: {problem}"
+        )
+    if all(str(branch.xid) != incident.gid for branch in snapshot.held.get(xid.transaction, ())):
+        return ""
+    commands = " or ".join(f"`{command}`" for command in incident_commands(incident))
+    return f"{format_incident(incident)} is still prepared: resolve it with {commands}"
+
+
+def format_incident(incident: Incident) -> str:
+    """Describe an incident: the branch or server, and what happened to it."""
+    if is_server_incident(incident.gid):
+        return f"{incident.participant}, {incident_kind(incident)}"
+    branch = incident.gid.rpartition(":")[2]
+    return f"branch {branch} of {incident.participant}, {incident.kind or 'quarantined'}"

@@ -22,20 +22,19 @@ from ..errors import ConfigurationError, LogUnavailable, TransactionError, one_l
 from ..passwords import MASK, is_secret_address, mask_arguments
 from ..runtime.log_setup import LogLevel
 from ..runtime.log_setup import configure_logging as show_logs
-from ..server.access.principal import Role
-from .audited_action import Recording
+from ..server.access.tokens import Role
 from .auditing import audited
 from .auth import audit_app, token_app
-from .barrier import barrier_app
 from .benchmark import bench
 from .daemons import serve, worker
+from .identity import Recording
 from .locks import locks_app
 from .log import log_app
-from .messages import notify, set_message_format
 from .options import Application, ConfigFile, Json, Reason, add_logging_options, requires_extra
 from .outbox import outbox_app
+from .output import notify, set_message_format
 from .sagas import sagas_app
-from .schema import schema
+from .schema import barrier_app, schema
 
 PROGRAM = "syncpoint"
 EXIT_FAILED = 1
@@ -186,10 +185,10 @@ def recover(
     Exits 0 when nothing remains, 3 when something is still in doubt, 4 when something needs
     attention.
     """
-    from .commands.recover import run
+    from .commands.recover import run_recover
     from .loader import load_with_existing_log
 
-    return run(
+    return run_recover(
         load_with_existing_log(config, application), dry_run=dry_run, wait=wait, as_json=json
     )
 
@@ -227,7 +226,8 @@ def list_transactions(
     A table has at most 50 rows; `--json` has all. `--state aborted` searches the newest 20,000
     transactions. `--state needs-person` also lists stuck sagas.
     """
-    from .commands.list_transactions import parse_state, run
+    from .commands.transactions import list_transactions as run
+    from .commands.transactions import parse_state
     from .loader import load_with_existing_log
 
     state_filter = parse_state(state)
@@ -249,10 +249,10 @@ def find(
 
     Exits 0, or 5 when nothing is found.
     """
-    from .commands.find import run
+    from .commands.transactions import find_text
     from .loader import load_with_existing_log
 
-    return run(load_with_existing_log(config, application), text, as_json=json)
+    return find_text(load_with_existing_log(config, application), text, as_json=json)
 
 
 @app.command()
@@ -263,10 +263,10 @@ def members(config: ConfigFile = None, application: Application = None, json: Js
 
     Exits 0.
     """
-    from .commands.members import run
+    from .commands.drain import list_members
     from .loader import load_with_existing_log
 
-    return run(load_with_existing_log(config, application), as_json=json)
+    return list_members(load_with_existing_log(config, application), as_json=json)
 
 
 @app.command()
@@ -292,10 +292,10 @@ def show(
 
     Exits 0, or 5 when the id is not found.
     """
-    from .commands.show import run
+    from .commands.transactions import show_transaction
     from .loader import load_with_existing_log
 
-    return run(load_with_existing_log(config, application), transaction, as_json=json)
+    return show_transaction(load_with_existing_log(config, application), transaction, as_json=json)
 
 
 @app.command()
@@ -331,12 +331,12 @@ def resolve(
     request contradicts a recorded decision.
     """
     from ..admin.resolve import parse_order
-    from .commands.resolve import run
+    from .commands.recover import run_resolve
     from .identity import operator_name
     from .loader import load_with_existing_log
 
     order = parse_order(transaction, verdict, branch, reason, by=operator_name(), dry_run=dry_run)
-    return run(load_with_existing_log(config, application), order, as_json=json)
+    return run_resolve(load_with_existing_log(config, application), order, as_json=json)
 
 
 @app.command()
@@ -357,10 +357,12 @@ def forget(
     Exits 0, 4 when part of the transaction still needs attention, 5 when there is no such
     transaction.
     """
-    from .commands.forget import run
+    from .commands.recover import run_forget
     from .loader import load_with_existing_log
 
-    return run(load_with_existing_log(config, application), transaction, reason, as_json=json)
+    return run_forget(
+        load_with_existing_log(config, application), transaction, reason, as_json=json
+    )
 
 
 @app.command()

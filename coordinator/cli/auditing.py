@@ -14,8 +14,8 @@ from typing import Annotated, Any, TypeVar, cast
 
 import typer
 
-from ..server.access.principal import Role
-from .audited_action import AuditedAction, Recording
+from ..server.access.tokens import Role
+from .identity import AuditedAction, Recording
 
 _Command = TypeVar("_Command", bound=Callable[..., int])
 

@@ -11,9 +11,9 @@ import msgspec
 import typer
 
 from ..errors import ConfigurationError
-from ..server.access.principal import Role
-from .audited_action import Recording
+from ..server.access.tokens import Role
 from .auditing import audited
+from .identity import Recording
 from .options import Application, ConfigFile, Json
 
 if TYPE_CHECKING:
@@ -204,8 +204,7 @@ def _load_audit_log(config: ConfigFile, application: Application) -> ClusterAudi
     """Return this machine's audit file together with the lines in the decision log."""
     from ..server.access.state_dir import StateDirectory
     from ..server.shared_audit import ClusterAuditLog
-    from .loader import load_for_serving
-    from .optional_log import try_with_log
+    from .loader import load_for_serving, try_with_log
 
     coordinator, serve = load_for_serving(config, application)
     audit = ClusterAuditLog(StateDirectory(Path(serve.folder)).audit)

@@ -14,8 +14,8 @@ import typer
 from ..errors import ConfigurationError
 from ..runtime.posix import require_posix
 from .identity import terminal_principal
-from .messages import notify
 from .options import Application, ConfigFile, requires_extra
+from .output import notify
 
 if TYPE_CHECKING:
     from ..coordinator import Coordinator
@@ -59,7 +59,7 @@ def serve(
         from ..server.access.check import log_serve_warnings
         from ..server.access.state_dir import StateDirectory
         from ..server.api.lra import LRACoordinatorAPI
-        from ..server.listener import create_server_tls_context, is_loopback, listen
+        from ..server.daemon import create_server_tls_context, is_loopback, listen
 
     coordinator, serve_config = load_for_serving(config, application)
     options = {"host": host, "port": port, "certificate": certificate, "key": key}
@@ -130,7 +130,7 @@ def worker(config: ConfigFile = None, application: Application = None) -> int:
 
 
 async def _run_worker(coordinator: Coordinator, names: list[str]) -> None:
-    from .signals import until_signal
+    from .options import until_signal
 
     with until_signal():
         async with coordinator:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import getpass
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from enum import Enum, auto
 
-from ..server.access.principal import Principal, Role
+import msgspec
+
+from ..server.access.tokens import Principal, Role
 
 _principal: ContextVar[Principal | None] = ContextVar("principal", default=None)
 
@@ -48,3 +51,28 @@ def _local_user() -> str:
     except (KeyError, OSError, ImportError):  # in a container, the uid may have no user name
         user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
     return f"{user}@{socket.gethostname()}"
+
+
+# The description of a command that is checked and audited.
+
+
+class Recording(Enum):
+    """When a command's audit lines reach the decision log."""
+
+    REQUIRED = auto()
+    """Before the action, which does not run unless its announcement is durable."""
+    BEST_EFFORT = auto()
+    """Before the action if possible. For recovery, which must also run if the log is full."""
+    AFTERWARDS = auto()
+    """After a successful action. For commands that replace the log."""
+    BY_COMMAND = auto()
+    """After the action, which writes the lines to the state directory itself."""
+
+
+class AuditedAction(msgspec.Struct, frozen=True):
+    """How a command is audited; see `auditing.audited`."""
+
+    name: str
+    role: Role
+    target: Sequence[str]
+    recording: Recording

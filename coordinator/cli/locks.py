@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..server.access.principal import Role
+from ..server.access.tokens import Role
 from .auditing import audited
 from .options import Application, ConfigFile, Json, Reason
 
@@ -50,7 +50,7 @@ def free(
 
     Exits 0, 4 when the lock has just changed hands, 5 when it is not held.
     """
-    from ..locks.rules import check_name
+    from ..locks.acquire import check_name
     from .commands.locks import free_lock
     from .loader import load_with_existing_log
 
@@ -73,8 +73,8 @@ def create(
     The participant's `connection(lock=lock)` checks fencing tokens in it. One table serves every
     lock.
     """
-    from .barrier import create_table, get_postgres_participant
     from .loader import load_coordinator
+    from .schema import create_table, get_postgres_participant
 
     participant = get_postgres_participant(
         load_coordinator(config, application), name, "does not check fencing tokens"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import inspect
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -11,11 +13,11 @@ from typing import Annotated, Any
 
 import typer
 
-from ..errors import ConfigurationError
-from ..extras import install_command
+from ..errors import ConfigurationError, install_command
 from ..runtime.log_setup import LogFormat as Format
 from ..runtime.log_setup import LogLevel, configure_logging, is_debug_enabled
-from .messages import set_message_format
+from ..runtime.posix import require_posix
+from .output import set_message_format
 
 ConfigFile = Annotated[
     Path | None,
@@ -99,3 +101,25 @@ def add_logging_options(
     ]
     vars(run)["__signature__"] = signature.replace(parameters=parameters)
     return run
+
+
+# Signal handling for commands that run until they are stopped.
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+
+@contextmanager
+def until_signal() -> Iterator[None]:
+    """Cancel the current task on Ctrl-C or SIGTERM, and exit the block without an error."""
+    require_posix("a command that runs until it is stopped")
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None
+    for number in STOP_SIGNALS:
+        loop.add_signal_handler(number, task.cancel)
+    try:
+        yield
+    except asyncio.CancelledError:
+        pass
+    finally:
+        for number in STOP_SIGNALS:
+            loop.remove_signal_handler(number)

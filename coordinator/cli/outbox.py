@@ -15,14 +15,13 @@ import typer
 
 from ..errors import ConfigurationError, one_line
 from ..sanitize import escape_text
-from .barrier import print_table_sql
-from .messages import notify
 from .options import Application, ConfigFile, Json
+from .output import notify
+from .schema import print_table_sql
 
 if TYPE_CHECKING:
     from syncpoint.participants.kafka import Kafka
-    from syncpoint.participants.kafka.outbox import Outbox
-    from syncpoint.participants.kafka.outbox_table import TopicBacklog
+    from syncpoint.participants.kafka.outbox import Outbox, TopicBacklog
 
     from ..coordinator import Coordinator
 
@@ -52,7 +51,7 @@ def create(
 
     One table serves every Kafka participant of a database.
     """
-    from syncpoint.participants.kafka import outbox_table
+    from syncpoint.participants.kafka import outbox as outbox_table
 
     from .loader import load_coordinator
     from .output import stdout_console
@@ -146,8 +145,8 @@ async def _run_relay(coordinator: Coordinator, events: Kafka, *, once: bool) -> 
     """Publish until a signal or, with `once`, until no row is pending; return the exit code."""
     from syncpoint.participants.kafka import Relay
 
+    from .options import until_signal
     from .output import progress_bar, stderr_console
-    from .signals import until_signal
 
     published = 0
     bar = progress_bar(stderr_console())

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import asyncio
+import os
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from time import sleep
 from typing import TypeVar
 
-from ..errors import one_line
-from ..runtime.files import print_progress
+from ..errors import ConfigurationError, install_command, one_line
+from ..runtime.posix import exclusive_file_lock, print_progress
 
 RETRY_DELAYS = (1.0, 2.0, 4.0)
 """Seconds to wait before each retry."""
@@ -31,3 +38,139 @@ def retry_download(download: Callable[[], _T]) -> _T:
             )
             sleep(delay)
     return download()
+
+
+# Installation of conda-forge packages into a cache directory, without root or Docker.
+#
+# Only demos and tests that start local servers need this. The package `py-rattler` solves,
+# downloads and installs. It uses the settings that it shares with other conda tools, such as
+# mirrors.
+
+CHANNEL = "conda-forge"
+
+
+def ensure_installed(package: str, release: str, cache: Path) -> Path:
+    """Return the installation prefix of the newest version that begins with `release`.
+
+    The package and its dependencies are installed below `cache` on first use, and never updated.
+    Raises `ConfigurationError` with the reason if that fails.
+    """
+    target = cache / f"{package}-{release}"
+    with exclusive_file_lock(cache / f"{target.name}.lock"):
+        if not target.exists():
+            _install(package, release, target)
+    return target
+
+
+def _install(package: str, release: str, target: Path) -> None:
+    """Install into a temporary directory, and rename that to `target` atomically."""
+
+    def install() -> None:
+        with (
+            tempfile.TemporaryDirectory(dir=target.parent, ignore_cleanup_errors=True) as directory,
+            ThreadPoolExecutor(1) as executor,  # the caller's thread may run an event loop
+        ):
+            staging = Path(directory)
+            executor.submit(
+                asyncio.run, _download_conda_package(package, release, staging, target)
+            ).result()
+            (staging / "programs").rename(target)
+
+    try:
+        retry_download(install)
+    except ImportError as error:
+        raise ConfigurationError(
+            f"the package py-rattler is missing: {install_command('demo')}"
+        ) from error
+    except Exception as error:
+        raise ConfigurationError(
+            f"could not install {package} {release} from {CHANNEL}: {one_line(error)}"
+        ) from error
+
+
+async def _download_conda_package(package: str, release: str, staging: Path, target: Path) -> None:
+    from rattler import VirtualPackage, install, solve
+
+    records = await solve(
+        [CHANNEL], [f"{package}={release}"], virtual_packages=VirtualPackage.detect()
+    )
+    megabytes = sum(record.size or 0 for record in records) // 1_000_000
+    print_progress(f"downloading {package} {release} from {CHANNEL}, {megabytes} MB, once")
+    await install(
+        records,
+        target_prefix=staging / "programs",
+        cache_dir=staging / "packages",
+        alternative_target_prefix=target,
+        show_progress=False,
+    )
+
+
+# Unpacking of Debian packages into a directory, without root and without installing them.
+#
+# For demos and tests. If the machine has no package lists yet, as in a new container, they are
+# fetched into the same directory.
+
+
+def unpack(package: str, directory: Path) -> Path:
+    """Unpack a package and the libraries that it needs and this machine lacks.
+
+    Returns the root of the unpacked files, inside `directory`. Raises `ConfigurationError` on
+    failure.
+    """
+    if shutil.which("apt-get") is None or shutil.which("dpkg-deb") is None:
+        raise ConfigurationError("Debian's apt-get and dpkg-deb are not available")
+    print_progress(f"downloading Debian's package {package}, once")
+    packages, unpacked = [package], directory / "unpacked"
+    for name in packages:  # the list grows during the loop
+        archive = _download_debian_package(name, directory)
+        run(directory, "dpkg-deb", "-x", str(archive), str(unpacked))
+        packages += [library for library in _missing_libraries(archive) if library not in packages]
+    return unpacked
+
+
+def run(directory: Path, *command: str, env: Mapping[str, str] | None = None) -> str:
+    """Run a command and return its stdout. Raises `ConfigurationError` with its last output."""
+    finished = subprocess.run(
+        command,
+        cwd=directory,
+        env={**os.environ, **(env or {})},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    if finished.returncode:
+        output = (finished.stdout + finished.stderr).strip().splitlines()
+        raise ConfigurationError(f"{' '.join(command[:3])}: {one_line(' '.join(output[-2:]))}")
+    return finished.stdout
+
+
+def _download_debian_package(package: str, directory: Path) -> Path:
+    """Download a package's archive, with fresh package lists if the machine's own fail."""
+    try:
+        run(directory, "apt-get", "download", package)
+    except ConfigurationError:
+        retry_download(lambda: _download_with_fresh_lists(package, directory))
+    (archive,) = directory.glob(f"{package}_*.deb")
+    return archive
+
+
+def _download_with_fresh_lists(package: str, directory: Path) -> None:
+    lists, cache = directory / "lists", directory / "cache"
+    for path in (lists / "partial", cache / "archives" / "partial"):
+        path.mkdir(parents=True, exist_ok=True)
+    options = ("-o", f"Dir::State::Lists={lists}", "-o", f"Dir::Cache={cache}")
+    run(directory, "apt-get", *options, "update")
+    run(directory, "apt-get", *options, "download", package)
+
+
+def _missing_libraries(archive: Path) -> Iterator[str]:
+    depends = run(archive.parent, "dpkg-deb", "-f", str(archive), "Depends")
+    for dependency in depends.split(","):
+        name = dependency.partition("|")[0].partition("(")[0].strip().partition(":")[0]
+        if name.startswith("lib") and not _is_installed(name):
+            yield name
+
+
+def _is_installed(package: str) -> bool:
+    command = ["dpkg-query", "-W", "-f", "${db:Status-Status}", package]
+    return subprocess.run(command, capture_output=True, check=False).stdout == b"installed"

@@ -15,50 +15,551 @@ backoff and full jitter; a sweep tries once per round.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Protocol, TypeVar
 
-from ..errors import LogFull
+from msgspec.structs import replace
+
+from ..description import (
+    UNNAMED,
+    AbortCause,
+    AbortReason,
+    CycleMember,
+    TransactionDescription,
+    encode_description,
+)
+from ..errors import (
+    ConfigurationError,
+    LockLost,
+    LogFull,
+    ProtocolError,
+    TransactionAborted,
+    TransactionError,
+)
 from ..events import (
+    AbortRequested,
     Action,
     AskLastResource,
+    ClaimConflict,
     Commit,
+    CommitOnePhase,
     CommitWithDecision,
     Decide,
+    Decided,
     Event,
     Finished,
     Forget,
     NotRecorded,
     Prepare,
+    ProposalRejected,
     RecordAnswer,
+    ReportHeuristic,
+    Resolved,
     ResourceDecided,
+    Rollback,
     Voted,
 )
-from ..log.base import CompletionMark
+from ..log.base import (
+    BelowHorizon,
+    ClaimHeld,
+    ColocatedLog,
+    CompletionMark,
+    Incident,
+    LockNotHeld,
+    Log,
+    Proposal,
+    ProposalResult,
+    Recorded,
+    for_background,
+)
 from ..model import (
     ABORT,
+    ABORTED_FIRST,
     FINISHED,
     Branch,
+    BranchId,
     BranchOutcome,
     Claim,
     Outcome,
     Phase,
+    TransactionId,
     Verdict,
     Vote,
+    VoteKind,
 )
 from ..participant import (
+    FastPathParticipant,
+    LastResource,
+    LoggingLastResource,
+    OnePhase,
+    Participant,
     SendRequest,
 )
 from ..protocol import TransactionStateMachine
 from ..runtime import failpoint
-from ..runtime.listeners import add_listener
-from ..runtime.retry import RetryMode
-from ..runtime.timers import get_deadline_timer
+from ..runtime.log_setup import describe_error_type, find_sqlstate
+from ..runtime.payloads import Payloads
+from ..runtime.retry import RetryAbandoned, RetryMode, retry_with_backoff
+from ..runtime.scheduling import add_listener, get_deadline_timer
+from ..sanitize import get_error_message
 from ..tracing import TransactionSpans
-from .actions import ACTION_HANDLERS, ActionExecutor
-from .driver_context import DriverContext
-from .transaction_logging import LOG_TARGET, DebugTransactionLogger
+from .names import RegisteredName
+from .stats import CoordinatorStats
+from .transaction_logging import LOG_TARGET, DebugTransactionLogger, TransactionLogger
+
+# The interface between a transaction's driver and the engine that owns it.
+
+
+class DriverContext(Protocol):
+    """The services that a driver needs from the engine that owns it."""
+
+    log: Log
+    stats: CoordinatorStats
+    participants: Mapping[str, Participant]
+    fast_path: Mapping[str, FastPathParticipant]
+    logging_resources: Mapping[str, LoggingLastResource]
+    """The participants in the decision log's database, by name. Their commits can record decisions.
+    """
+    initial_backoff: float
+    max_backoff: float
+
+    def record_completion(self, mark: CompletionMark) -> None:
+        """Queue a branch's completion record for a later write to the log."""
+
+    def on_driver_done(self, driver: Any) -> None:
+        """Handle a driver that has nothing left to do."""
+
+
+# The description of a transaction that this process drives, and the recording of its abort.
+#
+# The abort message of a transactional saga step is not stored here, because it may quote a secret.
+# The saga's journal has the error.
+
+ABORT_FLUSH_SECONDS = 1.0
+MAX_ABORTS_PER_FLUSH = 20
+MAX_QUEUED_ABORTS = 200
+MAX_QUEUED_ALIKE = 100
+"""The limit for one function and reason, which leaves room for rarer aborts in a burst."""
+FINAL_FLUSH_SECONDS = 1.0
+CATALOG_WAIT_SECONDS = 0.25
+
+_CAUSES: Mapping[type, AbortCause] = {
+    AbortRequested: AbortCause.NOT_RECORDED,  # all other requests come with their reason
+    NotRecorded: AbortCause.NOT_RECORDED,
+    ProposalRejected: AbortCause.NOT_RECORDED,
+    ClaimConflict: AbortCause.CONFLICT,
+    Decided: AbortCause.REQUESTED,
+}
+_CAUSES_WITH_USER_TEXT = AbortCause.EXCEPTION, AbortCause.VOTE, AbortCause.REQUESTED
+_FAILURES = (
+    AbortCause.DEADLINE,
+    AbortCause.DEADLOCK,
+    AbortCause.VOTE,
+    AbortCause.CANCELLED,
+    AbortCause.NOT_RECORDED,
+)
+_TRANSIENT = ("08", "40", "53", "55P03", "57", "58")
+"""The SQLSTATEs of lost connections, conflicts, exhaustion, timeouts and server faults."""
+_NO_NAME = RegisteredName(UNNAMED, "0" * 8)
+_NO_CODEC = Payloads()
+
+
+class Described:
+    """The description of a driver's transaction, with its stored form computed on demand."""
+
+    name = _NO_NAME
+    description = UNNAMED
+    payloads = _NO_CODEC
+    _encoded: tuple[TransactionDescription, bytes] = UNNAMED, b""
+    _raised_failure = False
+
+    @property
+    def has_failed(self) -> bool:
+        """True if the reason for the abort is a fault, and not the application's own choice."""
+        abort = self.description.abort
+        return self._raised_failure or (abort is not None and abort.cause in _FAILURES)
+
+    def encode_description(self, *, is_abort: bool = True) -> bytes:
+        """Return the stored form. That of a commit has no abort reason."""
+        description = self.description
+        if description.abort is not None and not is_abort:
+            description = replace(description, abort=None)
+        if description is self.name.description and description is not UNNAMED:
+            return self.name.encoded
+        if description is not self._encoded[0]:
+            self._encoded = description, encode_description(description, self.payloads.encode)
+        return self._encoded[1]
+
+    def note_abort(
+        self, cause: AbortCause, message: str, error: str = "", cycle: tuple[CycleMember, ...] = ()
+    ) -> None:
+        """Set the reason for an abort, unless there is one of another cause."""
+        if self.description.saga and cause in _CAUSES_WITH_USER_TEXT:
+            message = ""  # it may quote a secret, which only the saga's own displays can mask
+        if self.description.saga:
+            cycle = tuple(replace(member, statement="") for member in cycle)
+        known = self.description.abort
+        if known is None or known.cause == cause is AbortCause.DEADLINE:
+            reason = AbortReason(cause, error, message, cycle)
+            self.description = self.description.with_abort(reason)
+
+    def note_exception(self, error: BaseException, *, is_rollback_only: bool) -> None:
+        """Set the reason for an abort from the body's exception, or from the rollback-only mark."""
+        if isinstance(error, asyncio.CancelledError):
+            self.note_abort(AbortCause.CANCELLED, "the caller was cancelled")
+        elif is_rollback_only and error.__cause__ is None:
+            self.note_abort(AbortCause.REQUESTED, str(error))
+        else:
+            error = (is_rollback_only and error.__cause__) or error
+            cause = AbortCause.CONFLICT if isinstance(error, LockLost) else AbortCause.EXCEPTION
+            self.note_abort(cause, get_error_message(error), describe_error_type(error))
+            is_retryable = isinstance(error, TransactionAborted) and error.retryable
+            self._raised_failure = is_retryable or find_sqlstate(error).startswith(_TRANSIENT)
+
+    async def wait_for_name(self, core: TransactionStateMachine, deadline: float) -> None:
+        """Wait briefly until a new name is in the catalog, if a branch is going to be prepared."""
+        if self.name.pending is None or len(core.branches) < 1 + core.private:
+            return
+        seconds = min(CATALOG_WAIT_SECONDS, (deadline - asyncio.get_running_loop().time()) / 10)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.name.pending.wait()
+
+    def note_abort_by(self, event: Event, message: str) -> None:
+        """Set the reason for an abort from the event that caused it."""
+        self.note_abort(_CAUSES.get(type(event), AbortCause.VOTE), message)
+
+    def log_fields(self) -> dict[str, Any]:
+        """Return the fields for log records. Labels are left out where a codec protects them."""
+        return get_log_fields(self.description, with_labels=self.payloads.codec is None)
+
+
+def get_log_fields(description: TransactionDescription, *, with_labels: bool) -> dict[str, Any]:
+    """Return the non-empty names of a description as fields of a log record."""
+    fields = {
+        "function": description.name,
+        "service": description.service,
+        "key": description.key,
+        "labels": dict(description.labels) if with_labels else None,
+        "trace_id": description.trace_id,
+        "saga": description.saga,
+        "step": description.step,
+    }
+    return {name: value for name, value in fields.items() if value}
+
+
+class AbortRecorder:
+    """Records finished aborts in the background, at a bounded rate, so that operators see them.
+
+    The protocol does not need these records. Each states an outcome that is already final, so it
+    may be late or lost.
+    """
+
+    def __init__(self, log: Log) -> None:
+        self._propose = for_background(log.propose)
+        self._queues: dict[object, dict[TransactionId, Described]] = {}
+        self._count = 0
+        self._has_aborts = asyncio.Event()
+
+    def add(self, transaction: TransactionId, aborted: Described) -> None:
+        """Queue an aborted transaction. If the queue is full, a similar older one is dropped."""
+        description = aborted.description
+        if description.abort is None or not description.name:
+            return
+        alike = description.name, description.abort.cause, description.abort.error
+        queue = self._queues.setdefault(alike, {})
+        queue[transaction] = aborted
+        self._count += 1
+        if len(queue) > MAX_QUEUED_ALIKE:
+            self._take(alike)
+        elif self._count > MAX_QUEUED_ABORTS:
+            self._take(max(self._queues, key=lambda other: len(self._queues[other])))
+        self._has_aborts.set()
+
+    def _take(self, alike: object) -> tuple[TransactionId, Described]:
+        """Remove the oldest abort of a queue, and move that queue behind the others."""
+        queue = self._queues.pop(alike)
+        transaction = next(iter(queue))
+        aborted = queue.pop(transaction)
+        if queue:
+            self._queues[alike] = queue
+        self._count -= 1
+        return transaction, aborted
+
+    async def run(self) -> None:
+        """Write the queued aborts periodically, until cancelled."""
+        while True:
+            await self._has_aborts.wait()
+            await asyncio.sleep(ABORT_FLUSH_SECONDS)
+            await self.flush(MAX_ABORTS_PER_FLUSH)
+
+    async def close(self) -> None:
+        """Write the remaining aborts, unless the log does not respond promptly."""
+        if self._count:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FINAL_FLUSH_SECONDS):
+                    await self.flush(MAX_QUEUED_ABORTS)
+
+    async def flush(self, limit: int) -> None:
+        """Write up to `limit` aborts, taking from each queue in turn. Failed ones stay queued."""
+        batch = [self._take(next(iter(self._queues))) for _ in range(min(limit, self._count))]
+        if not self._count:
+            self._has_aborts.clear()
+        await asyncio.gather(*(self._write(*abort) for abort in batch))
+
+    async def _write(self, transaction: TransactionId, aborted: Described) -> None:
+        try:
+            await self._propose(
+                Proposal(transaction, ABORT, description=aborted.encode_description())
+            )
+        except TransactionError:
+            self.add(transaction, aborted)
+
+
+# Perform the state machine's actions on the participants and the log, and return their events.
+#
+# Failed actions are retried indefinitely with backoff and jitter, except during recovery, which
+# tries once because the next sweep retries. Nothing here makes protocol decisions.
+
+PREPARE_GRACE_SECONDS = 0.25
+_T = TypeVar("_T")
+
+
+class ActionExecutor(Described):
+    """Performs the actions of one transaction, on the engine's event loop."""
+
+    debug_logger: DebugTransactionLogger | None = None
+    known_decision: Recorded | None = None  # set if the record was already read from the log
+
+    def __init__(
+        self, context: DriverContext, core: TransactionStateMachine, retry_policy: RetryMode
+    ) -> None:
+        self.core = core
+        """The transaction's state machine."""
+        self.retry_policy = retry_policy
+        self.abandoned_reasons: list[str] = []
+        """Why actions were given up: retries are disabled, or a commit's outcome is unknowable."""
+        self.log_error = ""
+        """The log's last error, formatted as a suffix for messages."""
+        self.remote_branches: dict[BranchId, Participant] = {}
+        """For each branch prepared by a called service, the participant that finishes it."""
+        self.context = context
+        self._colocated_log: ColocatedLog = context.log  # type: ignore[assignment]
+        """The log, for use only if a branch is in `context.logging_resources`."""
+        self._preparing: dict[BranchId, asyncio.Future[None] | None] = {}
+        """Completes when the branch has voted. None on the fast path until a waiter needs it."""
+        self._rolling_back: dict[BranchId, asyncio.Lock] = {}
+
+    @property
+    def event_logger(self) -> TransactionLogger:
+        return self.debug_logger or TransactionLogger(self.core, self.log_fields)
+
+    async def perform(self, action: Any) -> Event | None:
+        """Perform an action and return its event, or None if it has none or was given up."""
+        label, perform = ACTION_HANDLERS[type(action)]
+        failpoint.reach(f"{label}:before", self)
+        try:
+            event = await perform(self, action)
+        except RetryAbandoned as error:
+            self.abandoned_reasons.append(str(error))
+            return None
+        failpoint.reach(f"{label}:after", self)
+        return event
+
+    async def _prepare(self, action: Prepare) -> Event:
+        branch = action.branch
+        location = self._colocated_log.home if action.carries else None
+        try:
+            if location is None:
+                vote = await self._get_participant(branch).prepare(branch.xid)
+            else:
+                resource = self.context.logging_resources[branch.participant]
+                vote = await resource.prepare_or_stay(branch.xid, location)
+        except Exception as error:
+            vote = self._vote_for_error(branch, error)
+        finally:
+            self._preparing.pop(branch.id, None)
+        return Voted(branch.id, vote)
+
+    def _vote_for_error(self, branch: Branch, error: Exception) -> Vote:
+        """Treat a failed prepare as a no. Rollback or recovery removes whatever was prepared."""
+        self.event_logger.prepare_failed(branch, error)
+        reason = f"{branch.participant} did not answer prepare: {get_error_message(error)}"
+        return Vote(VoteKind.ABORTED, reason=reason, retryable=True)
+
+    async def _decide(self, action: Decide) -> Event:
+        return self._event_for_proposal_result(
+            self.known_decision or await self._propose_with_retry(action)
+        )
+
+    async def _propose_with_retry(
+        self, action: Decide, failure: Exception | None = None
+    ) -> ProposalResult:
+        proposal = self._build_proposal(action)
+        return await self._retry(LOG_TARGET, lambda: self.context.log.propose(proposal), failure)
+
+    def _build_proposal(self, action: Decide | CommitWithDecision) -> Proposal:
+        extras = action.claims, action.attachment, action.sagas, action.locks
+        ended = action.branch.xid.branch if isinstance(action, CommitWithDecision) else None
+        description = self.encode_description(is_abort=action.decision.verdict is Verdict.ABORT)
+        return Proposal(self.core.id, action.decision, *extras, ended, description)
+
+    def _event_for_proposal_result(self, response: ProposalResult) -> Event:
+        if isinstance(response, BelowHorizon):
+            return ProposalRejected()
+        if isinstance(response, ClaimHeld):
+            return ClaimConflict(response.claim, response.holder)
+        if isinstance(response, LockNotHeld):
+            return ClaimConflict(response.claim)
+        if self.debug_logger is not None:
+            self.debug_logger.wrote_decision |= response.created
+        record = response.record
+        return Decided(record.decision, record.ended, record.answer)
+
+    async def _commit_with_decision(self, action: CommitWithDecision) -> Event:
+        branch, proposal = action.branch, self._build_proposal(action)
+        response: BranchOutcome | Vote | Exception
+        try:
+            carrier = self.context.logging_resources[branch.participant]
+            write = self._colocated_log.build_write(proposal)
+            response = await carrier.commit_carrying(branch, write)
+        except Exception as error:
+            response = error
+        finally:
+            self._preparing.pop(branch.id, None)
+        if isinstance(response, Vote):
+            return await self._explain_rejected_commit(action, response)
+        return self._event_for_commit_with_decision(action, response)
+
+    def _event_for_commit_with_decision(
+        self, action: CommitWithDecision, response: BranchOutcome | Exception
+    ) -> Event:
+        if isinstance(response, Exception):  # the outcome is unknown, so the log must decide
+            vote = self._vote_for_error(action.branch, response)
+            return AbortRequested(vote.reason, vote.retryable)
+        self._colocated_log.note_colocated_commit(self.core.id)
+        return Decided(action.decision, frozenset((action.branch.xid.branch,)))
+
+    async def _explain_rejected_commit(self, action: CommitWithDecision, response: Vote) -> Event:
+        try:  # nothing committed; the log may know the real cause
+            rejection = await self._colocated_log.explain_rejection(self._build_proposal(action))
+        except TransactionError as error:
+            return NotRecorded(f"{response.reason}; {error}", response.retryable)
+        if isinstance(rejection, ClaimHeld | LockNotHeld):
+            return self._event_for_proposal_result(rejection)
+        if rejection is not None:
+            return NotRecorded(ABORTED_FIRST)
+        return NotRecorded(response.reason, response.retryable)
+
+    async def _commit_one_phase(self, action: CommitOnePhase) -> Event:
+        participant = self._get_participant(action.branch)
+        if not isinstance(participant, OnePhase):
+            raise ProtocolError(f"{action.branch.participant} enlisted for one phase but has none")
+        try:
+            return ResourceDecided(*await participant.commit_one_phase(action.branch))
+        except ProtocolError:
+            raise
+        except TransactionError as error:
+            # No event follows, and no other process can release the read-only sessions.
+            readers = (branch for branch in self.core.branches if branch.id != action.branch.id)
+            rollbacks = (self._get_participant(reader).rollback(reader) for reader in readers)
+            await asyncio.gather(*rollbacks, return_exceptions=True)
+            raise RetryAbandoned(str(error)) from error
+
+    async def _ask_last_resource(self, action: AskLastResource) -> Event:
+        participant = self._get_participant(action.branch)
+        if not isinstance(participant, LastResource):
+            raise ProtocolError(f"{action.branch.participant} is not a last resource")
+        ask = partial(participant.ask, action.branch, commit=action.commit)
+        return ResourceDecided(await self._retry(action.branch.participant, ask))
+
+    async def _record_answer(self, action: RecordAnswer) -> Event:
+        response = await self._retry(
+            LOG_TARGET, lambda: self.context.log.record_answer(self.core.id, action.verdict)
+        )
+        return self._event_for_recorded_verdict(response)
+
+    def _event_for_recorded_verdict(self, response: Verdict | None) -> Event:
+        return ProposalRejected() if response is None else Resolved(response)
+
+    async def _commit(self, action: Commit) -> Event:
+        branch = action.branch
+        return await self._finish_branch(
+            branch, lambda: self._get_participant(branch).commit(branch)
+        )
+
+    async def _roll_back(self, action: Rollback) -> Event:
+        branch = action.branch
+        if branch.id in self._preparing:
+            preparing = self._preparing[branch.id] or asyncio.get_running_loop().create_future()
+            self._preparing[branch.id] = preparing
+            # The vote usually arrives soon, and cancelling a prepare loses the connection.
+            _, pending = await asyncio.wait({preparing}, timeout=PREPARE_GRACE_SECONDS)
+            if pending:
+                preparing.cancel()
+                await asyncio.wait({preparing})
+        # A late vote triggers a second rollback, which must not overlap with the first.
+        async with self._rolling_back.setdefault(branch.id, asyncio.Lock()):
+            return await self._finish_branch(
+                branch, lambda: self._get_participant(branch).rollback(branch)
+            )
+
+    async def _finish_branch(
+        self, branch: Branch, end: Callable[[], Awaitable[BranchOutcome]]
+    ) -> Event:
+        return Finished(branch.id, await self._retry(branch.participant, end))
+
+    async def _report_heuristic(self, action: ReportHeuristic) -> Event | None:
+        branch, ending = action.branch, action.ending
+        self.context.stats.heuristics[branch.participant, ending.kind] += 1
+        self.event_logger.heuristic(branch, ending)
+        gid, noticed_ms = str(branch.xid), int(time.time() * 1000)
+        incident = Incident(gid, branch.participant, ending.kind, ending.evidence, noticed_ms)
+        await self._retry(LOG_TARGET, lambda: self.context.log.report(incident))
+        return None
+
+    def _get_participant(self, branch: Branch) -> Participant:
+        here = self.context.participants.get(branch.participant)
+        participant = self.remote_branches.get(branch.id, here)
+        if participant is None:
+            raise ConfigurationError(
+                f"no participant {branch.participant!r} here: a process that has it must end "
+                f"branch {branch.xid}"
+            )
+        return participant
+
+    async def _retry(
+        self, target: str, attempt: Callable[[], Awaitable[_T]], failure: Exception | None = None
+    ) -> _T:
+        backoff = (self.context.initial_backoff, self.context.max_backoff)
+        return await retry_with_backoff(
+            target, attempt, self.retry_policy, backoff, self._on_attempt_failed, failure
+        )
+
+    def _on_attempt_failed(self, target: str, attempt: int, error: Exception) -> None:
+        if target == LOG_TARGET:
+            self.log_error = f" ({error})"
+        self.event_logger.attempt_failed(target, attempt, error)
+
+
+_ActionHandler = Callable[[ActionExecutor, Any], Awaitable[Event | None]]
+ACTION_HANDLERS: dict[type, tuple[str, _ActionHandler]] = {
+    Prepare: ("prepare", ActionExecutor._prepare),
+    Decide: ("decide", ActionExecutor._decide),
+    CommitWithDecision: ("carry", ActionExecutor._commit_with_decision),
+    CommitOnePhase: ("one-phase", ActionExecutor._commit_one_phase),
+    AskLastResource: ("ask", ActionExecutor._ask_last_resource),
+    RecordAnswer: ("record-answer", ActionExecutor._record_answer),
+    Commit: ("commit", ActionExecutor._commit),
+    Rollback: ("rollback", ActionExecutor._roll_back),
+    ReportHeuristic: ("report", ActionExecutor._report_heuristic),
+}
+
+
+# Drive one transaction: perform the state machine's actions and feed their results back.
 
 _FINAL_PHASES = (Phase.ENDED, Phase.UNKNOWN)
 _Waiter = asyncio.Future[bool]

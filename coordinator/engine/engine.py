@@ -17,10 +17,11 @@ import logging
 import os
 import secrets
 import socket
+import statistics
 import time
-from collections.abc import Collection, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Mapping
 from contextvars import ContextVar
-from typing import Any
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 from uuid_utils import uuid7
@@ -33,35 +34,186 @@ from ..errors import (
     CoordinatorClosed,
     LogFull,
     LogUnavailable,
+    ProtocolError,
     TransactionAborted,
 )
 from ..events import AbortRequested, Published
-from ..log.base import CLOSE_SECONDS, ColocatedLog, CompletionMark, Log, LogIdentity, Recorded
-from ..log.lowered_horizon import tag_id
+from ..log.base import (
+    CLOSE_SECONDS,
+    ColocatedLog,
+    CompletionMark,
+    Log,
+    LogIdentity,
+    Recorded,
+    tag_id,
+)
+from ..log.check import TIMEOUT, TOLERANCE_MS, read_server_clocks
 from ..members.base import DrainOrder, Heartbeat, InFlightTransaction, Membership
-from ..model import Claim, MemberId, Outcome, Phase, TransactionId, id_floor, id_time_ms
-from ..participant import ConcurrencyBounded, FastPathParticipant, LoggingLastResource, Participant
+from ..model import (
+    Branch,
+    BranchOutcome,
+    Claim,
+    MemberId,
+    Outcome,
+    Phase,
+    TransactionId,
+    Verdict,
+    id_floor,
+    id_time_ms,
+)
+from ..participant import (
+    ClockSource,
+    ConcurrencyBounded,
+    FastPathParticipant,
+    LastResource,
+    LoggingLastResource,
+    Participant,
+)
 from ..protocol import TransactionStateMachine
 from ..runtime import failpoint
 from ..runtime.log_setup import log_event, log_transaction, retry_level
 from ..runtime.payloads import Payloads
 from ..runtime.retry import RetryMode
-from ..runtime.tasks import stop_tasks
+from ..runtime.scheduling import stop_tasks
 from . import transaction_logging
 from .branch_sessions import BranchSessionLister
-from .checked_clock import CheckedClock
 from .deadlocks import DeadlockDetector
-from .described import AbortRecorder
-from .driver import TransactionDriver
-from .driver_context import DriverContext
+from .driver import AbortRecorder, DriverContext, TransactionDriver
 from .limiter import ConcurrencyLimiter
 from .names import RegisteredName, TransactionNames, generate_branch_prefixes
 from .prepare_support import PrepareSupport
 from .recovery_rules import RecoveryCase
 from .stats import CoordinatorStats, count_stalled
-from .unlisted import UnlistedParticipant
+
+# The wall clock of this process, checked against the clocks of its servers.
+#
+# A clock that is far ahead would expire the records, keys and sagas of all processes, and raise the
+# horizon above every correct clock.
 
 logger = logging.getLogger("syncpoint.engine")
+
+REFRESH_SECONDS = 300.0
+
+
+class CheckedClock:
+    """The local time, replaced by the servers' time while the local clock is ahead of theirs.
+
+    Readings advance with the event loop's monotonic clock, so a jump of the local clock is noticed
+    without another request. A server whose clock is ahead has no effect.
+    """
+
+    def __init__(self, local_ms: Callable[[], int]) -> None:
+        self._local_ms = local_ms
+        self._monotonic = asyncio.get_running_loop().time
+        self._offsets: dict[str, float] = {}
+        """By server: its time minus the monotonic time, in milliseconds."""
+        self._latest_offset: float | None = None
+        self._refreshed_at = float("-inf")
+
+    def now_ms(self) -> int:
+        """Return the time for timers: the local one, unless it is ahead of every server's."""
+        return self._limit(self._latest_offset)
+
+    def expiry_ms(self) -> int:
+        """Return the time by which data is deleted: at most that of half of the servers."""
+        return self._limit(statistics.median_low(self._offsets.values()) if self._offsets else None)
+
+    def _limit(self, offset: float | None) -> int:
+        local_ms = self._local_ms()
+        if offset is None:
+            return local_ms
+        server_ms = int(self._monotonic() * 1000 + offset)
+        return server_ms if local_ms - server_ms > TOLERANCE_MS else local_ms
+
+    async def refresh(self, log: object, participants: Iterable[object], horizon_ms: int) -> None:
+        """Read the servers' clocks unless that was done recently. Failures are ignored."""
+        if self._offsets and self._monotonic() - self._refreshed_at < REFRESH_SECONDS:
+            return
+        sources = [source for source in participants if isinstance(source, ClockSource)]
+        url = getattr(log, "location", None)
+        if url is None and not sources:
+            return
+        started = self._refreshed_at = self._monotonic()
+
+        async def read_log() -> None:
+            for number, server_ms in enumerate(await read_server_clocks(url)):
+                self._offsets[f"log\0{number}"] = server_ms - started * 1000
+
+        async def read_participant(source: ClockSource) -> None:
+            async with asyncio.timeout(TIMEOUT):
+                self._offsets[source.name] = await source.read_clock() - started * 1000
+
+        await asyncio.gather(read_log(), *map(read_participant, sources), return_exceptions=True)
+        # A server that is behind the log's horizon is wrong itself, and must not delay timers.
+        plausible = [o for o in self._offsets.values() if o + started * 1000 >= horizon_ms - 1000]
+        self._latest_offset = max(plausible, default=None)
+        ahead_ms = self._local_ms() - self.expiry_ms()
+        if ahead_ms > TOLERANCE_MS:
+            message = (
+                "this machine's clock is %d s ahead of its servers', so data expires by their "
+                "time: synchronize all clocks with NTP"
+            )
+            seconds = ahead_ms // 1000
+            log_event(logger, logging.WARNING, "clock-ahead", message, seconds, seconds=seconds)
+
+
+# Completion of recorded branches in participants that failed to list their prepared branches.
+#
+# This acts as a circuit breaker: after `scan_timeout` without a success, a sweep sends such a
+# participant no more requests.
+
+_T = TypeVar("_T")
+
+
+class UnlistedParticipant:
+    """A circuit breaker around a participant whose listing failed, for one recovery round.
+
+    Listing can need more privileges or more servers than completing one branch, so requests are
+    still sent. Each has a timeout. Once none has succeeded for that long, the remaining ones fail
+    immediately, so a participant that hangs costs a round one timeout, not one per transaction.
+
+    Args:
+        participant: The participant, or None if it could not be opened.
+        reason: The error of the listing, repeated by requests that are not sent.
+        timeout: In seconds.
+    """
+
+    def __init__(self, participant: Participant | None, reason: str, timeout: float) -> None:
+        self._participant = participant
+        self._reason = reason
+        self._timeout = timeout
+        self._deadline: float | None = None
+
+    async def commit(self, branch: Branch) -> BranchOutcome:
+        return await self._request(lambda participant: participant.commit(branch))
+
+    async def rollback(self, branch: Branch) -> BranchOutcome:
+        return await self._request(lambda participant: participant.rollback(branch))
+
+    async def ask(self, branch: Branch, *, commit: bool) -> Verdict:
+        def ask_last_resource(participant: Participant) -> Awaitable[Verdict]:
+            if not isinstance(participant, LastResource):
+                raise ProtocolError(f"{branch.participant} is not a last resource")
+            return participant.ask(branch, commit=commit)
+
+        return await self._request(ask_last_resource)
+
+    async def _request(self, send: Callable[[Participant], Awaitable[_T]]) -> _T:
+        clock = asyncio.get_running_loop().time
+        if self._deadline is None:
+            self._deadline = clock() + self._timeout
+        if self._participant is None or clock() >= self._deadline:
+            raise ConnectionError(self._reason)
+        try:
+            async with asyncio.timeout(self._timeout):
+                response = await send(self._participant)
+        except TimeoutError as error:
+            raise ConnectionError(self._reason) from error
+        self._deadline = clock() + self._timeout
+        return response
+
+
+# The engine that owns the running transactions of one open coordinator.
 
 COMPLETION_FLUSH_SECONDS = 0.2
 PUBLISH_AFTER_SECONDS = 1.0

@@ -31,7 +31,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Generic, TypeVar
 
-from ..runtime.timers import get_deadline_timer
+from ..runtime.scheduling import get_deadline_timer
 
 MIN_IDLE_SECONDS = 0.005
 MAX_IDLE_SECONDS = 0.5

@@ -36,8 +36,7 @@ from ..description import (
     encode_description,
 )
 from ..errors import TransactionError
-from ..log.base import DecisionRecord, Log
-from ..log.timing import for_background
+from ..log.base import DecisionRecord, Log, for_background
 from ..members.base import Heartbeat
 from ..model import MemberId, TransactionId, Xid
 from ..runtime.payloads import Payloads

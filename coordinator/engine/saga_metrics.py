@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from .histogram import Histogram
-from .saga_stats import (
+from .stats import (
     DURATION_BOUNDS,
     ENDINGS,
     OPERATIONS,
     FunctionCensus,
+    Histogram,
     SagaCensus,
     SagaStats,
     StepCensus,

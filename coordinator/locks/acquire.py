@@ -11,21 +11,119 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import time
-from collections.abc import Coroutine
+import unicodedata
+from collections.abc import Coroutine, Sequence
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from uuid_utils import uuid7
 
 from ..engine.engine import TransactionEngine, now_ms
-from ..errors import LockTimeout, TransactionError
+from ..errors import ConfigurationError, LockTimeout, TransactionError
 from ..log.base import KeyAttempt, KeyState, Log
 from ..log.journal import Journal, get_run
 from ..model import LOCKS, Claim, MemberId, RunId, TransactionId, id_floor, id_time_ms
-from ..runtime.backoff import Backoff, jitter
 from ..runtime.log_setup import log_event, retry_level
-from . import rules
+from ..runtime.retry import Backoff, jitter
+
+# Rules for lock names, fencing tokens and expiry. No I/O.
+#
+# A lock is a key in the log that is changed by compare-and-set. Its value has the holder's *ticket*
+# and a timeout. The ticket is an id that is later than the previous holder's, regardless of the
+# clocks. The timeout is counted from the ticket's timestamp; zero means that the lock is free.
+#
+# Because a lock is only a key that no commit claims, every log supports locks, and releases without
+# them can share the log. A purged ticket is below the horizon and the next one is not, so tokens
+# keep rising. A renewed lock keeps its ticket until that is close to being purged.
+#
+# A decision compares its tickets atomically, which fences writes. A new holder could still read
+# without a branch that is decided but not completed, so databases compare tokens too. If one such
+# database is the only participant, it commits in one phase after a log read has confirmed the
+# ticket; a later holder waits for its fence row.
+
+MAX_NAME_BYTES = 512
+_CONTROL = re.compile("[\0-\x1f\x7f]")
+_RANDOM = slice(19, None)
+"""The random part of an id's text, after its timestamp and version."""
+
+
+def check_names(names: Sequence[object]) -> tuple[str, ...]:
+    """Validate lock names, and return them in acquisition order. Raises `ConfigurationError`."""
+    if not names:
+        raise ConfigurationError("a lock needs a name: write for instance lock('stock/17')")
+    return tuple(sorted({check_name(name) for name in names}))
+
+
+def check_name(name: object) -> str:
+    """Validate a lock name, and return its NFC form. Raises `ConfigurationError`."""
+    if not isinstance(name, str):
+        raise ConfigurationError(
+            f"a lock's name is text, not {type(name).__name__} ({name!r:.80}): convert it, for "
+            "instance with str()"
+        )
+    if name != name.strip() or _CONTROL.search(name):
+        raise ConfigurationError(
+            f"a lock's name must be one line without surrounding whitespace, and {name!r:.80} "
+            "would be a different lock than it appears to be: use .strip()"
+        )
+    composed = unicodedata.normalize("NFC", name)
+    try:
+        size = len(composed.encode())
+    except UnicodeEncodeError as error:
+        raise ConfigurationError(
+            f"the lock's name {name!r:.80} is not valid Unicode: {error}"
+        ) from None
+    if not 1 <= size <= MAX_NAME_BYTES:
+        raise ConfigurationError(
+            f"a lock's name has 1 to {MAX_NAME_BYTES} bytes, this one {size}: {name!r:.80}"
+        )
+    return composed
+
+
+def ticket_after(new_id: TransactionId, previous: TransactionId | None) -> TransactionId:
+    """Return `new_id`, with its timestamp raised if necessary to be later than `previous`."""
+    if previous is None or id_time_ms(new_id) > id_time_ms(previous):
+        return new_id
+    return TransactionId(id_floor(id_time_ms(previous) + 1)[: _RANDOM.start] + new_id[_RANDOM])
+
+
+def seconds_remaining(held: KeyAttempt, clock_ms: int) -> float:
+    """Return the time until a lock expires, given the holder's own clock `clock_ms`."""
+    remaining_ms = id_time_ms(held.transaction) + held.timeout_ms - clock_ms
+    return min(max(remaining_ms, 0), held.timeout_ms) / 1000
+
+
+def build_renewal(
+    held: KeyAttempt, new_id: TransactionId, ttl_ms: int, retention_ms: int
+) -> KeyAttempt:
+    """Return the lock's record extended to `ttl_ms` after the timestamp of `new_id`.
+
+    The ticket, and so the token, is kept until its age is a quarter of `retention_ms`, after which
+    the log may purge the lock. If the clock is behind the ticket, the timeout grows by a
+    millisecond so that waiters see the renewal.
+    """
+    age_ms = id_time_ms(new_id) - id_time_ms(held.transaction)
+    if age_ms > retention_ms // 4:
+        return KeyAttempt(ticket_after(new_id, held.transaction), ttl_ms, held.member)
+    timeout_ms = max(age_ms, 0) + ttl_ms
+    if timeout_ms < held.timeout_ms or (age_ms < 0 and timeout_ms == held.timeout_ms):
+        timeout_ms = held.timeout_ms + 1
+    return KeyAttempt(held.transaction, timeout_ms, held.member)
+
+
+def holder_to_run(holder: MemberId) -> RunId | None:
+    """Return the saga run that a holder id denotes, or None if the holder is a process."""
+    return RunId(holder) if "-" in holder else None
+
+
+def run_to_holder(run: RunId) -> MemberId:
+    """Return the holder id of a saga run, which takes the place of a member id."""
+    return MemberId(run)
+
+
+# Acquisition, renewal and release of locks in the log, for processes and for saga runs.
 
 logger = logging.getLogger("syncpoint.locks")
 
@@ -71,7 +169,7 @@ class LockAcquisition:
 
     async def _poll(self, deadline: float) -> KeyAttempt:
         engine, backoff = self._engine, Backoff(INITIAL_POLL_SECONDS, MAX_POLL_SECONDS)
-        is_run = rules.holder_to_run(self._holder) is not None
+        is_run = holder_to_run(self._holder) is not None
         if not is_run:
             await engine.members.register_holder(engine.settings.key_retention)
         state = await engine.log.read_key(self._claim)
@@ -109,8 +207,8 @@ class LockAcquisition:
             # The lock may have been purged, with tickets up to the horizon at that time.
             horizon = (await engine.log.read(ticket)).horizon
             horizon = max(horizon, id_floor(engine.identity.former_horizon_ms))
-            ticket = rules.ticket_after(ticket, horizon)
-        own = KeyAttempt(rules.ticket_after(ticket, expected), self._ttl_ms, self._holder)
+            ticket = ticket_after(ticket, horizon)
+        own = KeyAttempt(ticket_after(ticket, expected), self._ttl_ms, self._holder)
         write = asyncio.ensure_future(engine.log.name_attempt(self._claim, own, expected))
         try:
             return await asyncio.shield(write), own
@@ -131,7 +229,7 @@ class LockAcquisition:
     async def _is_free(self, current: KeyAttempt) -> bool:
         if self._is_released(current):
             return True
-        run = rules.holder_to_run(current.member)
+        run = holder_to_run(current.member)
         if run is not None:
             return not await is_saga_unfinished(self._engine.log, run)
         heartbeat = await self._engine.members.find_holder(current.member)
@@ -144,7 +242,7 @@ class LockAcquisition:
             if not heartbeat.count:  # estimated from other clocks, and this machine's may be ahead
                 clock_ms = min(clock_ms, self._engine.clock.now_ms())
             self._expires_at = self._remember_expiry(
-                current, now + rules.seconds_remaining(current, clock_ms)
+                current, now + seconds_remaining(current, clock_ms)
             )
         return now >= self._expires_at
 
@@ -173,7 +271,7 @@ class LockAcquisition:
 
 async def describe_holder(engine: TransactionEngine, held: KeyAttempt) -> str:
     """Describe the holder of a lock for an error message."""
-    run = rules.holder_to_run(held.member)
+    run = holder_to_run(held.member)
     if run is not None:
         return describe_saga_holder(await find_holding_saga(engine.log, run), run)
     heartbeat = await engine.members.find_holder(held.member)
@@ -205,7 +303,7 @@ async def renew(
     """Extend a lock to `ttl_ms` from now. Return its new record, or None if it was lost."""
     retention_ms = int(engine.settings.key_retention * 1000)
     await engine.members.register_holder(engine.settings.key_retention)
-    renewal = rules.build_renewal(held, engine.generate_id(), ttl_ms, retention_ms)
+    renewal = build_renewal(held, engine.generate_id(), ttl_ms, retention_ms)
     state = await engine.log.name_attempt(Claim(LOCKS, name), renewal, held.transaction)
     return renewal if state.attempt == renewal else None
 
@@ -213,7 +311,7 @@ async def renew(
 async def try_release(log: Log, name: str, held: KeyAttempt) -> bool:
     """Try once to free a lock; return False if it has another holder. Raises `LogUnavailable`."""
     new_id = TransactionId(str(uuid7()))  # the engine refuses to generate ids while it closes
-    free = KeyAttempt(rules.ticket_after(new_id, held.transaction), 0, held.member)
+    free = KeyAttempt(ticket_after(new_id, held.transaction), 0, held.member)
     state = await log.name_attempt(Claim(LOCKS, name), free, held.transaction)
     return state.attempt == free
 
@@ -224,7 +322,7 @@ async def release(engine: TransactionEngine, name: str, held: KeyAttempt) -> boo
     If the first attempt fails, it is retried in the background until it succeeds, the ttl ends or
     the coordinator closes.
     """
-    expires = engine.loop.time() + rules.seconds_remaining(held, now_ms())
+    expires = engine.loop.time() + seconds_remaining(held, now_ms())
     engine.releasing.add((name, held.transaction))
     try:
         was_held = await try_release(engine.log, name, held)

@@ -17,7 +17,7 @@ from ..log.base import KeyAttempt
 from ..model import HeldLock, LogId
 from ..runtime import fork
 from ..runtime.loop_thread import run_or_undo
-from . import acquire, rules
+from . import acquire
 
 RELEASE_WAIT_SECONDS = 1.0
 """How long the end of a block waits for the log; the release then continues in the background."""
@@ -91,7 +91,7 @@ class Lock:
         wait: float | None,
         guards_all: bool = False,
     ) -> None:
-        self.names = rules.check_names(names)
+        self.names = acquire.check_names(names)
         """The lock's names, in the order of acquisition."""
         self.guards_all = guards_all
         self.coordinator = coordinator
@@ -218,7 +218,7 @@ class Lock:
         }
         # After the ttl a takeover is likely, and the caller must learn of it even from a slow log.
         has_expired = not all(
-            rules.seconds_remaining(attempt, now_ms()) for attempt in held.values()
+            acquire.seconds_remaining(attempt, now_ms()) for attempt in held.values()
         )
         await asyncio.wait(releases.values(), timeout=None if has_expired else RELEASE_WAIT_SECONDS)
         # A later result is ignored: by then this object may be in use for another block.

@@ -123,7 +123,7 @@ def _open_sqlite(rest: str) -> tuple[Log, Membership]:
 def _open_etcd(url: str) -> tuple[Log, Membership]:
     from ..members.kv import KVMembership
     from ..stores.etcd.client import EtcdStore
-    from ..stores.etcd.url import EtcdURL
+    from ..stores.etcd.messages import EtcdURL
     from .etcd import EtcdLog
 
     location = EtcdURL.parse(url)
@@ -133,8 +133,7 @@ def _open_etcd(url: str) -> tuple[Log, Membership]:
 
 def _open_zookeeper(url: str) -> tuple[Log, Membership]:
     from ..members.kv import KVMembership
-    from ..stores.zookeeper.client import ZooKeeperStore
-    from ..stores.zookeeper.url import ZooKeeperURL
+    from ..stores.zookeeper.client import ZooKeeperStore, ZooKeeperURL
     from .zookeeper import ZooKeeperLog
 
     location = ZooKeeperURL.parse(url)
@@ -145,7 +144,7 @@ def _open_zookeeper(url: str) -> tuple[Log, Membership]:
 def _open_consul(url: str) -> tuple[Log, Membership]:
     from ..members.kv import KVMembership
     from ..stores.consul.client import ConsulStore
-    from ..stores.consul.url import ConsulURL
+    from ..stores.consul.keys import ConsulURL
     from .consul import ConsulLog
 
     location = ConsulURL.parse(url)
@@ -165,8 +164,7 @@ def _open_postgresql(url: str) -> tuple[Log, Membership]:
 
 def _open_paxos(url: str) -> tuple[Log, Membership]:
     from ..members.kv import KVMembership
-    from ..stores.paxos.client import PaxosStore
-    from ..stores.paxos.url import PaxosURL
+    from ..stores.paxos.client import PaxosStore, PaxosURL
     from .paxos import PREFIX, PaxosLog
 
     location = PaxosURL.parse(url)

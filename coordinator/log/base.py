@@ -26,8 +26,10 @@ the previous database may commit just afterwards.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
-from typing import Protocol, runtime_checkable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial, wraps
+from inspect import ismethod
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import msgspec
 
@@ -45,8 +47,49 @@ from ..model import (
     SagaStart,
     TransactionId,
     Verdict,
+    id_floor,
+    id_time_ms,
 )
-from .timing import LatencyObserver
+
+# Latency measurement of log requests.
+
+LOG_OPERATION_KINDS = ("decide", "read", "keep")
+"""Kinds of timed requests: writes that transactions wait for, reads, and maintenance.
+
+Operator decisions are not timed.
+"""
+
+LatencyObserver = Callable[[str, Awaitable[Any]], Awaitable[Any]]
+"""Callback that takes a kind from `LOG_OPERATION_KINDS` and an awaitable, and times it."""
+
+_Method = TypeVar("_Method", bound=Callable[..., Awaitable[Any]])
+
+
+def timed(work: str) -> Callable[[_Method], _Method]:
+    """Decorate a log method so that the log's `watch`, if set, times each call."""
+
+    def decorate(method: _Method) -> _Method:
+        @wraps(method)
+        def wrapper(self: Any, *arguments: Any, **options: Any) -> Awaitable[Any]:
+            result = method(self, *arguments, **options)
+            return result if self.watch is None else self.watch(work, result)
+
+        return wrapper  # type: ignore[return-value]
+
+    return decorate
+
+
+def for_background(method: _Method) -> _Method:
+    """Return a log's bound method for writes that no outcome depends on.
+
+    They are not timed, and faults that a test injects into the log later do not affect them.
+    """
+    if ismethod(method) and (untimed := getattr(method, "__wrapped__", None)) is not None:
+        return partial(untimed, method.__self__)  # type: ignore[return-value]
+    return method
+
+
+# Interface of the decision log, which holds a write-once register for each transaction.
 
 CLOSE_SECONDS = 5.0
 """How long a closing coordinator waits for its last writes, and then for the log to close."""
@@ -227,7 +270,7 @@ class LogIdentity(msgspec.Struct, frozen=True):
     id: LogId
     created_ms: int
     former_horizon_ms: int = 0
-    """The horizon before it was last lowered, or 0; see `coordinator.log.lowered_horizon`."""
+    """The horizon before it was last lowered, or 0; see `coordinator.log.base`."""
 
 
 class CompletionMark(msgspec.Struct, frozen=True):
@@ -480,3 +523,46 @@ async def scan_all_records(
         after = page.after
         if after is None:
             return
+
+
+# Rules for a log whose horizon was lowered after a wrong clock had raised it into the future.
+#
+# Decisions between the new horizon and the former one may have been deleted, and must not be made
+# again. New transactions get ids in the same range, so their ids end in a tag derived from the
+# former horizon. An id below the former horizon without the tag still counts as below the horizon.
+#
+# Lock tokens keep increasing. Release 0.2.0 can use such a log, but does not apply these rules.
+
+METADATA_NAME = "\tformer horizon"
+"""The log's metadata entry with the former horizon. No participant's name contains a tab."""
+_TAG_DIGITS = 8
+
+
+def tag_id(transaction: TransactionId, former_horizon_ms: int) -> TransactionId:
+    """Return a new id with the tag, if it needs one. The tag replaces 32 of its random bits."""
+    if not former_horizon_ms or id_time_ms(transaction) >= former_horizon_ms:
+        return transaction
+    return TransactionId(transaction[:-_TAG_DIGITS] + f"{former_horizon_ms:012x}"[-_TAG_DIGITS:])
+
+
+def predates_lowering(transaction: TransactionId, former_horizon_ms: int) -> bool:
+    """Return whether the log may have deleted this id's decision before the horizon was lowered."""
+    if not former_horizon_ms or transaction == id_floor(id_time_ms(transaction)):
+        return False  # A floor is not a transaction: it is read to learn the horizon.
+    return tag_id(transaction, former_horizon_ms) != transaction
+
+
+def result_from_reading(reading: ReadResult) -> ProposalResult:
+    """Return the result of a proposal for an id that predates the lowering."""
+    if reading.record is None:
+        return BelowHorizon(reading.horizon)
+    return Recorded(reading.record, created=False)
+
+
+def adjust_reading(
+    reading: ReadResult, transaction: TransactionId, former_horizon_ms: int
+) -> ReadResult:
+    """Return the reading with the horizon that applies to this id."""
+    if not predates_lowering(transaction, former_horizon_ms):
+        return reading
+    return ReadResult(reading.record, max(reading.horizon, id_floor(former_horizon_ms)))

@@ -15,7 +15,7 @@ from typing import Any
 
 from ..participant import Finding, Level
 from ..stores.consul.client import ConsulStore
-from ..stores.consul.url import ConsulURL
+from ..stores.consul.keys import ConsulURL
 from .check import must_change
 from .kv.unidentified import UnidentifiedStoreLog
 

@@ -18,6 +18,7 @@ from .base import (
     Incident,
     KeyAttempt,
     KeyState,
+    LatencyObserver,
     LogIdentity,
     Proposal,
     ProposalResult,
@@ -25,11 +26,10 @@ from .base import (
     RecordPage,
     RegisteredResource,
     Word,
+    timed,
 )
-from .journal import SagaPage, SagaRun, TombstoneFactory
-from .run_search import RunSearch
+from .journal import RunSearch, SagaPage, SagaRun, TombstoneFactory
 from .state import LogState
-from .timing import LatencyObserver, timed
 
 
 def new_log_state() -> LogState:

@@ -18,23 +18,19 @@ import msgspec
 from ..config import Settings
 from ..errors import ConfigurationError, LogUnavailable, one_line
 from ..participant import Finding, Level, LogCheck
-from ..stores.paxos.client import PaxosStore, create_tables
-from ..stores.paxos.proposer import RestoreProposer
+from ..stores.paxos.client import PaxosStore, PaxosURL, create_tables
+from ..stores.paxos.proposer import RestoreProposer, position
 from ..stores.paxos.sql import current_rows_sql, stored_keys_sql
-from ..stores.paxos.staleness import position
-from ..stores.paxos.url import PaxosURL
 from ..stores.postgresql.client import query_server_state, table_exists
 from ..stores.postgresql.session import Rows, StoreSession
 from ..stores.postgresql.url import PostgresURL
 from .check import must_change
-from .journal import SagaRun
+from .journal import RunSearch, SagaRun
 from .kv.check import check_contents
-from .kv.keyspace import Keyspace
 from .kv.search import collect
-from .kv.store import LogStore, raise_as_unavailable
+from .kv.store import Keyspace, LogStore, raise_as_unavailable
 from .kv.unidentified import UnidentifiedStoreLog, UnknownOrigin
 from .postgresql.search import iter_candidates
-from .run_search import RunSearch
 
 _TIMEOUT = 5.0
 _DISABLED_SETTINGS_SQL = (

@@ -9,8 +9,7 @@ from ..errors import ConfigurationError
 from ..passwords import redacted_repr
 from ..stores.postgresql.url import parse_log_address
 from ..urls.postgresql import SCHEMES, format_url, is_keyword_string
-from ..urls.sources import read_url
-from ..urls.variables import mark_expanded
+from ..urls.sources import mark_expanded, read_url
 
 URL_HINT = (
     "use memory:, memory:NAME, sqlite:///relative.db, sqlite:////absolute/path.db, "

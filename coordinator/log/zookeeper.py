@@ -16,8 +16,7 @@ from collections.abc import Iterator, Mapping
 
 from ..errors import one_line
 from ..participant import Finding, Level
-from ..stores.zookeeper.client import ZooKeeperStatus, ZooKeeperStore, query_status
-from ..stores.zookeeper.url import ZooKeeperURL
+from ..stores.zookeeper.client import ZooKeeperStatus, ZooKeeperStore, ZooKeeperURL, query_status
 from .check import must_change
 from .kv.unidentified import UnidentifiedStoreLog
 

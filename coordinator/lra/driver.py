@@ -17,16 +17,16 @@ from msgspec.structs import replace
 
 from syncpoint.participants.lra.protocol import ParticipantStatus
 
-from ..engine.saga_stats import SagaStats
+from ..engine.stats import SagaStats
 from ..errors import LogUnavailable
 from ..model import MemberId
-from ..runtime.backoff import Backoff, jitter
 from ..runtime.log_setup import (
     describe_error_type,
     format_traceback_locations,
     log_event,
     retry_level,
 )
+from ..runtime.retry import Backoff, jitter
 from .callbacks import STATUS, CallbackClient
 from .failing import should_record_repeat
 from .journal import LRAJournalState, LRAStore
@@ -39,14 +39,14 @@ from .model import (
     LRAOutcome,
     ParticipantResponded,
 )
-from .responses import (
+from .rules import (
+    MAX_BACKOFF,
     SUCCESS_STATUS,
     CallbackResult,
     ParticipantResponse,
     classify_callback,
     classify_status,
 )
-from .rules import MAX_BACKOFF
 
 logger = logging.getLogger("syncpoint.lra")
 

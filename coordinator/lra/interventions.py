@@ -5,24 +5,28 @@ They consist of events that every release understands.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
-from syncpoint.saga.core.consequences import join_names
+from syncpoint.saga.core import model
 from syncpoint.saga.core.interventions import InterventionResult
+from syncpoint.saga.core.marks import join_names
 from syncpoint.saga.core.model import (
     CompensationEnded,
+    CompensationSkipped,
     SagaFinished,
     SagaResumed,
     SagaState,
     StepId,
     Termination,
 )
+from syncpoint.saga.core.timeline import Failure, Said, StepLine, Timeline, Work, read_timeline
 
 from ..log.journal import Journal
 from ..model import RunId
 from . import rules
+from .failing import CallbackFailures
 from .journal import LRAEntry, LRAJournalState, LRAStore, encode
 from .model import (
     AfterDelivered,
@@ -31,12 +35,45 @@ from .model import (
     LongRunningAction,
     LRAEvent,
     LRAOutcome,
+    LRAParticipantState,
     OutcomeRequested,
     OwnerAssigned,
+    ParticipantLeft,
+    ParticipantMoved,
     ParticipantResponded,
 )
-from .responses import FAILURE_STATUS, SUCCESS_STATUS
-from .skip import evaluate_skip
+from .rules import FAILURE_STATUS, MARKED, SKIPPED, SUCCESS_STATUS, LRARequestError
+
+# The operator's `skip` for actions: stop waiting for a participant that is gone.
+
+
+def evaluate_skip(
+    lra: LongRunningAction, step: str, by: str, reason: str
+) -> tuple[InterventionResult, list[LRAEvent]]:
+    """Validate a skip, and return its result with the events to append."""
+    if lra.is_finished:
+        return InterventionResult(f"has ended: {lra.status}"), []
+    waiting = [number for number in range(len(lra.participants)) if lra.next_callback(number)]
+    matches = [
+        number
+        for number in waiting
+        if step in (str(number), lra.participants[number].name, lra.participants[number].url)
+    ]
+    if len(matches) != 1:
+        numbers = ", ".join(map(str, matches or waiting))
+        hint = f"name one of {numbers}" if numbers else f"it is {lra.status} and calls none"
+        problem = "several participants" if matches else "no participant"
+        return InterventionResult(f"is waiting for {problem} {step}: {hint}", is_rejected=True), []
+    (number,) = matches
+    try:
+        events = rules.skip(lra, number, by, reason)
+    except LRARequestError as rejection:
+        return InterventionResult(str(rejection), is_rejected=True), []
+    message = f"no longer calls participant {number}, and is {lra.apply(events).status}"
+    return InterventionResult(message, CompensationSkipped(StepId(str(number)), by, reason)), events
+
+
+# Operator actions on a stuck LRA: retry now, mark a participant, or terminate the action.
 
 Evaluation = tuple[InterventionResult, list[LRAEvent]]
 
@@ -158,3 +195,91 @@ def _add_operator(entry: LRAEntry, result: InterventionResult) -> LRAEntry:
     elif isinstance(result.event, SagaFinished) and isinstance(last := events[-1], SagaFinished):
         events[-1] = msgspec.structs.replace(last, terminated=result.event.terminated)
     return msgspec.structs.replace(entry, events=tuple(events))
+
+
+# Present an LRA in the saga views, with its participants as the steps.
+
+
+def read_lra_timeline(entries: Sequence[LRAEntry]) -> Timeline:
+    """Build the timeline of an LRA's journal; raise `ProtocolError` if it is inconsistent."""
+    timeline = read_timeline(
+        model.JournalEntry(
+            model.WriterToken(lra_entry.token.hex()), lra_entry.clock_ms, lra_entry.events
+        )
+        for lra_entry in entries
+    )
+    lra, steps, requested_ms = LongRunningAction(), list[StepLine](), 0
+    failures = CallbackFailures()
+    for entry in entries:
+        failures.apply(entry.actions, entry.clock_ms)
+        before, lra = lra, lra.apply(entry.actions)
+        changed = list(range(len(steps), len(lra.participants)))
+        steps += [
+            _participant_step(number, lra.participants[number], entry.clock_ms)
+            for number in changed
+        ]
+        for event in entry.actions:
+            if isinstance(event, ParticipantResponded | ParticipantLeft | ParticipantMoved):
+                changed.append(event.number)
+            if isinstance(event, ParticipantResponded) and event.why.startswith(SKIPPED):
+                by, _, reason = event.why.removeprefix(SKIPPED).partition(": ")
+                timeline.said.append(Said(entry.clock_ms, by, f"skip {event.number}", reason))
+            elif isinstance(event, ParticipantResponded) and event.why.startswith(MARKED):
+                by, _, reason = event.why.removeprefix(MARKED).partition(": ")
+                timeline.said.append(Said(entry.clock_ms, by, f"succeed {event.number}", reason))
+                (steps[event.number].compensation or steps[event.number]).marked_by = by
+            elif isinstance(event, ParticipantResponded) and event.why:
+                work = steps[event.number].compensation or steps[event.number]
+                work.failures.append(Failure(entry.clock_ms, event.why))
+            elif isinstance(event, FailureAcknowledged) and not _is_resume(entry):
+                timeline.said.append(Said(entry.clock_ms, event.by, "acknowledge", ""))
+        if lra.way is not before.way:
+            requested_ms, changed = entry.clock_ms, list(range(len(steps)))
+        if lra.way is not None:
+            for number in changed:
+                _update_step(
+                    steps[number], lra.participants[number], lra.way, requested_ms, entry.clock_ms
+                )
+    timeline.failing_operations = failures.list_operations(lra)
+    timeline.said.sort(key=lambda action: action.at_ms)
+    timeline.steps, timeline.owner, timeline.cause = steps, lra.owner, lra.cause or timeline.cause
+    return timeline
+
+
+def _is_resume(entry: LRAEntry) -> bool:
+    return any(isinstance(event, model.SagaResumed) for event in entry.events)
+
+
+def _participant_step(number: int, participant: LRAParticipantState, clock_ms: int) -> StepLine:
+    # Readers see names but not arguments, and a query string may hold business data.
+    query = "" if participant.nested else participant.url.partition("?")[2]
+    fields = {"data": participant.data, "query": query}
+    arguments = {name: value for name, value in fields.items() if value}
+    return StepLine(
+        clock_ms, "succeeded", clock_ms, step=str(number), name=participant.name,
+        arguments=arguments, result=str(participant.status),
+    )  # fmt: skip
+
+
+def _update_step(
+    step: StepLine,
+    participant: LRAParticipantState,
+    outcome: LRAOutcome,
+    requested_ms: int,
+    clock_ms: int,
+) -> None:
+    """Update a participant's step after an outcome has been requested."""
+    has_ended = participant.has_ended(outcome)
+    if outcome is LRAOutcome.CANCEL:
+        if step.compensation is None:
+            step.compensation = Work(requested_ms)
+        work, ended = step.compensation, "compensated"
+    else:
+        work, ended = step, "succeeded"
+        step.result = str(participant.status)
+    if not has_ended:
+        work.state, work.ended_ms = "running", None
+    elif work.state == "running" or work.ended_ms is None:
+        work.state, work.ended_ms = "failed" if participant.has_failed else ended, clock_ms
+        if participant.has_failed:
+            step.error = str(participant.status)

@@ -31,7 +31,7 @@ from syncpoint.saga.core.model import (
     StepStarted,
 )
 from syncpoint.saga.journal import codec
-from syncpoint.saga.journal.encoded import without_payload_codec
+from syncpoint.saga.journal.envelopes import without_payload_codec
 
 from ..engine.engine import now_ms
 from ..log.journal import Journal

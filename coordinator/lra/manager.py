@@ -34,7 +34,7 @@ from ..runtime.log_setup import (
     log_event,
     retry_level,
 )
-from ..runtime.tasks import stop_tasks
+from ..runtime.scheduling import stop_tasks
 from . import rules
 from .callbacks import CallbackClient
 from .driver import LRADriver, logger
@@ -47,8 +47,13 @@ from .model import (
     OutcomeRequested,
     OwnerAssigned,
 )
-from .responses import FAILURE_STATUS, IN_PROGRESS_STATUS, SUCCESS_STATUS, CallbackResult
-from .rules import LRARequestError
+from .rules import (
+    FAILURE_STATUS,
+    IN_PROGRESS_STATUS,
+    SUCCESS_STATUS,
+    CallbackResult,
+    LRARequestError,
+)
 
 WAIT_SECONDS = 8.0
 """How long close and cancel wait for the participants. Clients time out after ten seconds."""

@@ -21,7 +21,26 @@ import msgspec
 
 from ..errors import ProtocolError
 from ..model import BranchSession, MemberId, TransactionId
-from .saga_counters import SagaCounters
+
+# The saga counters in a heartbeat. The field names are stored and must not change.
+
+
+class SagaCounters(msgspec.Struct, omit_defaults=True):
+    """Cumulative counters of sagas over all functions.
+
+    `finished` is by ending and `failures` by operation. `durations` is a histogram with the buckets
+    of `coordinator.engine.stats`, and `seconds` its sum. `undeclared` counts the undeclared
+    exceptions of each saga function.
+    """
+
+    finished: dict[str, int] = {}
+    failures: dict[str, int] = {}
+    durations: list[int] = []
+    seconds: float = 0.0
+    undeclared: dict[str, int] = {}
+
+
+# The membership interface: which processes are alive, and which transactions they drive.
 
 MEMBER_ID_PATTERN = re.compile(r"[0-9a-f]{16}")
 
@@ -48,7 +67,7 @@ class MemberCounters(msgspec.Struct, frozen=True):
 
     `committed`, `aborted` and `unknown` count the transactions that the member started, by outcome.
     `took` and `took_long` are a histogram of their times until all branches completed; see
-    `coordinator.engine.histogram.split_counts`. `recovered` counts the transactions that its sweep
+    `coordinator.engine.stats.split_counts`. `recovered` counts the transactions that its sweep
     completed. `failed` and `deadlocks` are described in `CoordinatorStats`.
     """
 

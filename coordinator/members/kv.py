@@ -17,12 +17,13 @@ import socket
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 
 import msgspec
 
 from ..errors import ConfigurationError, LogFull, LogUnavailable, ProtocolError, TransactionError
 from ..model import MemberId
-from ..runtime.tasks import stop_tasks
+from ..runtime.scheduling import stop_tasks
 from ..stores.base import KeyValueStore
 from ..stores.operations import (
     Compare,
@@ -36,8 +37,109 @@ from ..stores.operations import (
     Put,
 )
 from .base import Heartbeat, advance_clock, check_can_join
-from .holders import HolderRegistration, HolderRegistry
-from .processes import has_exited, identify_process
+
+# Identify an operating system process, so that another one on its machine can prove its death.
+
+
+class ProcessIdentity(msgspec.Struct, frozen=True):
+    """A pid, and the kernel boot and pid namespace in which it is valid (empty if unknown)."""
+
+    pid: int
+    namespace: str
+
+
+def identify_process() -> ProcessIdentity:
+    """Return the identity of the current process. Only Linux provides a namespace."""
+    try:
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        namespace = f"{boot_id} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:
+        namespace = ""
+    return ProcessIdentity(os.getpid(), namespace)
+
+
+def has_exited(process: ProcessIdentity) -> bool:
+    """Return True only if the kernel confirms that the process no longer runs.
+
+    A process in another container or on another machine, or one whose pid was reused, yields False.
+    """
+    if not process.namespace or process.namespace != identify_process().namespace:
+        return False
+    try:
+        os.kill(process.pid, 0)
+    except ProcessLookupError:
+        return True
+    except OSError:
+        pass  # it belongs to another user
+    return _is_zombie(process.pid)
+
+
+def _is_zombie(pid: int) -> bool:
+    """Return True if all threads have exited and only the parent's `wait` is outstanding."""
+    try:
+        if os.readlink("/proc/self") != str(os.getpid()):
+            return False  # /proc shows another pid namespace
+        status = Path(f"/proc/{pid}/status").read_bytes()
+    except OSError:
+        return False
+    return b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status
+
+
+# Registrations of the members of a shared log that take locks.
+#
+# A member's heartbeat key is deleted after a short silence, which does not prove its death. Its
+# registration stays until it leaves, or until a process on its machine sees that it has exited.
+# Other processes honor the ttl of its locks for as long as the registration exists. Release 0.2.0
+# writes none, so its locks end with its heartbeats, as that release documents.
+
+MAX_PURGED = 20
+
+
+class HolderRegistration(msgspec.Struct, frozen=True):
+    """The stored description of a process that may hold locks until `expires_ms`."""
+
+    host: str
+    process: ProcessIdentity
+    expires_ms: int
+
+
+class HolderRegistry:
+    """The keys `holder/MEMBER` below the prefix of a log."""
+
+    def __init__(self, prefix: str) -> None:
+        self._start = f"{prefix}/holder/".encode()
+
+    def key(self, member: MemberId) -> bytes:
+        """Return the key of a member's registration."""
+        return self._start + member.encode()
+
+    async def register(
+        self, store: KeyValueStore, member: MemberId, registration: HolderRegistration, now_ms: int
+    ) -> None:
+        """Store a registration, and delete some that crashed processes have left behind."""
+        stored = await store.get(Get(self._start, self._start[:-1] + b"0"))
+        obsolete = [pair for pair in stored.pairs if _is_obsolete(pair, now_ms)]
+        put = Put(self.key(member), msgspec.json.encode(registration))
+        purges = (_delete(pair) for pair in obsolete[:MAX_PURGED] if pair.key != put.key)
+        await store.perform(KVTransaction(then=(put, *purges)))
+
+    async def read(self, store: KeyValueStore, member: MemberId) -> HolderRegistration | None:
+        """Return a member's registration, or None if it has none."""
+        pairs = (await store.get(Get(self.key(member)))).pairs
+        return msgspec.json.decode(pairs[0].value, type=HolderRegistration) if pairs else None
+
+
+def _is_obsolete(pair: KeyValue, now_ms: int) -> bool:
+    registration = msgspec.json.decode(pair.value, type=HolderRegistration)
+    return registration.expires_ms < now_ms or has_exited(registration.process)
+
+
+def _delete(pair: KeyValue) -> KVTransaction:
+    unchanged = Compare(pair.key, CompareTarget.MODIFIED, CompareOperator.EQUAL, pair.modified)
+    return KVTransaction((unchanged,), (Delete(pair.key),))
+
+
+# Membership in a key-value store: each process rewrites its own key four times a second.
 
 KEEPALIVE_SECONDS = 0.3
 """Maximum time between writes. With a heartbeat every 0.5 s, that makes four writes a second."""

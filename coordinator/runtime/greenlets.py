@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from ..errors import ConfigurationError
 from . import asyncio_compat
-from .backoff import Backoff
+from .retry import Backoff
 
 _T = TypeVar("_T")
 

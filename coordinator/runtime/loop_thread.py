@@ -3,14 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from contextvars import Context
+from time import monotonic
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from ..errors import ConfigurationError
-from . import greenlets
+from . import frames, greenlets
+from .greenlets import is_gevent_active
+from .scheduling import get_deadline_timer
 
 _T = TypeVar("_T")
 
@@ -139,3 +146,143 @@ class LoopThread:
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
         self.loop.close()
+
+
+# Run a driver's blocking calls off the event loop.
+
+_Job = tuple[Callable[[], None], Callable[[], None]]
+"""The work, and the notification that follows when the thread is available again."""
+
+_THREAD_NAME = "syncpoint-driver"
+IDLE_SECONDS = 1.0
+"""How long a thread waits for another call before it ends."""
+_idle: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[int, list[_Worker]]] = WeakKeyDictionary()
+"""The waiting threads by loop and process id: a forked child inherits a loop, but no threads."""
+
+
+async def run_in_thread(call: Callable[[], _T], undo: Callable[[_T], object] | None = None) -> _T:
+    """Run a call in an idle or new thread; the loop's executor may be full of its callers.
+
+    Args:
+        call: The blocking call. A cancellation does not interrupt it.
+        undo: Receives the result after a cancellation, for example to close a new connection.
+
+    Returns:
+        The result of the call.
+    """
+    loop = asyncio.get_running_loop()
+    result: Future[_T] = Future()
+    finished = loop.create_future()
+
+    def wake() -> None:
+        if not finished.cancelled():
+            finished.set_result(None)
+
+    def run() -> None:
+        if finished.cancelled():
+            return
+        try:
+            result.set_result(Context().run(call))
+        except BaseException as error:
+            result.set_exception(error)
+
+    def notify() -> None:
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(wake)
+
+    def run_and_notify() -> None:
+        run()
+        notify()
+
+    if is_gevent_active():  # greenlets are cheap, and an idle one would wake up in a forked child
+        threading.Thread(target=run_and_notify, name=_THREAD_NAME, daemon=True).start()
+    else:
+        _submit(_idle.setdefault(loop, {}).setdefault(os.getpid(), []), (run, notify))
+    try:
+        await finished
+    except asyncio.CancelledError:
+        if undo is not None:
+            result.add_done_callback(lambda _: result.exception() or undo(result.result()))
+        raise
+    return result.result()
+
+
+def _submit(idle: list[_Worker], job: _Job) -> None:
+    try:
+        worker = idle.pop()
+    except IndexError:
+        worker = _Worker(idle)
+    worker.next_job.set_result(job)
+
+
+class _Worker:
+    """A thread that is in `idle` between jobs. The code that removes it must give it a job."""
+
+    def __init__(self, idle: list[_Worker]) -> None:
+        self.next_job: Future[_Job] = Future()
+        self._idle = idle
+        threading.Thread(target=self._serve, name=_THREAD_NAME, daemon=True).start()
+
+    def _serve(self) -> None:
+        while True:
+            try:
+                self._run(*self.next_job.result(IDLE_SECONDS))
+            except TimeoutError:
+                with suppress(ValueError):  # a job is on its way
+                    self._idle.remove(self)
+                    return
+
+    def _run(self, work: Callable[[], None], notify: Callable[[], None]) -> None:
+        work()
+        self.next_job = Future()
+        self._idle.append(self)
+        notify()
+
+
+# Watchdog that finds the code that blocks an event loop.
+#
+# A thread checks a few times per second whether the loop's deadline timer is overdue. Only then
+# does it inspect the stack of the loop's thread.
+
+POLL_INTERVAL = 0.25
+"""Seconds between two checks."""
+
+_last_blocked: dict[asyncio.AbstractEventLoop, tuple[float, str]] = {}
+"""For each loop, when and where it was last found blocked."""
+
+
+class LoopWatchdog:
+    """A thread that monitors the running event loop from construction until `stop`."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._timer = get_deadline_timer(self._loop)
+        self._loop_thread_id = threading.get_ident()
+        self._stopped = threading.Event()
+        threading.Thread(target=self._poll, name="syncpoint watch", daemon=True).start()
+
+    def stop(self) -> None:
+        """Stop monitoring. Idempotent."""
+        self._stopped.set()
+
+    def _poll(self) -> None:
+        while not self._stopped.wait(POLL_INTERVAL):
+            if self._timer.is_overdue and (location := _find_user_location(self._loop_thread_id)):
+                _last_blocked[self._loop] = monotonic(), location
+        _last_blocked.pop(self._loop, None)
+
+
+def get_blocking_location(loop: asyncio.AbstractEventLoop, since: float) -> str:
+    """Return where the loop was found blocked after the monotonic time `since`, or ""."""
+    when, location = _last_blocked.get(loop, (0.0, ""))
+    return location if when >= since else ""
+
+
+def _find_user_location(thread: int) -> str:
+    """Return the location of the innermost user code that the thread's event loop is running."""
+    frame = sys._current_frames().get(thread)
+    while frame is not None and frames.get_package(frame) != "asyncio":
+        if frames.is_user_frame(frame):
+            return frames.describe_frame(frame)
+        frame = frame.f_back
+    return ""

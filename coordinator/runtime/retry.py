@@ -2,13 +2,59 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+import asyncio
+import errno
+import random
+from collections.abc import Awaitable, Callable, Iterator
 from enum import Enum
 from typing import TypeVar
 
-from ..errors import ProtocolError
+from ..errors import ProtocolError, TransactionError
 from ..sanitize import get_error_message
-from .backoff import Backoff
+
+# Exponential backoff for retries and polling. Each caller supplies its own bounds, in seconds.
+
+MAX_DOUBLINGS = 100
+"""Bounds the exponent, since an action that fails for days does so thousands of times."""
+
+
+class Backoff:
+    """A delay that starts at `initial` and doubles after each use, up to `maximum`."""
+
+    __slots__ = ("_initial", "_maximum", "delay")
+
+    def __init__(self, initial: float, maximum: float) -> None:
+        self._initial = initial
+        self._maximum = maximum
+        self.delay = initial
+        """The next delay, without jitter."""
+
+    def advance(self) -> float:
+        """Return the next delay, and double the one after it."""
+        delay = self.delay
+        self.delay = min(delay * 2, self._maximum)
+        return delay
+
+    def reset(self) -> None:
+        """Start again from the initial delay."""
+        self.delay = self._initial
+
+    async def sleep(self) -> None:
+        """Sleep for the next delay, with jitter."""
+        await asyncio.sleep(jitter(self.advance()))
+
+
+def exponential_delay(initial: float, doublings: int, maximum: float) -> float:
+    """Return `initial` doubled `doublings` times, but at most `maximum`."""
+    return min(initial * 2.0 ** min(doublings, MAX_DOUBLINGS), maximum)
+
+
+def jitter(delay: float) -> float:
+    """Return a random time from half of `delay` to all of it, so that retries spread out."""
+    return random.uniform(delay / 2, delay)
+
+
+# Retry with exponential backoff and jitter.
 
 _T = TypeVar("_T")
 
@@ -62,3 +108,53 @@ async def retry_with_backoff(
             on_failure(description, failures, error)
         failure = None
         await backoff.sleep()
+
+
+# Detect failures caused by temporary resource exhaustion in this process or on a server.
+#
+# Threads, file descriptors, memory and connections become available again when others release them.
+# Such a failure is not the operation's fault, so the operation is retried later.
+
+_ERRNOS = {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS}
+_MESSAGES = (
+    "can't start new thread",
+    "interpreter shutdown",  # an exiting process has no threads to offer, but the next one has
+    "too many open files",
+    "cannot allocate memory",
+    "too many clients already",
+    "too many connections",
+    "remaining connection slots are reserved",
+    "queuepool limit",  # of SQLAlchemy
+)
+_POOL_TIMEOUT_CLASS = "PoolTimeout"
+"""Name of the exception that psycopg_pool and httpx raise when no connection is free."""
+
+
+class ResourceExhausted(Exception):
+    """An operation cannot run now because a resource is temporarily exhausted."""
+
+
+def is_resource_exhaustion(error: BaseException) -> bool:
+    """Return whether the error, or one of its causes, indicates temporary resource exhaustion."""
+    return any(map(_indicates_exhaustion, _iter_causes(error)))
+
+
+def _iter_causes(error: BaseException | None) -> Iterator[BaseException]:
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+
+
+def _indicates_exhaustion(error: BaseException) -> bool:
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_resource_exhaustion, error.exceptions))
+    if isinstance(error, MemoryError) or type(error).__name__ == _POOL_TIMEOUT_CLASS:
+        return True
+    if isinstance(error, OSError) and error.errno in _ERRNOS:
+        return True
+    if isinstance(error, TransactionError):
+        return False  # its text may describe another process, or an old failure
+    text = get_error_message(error).lower()
+    return any(message in text for message in _MESSAGES)

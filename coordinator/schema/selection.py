@@ -12,7 +12,7 @@ from ..errors import ConfigurationError
 from ..log import open_log
 from ..sanitize import escape_text
 from ..urls.sources import read_url
-from .interface import DatabaseSchema, SchemaProvider, SchemaTarget
+from .postgresql import DatabaseSchema, SchemaProvider, SchemaTarget
 
 MAX_ROLE_BYTES = 63
 
@@ -81,7 +81,7 @@ def select_schemas(
 def log_schemas(log_url: str) -> list[DatabaseSchema]:
     """Return the tables of a decision log, which only a log in PostgreSQL has."""
     from ..stores.paxos import sql as paxos_sql
-    from ..stores.paxos.url import PaxosURL
+    from ..stores.paxos.client import PaxosURL
     from ..stores.postgresql import sql
     from ..stores.postgresql.url import PostgresURL
 

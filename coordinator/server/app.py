@@ -20,8 +20,8 @@ from ..metrics import Metrics
 from .access.authenticator import Authenticator
 from .access.login import login_routes
 from .access.middleware import AccessMiddleware, error_response
-from .access.principal import Role
-from .access.routes import get_principal, route
+from .access.pages import get_principal, route
+from .access.tokens import Role
 from .api.endpoints import APIContext
 from .api.lra import LRACoordinatorAPI
 from .api.routes import build_routes

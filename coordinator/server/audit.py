@@ -25,10 +25,9 @@ import msgspec
 
 from ..errors import AuditUnavailable, ConfigurationError, one_line
 from ..passwords import mask_passwords
-from ..runtime.files import fsync_path
 from ..runtime.log_setup import log_event
-from ..runtime.posix import require_posix
-from .access.principal import AuthMethod, Principal, Role
+from ..runtime.posix import fsync_path, require_posix
+from .access.tokens import AuthMethod, Principal, Role
 
 with suppress(ImportError):  # POSIX only
     import fcntl

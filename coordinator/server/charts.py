@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import msgspec
 
-from .monitor.timeseries import BUCKET_COUNT, BUCKET_MS, TimeBucket
+from .monitor.history import BUCKET_COUNT, BUCKET_MS, TimeBucket
 
 WIDTH, HEIGHT = 600, 120
 RANGES = {20: 2, 60: 10, BUCKET_COUNT: 15}

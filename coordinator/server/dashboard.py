@@ -23,21 +23,27 @@ from starlette.staticfiles import StaticFiles
 from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.listing.selection import PARKED
 
+from ..admin.formatting import parse_step_result
 from ..admin.snapshot import TransactionViewState, format_age
-from ..admin.step_result import parse_step_result
 from ..engine.engine import now_ms
 from ..errors import one_line
 from ..passwords import SecretMasker
-from .access.csrf import get_csrf_token
-from .access.pages import create_template_environment, get_raw_path, get_root_path, parent_page
-from .access.routes import mount, require_principal
+from .access.origins import get_csrf_token
+from .access.pages import (
+    create_template_environment,
+    get_raw_path,
+    get_root_path,
+    mount,
+    parent_page,
+    require_principal,
+)
 from .api.endpoints import ACTION_ENDPOINTS, ActionEndpoint, APIContext
 from .api.overview import build_overview
 from .api.schemas import ActionResult, BulkResult, Overview
 from .api.transactions import ActionRequest
 from .charts import HEIGHT, WIDTH, build_charts, format_duration
 from .errors import HTTPProblem
-from .saga_page import SAGA_FILTERS, SAGA_GLOBALS
+from .saga_chart import SAGA_FILTERS, SAGA_GLOBALS
 
 STATIC_DIR = Path(__file__).parent / "static"
 MAX_VALUE_LENGTH = 400

@@ -15,18 +15,17 @@ from syncpoint.saga.core.model import SagaState
 from syncpoint.saga.core.timeline import EventLine, Failure, Said, StepLine, Timeline
 from syncpoint.saga.core.timeline import Work as StepWork
 
-from ..admin.blocked import BlockedSessionDetail
+from ..admin.detail import BlockedSessionDetail
 from ..admin.find import SearchMatch, SearchResult
-from ..admin.history import StateFilter
 from ..admin.locks import LockView, LockWaiter
 from ..admin.next_action import IncidentChoice, NextActor, NextTransactionAction
 from ..admin.sagas import SagaView
-from ..admin.snapshot import BranchView, TransactionViewState
+from ..admin.snapshot import BranchView, StateFilter, TransactionViewState
 from ..log.base import Word
 from ..members.base import DrainOrder
 from ..model import Verdict
 from ..participant import Finding, Level
-from .access.principal import Role
+from .access.tokens import Role
 from .api.endpoints import (
     ACTION_ENDPOINTS,
     QUERY_ENDPOINTS,
@@ -35,10 +34,8 @@ from .api.endpoints import (
     EmptyQuery,
     QueryEndpoint,
 )
-from .api.saga_actions import BulkSagaRequest, SendEventRequest
-from .api.saga_interventions import SkipRequest
-from .api.saga_list import SagaQuery
 from .api.saga_overview import SagaCounts, SagaOverview
+from .api.sagas import BulkSagaRequest, SagaQuery, SendEventRequest, SkipRequest
 from .api.schemas import (
     ActionResult,
     Alert,
@@ -67,16 +64,15 @@ from .api.schemas import (
     TransactionResponse,
     TransactionSummary,
 )
-from .api.search import SearchQuery
 from .api.transactions import (
     ActionRequest,
     BulkTransactionRequest,
     ResolveRequest,
+    SearchQuery,
     TransactionQuery,
 )
 from .audit import AuditEntry, AuditPage
-from .monitor.timeline import TimelineEvent
-from .monitor.timeseries import TimeBucket
+from .monitor.history import TimeBucket, TimelineEvent
 
 REF_TEMPLATE = "#/components/schemas/{name}"
 _REFERENCED_NAME = re.compile(r'(?<="#/components/schemas/)[^"]+')

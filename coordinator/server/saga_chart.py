@@ -2,17 +2,71 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from hashlib import blake2b
-from itertools import islice
+from itertools import accumulate, islice, pairwise
+from math import log2
 
 import msgspec
 
 from syncpoint.saga.core.timeline import EventLine, Said, StepLine, Timeline, WaitLine, Work
 
-from ..admin.saga_summary import LOCK_STEP, iter_operations
-from ..admin.time_format import format_clock, format_span
-from .time_axis import TimeAxis
+from ..admin.formatting import (
+    format_arguments,
+    format_clock,
+    format_indented,
+    format_inline,
+    format_moment,
+    format_span,
+)
+from ..admin.sagas import LOCK_STEP, find_last_failure, iter_operations, name_operation
+from ..engine.engine import now_ms
+
+# A time axis on which periods of milliseconds and of days are both visible.
+
+MAX_LINEAR_RATIO = 200
+"""The axis is linear unless it is this many times as long as its shortest period."""
+MIN_VISIBLE_MS = 5
+"""Shorter periods count as this long, so that a saga of one second has a linear axis."""
+
+
+class TimeAxis:
+    """Maps times to percentages of the axis, monotonically.
+
+    The starts and ends of `periods` divide the axis into intervals. If it is compressed, the width
+    of each interval grows with the logarithm of its duration, and time is linear within it.
+    """
+
+    def __init__(self, periods: Sequence[tuple[int, int]]) -> None:
+        self._times = sorted({time for period in periods for time in period})
+        if len(self._times) == 1:
+            self._times.append(self._times[0] + 1)
+        self.start_ms, self.end_ms = self._times[0], self._times[-1]
+        total = self.end_ms - self.start_ms
+        shortest = min((end - start for start, end in periods if end > start), default=total)
+        self.is_compressed = total > MAX_LINEAR_RATIO * max(shortest, MIN_VISIBLE_MS)
+        durations = [end - start for start, end in pairwise(self._times)]
+        weights = [log2(1 + ms) if self.is_compressed else ms for ms in durations]
+        ends = list(accumulate(weights, initial=0.0))
+        self._positions = [100 * end / ends[-1] for end in ends]
+
+    def to_position(self, at_ms: float) -> float:
+        """Return the position of a time, from 0 to 100."""
+        return _interpolate(at_ms, self._times, self._positions)
+
+    def to_time(self, position: float) -> int:
+        """Return the time at a position from 0 to 100."""
+        return round(_interpolate(position, self._positions, self._times))
+
+
+def _interpolate(value: float, source: Sequence[float], target: Sequence[float]) -> float:
+    index = min(max(bisect_right(source, value), 1), len(source) - 1)
+    fraction = (value - source[index - 1]) / (source[index] - source[index - 1])
+    return target[index - 1] + min(max(fraction, 0), 1) * (target[index] - target[index - 1])
+
+
+# Lay out the timeline on a saga's page: a bounded number of rows, each with its bars.
 
 MAX_ROWS = 100
 FIRST_ROWS, NOTABLE_ROWS = 10, 40
@@ -196,3 +250,21 @@ def _to_bar(axis: TimeAxis, kind: str, label: str, start_ms: int, end_ms: int) -
     span = "" if kind == "point" else f", {format_span(end_ms - start_ms)}"
     title = f"{label}: {format_clock(start_ms, precise=True)}{span}"
     return Bar(kind, round(x, 2), round(width, 2), title)
+
+
+# The functions that the templates of a saga's page use.
+
+SAGA_FILTERS = {
+    "clock": format_clock,
+    "moment": format_moment,
+    "span": format_span,
+    "inline": format_inline,
+    "indented": format_indented,
+    "call": format_arguments,
+}
+SAGA_GLOBALS = {
+    "now_ms": now_ms,
+    "saga_chart": build_saga_chart,
+    "find_last_failure": find_last_failure,
+    "name_operation": name_operation,
+}

@@ -39,8 +39,13 @@ from .faults import (
     vote_no,
 )
 from .isolation import CleanLog, clean_log
-from .mocks import mock_compensation, mock_step
-from .replay import assert_replays, assert_replays_blocking, check_replay
+from .mocks import (
+    assert_replays,
+    assert_replays_blocking,
+    check_replay,
+    mock_compensation,
+    mock_step,
+)
 from .retries import RetryLimitExceeded, retry_limit
 from .rollback import rolled_back, rolled_back_blocking
 

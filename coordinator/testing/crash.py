@@ -14,14 +14,13 @@ from types import TracebackType
 from typing import Any, NoReturn
 
 from ..coordinator import Coordinator
-from ..engine.actions import ACTION_HANDLERS
-from ..engine.driver import TransactionDriver
+from ..engine.driver import ACTION_HANDLERS, TransactionDriver
 from ..engine.engine import TransactionEngine
 from ..errors import ConfigurationError
 from ..events import Decided, Event
 from ..runtime import failpoint
 from ..runtime.loop_thread import run_on_loop
-from ..runtime.tasks import stop_tasks
+from ..runtime.scheduling import stop_tasks
 from ..transaction.context import ensure_no_running_loop
 
 POINTS = tuple(

@@ -11,8 +11,8 @@ from ..errors import TransactionAborted
 from ..model import Outcome, Xid
 from ..participant import Participant
 from .context import required
-from .enlistment_handle import EnlistmentHandle
 from .transaction import GlobalTransaction
+from .unawaited import EnlistmentHandle
 
 _T = TypeVar("_T")
 

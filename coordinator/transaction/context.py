@@ -8,16 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, Token
+from enum import Enum, StrEnum
 from types import CodeType
 from typing import Any, NoReturn
 from weakref import WeakSet
 
 from ..engine.engine import TransactionEngine
 from ..errors import ConfigurationError, TransactionAborted, TransactionError
+from ..participant import Participant
 from ..runtime import asyncio_compat, frames
+from ..runtime.log_setup import log_transaction
 from . import unawaited
 from .transaction import GlobalTransaction
 
@@ -192,3 +196,150 @@ def ensure_not_in_saga_function(loop: asyncio.AbstractEventLoop | None) -> None:
             f"{function} uses a transaction outside of a step: a saga function runs again after a "
             "crash, and would do its work again. Call it in a step"
         )
+
+
+# Propagation: how a transactional function relates to its caller's transaction.
+#
+# The six modes are those of Jakarta Transactions (`@Transactional.TxType`).
+
+
+class Propagation(StrEnum):
+    """The behavior of a call inside and outside an existing transaction."""
+
+    REQUIRED = "required"
+    """Join the current transaction, or start one."""
+    REQUIRES_NEW = "requires_new"
+    """Suspend the current transaction, and start an independent one."""
+    MANDATORY = "mandatory"
+    """Join the current transaction, or raise if there is none."""
+    SUPPORTS = "supports"
+    """Join the current transaction, or run without one."""
+    NOT_SUPPORTED = "not_supported"
+    """Suspend the current transaction, and run without one."""
+    NEVER = "never"
+    """Run without a transaction, or raise if there is one."""
+
+    @classmethod
+    def parse(cls, value: str) -> Propagation:
+        """Return the mode named `value`, or raise `ConfigurationError` that lists all modes."""
+        try:
+            return cls(value)
+        except ValueError:
+            kinds = ", ".join(cls)
+            raise ConfigurationError(f"propagation is {value!r}: give one of {kinds}") from None
+
+
+class PropagationAction(Enum):
+    """The effect of a propagation mode on one call."""
+
+    JOIN = "in the transaction that runs"
+    BEGIN = "in a transaction of its own"
+    NO_TRANSACTION = "in no transaction"
+
+
+def resolve_propagation(
+    propagation: Propagation, caller: str, outer: GlobalTransaction | None
+) -> PropagationAction:
+    """Return the action for a call in `outer`. Raises `TransactionError` if the mode forbids it."""
+    inside = outer is not None
+    match propagation:
+        case Propagation.REQUIRES_NEW:
+            return PropagationAction.BEGIN
+        case Propagation.NOT_SUPPORTED:
+            return PropagationAction.NO_TRANSACTION
+        case Propagation.REQUIRED:
+            return PropagationAction.JOIN if inside else PropagationAction.BEGIN
+        case Propagation.SUPPORTS:
+            return PropagationAction.JOIN if inside else PropagationAction.NO_TRANSACTION
+        case Propagation.MANDATORY:
+            if not inside:
+                raise TransactionError(
+                    f"{caller} has the propagation 'mandatory', but no transaction runs: call it "
+                    "from a transactional function"
+                )
+            return PropagationAction.JOIN
+        case Propagation.NEVER:
+            if inside:
+                raise TransactionError(
+                    f"{caller} has the propagation 'never', but it was called in a transaction"
+                )
+            return PropagationAction.NO_TRANSACTION
+
+
+def get_joinable_transaction(engine: TransactionEngine) -> GlobalTransaction:
+    """Return the active transaction, or raise `TransactionError` if it cannot be joined."""
+    outer = active_transaction()
+    assert outer is not None
+    if outer.is_over:
+        raise TransactionError(
+            f"{outer!r} is ending: a function called now by a task that outlived its body can "
+            "neither join it nor begin another in its place"
+        )
+    if not outer.belongs_to(engine):
+        raise ConfigurationError(
+            "a transaction of another coordinator is running here: two coordinators cannot make "
+            "one atomic commit; use one coordinator for all participants"
+        )
+    return outer
+
+
+# Detect writes that bypass the current transaction because their session was not enlisted.
+#
+# Such a write commits on its own or is lost, regardless of the transaction's outcome. The usual
+# cause is a missing `enlist`. A participant that can see these writes calls
+# `active_transaction_for` and then `report_unenlisted_write`.
+
+logger = logging.getLogger("syncpoint.transactional")
+
+MAX_REPORTED_CALL_SITES = 1000
+
+_reported: set[tuple[str, str]] = set()
+"""The pairs of participant and call site that have already been logged."""
+
+
+def active_transaction_for(participant: Participant) -> GlobalTransaction | None:
+    """Return the running transaction that the participant's writes should belong to, if any.
+
+    Work that continues after the transaction's body has returned belongs to no transaction.
+    """
+    transaction = active_transaction()
+    if not isinstance(transaction, GlobalTransaction):  # none, or a trial of the conformance suite
+        return None
+    if transaction.is_left or transaction.is_over:
+        return None
+    engine = transaction._engine
+    if engine.participants.get(participant.name) is not participant:
+        return None
+    return None if engine.settings.unenlisted_work == "allow" else transaction
+
+
+def report_unenlisted_write(
+    transaction: GlobalTransaction, participant: Participant, call_site: str
+) -> None:
+    """Log an unenlisted write, once per participant and call site.
+
+    Raises:
+        TransactionError: `unenlisted_work` is `refuse`. The transaction is marked rollback-only.
+    """
+    name = participant.name
+    enlist = (
+        f"{name}.blocking.enlist(session)"
+        if transaction.blocking
+        else f"await {name}.enlist(session)"
+    )
+    reason = (
+        f"{call_site} writes to {name} outside the transaction that runs there, which "
+        "neither commits "
+        f"nor rolls that work back: write `{enlist}` before the session's first statement. Work "
+        "that is meant to be outside belongs in a function with propagation='not_supported'"
+    )
+    if transaction._engine.settings.unenlisted_work == "refuse":
+        transaction.doom(TransactionAborted(reason, transaction_id=transaction.id_in_logs))
+        raise TransactionError(reason)
+    if (name, call_site) in _reported or len(_reported) >= MAX_REPORTED_CALL_SITES:
+        return
+    _reported.add((name, call_site))
+    fields = {"participant": name, "place": call_site}
+    log_transaction(
+        logger, logging.WARNING, transaction.id_in_logs, "not-enlisted", "%s", reason, **fields
+    )

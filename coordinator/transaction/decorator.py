@@ -28,23 +28,24 @@ from ..errors import (
     TransactionAborted,
     TransactionError,
 )
-from ..locks import rules
+from ..locks import acquire
 from ..locks.lock import AsyncLock, BlockingLock, LockCoordinator
-from ..runtime.backoff import exponential_delay
 from ..runtime.log_setup import get_sqlstate
+from ..runtime.retry import exponential_delay
 from .context import (
+    Propagation,
+    PropagationAction,
     active_transaction,
     ensure_no_running_loop,
     register_decorated,
+    resolve_propagation,
     suspend_transaction,
 )
 from .fingerprint import CallFingerprinter
 from .fingerprint_codec import CallFingerprint
 from .hooks import RetryCallbacks
-from .idempotency import check_key
+from .idempotency import ResultCodec, check_key
 from .labels import Labels, check_labels, format_function_name
-from .propagation import Propagation, PropagationAction, resolve_propagation
-from .results import ResultCodec
 from .scope import BlockingTransactionScope, LoopHost, TransactionOptions, TransactionScope
 
 TTL_MARGIN_SECONDS = 5.0
@@ -83,7 +84,7 @@ class CallLocks(msgspec.Struct, frozen=True):
 
     def _resolve_names(self, args: Any, kwargs: Any) -> Sequence[str]:
         names = self.names(*args, **kwargs)
-        return rules.check_names([names] if isinstance(names, str) else list(names))
+        return acquire.check_names([names] if isinstance(names, str) else list(names))
 
     def ensure_held_by_outer(self, caller: str, args: Any, kwargs: Any) -> None:
         """Raise `TransactionError` unless the transaction being joined holds the call's locks.

@@ -28,7 +28,7 @@ from ..model import Branch, BranchId, Decision, Phase, SagaStart, TransactionId,
 from ..passwords import mask_passwords
 from ..protocol import TransactionStateMachine
 from ..runtime import asyncio_compat
-from ..runtime.timers import get_deadline_timer
+from ..runtime.scheduling import get_deadline_timer
 from ..sanitize import get_error_message
 from .transaction import GRACE_SECONDS, GlobalTransaction
 

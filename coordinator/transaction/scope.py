@@ -27,10 +27,14 @@ from ..runtime.loop_thread import BLOCKED_LOOP_TIMEOUT, EventLoopBlocked, run_or
 from ..sanitize import get_error_message
 from . import idempotency
 from .context import (
+    Propagation,
+    PropagationAction,
     active_transaction,
     ensure_no_running_loop,
     enter_blocking,
+    get_joinable_transaction,
     reset_current,
+    resolve_propagation,
     set_current,
     suspended_transaction,
     wrong_context_manager,
@@ -38,12 +42,6 @@ from .context import (
 from .fingerprint_codec import CallFingerprint, encode_fingerprint
 from .hooks import JoinExit, JoinObserver
 from .labels import MAX_LABELS
-from .propagation import (
-    Propagation,
-    PropagationAction,
-    get_joinable_transaction,
-    resolve_propagation,
-)
 from .transaction import GRACE_SECONDS, GlobalTransaction
 
 _T = TypeVar("_T")

@@ -15,9 +15,12 @@ until it leaves the scope. Otherwise the rest of its work would commit in a new 
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+import traceback
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from logging import DEBUG, INFO
+from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from msgspec.structs import replace
@@ -50,19 +53,80 @@ from ..model import (
     Xid,
     id_time_ms,
 )
+from ..participant import Participant, WaitReporter
 from ..runtime import asyncio_compat, fork
+from ..runtime import frames as places
 from ..runtime.log_setup import describe_error_type
-from ..runtime.loop_thread import run_on_loop
-from ..runtime.mutex import Mutex
+from ..runtime.loop_thread import get_blocking_location, run_on_loop
+from ..runtime.scheduling import Mutex
 from ..sanitize import get_error_message
-from . import timeout_cause
 from .hooks import AfterCompletionCallback, BeforeCommitCallback, TransactionHooks
 from .labels import check_labels
 
 if TYPE_CHECKING:
     from ..engine.driver import TransactionDriver
     from ..engine.engine import TransactionEngine
-    from ..participant import Participant
+
+# Diagnose why a transaction timed out, for the error message that its caller receives.
+#
+# Nothing is tracked before the deadline. After it, each participant gets a short time to report
+# what the transaction is waiting for.
+#
+# The message omits the values of parameters. If a call blocked the event loop, it names that line.
+
+DIAGNOSIS_TIMEOUT = 0.5
+"""The longest that the diagnosis may delay the caller's timeout error, in seconds."""
+
+BLOCKED_LOOP_SECONDS = 0.1
+"""An event loop that reaches a deadline this late counts as having been blocked."""
+
+
+async def collect_waits(
+    participants: Iterable[Participant], transaction: TransactionId
+) -> Sequence[str]:
+    """Return one sentence for each thing that the transaction is waiting for."""
+    reporters = [p for p in participants if isinstance(p, WaitReporter)]
+    queries = [reporter.waits_of(transaction, DIAGNOSIS_TIMEOUT) for reporter in reporters]
+    results = await asyncio.gather(*queries, return_exceptions=True)
+    return [wait for result in results if not isinstance(result, BaseException) for wait in result]
+
+
+def describe_blocked_loop(deadline: float) -> Sequence[str]:
+    """Return a sentence if the running event loop was blocked at `deadline`, or else nothing."""
+    loop = asyncio.get_running_loop()
+    late_by = loop.time() - deadline
+    if late_by < BLOCKED_LOOP_SECONDS:
+        return ()
+    location = get_blocking_location(loop, deadline)
+    where = f" in {location}" if location else ""
+    return (
+        f"the event loop was blocked{where}, for at least {late_by:.1f} s. Call what blocks it "
+        "with `await asyncio.to_thread(...)`",
+    )
+
+
+def describe_traceback(error: BaseException) -> Sequence[str]:
+    """Describe where in the user's code `error` was raised."""
+    return _describe_user_frame(
+        [(frame, line) for frame, line in traceback.walk_tb(error.__traceback__)][::-1]
+    )
+
+
+def describe_thread(thread: int) -> Sequence[str]:
+    """Describe where in the user's code a thread is running now."""
+    frame = sys._current_frames().get(thread)
+    return () if frame is None else _describe_user_frame(traceback.walk_stack(frame))
+
+
+def _describe_user_frame(frames: Iterable[tuple[FrameType, int]]) -> Sequence[str]:
+    """Describe the first of the frames, given innermost first, that is in the user's code."""
+    for frame, line in frames:
+        if places.is_user_frame(frame):
+            return (f"its time ran out in {places.describe_frame(frame, line)}",)
+    return ()
+
+
+# `GlobalTransaction`: the handle that user code holds and that participants enlist in.
 
 _T = TypeVar("_T")
 
@@ -591,16 +655,14 @@ class GlobalTransaction:
             A short-lived task that stores its result in `waits`.
         """
         if self._diagnosis_task is None:
-            self.waits = timeout_cause.describe_blocked_loop(self.deadline)
-            thread_location = (
-                timeout_cause.describe_thread(self._thread_id) if self._thread_id else ()
-            )
+            self.waits = describe_blocked_loop(self.deadline)
+            thread_location = describe_thread(self._thread_id) if self._thread_id else ()
             self._diagnosis_task = self.loop.create_task(self._diagnose_timeout(thread_location))
         return self._diagnosis_task
 
     async def _diagnose_timeout(self, thread_location: Sequence[str]) -> None:
         participants = self._engine.participants.values()
-        waits = await timeout_cause.collect_waits(participants, self._driver.core.id)
+        waits = await collect_waits(participants, self._driver.core.id)
         self.waits = [*waits, *self.waits] or thread_location
 
     async def conclude(self, error: BaseException | None) -> None:
@@ -630,14 +692,14 @@ class GlobalTransaction:
                 self.expired = True
             if self.expired and isinstance(error, Exception | asyncio.CancelledError | None):
                 if self._diagnosis_task is None:  # the body ended before the loop saw the deadline
-                    self.waits = timeout_cause.describe_blocked_loop(self.deadline)
+                    self.waits = describe_blocked_loop(self.deadline)
                 await self._roll_back(self._deadline_message)
                 if self._diagnosis_task is not None:
                     await asyncio.wait({self._diagnosis_task})
                 if isinstance(error, TransactionAborted):  # an internal wait timed out
                     self.waits = [str(error)]
                 elif error is not None:
-                    self.waits = self.waits or timeout_cause.describe_traceback(error)
+                    self.waits = self.waits or describe_traceback(error)
                 self._driver.note_abort(AbortCause.DEADLINE, self.why_late)
                 raise TransactionAborted(
                     self.why_late, transaction_id=self._driver.core.id, retryable=True

@@ -17,8 +17,7 @@ from difflib import get_close_matches
 from functools import cache
 from urllib.parse import quote, unquote, urlencode
 
-from ..errors import ConfigurationError
-from ..extras import install_command
+from ..errors import ConfigurationError, install_command
 from ..passwords import SECRET_OPTIONS, names_password
 
 SCHEMES = ("postgresql", "postgres")

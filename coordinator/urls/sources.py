@@ -2,11 +2,108 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any, Protocol, TypeAlias
 from urllib.parse import quote, urlencode
 
-from .variables import expand_variables
+from ..errors import ConfigurationError
+from ..passwords import names_password
+
+# Substitute `${NAME}` and `${NAME:-default}` from the environment.
+#
+# Substituted text is not expanded again, and `%24` in a URL is a literal `$`.
+
+# A default may contain two more levels of references.
+_DEFAULT = r"(?:[^{}]|\{(?:[^{}]|\{[^{}]*+\})*+\})*+"
+_REFERENCE = re.compile(rf"\$\{{(?P<name>[A-Za-z_][A-Za-z0-9_]*)(?::-(?P<default>{_DEFAULT}))?\}}")
+_URL_PASSWORD = re.compile(r"\s*[\w+]+://[^:/]*:(?P<value>(?:(?!\?\w+=)[^@])*)@")
+_QUERY_PASSWORD = re.compile(r"[?&](?:ssl)?password=(?P<value>[^&]*)")
+_KEYWORD_PASSWORD = re.compile(
+    r"(?<!\S)(?:ssl)?password\s*=\s*(')?(?P<value>(?(1)(?:\\.|[^'\\])*|(?:\\.|\S)*))", re.DOTALL
+)
+_APPLICATION_NAME = re.compile(r"application_name\s*=[^\s&]*\Z")
+_STRAY_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
+
+
+class ExpandedText(str):
+    """Text whose variables have been substituted, so that any remaining `${` is literal."""
+
+    __slots__ = ()
+
+
+def mark_expanded(text: str) -> str:
+    """Return the text in a form that `expand_variables` leaves unchanged."""
+    return ExpandedText(text) if "${" in text else text
+
+
+def expand_variables(
+    text: str, environ: Mapping[str, str], subject: str, *, literal_passwords: bool = False
+) -> str:
+    """Substitute the references in `text`. A default applies if its variable is unset or empty.
+
+    Args:
+        text: A setting, a URL or a connection string.
+        environ: The environment.
+        subject: The name of the text in error messages.
+        literal_passwords: Substitute in a password only if one reference is the whole password and
+            has a value. Python arguments need this, because generated passwords may contain `${`.
+
+    Raises:
+        ConfigurationError: A variable without a default is not set.
+    """
+    if isinstance(text, ExpandedText) or "${" not in text:
+        return text
+    # Blank the references, so that the delimiters in their defaults do not count.
+    outline = _REFERENCE.sub(lambda match: "x" * len(match[0]), text)
+    is_url = re.match(r"\s*[\w+]+://", outline) is not None
+    if is_url:
+        matches = [_URL_PASSWORD.match(outline), *_QUERY_PASSWORD.finditer(outline.rstrip())]
+    else:
+        matches = [*_KEYWORD_PASSWORD.finditer(outline)]
+    passwords = [match.span("value") for match in matches if match]
+
+    def substitute(match: re.Match[str]) -> str:
+        start, end = match.span()
+        in_password = any(first <= start < last for first, last in passwords)
+        in_part = in_password and (start, end) not in passwords
+        if in_part and literal_passwords:
+            return match[0]
+        value = environ.get(match["name"])
+        if not value and match["default"] is not None:
+            value = expand_variables(
+                match["default"], environ, subject, literal_passwords=literal_passwords
+            )
+        if value is not None:
+            return _escape(value) if in_password and is_url else value
+        if literal_passwords and (in_password or _APPLICATION_NAME.search(outline, 0, start)):
+            return match[0]
+        if in_part or (not in_password and _may_be_in_password(outline[:start], outline[end:])):
+            raise ConfigurationError(
+                f"{subject}: a variable in or near the password is not set: set it, or write a "
+                "literal $ in a URL as %24"
+            )
+        raise ConfigurationError(
+            f"{subject}: the environment has no variable {match['name']}: set it, or give a "
+            f"default, as in ${{{match['name']}:-value}}"
+        )
+
+    return mark_expanded(_REFERENCE.sub(substitute, text))
+
+
+def _may_be_in_password(before: str, after: str) -> bool:
+    """Return whether the text between `before` and `after` may be part of a malformed password."""
+    if "@" in after and ":" in re.sub(r"^\s*[\w+]+://", "", before):
+        return True
+    return "=" in before and names_password(before) and re.search(r"[\s&]\w+=\Z", before) is None
+
+
+def _escape(password: str) -> str:
+    """Percent-encode a password for a URL, and keep the escapes that it already has."""
+    return quote(_STRAY_PERCENT.sub("%25", password), safe="%", errors="surrogateescape")
+
+
+# Convert the objects in which applications keep URLs to text, without importing their packages.
 
 
 class SQLAlchemyURL(Protocol):

@@ -15,7 +15,7 @@ on its own, so the caller gets `OutcomeUnknown` and does not retry.
 
 from __future__ import annotations
 
-from syncpoint.coordinator.extras import requires_extra
+from syncpoint.coordinator.errors import requires_extra
 
 with requires_extra("http"):
     from .asgi import TransactionMiddleware

@@ -12,9 +12,15 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted
 from syncpoint.coordinator.transaction.context import reset_current, set_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
-from .fencing import FENCE_HEADER
 from .handler import MAX_RESPONSE_BYTES, RESPONSE_TOO_LONG, CallHandler, CallRejected
-from .messages import CALL_HEADER, PROBE, REFUSED_HEADER, SECOND_PHASE_PATH, VOTES_HEADER
+from .messages import (
+    CALL_HEADER,
+    FENCE_HEADER,
+    PROBE,
+    REFUSED_HEADER,
+    SECOND_PHASE_PATH,
+    VOTES_HEADER,
+)
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]

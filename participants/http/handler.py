@@ -37,8 +37,8 @@ from syncpoint.coordinator.runtime.log_setup import get_sqlstate, log_event, log
 from syncpoint.coordinator.transaction.decorator import is_retryable, walk_causes
 from syncpoint.coordinator.transaction.remote import CalleeTransaction, CalleeVotes
 
-from .fencing import FENCE_HEADER, find_lost_lock, parse_fences
 from .messages import (
+    FENCE_HEADER,
     CallMessage,
     InvalidMessage,
     InvalidSignature,
@@ -47,6 +47,8 @@ from .messages import (
     SecondPhaseResponse,
     VotesMessage,
     WireBranch,
+    find_lost_lock,
+    parse_fences,
 )
 
 _K = TypeVar("_K")

@@ -13,9 +13,15 @@ from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.transaction.context import enter_blocking, reset_current
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 
-from .fencing import FENCE_HEADER
 from .handler import MAX_RESPONSE_BYTES, RESPONSE_TOO_LONG, CallHandler, CallRejected
-from .messages import CALL_HEADER, PROBE, REFUSED_HEADER, SECOND_PHASE_PATH, VOTES_HEADER
+from .messages import (
+    CALL_HEADER,
+    FENCE_HEADER,
+    PROBE,
+    REFUSED_HEADER,
+    SECOND_PHASE_PATH,
+    VOTES_HEADER,
+)
 
 Headers = list[tuple[str, str]]
 StartResponse = Callable[..., Any]

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.extras import requires_extra
+from syncpoint.coordinator.errors import requires_extra
 
 with requires_extra("kafka"):
     from .client.cluster import KafkaUnavailable
-    from .consumer import Consumer
-    from .group_offsets import PositionLost
+    from .consumer import Consumer, PositionLost
     from .participant import Kafka
     from .relay import Relay
 

@@ -12,6 +12,8 @@ from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
+import msgspec
+
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.engine.participants import check_name
 from syncpoint.coordinator.errors import (
@@ -23,13 +25,16 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.participant import Finding, Level, Participant
 from syncpoint.coordinator.passwords import redacted_repr
 from syncpoint.coordinator.runtime.log_setup import get_sqlstate
-from syncpoint.coordinator.schema.interface import DatabaseSchema, SchemaProvider
-from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX, WITHOUT_CREATE_FIX
+from syncpoint.coordinator.schema.postgresql import DatabaseSchema, SchemaProvider
+from syncpoint.coordinator.stores.postgresql.ddl import (
+    ADMIN_FIX,
+    WITHOUT_CREATE_FIX,
+    Grant,
+    TableGroup,
+)
 from syncpoint.coordinator.transaction.context import required
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
-from . import outbox_table
-from .outbox_table import TABLE, TopicBacklog
 from .producer.records import (
     Batch,
     KafkaRecord,
@@ -38,6 +43,131 @@ from .producer.records import (
     validate_record,
     validate_topic,
 )
+
+# SQL and row types of the outbox table. No I/O.
+#
+# Rows are ordered by id, which is assigned on insert. Transactions that block each other, such as
+# two that update the same account, get their ids in commit order.
+
+TABLE = "syncpoint_outbox"
+
+CREATE = f"""\
+CREATE TABLE IF NOT EXISTS {TABLE} (
+    id bigint GENERATED ALWAYS AS IDENTITY,
+    participant text NOT NULL,
+    topic text NOT NULL,
+    partition int,
+    key bytea,
+    value bytea,
+    header_keys text[],
+    header_values bytea[],
+    timestamp_ms bigint,
+    created_at timestamptz NOT NULL DEFAULT clock_timestamp(),
+    PRIMARY KEY (participant, id)
+)"""
+
+DEFINITION = TableGroup(CREATE, (Grant("SELECT, INSERT, DELETE", TABLE),))
+"""Services need INSERT; the relay and status queries need the rest."""
+
+EXISTS = f"SELECT to_regclass('{TABLE}') IS NOT NULL"
+
+_ROW = "(%s, %s, %s::int, %s::bytea, %s::bytea, %s::text[], %s::bytea[], %s::bigint)"
+_COLUMNS = "participant, topic, partition, key, value, header_keys, header_values, timestamp_ms"
+MAX_ROWS_PER_INSERT = 500
+"""PostgreSQL allows 65,535 parameters per statement, and a row has eight."""
+
+# Only the holder of this lock publishes. The prepared branch keeps it, so no relay can overtake one
+# that was killed mid-transaction. It is a separate statement before TAKE, so that TAKE's snapshot
+# sees the previous holder's deletes.
+LOCK = f"""
+SELECT pg_try_advisory_xact_lock(
+    hashtextextended(%(participant)s, '{TABLE}'::regclass::oid::bigint)
+)"""
+
+_ROW_COLUMNS = "id, topic, partition, key, value, header_keys, header_values, timestamp_ms"
+
+# The first rows, limited by count and size. Each blocked topic is skipped from its blocked id on.
+_WAITING = f"""
+WITH waiting AS (
+    SELECT id, size, sum(size) OVER (ORDER BY id) AS total
+      FROM (
+        SELECT id, coalesce(octet_length(key), 0) + coalesce(octet_length(value), 0) AS size
+          FROM {TABLE} AS entry
+         WHERE participant = %(participant)s
+           AND NOT EXISTS (
+               SELECT FROM unnest(%(topics)s::text[], %(ids)s::bigint[]) AS held (topic, id)
+                WHERE held.topic = entry.topic AND held.id <= entry.id)
+         ORDER BY id
+         LIMIT %(rows)s
+      ) AS first
+)
+"""
+_FIRST_ROWS = f"""{TABLE}
+ WHERE participant = %(participant)s
+   AND id = ANY (ARRAY(SELECT id FROM waiting WHERE total - size < %(bytes)s))
+"""
+TAKE = f"{_WAITING}DELETE FROM {_FIRST_ROWS}RETURNING {_ROW_COLUMNS}"
+PEEK = f"{_WAITING}SELECT {_ROW_COLUMNS} FROM {_FIRST_ROWS}"
+
+SELECT_BY_ID = f"""
+SELECT {_ROW_COLUMNS} FROM {TABLE}
+ WHERE participant = %(participant)s AND id = ANY (%(ids)s::bigint[])
+"""
+
+COUNT = f"""
+SELECT topic, count(*), min(id),
+       extract(epoch FROM clock_timestamp() - min(created_at))::float8
+  FROM {TABLE}
+ WHERE participant = %(participant)s
+ GROUP BY topic
+ ORDER BY topic
+"""
+
+
+class OutboxRow(msgspec.Struct, frozen=True, gc=False):
+    """An unpublished record in the outbox table."""
+
+    id: int
+    topic: str
+    partition: int | None
+    record: KafkaRecord
+
+
+class TopicBacklog(msgspec.Struct, frozen=True):
+    """A topic's unpublished rows: their count, the first id and the age of the oldest."""
+
+    topic: str
+    rows: int
+    first_id: int
+    oldest_seconds: float
+
+
+def build_insert(
+    participant: str, topic: str, partition: int | None, records: Sequence[KafkaRecord]
+) -> tuple[str, list[Any]]:
+    """Return the statement and parameters that insert these records in order."""
+    statement = f"INSERT INTO {TABLE} ({_COLUMNS}) VALUES {', '.join([_ROW] * len(records))}"
+    parameters: list[Any] = []
+    for record in records:
+        keys = [key for key, _ in record.headers] or None
+        values = [value for _, value in record.headers] or None
+        parameters += (participant, topic, partition, record.key, record.value)
+        parameters += (keys, values, record.timestamp_ms)
+    return statement, parameters
+
+
+def parse_rows(rows: Sequence[Sequence[Any]]) -> list[OutboxRow]:
+    """Convert the rows returned by `TAKE`, `PEEK` or `SELECT_BY_ID`, and sort them by id."""
+    return sorted(map(_parse_row, rows), key=lambda row: row.id)
+
+
+def _parse_row(columns: Sequence[Any]) -> OutboxRow:
+    id_, topic, partition, key, value, header_keys, header_values, timestamp_ms = columns
+    headers = list(zip(header_keys or (), header_values or (), strict=True))
+    return OutboxRow(id_, topic, partition, KafkaRecord(value, key, timestamp_ms, headers))
+
+
+# Mode `outbox`: store records as database rows in the same transaction as the other work.
 
 BACKLOG_WARNING_SECONDS = 60.0
 """Age of the oldest row above which `syncpoint check` reports a backlog."""
@@ -219,9 +349,7 @@ class Outbox:
         connection = await self.database.drivers.executor()
         for chunk in _chunks(records):
             with _doom_on_error(transaction), self.translate_errors():
-                await connection.execute(
-                    *outbox_table.build_insert(self.name, topic, partition, chunk)
-                )
+                await connection.execute(*build_insert(self.name, topic, partition, chunk))
 
     def _insert_blocking(
         self,
@@ -235,7 +363,7 @@ class Outbox:
         connection = self.database.drivers.blocking_executor()
         for chunk in _chunks(records):
             with _doom_on_error(transaction), self.translate_errors():
-                connection.execute(*outbox_table.build_insert(self.name, topic, partition, chunk))
+                connection.execute(*build_insert(self.name, topic, partition, chunk))
 
     @contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -270,7 +398,7 @@ class Outbox:
 
         schemas = self.database.schemas() if isinstance(self.database, SchemaProvider) else ()
         return [
-            schema.with_tables(self.name, outbox_table.DEFINITION)
+            schema.with_tables(self.name, DEFINITION)
             for schema in schemas
             if isinstance(schema, PostgresSchema)
         ]
@@ -287,17 +415,17 @@ class Outbox:
 
     async def _create_if_missing(self) -> bool:
         async with self._admin_connection() as connection:
-            if await _fetch_value(connection, outbox_table.EXISTS):
+            if await _fetch_value(connection, EXISTS):
                 return False
             with self.translate_errors():
-                await connection.execute(outbox_table.CREATE)
+                await connection.execute(CREATE)
             return True
 
     async def backlog(self) -> list[TopicBacklog]:
         """Return the unpublished rows by topic. Raises `ConfigurationError` without the table."""
         async with self._admin_connection() as connection:
             with self.translate_errors():
-                rows = await fetch_rows(connection, outbox_table.COUNT, {"participant": self.name})
+                rows = await fetch_rows(connection, COUNT, {"participant": self.name})
             return [TopicBacklog(*row) for row in rows]
 
     async def check(self) -> Sequence[Finding]:
@@ -384,8 +512,8 @@ def _validate_batch(
 
 
 def _chunks(records: list[KafkaRecord]) -> Iterator[list[KafkaRecord]]:
-    for start in range(0, len(records), outbox_table.MAX_ROWS_PER_INSERT):
-        yield records[start : start + outbox_table.MAX_ROWS_PER_INSERT]
+    for start in range(0, len(records), MAX_ROWS_PER_INSERT):
+        yield records[start : start + MAX_ROWS_PER_INSERT]
 
 
 def _completed(future: _AnyFuture) -> _AnyFuture:

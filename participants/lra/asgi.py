@@ -11,10 +11,18 @@ from typing import Any
 
 from .barrier import AlreadyApplied
 from .callbacks import CallbackInvocation, CallbackResponse, CallbackRouter, reject_unverified
-from .context import Action, ActionContext, ActionRefused, use_context
+from .context import (
+    MAX_BODY_BYTES,
+    Action,
+    ActionContext,
+    ActionRefused,
+    RequestState,
+    current_request,
+    fingerprint_request,
+    use_context,
+)
 from .participant import Participant, run_in_background
 from .protocol import CONTEXT, PARENT
-from .request_state import MAX_BODY_BYTES, RequestState, current_request, fingerprint_request
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]

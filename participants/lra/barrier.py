@@ -23,8 +23,13 @@ from syncpoint.coordinator.stores.postgresql.ddl import ADMIN_FIX
 from .. import lra_table
 from ..local.adapters import adapt_async, adapt_blocking, is_connection
 from ..local.connections import Row, reject_commit, reject_commit_blocking
-from .context import ActionRefused, PossibleDuplicate, current_context
-from .request_state import RequestState, current_request
+from .context import (
+    ActionRefused,
+    PossibleDuplicate,
+    RequestState,
+    current_context,
+    current_request,
+)
 
 TABLE = lra_table.CREATE
 """DDL of the barrier table, for your migrations. Rows are deleted 30 days after their action."""

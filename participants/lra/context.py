@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import hashlib
+import inspect
+import itertools
+import secrets
+import sys
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Protocol
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Protocol
 
 import httpx
 import msgspec
@@ -167,3 +174,160 @@ def _with_action_header(request: httpx.Request) -> Iterator[None]:
     finally:
         for name in added:
             del request.headers[name]
+
+
+# Recognize the endpoints and error responses of web frameworks without importing them.
+
+_STATUS_LINES = {f"{status} {status.phrase}".lower() for status in HTTPStatus}
+
+
+def is_endpoint(
+    function: Callable[..., Any], arguments: Iterable[object], request: Mapping[str, Any]
+) -> bool:
+    """Return whether Starlette, Django or Flask routed the current request to `function`.
+
+    Args:
+        function: The function that was called.
+        arguments: The arguments of the call, which include the request in Django.
+        request: The ASGI scope or WSGI environment.
+    """
+    views = [request.get("endpoint")]
+    for argument in arguments:
+        if _is_instance(argument, "django.http", "HttpRequest") or _is_instance(
+            argument, "rest_framework.request", "Request"
+        ):
+            views.append(getattr(getattr(argument, "resolver_match", None), "func", None))
+    flask = sys.modules.get("flask")
+    if flask is not None and flask.has_request_context():
+        views.append(flask.current_app.view_functions.get(flask.request.endpoint))
+    method = str(request.get("method") or request.get("REQUEST_METHOD")).lower()
+    views += [getattr(getattr(view, "view_class", view), method, None) for view in views]
+    return any(view and _unwrap(view) is _unwrap(function) for view in views)
+
+
+def shows_error(result: object, arguments: Iterable[object]) -> bool:
+    """Return whether a function's result, or the response that FastAPI passed it, is an error."""
+    if isinstance(result, tuple) and len(result) > 1:  # Flask: body, status or headers
+        if isinstance(result[1], int | str):
+            return _is_error(result[1])
+        result = result[0]
+    if _is_instance(result, "werkzeug.exceptions", "HTTPException"):
+        return _is_error(getattr(result, "code", None))
+    if hasattr(result, "status_code"):
+        return _is_error(result.status_code)
+    return any(
+        _is_error(getattr(argument, "status_code", None))
+        for argument in arguments
+        if _is_instance(argument, "starlette.responses", "Response")
+    )
+
+
+def _is_error(status: object) -> bool:
+    if isinstance(status, str):
+        # Outside Flask, text that merely starts with a number is the function's data.
+        is_status = _is_in_flask() or status.strip().lower() in _STATUS_LINES
+        code = status.strip().partition(" ")[0]
+        return is_status and len(code) == 3 and code.isdecimal() and int(code) >= 400
+    return isinstance(status, int) and status >= 400
+
+
+def _is_in_flask() -> bool:
+    """Return whether Flask, or its asynchronous counterpart Quart, is handling a request."""
+    modules = (sys.modules.get(name) for name in ("flask", "quart"))
+    return any(module and module.has_request_context() for module in modules)
+
+
+def _is_instance(value: object, module: str, name: str) -> bool:
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
+
+
+def _unwrap(function: Callable[..., Any]) -> object:
+    inner = inspect.unwrap(function)
+    return getattr(inner, "__func__", inner)
+
+
+# State of one HTTP request, shared by the middleware, the endpoint and its barriers.
+
+if TYPE_CHECKING:
+    from .client import LRAClient, RequestSteps
+
+    DeferredEnd = tuple[LRAClient, Callable[[bool], RequestSteps[None]]]
+    """A client, and the steps that end an action given whether the request failed."""
+
+MAX_BODY_BYTES = 1024 * 1024
+"""The middleware reads a body up to this size in advance, to recognize a repeated request."""
+
+
+def fingerprint_request(method: str, target: str, headers: Mapping[str, str], body: bytes) -> str:
+    """Hash the parts of a request that a retry repeats; return "" if it cannot be recognized.
+
+    Args:
+        method: The HTTP method.
+        target: The path and query string.
+        headers: The headers, with lowercase names.
+        body: The whole body, or more than `MAX_BODY_BYTES` bytes of it.
+    """
+    key = headers.get("idempotency-key", "")
+    if not key and len(body) > MAX_BODY_BYTES:
+        return ""
+    digest = hashlib.sha256(ascii((method, target, key)).encode())
+    digest.update(b"" if key else body)
+    return digest.hexdigest()
+
+
+class RequestState:
+    """One request to the service.
+
+    Attributes:
+        request: The ASGI scope or WSGI environment.
+        fingerprint: The result of `fingerprint_request`, or "".
+        rejection: The error to send instead of the application's response.
+        has_failed: Whether the response is an error; None until its status is known.
+        has_rolled_back: Whether a numbered barrier block has failed.
+        id: A random value that distinguishes this request from its repeats.
+    """
+
+    def __init__(self, request: Mapping[str, Any], fingerprint: str) -> None:
+        self.request = request
+        self.fingerprint = fingerprint
+        self.rejection: ActionRefused | None = None
+        self.has_failed: bool | None = None
+        self.has_rolled_back = False
+        self.id = secrets.token_hex(8)
+        self._lock = threading.Lock()
+        self._deferred: list[DeferredEnd] = []
+        self._blocks: set[int] = set()
+        self._next_block = 0
+
+    def defer(self, deferred: DeferredEnd) -> bool:
+        """End an action once the response status is known; return False if it is known already."""
+        with self._lock:
+            if self.has_failed is None:
+                self._deferred.append(deferred)
+            return self.has_failed is None
+
+    def record_status(self, status: int) -> list[tuple[LRAClient, RequestSteps[None]]]:
+        """Record the response status, and return the deferred steps. Only the first call counts."""
+        with self._lock:
+            if self.has_failed is not None:
+                return []
+            self.has_failed = status >= 400 or self.rejection is not None
+            return [(client, end(self.has_failed)) for client, end in self._deferred]
+
+    def claim_block(self) -> int:
+        """Number a barrier block with the lowest number that no running or committed block has."""
+        with self._lock:
+            number = next(n for n in itertools.count(self._next_block) if n not in self._blocks)
+            self._blocks.add(number)
+            self._next_block = number + 1
+            return number
+
+    def release_block(self, number: int) -> None:
+        """Free the number of a block that rolled back, so that its retry gets the same one."""
+        with self._lock:
+            self.has_rolled_back = True
+            self._blocks.discard(number)
+            self._next_block = min(self._next_block, number)
+
+
+current_request: ContextVar[RequestState | None] = ContextVar("syncpoint_lra_visit", default=None)

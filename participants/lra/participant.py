@@ -17,10 +17,18 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError
 
 from .client import LRAClient, RequestSteps
-from .context import Action, ActionContext, ActionRefused, PossibleDuplicate, current, use_context
-from .endpoints import is_endpoint, shows_error
+from .context import (
+    Action,
+    ActionContext,
+    ActionRefused,
+    PossibleDuplicate,
+    current,
+    current_request,
+    is_endpoint,
+    shows_error,
+    use_context,
+)
 from .protocol import Links
-from .request_state import current_request
 
 P = ParamSpec("P")
 R = TypeVar("R")

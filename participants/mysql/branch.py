@@ -34,18 +34,16 @@ from .drivers import (
     ReadOnlyServer,
     ServerError,
     ServerSession,
-    get_error_code,
-    is_connection_lost,
-    is_read_only_error,
-)
-from .recovery import BranchRecovery
-from .statements import (
     format_lock_name,
     format_one_phase_lock_name,
     format_xa_id,
+    get_error_code,
+    is_connection_lost,
+    is_read_only_error,
     is_rollback_to_savepoint,
     may_change_session,
 )
+from .recovery import BranchRecovery
 
 READ_ONLY_TOKEN = b"read-only"
 POLL_SECONDS = 0.2

@@ -12,10 +12,16 @@ from pymysql.constants import ER
 
 from syncpoint.adapter import Finding, Level, TransactionError, one_line
 
-from .drivers import OVERRIDE_DEFAULTS, AsyncServerSession, Query, ServerError
+from .drivers import (
+    OVERRIDE_DEFAULTS,
+    XA_RECOVER,
+    AsyncServerSession,
+    Query,
+    ServerError,
+    quote_name,
+)
 from .lock_waits import ACCESS_DENIED
 from .markers import PRIVILEGES, SCHEMA_FIX
-from .statements import XA_RECOVER, quote_name
 from .url import MySQLURL
 
 MIN_VERSIONS = {"MySQL": (8, 0), "MariaDB": (10, 5)}

@@ -12,7 +12,7 @@ from typing import Any, NoReturn, Self
 from syncpoint.adapter import TransactionAborted, TransactionError, require_await
 
 from .branch import MySQLBranch
-from .statements import count_found_rows
+from .drivers import count_found_rows
 
 _LOCAL_METHODS = re.compile(  # these send nothing to the server
     r"get_\w+|escape\w*|set\w+putsizes|literal|mogrify|affected_rows|\w+_id|character_set_name"

@@ -18,6 +18,7 @@ from syncpoint.adapter import ConfigurationError, run_in_thread
 from .check import NON_TRANSACTIONAL_TABLES, RECOVERY_FIX, find_fatal_setting, read_settings
 from .drivers import (
     OVERRIDE_DEFAULTS,
+    XA_RECOVER,
     AsyncServerSession,
     BlockingServerSession,
     DatabaseUnavailable,
@@ -27,7 +28,6 @@ from .drivers import (
     ServerSession,
 )
 from .markers import CREATE_TABLES, SCHEMA_FIX, MarkerTable
-from .statements import XA_RECOVER
 from .url import MySQLURL
 
 _T = TypeVar("_T")

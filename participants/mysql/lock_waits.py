@@ -21,8 +21,7 @@ from pymysql.constants import ER
 
 from syncpoint.adapter import LockWait, TransactionId
 
-from .drivers import Rows, ServerError, ServerSession
-from .statements import format_lock_name
+from .drivers import Rows, ServerError, ServerSession, format_lock_name
 
 if TYPE_CHECKING:
     from .database import MySQLDatabase

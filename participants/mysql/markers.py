@@ -13,8 +13,7 @@ from pymysql import MySQLError
 
 from syncpoint.adapter import ConfigurationError, LogId, SchemaTarget, SharedMetadata, Xid
 
-from .drivers import OVERRIDE_DEFAULTS, Query
-from .statements import quote_name
+from .drivers import OVERRIDE_DEFAULTS, Query, quote_name
 from .url import SCHEMES, MySQLURL, parse_options
 
 PRIVILEGES = {

@@ -18,8 +18,7 @@ from syncpoint.adapter import ConfigurationError, Transaction, TransactionError
 from ..orm.interface import Statement, run_coroutine
 from .branch import MySQLBranch
 from .database import LOCATION
-from .drivers import DatabaseUnavailable, ServerError, execute_on_dbapi
-from .statements import find_effect
+from .drivers import DatabaseUnavailable, ServerError, execute_on_dbapi, find_effect
 
 if TYPE_CHECKING:
     from .participant import OpenBranches

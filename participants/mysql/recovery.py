@@ -18,9 +18,10 @@ from syncpoint.adapter import (
 )
 
 from .database import MySQLDatabase
-from .drivers import DatabaseUnavailable, ServerError
-from .statements import (
+from .drivers import (
     XA_RECOVER,
+    DatabaseUnavailable,
+    ServerError,
     format_lock_name,
     format_one_phase_lock_name,
     format_xa_id,

@@ -15,7 +15,7 @@ from sqlalchemy import Connection, Dialect, Pool
 from sqlalchemy.engine.default import DefaultDialect
 from sqlalchemy.orm import Session, SessionTransaction
 
-from syncpoint.coordinator.runtime.private_names import class_uses, require_names
+from syncpoint.coordinator.runtime.asyncio_compat import class_uses, require_names
 
 
 @cache

@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import ReferenceType, WeakKeyDictionary, ref
 
 from syncpoint.coordinator.runtime.frames import find_call_site
-from syncpoint.coordinator.transaction.context import active_transaction
-from syncpoint.coordinator.transaction.transaction import GlobalTransaction
-from syncpoint.coordinator.transaction.unenlisted import (
+from syncpoint.coordinator.transaction.context import (
+    active_transaction,
     active_transaction_for,
     report_unenlisted_write,
 )
+from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from .interface import SQLDatabase, StatementHistory
 

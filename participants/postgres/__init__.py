@@ -14,7 +14,7 @@ interpretations. These cases have no test on a real server:
 
 from __future__ import annotations
 
-from syncpoint.coordinator.extras import requires_extra
+from syncpoint.coordinator.errors import requires_extra
 
 with requires_extra("postgres"):
     from .participant import PostgreSQL

@@ -44,8 +44,8 @@ from syncpoint.coordinator.participant import (
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.schema.postgresql import PostgresSchema
 from syncpoint.coordinator.transaction.context import required
-from syncpoint.coordinator.transaction.enlistment_handle import EnlistmentHandle
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
+from syncpoint.coordinator.transaction.unawaited import EnlistmentHandle
 from syncpoint.coordinator.urls.sources import URLSource
 
 from ..orm import check_flush_option, enlist_django, unenlisted

@@ -24,7 +24,7 @@ from syncpoint.coordinator.model import Branch, BranchId, LogLocation, Transacti
 from syncpoint.coordinator.participant import ParticipantBinding
 from syncpoint.coordinator.runtime import fork
 from syncpoint.coordinator.runtime.log_setup import log_transaction
-from syncpoint.coordinator.runtime.mutex import Mutex
+from syncpoint.coordinator.runtime.scheduling import Mutex
 from syncpoint.coordinator.transaction.remote import CalleeTransaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
@@ -36,12 +36,7 @@ from .connection.server_connection import ServerConnection
 from .diagnostics.lock_waits import describe_wait
 from .managed.async_connection import ManagedAsyncConnection
 from .managed.base import BranchContext
-from .managed.external import (
-    AnyManagedConnection,
-    ExternalConnection,
-    check_role,
-    check_server,
-)
+from .managed.external import AnyManagedConnection, ExternalConnection, check_role, check_server
 from .managed.sync_connection import ManagedSyncConnection
 from .sql import statements
 from .sql.incarnations import IdentityCache, IncarnationTracker, find_clone

@@ -6,12 +6,26 @@ over a saga continues exactly where the previous owner stopped.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from enum import StrEnum
 
-from .commands import StepCommand
-from .events import CallStep
-from .model import DeclaredError, StepAbandoned, StepMode, StepOutcome, StepResult
+import msgspec
+
+from .events import CallStep, EventDelivered, RecordCommand, SagaCommand, StepCommand
+from .model import (
+    ChildLinked,
+    ChildStart,
+    DeclaredError,
+    EventRejected,
+    EventSent,
+    EventValidated,
+    JournalEvent,
+    SentEventId,
+    StepAbandoned,
+    StepMode,
+    StepOutcome,
+    StepResult,
+)
 from .state import SagaJournalState, StepOperation, StepState
 
 MAX_STEPS = 10_000
@@ -167,3 +181,83 @@ def _may_have_happened(state: SagaJournalState, step: StepState) -> bool:
         return True
     # A declared error is definite for the key, but an earlier call may have caused it.
     return step.in_doubt and not is_irrevocable(state, step)
+
+
+# Pure rules for child sagas: when one may start, when it is stopped, and what waits for it.
+#
+# A child is cancelled only if the parent's link and the child's start record agree, and only after
+# the cause is durable in the parent's journal. Otherwise a successor could continue a parent whose
+# child is already undone. Links are optional events, which 0.2.0 ignores.
+
+
+def may_start(state: SagaJournalState, link: ChildLinked) -> bool:
+    """Return whether the step may still start this child. A detached child may always start."""
+    step = state.steps.get(link.step)
+    if step is None:
+        return False
+    is_abandoned = state.cause is not None or step.is_abandoned or step.undone
+    return link.detached or not (is_abandoned or step.compensation is not None)
+
+
+def should_record(state: SagaJournalState, link: ChildLinked) -> bool:
+    """Return whether the link is new and its child may start."""
+    return (link.step, link.saga) not in state.children.links and may_start(state, link)
+
+
+def children_to_stop(
+    state: SagaJournalState, step: StepState, action: NextAction, outcome: StepOutcome | None
+) -> list[ChildLinked]:
+    """Return the attached children of a step that must be cancelled, given its next action."""
+    links = state.children.attached.get(step.id, {}).values()
+    if _discards_work(action, outcome) or (state.cause is not None and step.has_ended):
+        return list(links)
+    if state.cause is None and not step.is_abandoned:
+        return []
+    # The call may still run, and a thread that waits for its child ends only after that child.
+    # A child that starts with the step's commit may not exist yet.
+    return [link for link in links if link.start is not ChildStart.WITH_STEP or step.compensation]
+
+
+def waits_for_children(
+    state: SagaJournalState, step: StepState, action: NextAction, outcome: StepOutcome | None
+) -> bool:
+    """Return whether the step's next action must wait until children have ended."""
+    attached = state.children.attached
+    if action is NextAction.COMPENSATE and state.cause is not None:
+        return bool(attached)
+    return step.id in attached and _discards_work(action, outcome)
+
+
+def _discards_work(action: NextAction, outcome: StepOutcome | None) -> bool:
+    return action is NextAction.COMPENSATE or (
+        action is NextAction.END and not isinstance(outcome, StepResult)
+    )
+
+
+# Deliver an event to the saga function with the outcome of its first validation.
+#
+# Validation may depend on the time or generate values, so a replay does not repeat it.
+
+
+class EventValidations:
+    """The validation outcomes that a journal holds, by event."""
+
+    def __init__(self, history: Iterable[JournalEvent] = ()) -> None:
+        self._outcomes: dict[SentEventId, EventValidated | EventRejected] = {
+            event.sent: event
+            for event in history
+            if isinstance(event, EventValidated | EventRejected)
+        }
+
+    def deliver(self, sent: EventSent, awaited_schema: bytes) -> EventDelivered:
+        """Return the response for a saga function that receives `sent`."""
+        return EventDelivered(sent.id, sent.value, awaited_schema, self._outcomes.get(sent.id))
+
+
+def with_outcome(delivered: EventDelivered, commands: Sequence[SagaCommand]) -> EventDelivered:
+    """Add the validation outcome that the saga function reported after it received the event."""
+    events = (command.event for command in commands if isinstance(command, RecordCommand))
+    for event in events:
+        if isinstance(event, EventValidated | EventRejected) and event.sent == delivered.sent:
+            return msgspec.structs.replace(delivered, outcome=event)
+    return delivered

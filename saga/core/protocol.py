@@ -37,27 +37,8 @@ from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.values.stored import to_text
 
-from .child_rules import children_to_stop, should_record, waits_for_children
-from .children import ChildStopSchedule
-from .commands import (
-    AbandonCommand,
-    CommandResponse,
-    EventCommand,
-    EventDelivered,
-    FunctionOutcome,
-    FunctionRaised,
-    FunctionReturned,
-    RecordCommand,
-    SagaCommand,
-    StepCommand,
-    StepRejected,
-    TimerCommand,
-    TimerElapsed,
-    VersionCommand,
-    VersionResponse,
-)
-from .event_delivery import EventValidations
 from .events import (
+    AbandonCommand,
     ActivationCompleted,
     ActivationFailed,
     AppendEntry,
@@ -67,23 +48,37 @@ from .events import (
     CancelOperation,
     CheckMark,
     ChildReported,
+    CommandResponse,
     EndBackoff,
     EntryRecorded,
+    EventCommand,
+    EventDelivered,
     FenceStep,
+    FunctionOutcome,
+    FunctionRaised,
+    FunctionReturned,
     JournalLoaded,
     JournalPurged,
     MarkChecked,
     MarkerNeeded,
+    RecordCommand,
     ReleaseSaga,
     ReportOutcome,
     ResumeFunction,
     SagaAction,
+    SagaCommand,
     SagaInput,
     StartFunction,
     StartTimer,
+    StepCommand,
     StepFenced,
+    StepRejected,
     StopChild,
+    TimerCommand,
     TimerDue,
+    TimerElapsed,
+    VersionCommand,
+    VersionResponse,
 )
 from .model import (
     MARK_GUARD,
@@ -132,13 +127,17 @@ from .model import (
     WriterToken,
 )
 from .next_action import (
+    EventValidations,
     NextAction,
+    children_to_stop,
     defers_cancellation,
     explain_step_rejection,
     next_action,
+    should_record,
+    waits_for_children,
     will_retry,
 )
-from .state import SagaJournalState, StepOperation, StepState
+from .state import ChildStopSchedule, SagaJournalState, StepOperation, StepState
 from .timers import TimerMismatch, TimerTracker, to_timeout_ms
 from .tracebacks import CapturedTraceback, is_same_park
 

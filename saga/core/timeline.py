@@ -6,19 +6,21 @@ JSON. There is no clock or I/O. The structs are part of the HTTP API, including 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
-from syncpoint.coordinator.passwords import mask_by_schema
-from syncpoint.coordinator.values.stored import SECRET, to_plain
+from syncpoint.coordinator.passwords import SecretMasker, mask_by_schema
+from syncpoint.coordinator.values.stored import SECRET, learn_secrets, to_plain
 
 from ..serialization.exceptions import format_declared_error
 from .failing import FailingOperation
-from .mark_outcomes import explain_unapplied_mark
 from .model import (
+    MARKED_AS_FAILED,
     AttemptFailed,
     CancelRequested,
     CompensationCause,
@@ -49,7 +51,42 @@ from .model import (
     StepResult,
     StepStarted,
 )
-from .state import SagaJournalState
+from .state import SagaJournalState, StepState
+
+# Tell from a saga's state whether an operator's mark has been applied.
+
+
+def explain_unapplied_mark(state: SagaJournalState, mark: StepMarked) -> str:
+    """Return why a mark has not determined its operation's outcome, or an empty string."""
+    step = state.steps[mark.step]
+    operation = step.get_operation(mark.operation)
+    if operation is None or operation.mark is not mark:
+        return "A later action replaced this mark."
+    if operation.mark_error:
+        return f"The result was rejected: {operation.mark_error}"
+    is_forward = mark.operation is OperationKind.STEP
+    if not (step.undone or (is_forward and (step.has_ended or step.compensation))):
+        return "The saga ended first." if state.done else "Waiting for a worker to apply it."
+    if is_forward:
+        return _explain_forward(step, mark)
+    is_skipped = any(skipped.step == step.id for skipped in state.skipped)
+    if mark.result is None and not is_skipped:
+        return "Not applied: an attempt had already succeeded."
+    return "Not applied: the compensation was skipped." if mark.result and is_skipped else ""
+
+
+def _explain_forward(step: StepState, mark: StepMarked) -> str:
+    if step.result is not None:
+        is_applied = step.result == step.forward.marked_result
+        return "" if is_applied else "Not applied: an attempt had already succeeded."
+    outcome = step.outcome
+    is_own_error = isinstance(outcome, DeclaredError) and MARKED_AS_FAILED.encode() in outcome.value
+    if mark.result is None and (is_own_error or outcome is None):
+        return ""
+    return "Not applied: the step had already ended."
+
+
+# A read-only view of a saga's journal for operators.
 
 ENCODED_NOTICE = "payloads are encoded: set payload_codec to see them"
 
@@ -440,3 +477,70 @@ def _format_cause(cause: CompensationCause) -> str:
     if cause.error:
         return _format_failure(StepFailure(cause.error, cause.message))
     return format_declared_error(cause.value)
+
+
+# Mask the secrets in a timeline before it is shown to an operator.
+
+
+def mask_timeline(
+    timeline: Timeline, entries: Sequence[JournalEntry], arguments: bytes
+) -> Timeline:
+    """Mask a timeline in place and return it.
+
+    Args:
+        timeline: The timeline of a saga or an LRA.
+        entries: Its journal, in which values are marked as secrets by their type.
+        arguments: The stored arguments of the saga function, which are added to the timeline.
+    """
+    with suppress(ValueError):
+        timeline.arguments = to_plain(arguments)
+    masker = _create_masker(timeline, entries, arguments)
+    value, message = masker.mask_value, masker.mask_message
+    timeline.arguments, timeline.result = value(timeline.arguments), value(timeline.result)
+    timeline.progress, timeline.traceback = value(timeline.progress), message(timeline.traceback)
+    timeline.cause, timeline.parked = message(timeline.cause), message(timeline.parked)
+    for step in timeline.steps:
+        step.arguments, step.result = value(step.arguments), value(step.result)
+        step.error = message(step.error)
+        for work in filter(None, (step, step.compensation)):
+            work.traceback = message(work.traceback)
+            work.failures = [replace(item, error=message(item.error)) for item in work.failures]
+    for event in timeline.events:
+        event.value, event.error = value(event.value), message(event.error)
+    if timeline.failing_operations:
+        timeline.failing_operations = [
+            replace(item, error=message(item.error)) for item in timeline.failing_operations
+        ]
+    timeline.said = [replace(item, outcome=message(item.outcome)) for item in timeline.said]
+    return timeline
+
+
+def _create_masker(
+    timeline: Timeline, entries: Sequence[JournalEntry], arguments: bytes
+) -> SecretMasker:
+    masker = SecretMasker()
+    learn_secrets(masker, arguments)
+    events = {(line.name, line.key): line for line in timeline.events}
+    for entry in entries:
+        for event in entry.events:
+            for data in _iter_payloads(event):
+                learn_secrets(masker, data)
+            if isinstance(event, EventSent) and event.id in events:
+                with suppress(ValueError):  # its schema may have masked parts of it
+                    masker.learn_masked(to_plain(event.value), events[event.id].value)
+    for value in (timeline.arguments, timeline.result, timeline.progress):
+        masker.learn(value)
+    for step in timeline.steps:
+        masker.learn(step.arguments)
+        masker.learn(step.result)
+    for line in timeline.events:
+        masker.learn(line.value)
+    return masker
+
+
+def _iter_payloads(record: msgspec.Struct) -> Iterator[bytes]:
+    for field in msgspec.structs.astuple(record):
+        if isinstance(field, bytes):
+            yield field
+        elif isinstance(field, msgspec.Struct):
+            yield from _iter_payloads(field)

@@ -10,11 +10,10 @@ from syncpoint.coordinator.participant import Participant
 
 from ..handles import BlockingHandle, Handle
 from ..replay import context
-from .compensation import Unknown
 from .options import StepOptions, UndeclaredErrors
 from .saga import SagaFunction, SagaRunner
 from .signature import InstanceRegistry, RecordedFunction, UserFunction
-from .step import StepFunction
+from .step import StepFunction, Unknown
 
 P = ParamSpec("P")
 T = TypeVar("T")

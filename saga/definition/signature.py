@@ -16,11 +16,8 @@ from collections.abc import Callable, Mapping
 from typing import Any, get_type_hints
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.transaction.decorator import (
-    ensure_decoratable,
-    is_coroutine_function,
-)
-from syncpoint.coordinator.transaction.results import get_definition_locals
+from syncpoint.coordinator.transaction.decorator import ensure_decoratable, is_coroutine_function
+from syncpoint.coordinator.transaction.idempotency import get_definition_locals
 
 from ..serialization.values import ArgumentsCodec, RecordedValueCodec
 

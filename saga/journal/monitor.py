@@ -8,12 +8,7 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 
 import msgspec
 
-from syncpoint.coordinator.engine.saga_stats import (
-    FunctionCensus,
-    LabelLimiter,
-    SagaCensus,
-    StepCensus,
-)
+from syncpoint.coordinator.engine.stats import FunctionCensus, LabelLimiter, SagaCensus, StepCensus
 from syncpoint.coordinator.errors import LogUnavailable, TransactionError
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, TransactionId, id_time_ms

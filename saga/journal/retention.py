@@ -13,8 +13,8 @@ from syncpoint.coordinator.barrier import BarrierProvider, BarrierStore
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.recovery_rules import smallest_clock_ms
 from syncpoint.coordinator.errors import TransactionError
+from syncpoint.coordinator.log.check import TOLERANCE_MS
 from syncpoint.coordinator.log.journal import Journal, SagaRun, TombstoneFactory
-from syncpoint.coordinator.log.server_clocks import TOLERANCE_MS
 from syncpoint.coordinator.model import RunId, SagaStart, id_floor
 
 from ..core.model import CompensationCause, SagaFinished, SagaState

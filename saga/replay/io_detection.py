@@ -28,8 +28,7 @@ from syncpoint.coordinator.runtime.frames import (
     get_package,
     iter_frames,
 )
-from syncpoint.coordinator.runtime.patches import Patch
-from syncpoint.coordinator.runtime.process_hooks import ProcessHook
+from syncpoint.coordinator.runtime.process_hooks import Patch, ProcessHook
 from syncpoint.coordinator.transaction.unawaited import GC_HOOK, is_collecting
 
 _AUDIT_EVENTS = (

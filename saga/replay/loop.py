@@ -27,7 +27,7 @@ from typing import Any, NoReturn, TypeAlias, TypeVar, TypeVarTuple, Unpack
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.runtime import asyncio_compat
 
-from ..core.commands import AbandonCommand, RecordCommand, SagaCommand, TimerCommand
+from ..core.events import AbandonCommand, RecordCommand, SagaCommand, TimerCommand
 from ..core.model import CancellationRaised, StepId
 
 

@@ -14,13 +14,19 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.coordinator.transaction.fingerprint_codec import function_marker
 from syncpoint.coordinator.values import plain, records, stored
-from syncpoint.coordinator.values.classes import find_class, name_class, with_subclasses
 from syncpoint.coordinator.values.codec import ValueCodec, encode_with_tags
-from syncpoint.coordinator.values.errors import CodecError, UnknownClass, UnknownToThisCode
+from syncpoint.coordinator.values.exact import ValueReader
 from syncpoint.coordinator.values.hints import describe
-from syncpoint.coordinator.values.reader import ValueReader
+from syncpoint.coordinator.values.records import (
+    CodecError,
+    UnknownClass,
+    UnknownToThisCode,
+    find_class,
+    name_class,
+    with_subclasses,
+)
 
-from . import schemas
+from . import values
 from .values import MAX_VALUE_BYTES, RecordedValueCodec, make_codec
 
 _types_by_schema: dict[bytes, EventType] = {}
@@ -80,7 +86,7 @@ class EventType:
         """Raise `ConfigurationError` if values of this type cannot be recorded."""
         self.codec = make_codec(annotation, f"event {name}")
         self._hint = describe(annotation)
-        self.schema = schemas.encode_schema(annotation)
+        self.schema = values.encode_schema(annotation)
         self._has_classes = self.codec.uses_pydantic or any(
             records.field_names(cls) is not None for cls in self.codec.classes
         )
@@ -103,7 +109,7 @@ class EventType:
                 return EventValue(ValueCodec(cls).decode(data))
             plain.reject_unknown_fields(stored.parse(data), self.codec.annotation)
         if awaited_schema and awaited_schema != self.schema:
-            declared = schemas.declared_parts(awaited_schema, stored.to_plain(data))
+            declared = values.declared_parts(awaited_schema, stored.to_plain(data))
             plain.reject_unknown_fields(declared, self.codec.annotation)
         value = self._validate(data)
         if not self._has_classes:
@@ -150,10 +156,10 @@ def explain_invalid_event(schema: bytes, data: bytes) -> str:
     """
     event_type = _types_by_schema.get(schema) or _loaded_type(schema)
     if event_type is None:
-        class_name = schemas.class_tag(schema).rpartition(":")[2].rpartition(".")[2]
+        class_name = values.class_tag(schema).rpartition(":")[2].rpartition(".")[2]
         if class_name and data.endswith(function_marker(class_name)):
             return ""
-        return schemas.explain_schema_violation(
+        return values.explain_schema_violation(
             schema, msgspec.json.encode(stored.to_plain(data, reveal_secrets=True))
         )
     try:
@@ -166,7 +172,7 @@ def explain_invalid_event(schema: bytes, data: bytes) -> str:
 
 
 def _loaded_type(schema: bytes) -> EventType | None:
-    tag = schemas.class_tag(schema)
+    tag = values.class_tag(schema)
     try:
         cls = find_class(tag) if tag else None
     except LookupError:

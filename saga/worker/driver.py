@@ -31,19 +31,22 @@ from syncpoint.coordinator.errors import (
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, id_time_ms
 from syncpoint.coordinator.runtime import failpoint
-from syncpoint.coordinator.runtime.backoff import exponential_delay
-from syncpoint.coordinator.runtime.exhaustion import ResourceExhausted, is_resource_exhaustion
-from syncpoint.coordinator.runtime.listeners import add_listener
 from syncpoint.coordinator.runtime.log_setup import (
     MaskedTraceback,
     describe_error_type,
     format_traceback_locations,
     retry_level,
 )
-from syncpoint.coordinator.runtime.retry import RetryMode, retry_with_backoff
+from syncpoint.coordinator.runtime.retry import (
+    ResourceExhausted,
+    RetryMode,
+    exponential_delay,
+    is_resource_exhaustion,
+    retry_with_backoff,
+)
+from syncpoint.coordinator.runtime.scheduling import add_listener
 
 from ..child_sagas.supervisor import ChildSupervisor
-from ..core.commands import FunctionRaised
 from ..core.events import (
     ActivationCompleted,
     ActivationFailed,
@@ -56,6 +59,7 @@ from ..core.events import (
     EndBackoff,
     EntryRecorded,
     FenceStep,
+    FunctionRaised,
     JournalLoaded,
     JournalPurged,
     MarkChecked,
@@ -91,8 +95,8 @@ from ..serialization.values import RecordedByNewerCode
 from .clock import CancellableTimer, WorkerClock
 from .evictable_function import EvictableFunction
 from .executor import StepExecutor, StepUnavailable
-from .format_marker import MarkerWriter
 from .stats import SagaRecorder
+from .step_context import MarkerWriter
 from .thread_pool import SagaThreadPool
 
 _T = TypeVar("_T")

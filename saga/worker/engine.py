@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import secrets
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -37,11 +38,11 @@ from syncpoint.coordinator.runtime.log_setup import (
     log_event,
     retry_level,
 )
-from syncpoint.coordinator.runtime.tasks import stop_tasks
-from syncpoint.coordinator.runtime.timers import wait_with_timeout
+from syncpoint.coordinator.runtime.scheduling import stop_tasks, wait_with_timeout
 
 from ..core.model import (
     JournalEntry,
+    OwnerChanged,
     SagaFinished,
     SagaParked,
     TakeoverNoted,
@@ -52,8 +53,9 @@ from ..core.service import ServiceIdentity, ServiceResolver
 from ..core.state import SagaJournalState
 from ..definition.registry import SagaRegistry
 from ..definition.saga import SagaFunction
+from ..definition.signature import RecordedFunction
 from ..journal import codec
-from ..journal.encoded import with_payload_codec
+from ..journal.envelopes import with_payload_codec
 from ..journal.retention import build_tombstone, purge_sagas, read_start_record
 from ..journal.store import append_events, read_entries, read_outline
 from ..log_records import log_saga
@@ -62,10 +64,47 @@ from .clock import WorkerClock
 from .driver import PARKED_REASON, SagaDriver
 from .executor import StepExecutor, logger
 from .locks import release_ended_saga_locks
-from .newer_code import explain_newer_step, release_ownership
 from .ownership import REQUEST_TIMEOUT, Crashes, Ownership, find_crashes, find_owner, is_waiting
 from .stats import run_census
 from .thread_pool import SagaThreadPool
+
+# Leave a saga whose values were recorded by newer code to a worker that understands them.
+
+
+def explain_newer_step(state: SagaJournalState, steps: Mapping[str, RecordedFunction]) -> str:
+    """Return why this code cannot call or replay a recorded step, or an empty string.
+
+    Without this check, a replay would park the saga because the step's digest differs.
+    """
+    remaining = {step.id for step in state.steps_to_undo()}
+    for step in state.steps.values():
+        definition = steps.get(step.started.name)
+        may_be_called = step.id in remaining and (
+            not step.has_ended or step.started.kind.compensatable
+        )
+        if definition is None or not (may_be_called or state.cause is None):
+            continue
+        digest = None if may_be_called else step.id.rpartition(":")[0].rpartition(":")[2]
+        reason = definition.parameters.explain_newer_call(step.started.arguments, digest)
+        if not reason and may_be_called and step.result is not None:
+            reason = definition.result.explain_newer_value(step.result)
+        if reason:
+            return reason
+    return ""
+
+
+async def release_ownership(journal: Journal, run: RunId, number: int, clock_ms: int) -> bool:
+    """Record in entry `number` that no worker owns the saga, so that another one takes it over.
+
+    Returns:
+        False if another entry has that number.
+    """
+    entry = JournalEntry(WriterToken(secrets.token_hex(8)), clock_ms, (OwnerChanged(MemberId("")),))
+    data = codec.encode_entry(entry, run=run, number=number)
+    return await journal.append(run, number, data) == data
+
+
+# Run the sagas of one open coordinator: those started here and those whose owner has died.
 
 SCAN_CONCURRENCY = 16
 POLL_DELAY_FACTOR = 10

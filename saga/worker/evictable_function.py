@@ -6,25 +6,77 @@ another process.
 
 from __future__ import annotations
 
+import asyncio
+import atexit
+import os
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
+from functools import cache
 from typing import Any
 
 from msgspec.structs import replace
 
 from syncpoint.coordinator.errors import ProtocolError, TransactionError
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.runtime.exhaustion import ResourceExhausted
+from syncpoint.coordinator.runtime import asyncio_compat
+from syncpoint.coordinator.runtime.retry import ResourceExhausted
 
-from ..core.commands import EventDelivered, FunctionOutcome, SagaCommand
-from ..core.event_delivery import with_outcome
-from ..core.events import ResumeFunction, StartFunction
+from ..core.events import (
+    EventDelivered,
+    FunctionOutcome,
+    ResumeFunction,
+    SagaCommand,
+    StartFunction,
+)
+from ..core.next_action import with_outcome
 from ..core.tracebacks import CapturedTraceback
 from ..definition.saga import SagaFunction
 from ..replay.context_variables import SagaContext
 from ..replay.runner import FunctionRunner
-from . import suspended
-from .thread_pool import SagaThreadPool
+from .thread_pool import Evictable, SagaThreadPool
+
+# Keep suspended saga functions from the garbage collector, and close abandoned ones.
+#
+# The collector would close a coroutine in whatever context is current, where `ContextVar.reset` in
+# its `finally` blocks fails. That affects programs that never close their coordinator. Their saga
+# functions are closed here instead: when sagas are next opened, or when the process exits.
+
+_suspended: dict[Evictable, tuple[int, asyncio.AbstractEventLoop]] = {}
+"""The process id and the event loop that drive each function."""
+
+
+def register(function: Evictable) -> None:
+    """Keep `function`, which the running event loop drives, until `unregister`."""
+    loop = asyncio_compat.running_loop()
+    if loop is not None:
+        _register_exit_handler()
+        _suspended[function] = os.getpid(), loop
+
+
+def unregister(function: Evictable) -> None:
+    """Release a function that has ended or was closed."""
+    _suspended.pop(function, None)
+
+
+def close_abandoned() -> None:
+    """Close the saga functions whose event loop is closed."""
+    _close_where(lambda loop: loop.is_closed())
+
+
+def _close_where(is_abandoned: Callable[[asyncio.AbstractEventLoop], bool]) -> None:
+    pid = os.getpid()  # a forked child lacks the threads of synchronous saga functions
+    for function, (owner, loop) in _suspended.copy().items():
+        if owner == pid and is_abandoned(loop) and _suspended.pop(function, None) is not None:
+            function.evict()
+
+
+@cache
+def _register_exit_handler() -> None:
+    atexit.register(_close_where, lambda loop: not loop.is_running())
+
+
+# A saga function's execution that can be evicted from memory while it waits.
 
 MAX_SHORTAGE_RETRIES = 10
 """After this many consecutive shortages, the function itself is taken to be their cause."""
@@ -91,7 +143,7 @@ class EvictableFunction:
         """Release the function's thread and memory until its next activation."""
         runner, self._runner = self._runner, None
         self._threads.release(self)
-        suspended.unregister(self)
+        unregister(self)
         if runner is not None and runner.outcome is None:
             Context().run(runner.drop)
 
@@ -123,7 +175,7 @@ class EvictableFunction:
                 self._saga, self._arguments, self._run_id, self._context
             )
             self._runner.saga_id = self._saga_id
-            suspended.register(self)
+            register(self)
             self._runner.can_retry_on_shortage = self.failures < MAX_SHORTAGE_RETRIES
             for previous in self._history:
                 self._deliver(self._runner, previous)

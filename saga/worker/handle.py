@@ -22,7 +22,7 @@ from syncpoint.coordinator.errors import (
 )
 from syncpoint.coordinator.log.journal import Journal, SagaRun
 from syncpoint.coordinator.model import RunId
-from syncpoint.coordinator.runtime.backoff import Backoff
+from syncpoint.coordinator.runtime.retry import Backoff
 from syncpoint.coordinator.transaction.context import active_transaction
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.coordinator.values.stored import to_plain

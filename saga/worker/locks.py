@@ -13,7 +13,7 @@ import msgspec
 
 from syncpoint.coordinator.engine.engine import TransactionEngine
 from syncpoint.coordinator.errors import LockLost
-from syncpoint.coordinator.locks import acquire, rules
+from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.log.base import PAGE_SIZE, PERMANENT_TIMEOUT_MS, Log
 from syncpoint.coordinator.model import LOCKS, HeldLock, RunId
 
@@ -64,9 +64,9 @@ async def acquire_locks(
     """Acquire locks for a run, which may already hold them. Raises `LockTimeout`."""
     deadline, held, new = engine.loop.time() + wait, [], []
     try:
-        for name in rules.check_names(names):
+        for name in acquire.check_names(names):
             acquisition = acquire.LockAcquisition(
-                engine, name, rules.run_to_holder(run), PERMANENT_TIMEOUT_MS
+                engine, name, acquire.run_to_holder(run), PERMANENT_TIMEOUT_MS
             )
             holder = await acquisition.acquire(deadline)
             held.append(HeldLock(name, holder.transaction))
@@ -82,7 +82,7 @@ async def acquire_locks(
 async def list_saga_locks(log: Log, run: RunId) -> list[str]:
     """Return the sorted names of the locks that a run holds. An ended run holds none."""
     names: list[str] = []
-    after, holder = "", rules.run_to_holder(run)
+    after, holder = "", acquire.run_to_holder(run)
     while True:
         page = await log.attempts(LOCKS, after, PAGE_SIZE)
         names += [name for name, held in page.items() if held.member == holder and held.timeout_ms]
@@ -100,7 +100,7 @@ async def release_ended_saga_locks(log: Log) -> bool:
     while True:
         page = await log.attempts(LOCKS, after, PAGE_SIZE)
         for name, held in page.items():
-            run = rules.holder_to_run(held.member)
+            run = acquire.holder_to_run(held.member)
             if run is not None and held.timeout_ms:
                 is_used = True
                 if not await acquire.is_saga_unfinished(log, run):

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Protocol
 
 from syncpoint.coordinator.engine.engine import TransactionEngine
-from syncpoint.coordinator.engine.saga_stats import SagaStats, StepStats
+from syncpoint.coordinator.engine.stats import SagaStats, StepStats
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.journal import Journal
 from syncpoint.coordinator.runtime.log_setup import describe_error_type, log_event
@@ -31,7 +31,7 @@ from ..core.model import (
     WriterToken,
 )
 from ..journal.monitor import SagaMonitor, find_stuck, read_status, take_census
-from ..journal.summary import read_summary
+from ..journal.store import read_summary
 from .clock import WorkerClock
 from .executor import logger
 

@@ -19,9 +19,8 @@ from contextvars import copy_context
 from functools import partial
 from typing import Any, NoReturn, Protocol, TypeVar
 
-from syncpoint.coordinator.runtime.backoff import Backoff
-from syncpoint.coordinator.runtime.exhaustion import is_resource_exhaustion
 from syncpoint.coordinator.runtime.log_setup import log_event, retry_level
+from syncpoint.coordinator.runtime.retry import Backoff, is_resource_exhaustion
 
 logger = logging.getLogger("syncpoint.sagas")
 

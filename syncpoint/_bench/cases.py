@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Sequence
 from syncpoint._bench.kafka.cases import KAFKA_CASES
 from syncpoint._bench.log.processes import PROCESSES
 from syncpoint._bench.sagas.benchmark import SAGA_CASES, SAGAS
-from syncpoint._bench.transfers import sequential
+from syncpoint._bench.transfers import syncpoint_case
 from syncpoint._bench.transfers.baselines import (
     BestEffortBaseline,
     LoggedBaseline,
@@ -21,7 +21,7 @@ from syncpoint._bench.transfers.baselines import (
 from syncpoint._bench.transfers.narayana import NARAYANA
 from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
 from syncpoint._bench.workload import BenchCase
-from syncpoint.coordinator.embedded.mysql_binaries import FLAVORS, MYSQL
+from syncpoint.coordinator.embedded.mysql import FLAVORS, MYSQL
 from syncpoint.coordinator.errors import ConfigurationError
 
 CONCURRENCY_LIMITS = (8, 16, 32)
@@ -45,9 +45,9 @@ def _create_sqlalchemy_case(driver: str) -> BenchCase:
 
 
 SEQUENTIAL_CASES: dict[str, Callable[[], BenchCase]] = {
-    FLOOR: sequential.FloorBaseline,
-    DATABASE_LOG: sequential.DatabaseLogCase,
-    FILE_LOG: sequential.FileLogCase,
+    FLOOR: syncpoint_case.FloorBaseline,
+    DATABASE_LOG: syncpoint_case.DatabaseLogCase,
+    FILE_LOG: syncpoint_case.FileLogCase,
     SQLALCHEMY_PSYCOPG: lambda: _create_sqlalchemy_case("psycopg"),
     SQLALCHEMY_ASYNCPG: lambda: _create_sqlalchemy_case("asyncpg"),
 }
@@ -75,8 +75,8 @@ PARALLEL_CASES: dict[str, Callable[[], BenchCase]] = {
 """Cases that update both databases at the same time, and a single database for comparison."""
 
 TWO_WAY_CASES: dict[str, Callable[[], BenchCase]] = {
-    ORDERED: lambda: sequential.TwoWayCase(ordered=True),
-    DEBIT_FIRST: lambda: sequential.TwoWayCase(ordered=False),
+    ORDERED: lambda: syncpoint_case.TwoWayCase(ordered=True),
+    DEBIT_FIRST: lambda: syncpoint_case.TwoWayCase(ordered=False),
 }
 
 TRANSFER_CASES = (*SEQUENTIAL_CASES, *PARALLEL_CASES, NARAYANA, *TWO_WAY_CASES)

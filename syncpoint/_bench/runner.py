@@ -25,24 +25,20 @@ from syncpoint._bench.cases import (
     select_transfer_cases,
 )
 from syncpoint._bench.kafka.benchmark import KafkaBenchmark
-from syncpoint._bench.log.decisions import LogBenchmark
 from syncpoint._bench.log.growth import CLIENTS as GROWTH_CLIENTS
-from syncpoint._bench.log.growth import GrowthBenchmark
+from syncpoint._bench.log.growth import GrowthBenchmark, LogBenchmark
 from syncpoint._bench.log.processes import PROCESSES, MultiprocessBenchmark
 from syncpoint._bench.mysql.benchmark import MySQLBenchmark, start_server
 from syncpoint._bench.network import measure_rtt_ms, simulate_network
 from syncpoint._bench.report import print_results
 from syncpoint._bench.sagas.benchmark import SagaBenchmark, select_saga_cases
-from syncpoint._bench.stats import BenchResult
-from syncpoint._bench.steps import BenchPart, LogFactory
+from syncpoint._bench.stats import BenchPart, BenchResult, LogFactory
 from syncpoint._bench.transfers.benchmark import TransferBenchmark
 from syncpoint._bench.workload import BenchDatabases
-from syncpoint._demo.servers import run_two_servers, server_version
-from syncpoint.coordinator.cli.messages import notify
-from syncpoint.coordinator.cli.output import progress_bar, stderr_console
+from syncpoint._demo.environment import run_two_servers, server_version
+from syncpoint.coordinator.cli.output import notify, progress_bar, stderr_console
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
-from syncpoint.coordinator.embedded.mysql_binaries import FLAVORS
+from syncpoint.coordinator.embedded.mysql import FLAVORS, EmbeddedMySQL
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.participants.kafka.embedded import Brokers
 

@@ -2,22 +2,165 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Any, LiteralString
 
 import msgspec
 import psycopg
+from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from psycopg import sql
 
-from syncpoint._demo.servers import run_two_servers, server_version
-from syncpoint._demo.topic import DemoTopic, TopicContents
 from syncpoint.coordinator.errors import ConfigurationError
+from syncpoint.participants.kafka.client import requests
+from syncpoint.participants.kafka.client.cluster import KafkaCluster
+from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.postgres.embedded import EmbeddedServer
+
+# Embedded PostgreSQL servers for the demo and the benchmark.
+
+
+@contextmanager
+def run_two_servers(
+    max_prepared_transactions: int = 64, settings: Mapping[str, str] | None = None
+) -> Iterator[tuple[EmbeddedServer, ...]]:
+    """Run two new servers for the duration of the block."""
+    servers = (
+        EmbeddedServer(settings, max_prepared_transactions=max_prepared_transactions)
+        for _ in range(2)
+    )
+    with run_servers(*servers) as started:
+        yield started
+
+
+@contextmanager
+def run_servers(*servers: EmbeddedServer) -> Iterator[tuple[EmbeddedServer, ...]]:
+    """Start the servers in parallel, and stop them however the block exits."""
+    with ExitStack() as stack:
+        for server in servers:
+            stack.callback(server.close)
+        with ThreadPoolExecutor(len(servers)) as starters:
+            list(starters.map(EmbeddedServer.start, servers))
+        yield servers
+
+
+def server_version(url: str) -> str:
+    """Return the server's version, such as 18.6."""
+    with psycopg.connect(url) as connection:
+        row = connection.execute("SHOW server_version").fetchone()
+    return str(row[0]) if row else "unknown"
+
+
+# The demo's Kafka topic, as a consumer sees it.
+
+TOPIC_NAME = "transfers"
+HANDWRITTEN_TRANSACTIONAL_ID = "transfers-by-hand"
+"""The transactional id of the hand-written program."""
+SETTLE_TIMEOUT = 10.0
+
+
+class TopicContents(msgspec.Struct):
+    """State of the topic for a read-committed consumer.
+
+    Attributes:
+        records: The number of visible records.
+        blocked_offsets: The number of offsets from the first open transaction onwards.
+        open_transactions: The transactional ids with an open transaction.
+    """
+
+    records: int
+    blocked_offsets: int
+    open_transactions: list[str]
+
+
+class DemoTopic:
+    """A single-partition topic, created on running brokers."""
+
+    def __init__(self, brokers: Brokers) -> None:
+        self.servers = brokers.bootstrap_servers
+        brokers.create_topic(TOPIC_NAME)
+
+    def read(self) -> TopicContents:
+        """Return the topic's current contents."""
+        return asyncio.run(self._read())
+
+    def settle(self) -> TopicContents:
+        """Return the contents once no transaction is open, or after `SETTLE_TIMEOUT`.
+
+        Brokers acknowledge a commit when it is decided; consumers see it a moment later.
+        """
+        deadline = time.monotonic() + SETTLE_TIMEOUT
+        while True:
+            contents = self.read()
+            if (
+                not (contents.blocked_offsets or contents.open_transactions)
+                or time.monotonic() > deadline
+            ):
+                return contents
+
+    def restart_handwritten_producer(self) -> None:
+        """Start the hand-written program's producer again, which aborts its open transaction."""
+        asyncio.run(self._restart_producer())
+
+    async def _read(self) -> TopicContents:
+        async with self._open_consumer("read_uncommitted") as all_records:
+            written = await _get_end_offset(all_records)
+        async with self._open_consumer("read_committed") as consumer:
+            end, records = await _get_end_offset(consumer), 0
+            (partition,) = consumer.assignment()
+            while await consumer.position(partition) < end:
+                batches = await consumer.getmany(timeout_ms=100)
+                records += sum(len(batch) for batch in batches.values())
+        return TopicContents(records, written - end, await self._list_open_transactions())
+
+    async def _list_open_transactions(self) -> list[str]:
+        cluster = KafkaCluster("events", KafkaConnectionConfig.from_options("events", self.servers))
+        try:
+            await cluster.open()
+            responses = await cluster.request_all_brokers(
+                lambda: requests.list_transactions(["Ongoing"])
+            )
+        finally:
+            await cluster.close()
+        return [str(state[0]) for response in responses for state in response.transaction_states]
+
+    async def _restart_producer(self) -> None:
+        producer = AIOKafkaProducer(
+            bootstrap_servers=self.servers, transactional_id=HANDWRITTEN_TRANSACTIONAL_ID
+        )
+        try:
+            await producer.start()
+        finally:
+            await producer.stop()
+
+    @asynccontextmanager
+    async def _open_consumer(self, isolation_level: str) -> AsyncIterator[Any]:
+        consumer = AIOKafkaConsumer(
+            TOPIC_NAME,
+            bootstrap_servers=self.servers,
+            isolation_level=isolation_level,
+            auto_offset_reset="earliest",
+            fetch_max_wait_ms=50,
+        )
+        try:
+            await consumer.start()
+            yield consumer
+        finally:
+            await consumer.stop()
+
+
+async def _get_end_offset(consumer: Any) -> int:
+    """Return the topic's end offset at this consumer's isolation level."""
+    (end,) = (await consumer.end_offsets(list(consumer.assignment()))).values()
+    return int(end)
+
+
+# The demo's two databases and its topic, with queries that inspect them.
 
 ACCOUNTS = 20
 BALANCE = 1000

@@ -24,14 +24,19 @@ from syncpoint._demo.crashes import (
     crash_handwritten,
     run_traffic,
 )
-from syncpoint._demo.environment import ACCOUNTS, BALANCE, DemoEnvironment, start_environment
+from syncpoint._demo.environment import (
+    ACCOUNTS,
+    BALANCE,
+    TOPIC_NAME,
+    DemoEnvironment,
+    start_environment,
+)
 from syncpoint._demo.kill import CrashPointMissed
 from syncpoint._demo.output import DemoReporter, UnexpectedResult, build_comparison_table, pluralize
 from syncpoint._demo.saga_scenario import run_saga_scenario
-from syncpoint._demo.topic import TOPIC_NAME
 from syncpoint.coordinator.cli.output import progress_bar, stdout_console
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
-from syncpoint.participants.kafka.embedded.jars import VERSION
+from syncpoint.participants.kafka.embedded.java import VERSION
 
 
 def run(*, transfers: int, keep: bool) -> int:

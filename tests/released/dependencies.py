@@ -14,7 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
+from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock
 
 
 def install_dependencies(release: Path) -> Path:

@@ -9,16 +9,11 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.server.access.principal import Principal, Role
+from syncpoint.coordinator.server.access.tokens import Principal, Role
 from syncpoint.coordinator.server.audit import AuditLog
 from tests.released.daemon import daemon
 from tests.released.processes import Process
-from tests.released.versions import (
-    FIRST,
-    leave_shop_unfinished,
-    run,
-    unpack_data,
-)
+from tests.released.versions import FIRST, leave_shop_unfinished, run, unpack_data
 from tests.support.servers.etcd import new_prefix
 
 COMMAND_SERVER = """

@@ -8,9 +8,8 @@ import pytest
 from syncpoint.coordinator.engine.stats import CoordinatorStats
 from syncpoint.coordinator.lra import journal
 from syncpoint.coordinator.lra.model import ParticipantResponded
-from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
-from syncpoint.coordinator.members.saga_counters import SagaCounters
-from syncpoint.coordinator.server.monitor.timeseries import TimeSeries
+from syncpoint.coordinator.members.base import Heartbeat, MemberCounters, SagaCounters
+from syncpoint.coordinator.server.monitor.history import TimeSeries
 from syncpoint.participants.lra.protocol import ParticipantStatus
 from tests.released.versions import run
 

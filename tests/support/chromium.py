@@ -6,9 +6,9 @@ import os
 import shutil
 from pathlib import Path
 
-from syncpoint.coordinator.embedded import debian
+from syncpoint.coordinator.embedded import downloads
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock, print_progress
+from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock, print_progress
 
 VARIABLE = "SYNCPOINT_CHROMIUM"
 PROGRAMS = (
@@ -47,8 +47,8 @@ def install_chromium() -> str:
         print_progress("installing Debian's Chromium, once")
         unattended = {"DEBIAN_FRONTEND": "noninteractive"}
         try:
-            debian.run(Path("/"), *_INSTALL, env=unattended)
+            downloads.run(Path("/"), *_INSTALL, env=unattended)
         except ConfigurationError:  # the package lists are missing or stale
-            debian.run(Path("/"), "apt-get", "update", "-qq")
-            debian.run(Path("/"), *_INSTALL, env=unattended)
+            downloads.run(Path("/"), "apt-get", "update", "-qq")
+            downloads.run(Path("/"), *_INSTALL, env=unattended)
     return find_chromium()

@@ -22,14 +22,12 @@ from typing import NamedTuple
 
 import pytest
 
-from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.etcd_binary import OLD
-from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
-from syncpoint.coordinator.embedded.mysql_binaries import MYSQL
+from syncpoint.coordinator.embedded.etcd import OLD, EmbeddedEtcd
+from syncpoint.coordinator.embedded.mysql import MYSQL, EmbeddedMySQL
 from syncpoint.coordinator.errors import one_line
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.embedded.java import find_java
-from syncpoint.participants.postgres.binaries import find_binaries
+from syncpoint.participants.postgres.embedded import find_binaries
 from tests.support import chromium
 from tests.support.servers import mysql, pgbouncer, postgres
 from tests.support.servers.consul import EmbeddedConsul

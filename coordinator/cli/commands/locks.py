@@ -17,8 +17,7 @@ from ...engine.engine import now_ms
 from ...log import open_log
 from ...log.base import Log
 from ..auditing import set_outcome
-from ..messages import notify
-from ..output import print_json, stdout_console
+from ..output import notify, print_json, stdout_console
 
 EXIT_DONE = 0
 EXIT_CHANGED = 4

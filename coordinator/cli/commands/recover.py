@@ -16,17 +16,42 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+from ...admin.detail import parse_id
 from ...admin.next_action import incident_commands
+from ...admin.resolve import (
+    AcknowledgeResult,
+    Resolution,
+    ResolveOrder,
+    ResolveRejected,
+    acknowledge,
+    acknowledge_server_incident,
+    format_incident,
+    parse_reason,
+    resolve,
+)
 from ...coordinator import Coordinator
 from ...engine.recovery import SweepResult
 from ...engine.recovery_rules import RecoveryCase
 from ...errors import LogUnavailable, one_line
 from ...log.base import Incident
-from ...log.incidents import is_restore, pending_promotions
+from ...log.incidents import is_restore, is_server_incident, pending_promotions
 from ...model import Status, TransactionId, Xid
-from ..messages import deduplicate_warnings, notify
-from ..output import print_json, progress_bar, stderr_console, stdout_console
-from .server_incidents import print_server_incident, server_incident_json
+from ..auditing import set_outcome
+from ..identity import operator_name
+from ..output import (
+    deduplicate_warnings,
+    notify,
+    print_json,
+    progress_bar,
+    stderr_console,
+    stdout_console,
+)
+from .transactions import (
+    EXIT_NOT_FOUND,
+    print_server_incident,
+    report_not_found,
+    server_incident_json,
+)
 
 EXIT_CLEAN = 0
 EXIT_IN_DOUBT = 3
@@ -99,7 +124,7 @@ class RecoveryReport(msgspec.Struct):
         return EXIT_CLEAN if self.clean else EXIT_IN_DOUBT
 
 
-def run(coordinator: Coordinator, *, dry_run: bool, wait: float, as_json: bool) -> int:
+def run_recover(coordinator: Coordinator, *, dry_run: bool, wait: float, as_json: bool) -> int:
     """Recover, print the report and return the exit code."""
     bar = progress_bar(stderr_console())
     with bar:
@@ -368,4 +393,133 @@ def _to_json(report: RecoveryReport) -> dict[str, object]:
         "transactions": [
             msgspec.to_builtins(finding) for _, finding in sorted(report.findings.items())
         ],
+    }
+
+
+# `syncpoint forget`: acknowledge incidents that an operator has dealt with.
+
+EXIT_FORGOTTEN = 0
+
+
+def run_forget(coordinator: Coordinator, transaction: str, reason: str, *, as_json: bool) -> int:
+    """Acknowledge incidents and return the exit code. Raise `ConfigurationError` for a bad id."""
+    if is_server_incident(transaction.strip()):
+        return _run_for_server(coordinator, transaction.strip(), parse_reason(reason), as_json)
+    transaction_id, reason = parse_id(transaction), parse_reason(reason)
+    result = asyncio.run(_forget(coordinator, transaction_id, reason))
+    if not result.known:
+        report_not_found(transaction_id, result.status, as_json=as_json)
+        return EXIT_NOT_FOUND
+    code = EXIT_NEEDS_ATTENTION if result.left else EXIT_FORGOTTEN
+    if as_json:
+        print_json(_acknowledgement_to_json(transaction_id, result, code))
+    elif result.forgotten:
+        for incident in result.forgotten:
+            stdout_console().print(f"acknowledged: {format_incident(incident)}", soft_wrap=True)
+    elif not result.left:
+        message = f"transaction {transaction_id}: there is nothing to acknowledge"
+        stdout_console().print(message, soft_wrap=True)
+    for line in result.left.values():
+        notify(line)
+    return code
+
+
+def _run_for_server(coordinator: Coordinator, gid: str, reason: str, as_json: bool) -> int:
+    incident = asyncio.run(_forget_server_incident(coordinator, gid, reason))
+    code = EXIT_NOT_FOUND if incident is None else EXIT_FORGOTTEN
+    if as_json:
+        forgotten = [msgspec.to_builtins(incident)] if incident else []
+        print_json({"incident": gid, "forgotten": forgotten, "exit_code": code})
+    elif incident is not None:
+        stdout_console().print(f"acknowledged: {format_incident(incident)}", soft_wrap=True)
+    if incident is None:
+        notify(f"there is no incident {gid}: `syncpoint list` shows the unacknowledged ones")
+    return code
+
+
+async def _forget_server_incident(
+    coordinator: Coordinator, gid: str, reason: str
+) -> Incident | None:
+    await coordinator.open(sweep=False, tolerate_unreachable=True)
+    try:
+        return await acknowledge_server_incident(
+            coordinator.engine().log, gid, reason, operator_name()
+        )
+    finally:
+        await coordinator.close()
+
+
+async def _forget(
+    coordinator: Coordinator, transaction: TransactionId, reason: str
+) -> AcknowledgeResult:
+    await coordinator.open(sweep=False, tolerate_unreachable=True)
+    try:
+        return await acknowledge(coordinator, transaction, reason, operator_name())
+    finally:
+        await coordinator.close()
+
+
+def _acknowledgement_to_json(
+    transaction: TransactionId, result: AcknowledgeResult, code: int
+) -> dict[str, object]:
+    return {
+        "transaction": transaction,
+        "forgotten": [msgspec.to_builtins(incident) for incident in result.forgotten],
+        "left": result.left,
+        "exit_code": code,
+    }
+
+
+# `syncpoint resolve`: apply an operator's decision to a transaction or a branch.
+
+EXIT_RESOLVED = 0
+EXIT_PENDING = 3
+EXIT_REJECTED = 4
+
+
+def run_resolve(coordinator: Coordinator, request: ResolveOrder, *, as_json: bool) -> int:
+    """Apply the decision, print the result and return the exit code."""
+    rejection, resolution = "", Resolution("")
+    try:
+        resolution = asyncio.run(_resolve(coordinator, request))
+    except ResolveRejected as error:
+        rejection = one_line(error)
+    code = EXIT_REJECTED if rejection else EXIT_PENDING if resolution.left else EXIT_RESOLVED
+    set_outcome(f"refused: {rejection}" if rejection else resolution.left or resolution.said)
+    if as_json:
+        print_json(_resolution_to_json(request, resolution, rejection, code))
+    elif resolution.said:
+        prefix = "dry run, nothing was changed: " if request.dry_run else ""
+        stdout_console().print(prefix + resolution.said, soft_wrap=True)
+    for line in filter(None, (rejection, resolution.left)):
+        notify(line)
+    return code
+
+
+async def _resolve(coordinator: Coordinator, request: ResolveOrder) -> Resolution:
+    await coordinator.open(sweep=False, tolerate_unreachable=True)
+    try:
+        return await resolve(coordinator, request)
+    finally:
+        await coordinator.close()
+
+
+def _resolution_to_json(
+    request: ResolveOrder, resolution: Resolution, rejection: str, code: int
+) -> dict[str, object]:
+    return {
+        "transaction": request.transaction,
+        "branch": request.branch,
+        "asked": request.verb,
+        "dry_run": request.dry_run,
+        "refused": rejection,
+        "said": resolution.said,
+        "branches": [
+            {"participant": branch.participant, "branch": branch.id}
+            for branch in resolution.branches
+        ],
+        "left": resolution.left,
+        "ending": msgspec.to_builtins(resolution.ending),
+        "word": msgspec.to_builtins(resolution.word),
+        "exit_code": code,
     }

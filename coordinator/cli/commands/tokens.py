@@ -7,15 +7,12 @@ from pathlib import Path
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...log.base import Log
-from ...server.access.principal import Role
-from ...server.access.replication import synchronize
-from ...server.access.shared_state import MAX_TOKENS, update_shared_access
+from ...server.access.replication import MAX_TOKENS, synchronize, update_shared_access
 from ...server.access.state_dir import StateDirectory
-from ...server.access.tokens import AccessToken, now_ms
+from ...server.access.tokens import AccessToken, Role, now_ms
 from ..identity import terminal_principal
-from ..loader import load_for_serving
-from ..messages import notify
-from ..optional_log import try_read_shared_access, try_with_log
+from ..loader import load_for_serving, try_read_shared_access, try_with_log
+from ..output import notify
 
 
 class TokenAdmin:

@@ -8,16 +8,21 @@ file.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import secrets
 import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar
 
 import msgspec
 
-from ...errors import ConfigurationError, one_line
+from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...model import LogId, id_floor, id_time_ms
 from ...runtime.log_setup import log_event
-from ...stores.base import KeyValueStore, StoreIdentity
+from ...runtime.scheduling import stop_tasks
+from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack
 from ...stores.operations import (
     Compare,
     CompareOperator,
@@ -26,16 +31,15 @@ from ...stores.operations import (
     GetResult,
     KeyValue,
     KVTransaction,
+    KVTransactionResult,
     Put,
 )
-from ..base import PAGE_SIZE, Incident, LogIdentity, RegisteredResource
-from ..codec import pack_transaction
+from ..base import METADATA_NAME, PAGE_SIZE, Incident, LogIdentity, RegisteredResource
+from ..check import TOLERANCE_MS, read_server_clocks
+from ..codec import pack_transaction, unpack_transaction
 from ..incidents import acknowledge_command, restore_incident
-from ..lowered_horizon import METADATA_NAME
-from ..server_clocks import TOLERANCE_MS, read_server_clocks
-from .keyspace import Keyspace, is_at_most, is_id, is_unchanged, parse_horizon
 from .metadata import decode_json, is_readable
-from .store import LogStore
+from .store import Keyspace, LogStore, is_at_most, is_id, is_unchanged, parse_horizon
 
 logger = logging.getLogger("syncpoint.log")
 
@@ -279,3 +283,192 @@ def stamp_label(label: LogLabel, origin: StoreIdentity, created_ms: int) -> LogL
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
+
+
+# Handling of a store that is restored to an earlier state while the log is open.
+#
+# Only a running process can notice many restores, and its memory ends with it. So it records the
+# finding in the store through a new client, and rejects all further requests.
+
+WAIT_SECONDS = 2.0
+"""How long a rejected request, or `close`, waits for the first attempt to record a rollback."""
+RETRY_SECONDS = 0.5
+
+_Result = TypeVar("_Result")
+
+
+class RollbackGuard:
+    """Records a rollback that any client of one log notices, and then rejects their requests.
+
+    Args:
+        record: Stores the finding. Returns False if a new client shows that nothing was lost.
+    """
+
+    def __init__(self, record: Callable[[StoreRolledBack], Awaitable[bool]]) -> None:
+        self._record = record
+        self._is_active = False
+        self._finding: StoreRolledBack | None = None
+        self._is_recorded = False
+        self._recording: asyncio.Task[None] | None = None
+        self._attempted = asyncio.Event()
+
+    async def start(self) -> None:
+        """Begin guarding, after recording a finding that was pending when the log was closed."""
+        if self._finding is not None and not self._is_recorded:
+            await self._record(self._finding)
+        self._finding, self._is_recorded, self._is_active = None, False, True
+
+    async def stop(self) -> None:
+        """End guarding, after a short wait for a finding that is being recorded."""
+        self._is_active = False
+        recording, self._recording = self._recording, None
+        if recording is not None and not recording.done():
+            await stop_tasks([recording], grace=WAIT_SECONDS)
+
+    def notice(self, finding: StoreRolledBack) -> None:
+        """Reject requests from now on, and record the finding in the background."""
+        if self._is_active and self._finding is None:
+            self._finding, self._attempted = finding, asyncio.Event()
+            self._recording = asyncio.get_running_loop().create_task(self._keep_recording(finding))
+
+    async def run(self, request: Callable[[], Awaitable[_Result]]) -> _Result:
+        """Make a request, or raise `ConfigurationError` if the store was rolled back."""
+        if self._finding is not None and self._is_active:
+            await self._reject_request()
+        try:
+            return await request()
+        except ConfigurationError as error:
+            if isinstance(error, StoreRolledBack):
+                self.notice(error)
+            if self._finding is not None and self._is_active:
+                await self._reject_request()
+            raise
+
+    async def _reject_request(self) -> None:
+        try:
+            async with asyncio.timeout(WAIT_SECONDS):
+                await self._attempted.wait()
+        except TimeoutError:
+            self._attempted.set()  # later requests fail without waiting
+        if self._finding is None:
+            return
+        if self._is_recorded:
+            raise ConfigurationError(
+                f"{self._finding}. This is recorded in the log: restart this process, then run "
+                "`syncpoint recover`"
+            )
+        raise ConfigurationError(f"{self._finding}. {_NOT_RECORDED}")
+
+    async def _keep_recording(self, finding: StoreRolledBack) -> None:
+        is_logged = False
+        while True:
+            try:
+                self._is_recorded = await self._record(finding)
+            except (ConfigurationError, LogUnavailable) as error:
+                if not is_logged:
+                    is_logged = True
+                    cause, reason = str(finding), one_line(error)
+                    message = f"%s. {_NOT_RECORDED} (%s)"
+                    log_event(
+                        logger,
+                        logging.ERROR,
+                        "restore-not-recorded",
+                        message,
+                        cause,
+                        reason,
+                        cause=cause,
+                        error=reason,
+                    )
+            else:
+                self._finding = finding if self._is_recorded else None
+                return
+            finally:
+                self._attempted.set()
+            await asyncio.sleep(RETRY_SECONDS)
+
+
+_NOT_RECORDED = (
+    "This is not recorded in the log yet: keep this process running until it is, or end all "
+    "processes and run `syncpoint log restored` before any of them starts"
+)
+
+
+class GuardedStore:
+    """A `KeyValueStore` whose requests pass through a `RollbackGuard`."""
+
+    def __init__(self, client: KeyValueStore, guard: RollbackGuard) -> None:
+        self.limits = client.limits
+        self._client = client
+        self._guard = guard
+
+    async def open(self) -> None:
+        await self._client.open()
+
+    async def close(self) -> None:
+        await self._client.close()
+
+    async def perform(
+        self, step: KVTransaction, *, adds: bool = False, seconds: float | None = None
+    ) -> KVTransactionResult:
+        return await self._guard.run(
+            partial(self._client.perform, step, adds=adds, seconds=seconds)
+        )
+
+    async def perform_once(self, step: KVTransaction, *, adds: bool = False) -> KVTransactionResult:
+        return await self._guard.run(partial(self._client.perform_once, step, adds=adds))
+
+    async def get(self, get: Get, *, seconds: float | None = None) -> GetResult:
+        return await self._guard.run(partial(self._client.get, get, seconds=seconds))
+
+
+# Lower the horizon of a key-value log to the present; see `coordinator.log.base`.
+
+
+async def lower_horizon(
+    client: KeyValueStore, location: object, layout: Keyspace, origin: StoreIdentity
+) -> bool:
+    """Set the horizon to now if it or a record lies in the future; return False otherwise."""
+    while True:
+        labels = (await client.get(Get(layout.identity))).pairs
+        horizons = (await client.get(Get(layout.horizon))).pairs
+        if not labels or not horizons:
+            return False
+        label, present_ms = read_label(labels[0], location), time.time_ns() // 1_000_000 + 1
+        newest_ms = await _find_newest_record(client, layout, present_ms)
+        ahead_ms = max(id_time_ms(parse_horizon(horizons[0])), newest_ms)
+        if ahead_ms < present_ms:
+            return False
+        # A new value gives a new tag, which closes the ids of an earlier repair too.
+        former_ms = max(ahead_ms, await read_former_horizon(client, layout)) + 1
+        await _reset_sweeps(client, layout, present_ms)
+        changes = (
+            Put(layout.metadata.key(METADATA_NAME.encode()), str(former_ms).encode()),
+            Put(layout.horizon, pack_transaction(id_floor(present_ms))),
+            Put(layout.identity, msgspec.json.encode(stamp_label(label, origin, present_ms))),
+        )
+        unchanged = tuple(is_unchanged(pair.key, pair) for pair in (*labels, *horizons))
+        if (await client.perform(KVTransaction(unchanged, changes))).succeeded:
+            return True
+
+
+async def _find_newest_record(client: KeyValueStore, layout: Keyspace, since_ms: int) -> int:
+    """Return the time of the newest record, or 0 if it is older than `since_ms`."""
+    start, newest_ms = layout.records.key(pack_transaction(id_floor(since_ms))), 0
+    while True:
+        page = await client.get(Get(start, layout.records.end, limit=PAGE_SIZE, keys_only=True))
+        for name in filter(is_id, (layout.records.name(pair.key) for pair in page.pairs)):
+            newest_ms = id_time_ms(unpack_transaction(name))
+        if not page.more:
+            return newest_ms
+        start = page.pairs[-1].key + b"\0"
+
+
+async def _reset_sweeps(client: KeyValueStore, layout: Keyspace, present_ms: int) -> None:
+    """Move scans that are dated in the future to the present, or later scans would be ignored."""
+    for pair in (await client.get(Get(*layout.resources))).pairs:
+        if (
+            is_readable(pair, RegisteredResource)
+            and (known := decode_json(pair, RegisteredResource)).swept_ms > present_ms
+        ):
+            reset = msgspec.structs.replace(known, clear=id_floor(present_ms), swept_ms=present_ms)
+            await client.perform(KVTransaction(then=(Put(pair.key, msgspec.json.encode(reset)),)))

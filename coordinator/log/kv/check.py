@@ -14,8 +14,8 @@ from ..check import check_clock, check_unfinished, must_change
 from ..codec import pack_transaction, unpack_transaction
 from ..incidents import pending_promotions
 from .bootstrap import read_label
-from .keyspace import KeyRange, Keyspace, is_id, parse_horizon
 from .metadata import JsonValueType, decode_json, is_readable
+from .store import KeyRange, Keyspace, is_id, parse_horizon
 
 _MAX_LISTED = 10
 

@@ -15,9 +15,10 @@ from ..base import KEY_SPACE, PERMANENT_TIMEOUT_MS, KeyAttempt, KeyState
 from ..codec import TRANSACTION_BYTES, unpack_transaction
 from ..journal import STEP_CLAIM_SPACE
 from ..rows import pack_id
-from .keyspace import (
+from .store import (
     UNRESOLVED,
     KeyRange,
+    LogStore,
     begins_with,
     claim_name,
     is_absent,
@@ -25,7 +26,6 @@ from .keyspace import (
     is_unresolved,
     parse_claim_holder,
 )
-from .store import LogStore
 
 _STEP_PREFIX = f"{STEP_CLAIM_SPACE}\0".encode()
 

@@ -22,12 +22,20 @@ from ...model import RunId, SagaStart, TransactionId
 from ...stores.operations import Compare, Delete, Get, GetResult, KeyValue, KVTransaction, Put
 from ..codec import TRANSACTION_BYTES, unpack_transaction
 from ..journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory
-from ..journal_state import out_of_sequence_error, run_conflict_error, undecided_start_error
 from ..rows import pack_id
+from ..state import out_of_sequence_error, run_conflict_error, undecided_start_error
 from . import tombstones
-from .backlog import PurgeBacklog
-from .keyspace import KeyRange, Keyspace, is_absent, is_id, is_present, prefix_range, successor
-from .store import LogStore
+from .store import (
+    KeyRange,
+    Keyspace,
+    LogStore,
+    is_absent,
+    is_id,
+    is_present,
+    prefix_range,
+    successor,
+)
+from .tombstones import PurgeBacklog
 
 _NUMBER_BYTES, _TIME_BYTES = 4, 8
 _LAST_ENTRIES_PER_READ = 16

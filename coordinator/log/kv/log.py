@@ -21,7 +21,7 @@ from ...config import Settings
 from ...errors import ConfigurationError, LogFull, LogUnavailable
 from ...model import Claim, RunId, SagaStart, TransactionId, Verdict, id_floor, id_time_ms
 from ...participant import LogCheck
-from ...runtime.tasks import stop_tasks
+from ...runtime.scheduling import stop_tasks
 from ...stores.base import KeyValueStore, StoreIdentity, StoreRolledBack
 from ...stores.operations import Compare, CompareOperator, CompareTarget, Get, KVTransaction, Put
 from ..base import (
@@ -29,6 +29,7 @@ from ..base import (
     Incident,
     KeyAttempt,
     KeyState,
+    LatencyObserver,
     LogIdentity,
     Proposal,
     ProposalResult,
@@ -37,23 +38,28 @@ from ..base import (
     RecordPage,
     RegisteredResource,
     Word,
+    adjust_reading,
+    predates_lowering,
+    result_from_reading,
+    timed,
 )
 from ..codec import pack_transaction
-from ..journal import SagaPage, SagaRun, TombstoneFactory, check_entry, check_start
-from ..lowered_horizon import adjust_reading, predates_lowering, result_from_reading
+from ..journal import RunSearch, SagaPage, SagaRun, TombstoneFactory, check_entry, check_start
 from ..rows import pack_id
-from ..run_search import RunSearch
-from ..timing import LatencyObserver, timed
 from . import claims, journals, metadata, records, tombstones
-from .backlog import PurgeBacklog
-from .bootstrap import open_store, record_manual_restore, record_rollback
-from .keyspace import Keyspace, parse_horizon
-from .lowering import lower_horizon
+from .bootstrap import (
+    GuardedStore,
+    RollbackGuard,
+    lower_horizon,
+    open_store,
+    record_manual_restore,
+    record_rollback,
+)
 from .migrate import KeyCopyProgress, KeyValueExporter, KeyValueImporter, KeyValuePairs, import_log
 from .proposals import ProposalQueue
-from .rollback import GuardedStore, RollbackGuard
 from .search import collect, iter_candidates
-from .store import LogStore, raise_as_unavailable
+from .store import Keyspace, LogStore, parse_horizon, raise_as_unavailable
+from .tombstones import PurgeBacklog
 
 
 async def raise_horizon(store: LogStore, to: TransactionId) -> TransactionId:

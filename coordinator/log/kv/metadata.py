@@ -36,8 +36,7 @@ from ..base import (
 )
 from ..state import identity_conflict_error
 from . import records
-from .keyspace import KeyRange, is_absent, is_unchanged, parse_horizon
-from .store import LogStore
+from .store import KeyRange, LogStore, is_absent, is_unchanged, parse_horizon
 
 JsonValueType = type[RegisteredResource] | type[Incident] | type[Word]
 _T = TypeVar("_T", bound=RegisteredResource | Incident | Word)

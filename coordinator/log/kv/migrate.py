@@ -28,7 +28,7 @@ from ...stores.operations import (
 )
 from ..base import PAGE_SIZE, LogIdentity
 from .bootstrap import FORMAT, MOVED_FORMAT, LogLabel, read_label, stamp_label
-from .keyspace import Keyspace, is_absent, is_unchanged
+from .store import Keyspace, is_absent, is_unchanged
 
 KeyCopyProgress = Callable[[int], None]
 """Callback that receives the number of keys copied so far."""

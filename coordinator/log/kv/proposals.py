@@ -13,10 +13,16 @@ from collections.abc import Coroutine, Sequence
 from itertools import chain
 
 from ...errors import LogFull, LogUnavailable, ProtocolError
-from ...runtime.backoff import Backoff
-from ...stores.base import INITIAL_BACKOFF, MAX_BACKOFF, REQUEST_SECONDS, is_transient
+from ...runtime.retry import Backoff
+from ...stores.base import (
+    INITIAL_BACKOFF,
+    MAX_BACKOFF,
+    REQUEST_SECONDS,
+    KeysLocked,
+    is_transient,
+    retry_until_timeout,
+)
 from ...stores.operations import KVOperation, KVTransaction, Put, PutIfAbsent
-from ...stores.retrying import KeysLocked, retry_until_timeout
 from ..base import (
     BelowHorizon,
     ClaimHeld,
@@ -29,8 +35,10 @@ from ..base import (
 from ..group_commit import CommitDelay
 from ..rows import AWAITED, EncodedProposal, encode_proposal, pack_id, record_from_proposal
 from . import journals
-from .keyspace import (
+from .store import (
+    HorizonPassed,
     Keyspace,
+    LogStore,
     begins_with,
     claim_name,
     is_absent,
@@ -40,7 +48,6 @@ from .keyspace import (
     record_value,
     require_record,
 )
-from .store import HorizonPassed, LogStore
 
 RECORD_OVERHEAD_BYTES = 1024
 """Upper bound of the size of a record's keys and its pending value."""

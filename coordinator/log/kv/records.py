@@ -30,9 +30,10 @@ from ..base import CompletionMark, DecisionRecord, ReadResult, RecordPage, Undec
 from ..codec import FORMAT_VERSION, pack_branches, unpack_transaction
 from ..rows import pack_id
 from . import journals
-from .keyspace import (
+from .store import (
     UNRESOLVED,
     KeyRange,
+    LogStore,
     decode_record,
     foreign_key_message,
     is_absent,
@@ -45,7 +46,6 @@ from .keyspace import (
     split_branch_ids,
     successor,
 )
-from .store import LogStore
 
 LATER_FORMAT = bytes([FORMAT_VERSION + 1])
 """Lower bound of the first byte of records written in a newer format."""

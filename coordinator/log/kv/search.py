@@ -16,11 +16,9 @@ from msgspec.structs import replace
 
 from ...stores.operations import Get, GetResult, KeyValue
 from ..codec import TRANSACTION_BYTES
-from ..journal import SagaRun
-from ..run_search import RunSearch, contains_any, pack_number
+from ..journal import RunSearch, SagaRun, contains_any, pack_number
 from .journals import decode_run, read_runs
-from .keyspace import KeyRange, is_id, successor
-from .store import LogStore
+from .store import KeyRange, LogStore, is_id, successor
 
 MIN_PAGE_KEYS, MAX_PAGE_KEYS = 500, 8_000
 """Keys per range read. The first reads are small because they usually find enough runs."""

@@ -12,8 +12,8 @@ import msgspec
 
 from ...stores.postgresql.session import Rows
 from ..codec import TRANSACTION_BYTES
-from ..kv.keyspace import KeyRange, Keyspace
-from ..run_search import RunSearch, pack_number
+from ..journal import RunSearch, pack_number
+from ..kv.store import KeyRange, Keyspace
 
 MIN_WINDOW_RUNS, MAX_WINDOW_RUNS = 2_000, 16_000
 """Runs examined per statement. The first window is small because it usually fills a page."""

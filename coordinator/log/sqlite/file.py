@@ -9,20 +9,148 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import secrets
+import subprocess
+import sys
 import time
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import apsw
 
-from ...errors import ConfigurationError, one_line
+from ...errors import ConfigurationError, LogUnavailable, one_line
 from ...model import LogId, TransactionId, id_floor
-from ...runtime.files import fsync_path
-from ..base import LogIdentity
+from ...runtime.posix import fsync_path, require_posix
+from ..base import METADATA_NAME, LogIdentity
 from ..codec import pack_transaction, unpack_transaction
-from ..lowered_horizon import METADATA_NAME
 from . import schema
-from .mounts import network_file_system
+
+# Find the file system of a path, and whether it is safe for an SQLite log.
+
+_NETWORK = """
+9p acfs afpfs afs auristorfs beegfs ceph cifs coda cvmfs cvmfs2 davfs drvfs fhgfs gfs gfs2 glusterfs
+gpfs lizardfs lustre mfs moosefs ncp ncpfs nfs nfs4 ocfs2 orangefs panfs prl_fs pvfs2 smb2 smb3
+smbfs vboxsf virtiofs vmhgfs webdav wekafs
+
+alluxio-fuse blobfuse blobfuse2 ceph-fuse cosfs cubefs curlftpfs curvefs davfs2 fuse_dfs gcsfuse
+geesefs goofys google-drive-ocamlfuse goosefs-fuse gvfsd-fuse hadoop-fuse-dfs hdfs jindofs-fuse
+juicefs mfsmount mount-s3 mountpoint-s3 obsfs onedriver ossfs ossfs2 prl_fsd rclone s3fs s3ql
+seaweedfs smbnetfs sshfs tigrisfs vmhgfs-fuse weed weedfuse yas3fs
+"""
+_LOCAL_FUSE = """
+apfs-fuse bindfs cryfs encfs exfat exfat-fuse ext2fs ext4fuse fuse-ext2 fuse-overlayfs fuse2fs
+gocryptfs lowntfs-3g lxcfs mergerfs mhddfs mount.exfat mount.exfat-fuse ntfs ntfs-3g securefs shfs
+unionfs unionfs-fuse zfs-fuse
+"""
+NETWORK_FILE_SYSTEMS = frozenset(_NETWORK.split())
+"""File system types whose locks, shared memory or fsync are unreliable across machines.
+
+The second group are FUSE file systems, which usually have the prefix `fuse.`.
+"""
+LOCAL_FUSE_FILE_SYSTEMS = frozenset(_LOCAL_FUSE.split())
+"""FUSE file systems that are backed by local disks."""
+
+_FUSE_PATTERN = re.compile(r"(fuse|macfuse|osxfuse|fakeowner)\b", re.IGNORECASE)
+_MOUNTS = Path("/proc/self/mountinfo")
+_ESCAPE = re.compile(r"\\([0-7]{3})")
+_MACOS_MOUNT_LINE = re.compile(r"(.+?) on (/.*) \(([^,)]+)[^()]*\)")
+_MOUNT_COMMAND_TIMEOUT = 5
+
+
+class Mount(NamedTuple):
+    """A mount's file system type and source, such as `nfs4` and `server:/export`."""
+
+    kind: str = ""
+    source: str = ""
+
+    @property
+    def name(self) -> str:
+        """The type without `fuse.`. For a generic FUSE type, it is taken from the source."""
+        kind = self.kind.lower()
+        if _FUSE_PATTERN.fullmatch(kind):
+            return re.split("[:#]", self.source.lower(), maxsplit=1)[0].rpartition("/")[2]
+        return kind.removeprefix("fuse.")
+
+    @property
+    def is_network(self) -> bool:
+        return self.name in NETWORK_FILE_SYSTEMS
+
+    @property
+    def is_unknown(self) -> bool:
+        """True for a FUSE file system that is not known to be local or remote."""
+        is_known = self.is_network or self.name in LOCAL_FUSE_FILE_SYSTEMS
+        return not is_known and _FUSE_PATTERN.match(self.kind) is not None
+
+    def __str__(self) -> str:
+        # Never show the whole source: it may be a URL with a password.
+        return f"{self.kind}: {self.name}" if _FUSE_PATTERN.fullmatch(self.kind) else self.kind
+
+
+def network_file_system(path: Path) -> str | None:
+    """Return the file system type of `path` if it is a network file system, else None."""
+    mount = _read_mount(path)
+    return str(mount) if mount.is_network else None
+
+
+def unknown_file_system(path: Path) -> str | None:
+    """Return the file system type of `path` if it is an unrecognized FUSE one, else None."""
+    mount = _read_mount(path)
+    return str(mount) if mount.is_unknown else None
+
+
+def find_file_system_type(path: str, mounts: str) -> str:
+    """Return the file system type of an absolute path. `mounts` is the text of mountinfo."""
+    return find_mount(path, mounts).kind
+
+
+def find_mount(path: str, mounts: str) -> Mount:
+    """Return the mount that contains an absolute path.
+
+    `mounts` is the text of Linux's mountinfo, or the output of `mount` on macOS.
+    """
+    longest, best = "", Mount()
+    for point, mount in _parse_mounts(mounts):
+        holds = path == point or path.startswith(point.rstrip("/") + "/")
+        # A later mount on the same point hides the earlier one.
+        if holds and len(point) >= len(longest):
+            longest, best = point, mount
+    return best
+
+
+def _read_mount(path: Path) -> Mount:
+    try:
+        if sys.platform == "darwin":
+            listed = subprocess.run(
+                ["/sbin/mount"], capture_output=True, timeout=_MOUNT_COMMAND_TIMEOUT
+            )
+            mounts = os.fsdecode(listed.stdout)
+        else:
+            mounts = _MOUNTS.read_text(encoding="utf-8", errors="surrogateescape")
+    except (OSError, subprocess.SubprocessError):
+        return Mount()
+    return find_mount(os.path.realpath(path), mounts)
+
+
+def _parse_mounts(mounts: str) -> Iterator[tuple[str, Mount]]:
+    for line in mounts.splitlines():
+        before, separator, after = line.partition(" - ")
+        fields = before.split(" ")
+        if separator and len(fields) >= 5:
+            kind, source, *_ = [*after.split(" "), ""]
+            yield _unescape(fields[4]), Mount(kind, _unescape(source))
+        elif listed := _MACOS_MOUNT_LINE.fullmatch(line):
+            source, point, kind = listed.groups()
+            yield point, Mount(kind, source)
+
+
+def _unescape(text: str) -> str:
+    return _ESCAPE.sub(lambda match: chr(int(match[1], 8)), text)
+
+
+# Opening, validating and upgrading the file of an SQLite log, and classifying SQLite's errors.
 
 BUSY_TIMEOUT_MS = 5_000
 MAX_PREPARED_STATEMENTS = 256
@@ -359,3 +487,122 @@ def damaged_log_error(path: Path, detail: str) -> ConfigurationError:
 def unusable_log_error(path: Path, problem: str, fix: str) -> ConfigurationError:
     """Build the standard error for a log file that cannot be used."""
     return ConfigurationError(f"the decision log {path} cannot be used: {problem}; {fix}")
+
+
+# The inter-process lock file of an SQLite log.
+#
+# SQLite uses POSIX locks, which are lost when any code in the process opens and closes one of the
+# database's files. Two processes could then both record a decision. An `flock` belongs to its
+# descriptor, so it survives that, and the kernel releases it when the process dies. It is held for
+# one transaction at a time.
+
+with suppress(ImportError):  # POSIX only
+    import fcntl
+
+_INITIAL_BACKOFF = 0.0001
+_MAX_BACKOFF = 0.001
+MAX_NOTE_BYTES = 100
+_MAX_MTIME_RESOLUTION_NS = 3_000_000_000
+"""Upper bound of the timestamp resolution of file systems. Most have a few milliseconds."""
+
+
+def require_file_locks() -> None:
+    """Raise `ConfigurationError` if this system lacks the calls that the SQLite log needs."""
+    require_posix("the SQLite log", 'use the log "memory:" in tests')
+
+
+class FileLock:
+    """An exclusive lock between processes, and between connections of one process."""
+
+    def __init__(self, path: Path) -> None:
+        """Open or create the lock file, which is never removed. Raises `OSError`."""
+        require_file_locks()
+        self.path = path
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self.identity = _file_identity(os.fstat(self._descriptor))
+
+    def acquire(self, timeout_seconds: float) -> None:
+        """Wait for the lock. Raises `LogUnavailable` after `timeout_seconds`.
+
+        This polls because a blocking `flock` has no timeout, so one stopped process would block all
+        others indefinitely.
+        """
+        backoff = _INITIAL_BACKOFF
+        deadline = 0.0
+        while True:
+            try:
+                fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                now = time.monotonic()
+                deadline = deadline or now + timeout_seconds
+                if now >= deadline:
+                    raise LogUnavailable(
+                        f"another process has held {self.path} for {timeout_seconds} s: it may be "
+                        "stopped or its disk may hang"
+                    ) from None
+                time.sleep(backoff)
+                backoff = min(backoff * 1.5, _MAX_BACKOFF)
+            except OSError as error:
+                raise LogUnavailable(f"{self.path} cannot be locked: {error}") from error
+            else:
+                return
+
+    def release(self) -> None:
+        """Release the lock."""
+        fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+
+    def write_note(self, horizon: str) -> None:
+        """Store a note in the lock file with the log's horizon, once that is durable in the log."""
+        with suppress(
+            OSError
+        ):  # best effort: the note only helps to detect a stale copy of the log
+            os.pwrite(self._descriptor, horizon.encode(), 0)
+            os.ftruncate(self._descriptor, len(horizon))
+
+    def read_note(self) -> str:
+        """Return the note in the lock file, or an empty string."""
+        return os.pread(self._descriptor, MAX_NOTE_BYTES, 0).decode(errors="replace")
+
+    def close(self) -> None:
+        """Close the descriptor, which releases the lock unless a forked process shares it."""
+        os.close(self._descriptor)
+
+
+class MovedFileDetector:
+    """Detector for log files that were moved, deleted or replaced while open."""
+
+    def __init__(self, path: Path, lock: FileLock) -> None:
+        self._directory = path.parent
+        self._opened = {path: _file_identity(os.stat(path)), lock.path: lock.identity}
+        self._stable_state: tuple[int, ...] | None = None
+        """The directory's state when it had been unchanged for a while with the files in place."""
+
+    def replaced_inode(self, path: Path) -> int | None:
+        """Return the inode that was opened at `path`, if that file is no longer there."""
+        with suppress(OSError):
+            if _file_identity(os.stat(path)) == self._opened[path]:
+                return None
+        return self._opened[path][1]
+
+    def files_in_place(self) -> bool:
+        """Return whether the files are still at their paths.
+
+        One `stat` usually suffices, because a directory's mtime changes with any of its entries.
+        """
+        try:
+            directory = os.stat(self._directory)
+            state = (*_file_identity(directory), directory.st_mtime_ns)
+            if state == self._stable_state:
+                return True
+            if any(_file_identity(os.stat(path)) != known for path, known in self._opened.items()):
+                return False
+        except OSError:
+            return False
+        # Two changes within the timestamp resolution leave the same mtime.
+        is_stable = time.time_ns() - directory.st_mtime_ns > _MAX_MTIME_RESOLUTION_NS
+        self._stable_state = state if is_stable else None
+        return True
+
+
+def _file_identity(status: os.stat_result) -> tuple[int, int]:
+    return status.st_dev, status.st_ino

@@ -22,13 +22,14 @@ from ...config import Settings
 from ...errors import LogUnavailable, ProtocolError, TransactionError
 from ...model import Claim, RunId, SagaStart, TransactionId, Verdict
 from ...participant import LogCheck
-from ...runtime.listeners import NotifyingFuture
+from ...runtime.scheduling import NotifyingFuture
 from ..base import (
     CompletionMark,
     DecisionRecord,
     Incident,
     KeyAttempt,
     KeyState,
+    LatencyObserver,
     LogIdentity,
     Proposal,
     ProposalResult,
@@ -39,11 +40,14 @@ from ..base import (
     RegisteredResource,
     UndecodableRecord,
     Word,
+    adjust_reading,
+    predates_lowering,
+    result_from_reading,
+    timed,
 )
 from ..codec import unpack_transaction
 from ..group_commit import CommitDelay
-from ..journal import SagaPage, SagaRun, TombstoneFactory, check_entry, check_start
-from ..lowered_horizon import adjust_reading, predates_lowering, result_from_reading
+from ..journal import RunSearch, SagaPage, SagaRun, TombstoneFactory, check_entry, check_start
 from ..rows import (
     RecordRow,
     check_claim,
@@ -52,19 +56,24 @@ from ..rows import (
     pack_id,
     record_from_proposal,
 )
-from ..run_search import RunSearch
-from ..timing import LatencyObserver, timed
 from . import check as inspection
-from .bulk import (
+from .store import (
     AppendOperation,
     CompareAndSetOperation,
     RecordAnswerOperation,
+    SQLiteStore,
     StartSagaOperation,
     plan_bulk_write,
 )
-from .jobs import WriterBatch, WriterJob, WriterOperation, complete_job, failed_future
-from .store import SQLiteStore
-from .writer import SQLiteWriter, Statistics
+from .writer import (
+    SQLiteWriter,
+    Statistics,
+    WriterBatch,
+    WriterJob,
+    WriterOperation,
+    complete_job,
+    failed_future,
+)
 
 MAX_BATCH_SIZE = 1_000
 """Maximum number of jobs in one SQLite transaction."""

@@ -7,19 +7,27 @@ again.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import apsw
 import msgspec
 
-from ...model import Claim, LogId
-from ...runtime.files import fsync_path
-from ..base import PERMANENT_TIMEOUT_MS, Incident, LogIdentity, RegisteredResource, Word
+from ...model import Claim, LogId, id_floor
+from ...runtime.posix import fsync_path
+from ..base import (
+    METADATA_NAME,
+    PERMANENT_TIMEOUT_MS,
+    Incident,
+    LogIdentity,
+    RegisteredResource,
+    Word,
+)
 from ..codec import TRANSACTION_BYTES, pack_transaction
 from ..kv import claims, journals, tombstones
-from ..kv.keyspace import (
+from ..kv.store import (
     UNRESOLVED,
     KeyRange,
     Keyspace,
@@ -30,7 +38,8 @@ from ..kv.keyspace import (
     record_value,
 )
 from ..rows import AWAITED, pack_id
-from . import schema
+from . import file, schema
+from .backup import hold_file_lock, read_summary, temporary_sibling, translate_write_errors
 from .file import (
     check_location,
     read_identity,
@@ -38,7 +47,6 @@ from .file import (
     translate_error,
     unusable_log_error,
 )
-from .file_copy import hold_file_lock, temporary_sibling, translate_write_errors
 from .store import SQLiteStore
 
 ExportedPairs = Iterator[tuple[bytes, bytes]]
@@ -295,3 +303,44 @@ class SQLiteImporter:
         clear = pack_transaction(resource.clear)
         insert = "INSERT INTO resource VALUES (?, ?, ?, ?)"
         self._execute(insert, resource.name, resource.identity, clear, resource.swept_ms)
+
+
+# Lower the horizon of an SQLite log to the present; see `coordinator.log.base`.
+
+
+def lower_horizon(path: Path) -> bool:
+    """Set the horizon to now if it or a record lies in the future; return False otherwise.
+
+    Raises `ConfigurationError` if the file is not a decision log, or another process has it open.
+    """
+    if not path.exists():
+        raise file.unusable_log_error(path, "it does not exist", "correct the log's URL")
+    with (
+        hold_file_lock(path) as lock,
+        translate_write_errors(str(path)),
+        closing(apsw.Connection(os.fspath(path), flags=apsw.SQLITE_OPEN_READWRITE)) as connection,
+    ):
+        connection.execute("PRAGMA locking_mode = EXCLUSIVE")
+        try:
+            connection.execute("PRAGMA synchronous = FULL; BEGIN EXCLUSIVE")
+        except apsw.BusyError as error:
+            fix = "end all processes that use it, and try again"
+            raise file.unusable_log_error(path, "another process has it open", fix) from error
+        ahead_ms = read_summary(connection, path).newest_ms
+        present_ms = time.time_ns() // 1_000_000 + 1
+        if ahead_ms < present_ms:
+            return False
+        identity, present = file.read_identity(connection, path), id_floor(present_ms)
+        former_ms = max(ahead_ms, identity.former_horizon_ms) + 1
+        values = pack_transaction(present), present_ms
+        connection.execute("UPDATE log SET horizon = ?, created_ms = ?", values)
+        connection.execute(
+            "UPDATE resource SET clear = ?1, swept_ms = ?2 WHERE swept_ms > ?2", values
+        )
+        connection.execute(
+            "INSERT OR REPLACE INTO past VALUES (?, ?)", (METADATA_NAME, str(former_ms))
+        )
+        # Write the note before the commit, or a crash in between would make the file look stale.
+        lock.write_note(file.format_note(identity.id, present))
+        connection.execute("COMMIT")
+    return True

@@ -12,7 +12,7 @@ from shlex import quote
 from ...config import ServerConfig
 from ...participant import Finding, Level
 from ...runtime.log_setup import log_event
-from .hosts import is_loopback_host, normalize_authority
+from .origins import is_loopback_host, normalize_authority
 from .state_dir import SESSION_KEY_FILE
 
 logger = logging.getLogger("syncpoint.server")

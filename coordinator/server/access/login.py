@@ -13,19 +13,17 @@ from starlette.routing import BaseRoute
 from ...runtime.log_setup import log_event
 from ..errors import HTTPProblem
 from .authenticator import Authenticator
-from .csrf import read_form
-from .logouts import MAX_SESSION_SECONDS
+from .origins import read_form
 from .pages import (
     STYLESHEET_PATH,
     get_root_path,
     render_page,
     render_redirect_page,
     render_stylesheet,
+    route,
     safe_local_path,
 )
-from .principal import Role
-from .routes import route
-from .tokens import AccessToken
+from .tokens import MAX_SESSION_SECONDS, AccessToken, Role
 
 logger = logging.getLogger("syncpoint.server")
 

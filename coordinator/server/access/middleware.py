@@ -18,10 +18,10 @@ from ...errors import AuditUnavailable, ConfigurationError, LogUnavailable, one_
 from ...runtime.log_setup import describe_error_type, format_traceback_locations, log_event
 from ..errors import HTTPProblem, problem_response
 from .authenticator import AuthenticatedClient, Authenticator, get_bearer_token
-from .csrf import SAFE_METHODS, check_origin
-from .hosts import is_allowed_host, is_ip_address, parse_host_name
 from .limits import RequestBody
+from .origins import SAFE_METHODS, check_origin, is_allowed_host, is_ip_address, parse_host_name
 from .pages import (
+    LRA_PATH,
     get_raw_path,
     get_root_path,
     parent_page,
@@ -31,7 +31,6 @@ from .pages import (
     safe_local_path,
     strip_root_path,
 )
-from .routes import LRA_PATH
 
 logger = logging.getLogger("syncpoint.server")
 

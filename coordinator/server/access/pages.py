@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, Response
-from starlette.types import Scope
+from starlette.routing import BaseRoute, Mount, Route
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ...sanitize import escape_text
 from ..errors import HTTPProblem
-from .csrf import get_csrf_token
+from .origins import check_csrf_token, get_csrf_token
+from .tokens import Principal, Role
 
 STYLESHEET_PATH = "/login.css"
 
@@ -116,3 +120,91 @@ def render_stylesheet() -> Response:
     """Return the style sheet for the login and error pages."""
     text = _templates.get_template("login.css").render()
     return Response(text, media_type="text/css", headers={"Cache-Control": "max-age=3600"})
+
+
+# Route constructors that require every route to declare its role.
+
+LRA_PATH = "/lra-coordinator"
+"""Path of the LRA coordinator. Clients depend on this exact name."""
+
+
+class GuardedRoute(Route):
+    """A route that requires `role`; None allows anonymous access."""
+
+    def __init__(
+        self, path: str, endpoint: Callable[..., Any], methods: Sequence[str], role: Role | None
+    ) -> None:
+        super().__init__(path, endpoint, methods=list(methods))
+        # Saga ids may contain any character, including newlines.
+        self.path_regex = re.compile(self.path_regex.pattern, re.DOTALL)
+        self.role = role
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await super().handle(scope, await _authorize(scope, receive, self.role), send)
+
+
+class GuardedMount(Mount):
+    """A mounted application that requires `role`; None allows anonymous access."""
+
+    def __init__(self, path: str, app: ASGIApp, role: Role | None) -> None:
+        super().__init__(path, app)
+        self.role = role
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        await super().handle(scope, await _authorize(scope, receive, self.role), send)
+
+
+def route(
+    path: str,
+    endpoint: Callable[..., Any],
+    *,
+    role: Role | None,
+    methods: Sequence[str] = ("GET",),
+) -> BaseRoute:
+    """Create a route that requires at least `role`; None allows anonymous access.
+
+    Anonymous routes have no CSRF token check, so they must not act with the caller's privileges.
+    """
+    return GuardedRoute(path, endpoint, methods, role)
+
+
+def mount(path: str, app: ASGIApp, *, role: Role | None) -> BaseRoute:
+    """Mount an application, such as static files, with the same role check as `route`."""
+    return GuardedMount(path, app, role)
+
+
+def require_principal(request: Request) -> Principal:
+    """Return the caller, or raise a 401 problem. Always succeeds on routes that require a role."""
+    principal = get_principal(request)
+    if principal is None:
+        headers = {"WWW-Authenticate": "Bearer"}
+        raise HTTPProblem(401, "you are not logged in", _LOGIN_HINT, headers=headers)
+    return principal
+
+
+def get_principal(request: Request) -> Principal | None:
+    """Return the caller, or None if the request is anonymous."""
+    principal: Principal | None = request.scope["state"].get("principal")
+    return principal
+
+
+_LOGIN_HINT = (
+    "log in, or send `Authorization: Bearer TOKEN`, with one from `syncpoint token create`"
+)
+
+
+async def _authorize(scope: Scope, receive: Receive, role: Role | None) -> Receive:
+    """Check role and CSRF token, or raise `HTTPProblem`; return the `receive` to use afterwards."""
+    if role is None:
+        return receive
+    if reject := scope["state"].get("refuse"):
+        await reject()
+    principal = require_principal(Request(scope))
+    if not principal.may(role):
+        raise HTTPProblem(
+            403,
+            f"this needs the role {role}, and {principal.name} has {principal.role}",
+            "ask an administrator for a token with that role: `syncpoint token create NAME --role "
+            f"{role}`",
+        )
+    return await check_csrf_token(scope, receive)

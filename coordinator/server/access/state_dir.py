@@ -11,11 +11,9 @@ import stat
 from pathlib import Path
 
 from ...errors import ConfigurationError
-from ...runtime.files import exclusive_file_lock, replace_file
-from ...runtime.posix import require_posix
+from ...runtime.posix import exclusive_file_lock, replace_file, require_posix
 from ..audit import AuditLog
-from .principal import Principal, Role
-from .tokens import AccessToken, TokenStore
+from .tokens import AccessToken, Principal, Role, TokenStore
 
 KEY_BYTES = 32
 SESSION_KEY_FILE = "session.key"

@@ -9,18 +9,68 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+import os
 import re
 import secrets
 import time
 from collections.abc import Mapping, Sequence
+from enum import StrEnum
 from pathlib import Path
+from typing import Literal
 
 import msgspec
 
 from ...errors import ConfigurationError
 from ...passwords import TOKEN_PATTERN
-from ...runtime.files import exclusive_file_lock, replace_file
-from .principal import Role
+from ...runtime.posix import exclusive_file_lock, replace_file
+
+# Authenticated identities and their roles.
+
+
+class Role(StrEnum):
+    """Access level. Each role includes all roles listed before it.
+
+    Roles are totally ordered, so there are no combinations to reason about.
+    """
+
+    READER = "reader"
+    """Can view status, but no application data."""
+    APP = "app"
+    """Role for services."""
+    OPERATOR = "operator"
+    """Can also view application data and run actions that are always safe: retry, resume."""
+    RESOLVER = "resolver"
+    """Can also make irreversible decisions: resolve, forget, skip, compensate."""
+    ADMIN = "admin"
+    """Can also manage other users' access."""
+
+    def includes(self, other: Role) -> bool:
+        """Return whether this role grants everything that `other` does."""
+        order = tuple(Role)
+        return order.index(self) >= order.index(other)
+
+
+AuthMethod = Literal["token", "session", "terminal"]
+
+
+class Principal(msgspec.Struct, frozen=True):
+    """An authenticated user or service.
+
+    `way` is the authentication method: a bearer `token`, a browser `session`, or the local
+    `terminal`. `source` is the interface and the machine, such as "API from 10.0.0.7".
+    """
+
+    name: str
+    role: Role
+    way: AuthMethod
+    source: str = ""
+
+    def may(self, role: Role) -> bool:
+        """Return whether the principal has `role` or a higher one."""
+        return self.role.includes(role)
+
+
+# API tokens, of which only a hash is stored.
 
 NAME_PATTERN = re.compile(r"[\w.@+-]{1,64}")
 DAY_MS = 86_400_000
@@ -145,3 +195,33 @@ def hash_secret(secret: str) -> str:
 def now_ms() -> int:
     """Return wall-clock time in milliseconds, since expiry dates are calendar times."""
     return int(time.time() * 1000)
+
+
+# The files that mark logged-out sessions. Commands use them too, so this needs no extra.
+
+MAX_SESSION_SECONDS = 12 * 3600
+"""Maximum lifetime of a session."""
+
+
+def read_logouts(revoked_dir: Path) -> dict[str, int]:
+    """Return the ids of logged-out sessions, each with the time by which it has expired."""
+    if not revoked_dir.is_dir():
+        return {}
+    return {
+        marker.name: int((marker.stat().st_mtime + MAX_SESSION_SECONDS) * 1000)
+        for marker in revoked_dir.iterdir()
+        if re.fullmatch("[0-9a-f]{32}", marker.name)
+    }
+
+
+def store_logouts(revoked_dir: Path, logouts: Mapping[str, int]) -> None:
+    """Add the logouts of other daemons and delete expired ones, under the directory's lock."""
+    stored = read_logouts(revoked_dir)
+    for id, expires_ms in stored.items():
+        if expires_ms < time.time() * 1000:
+            (revoked_dir / id).unlink()
+    for id in logouts.keys() - stored.keys():
+        revoked_dir.mkdir(mode=0o700, exist_ok=True)
+        (revoked_dir / id).touch(mode=0o600)
+        ended_at = logouts[id] / 1000 - MAX_SESSION_SECONDS
+        os.utime(revoked_dir / id, (ended_at, ended_at))

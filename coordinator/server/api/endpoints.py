@@ -13,42 +13,43 @@ import msgspec
 
 from ...admin.find import SearchResult
 from ...coordinator import Coordinator
-from ..access.principal import Role
+from ..access.tokens import Role
 from ..audit import AuditLog, AuditPage
 from ..health import HealthMonitor
 from ..monitor.poller import ClusterPoller
 from ..shared_audit import DaemonAuditLog
 from . import schemas
-from .attention import list_attention_items
 from .bulk import BulkTarget
-from .checks import CheckCache
-from .locks import free_lock, list_locks, show_lock
 from .members import list_members, send_drain_order, show_member
-from .overview import build_overview
-from .saga_actions import (
+from .overview import CheckCache, build_overview, list_attention_items
+from .sagas import (
     BulkSagaRequest,
-    SendEventRequest,
-    plan_bulk_intervention,
-    send_event,
-)
-from .saga_interventions import (
     SagaActionRequest,
+    SagaQuery,
+    SendEventRequest,
     SkipRequest,
     StepActionRequest,
     SucceedRequest,
+    get_saga_reader,
     intervene,
+    list_sagas,
+    plan_bulk_intervention,
+    send_event,
+    show_saga,
 )
-from .saga_list import SagaQuery, list_sagas
-from .sagas import get_saga_reader, show_saga
-from .search import SearchQuery, search
 from .transactions import (
     ActionRequest,
     BulkTransactionRequest,
     ResolveRequest,
+    SearchQuery,
     TransactionActions,
     TransactionQuery,
+    free_lock,
     list_finished,
+    list_locks,
     list_transactions,
+    search,
+    show_lock,
     show_transaction,
 )
 

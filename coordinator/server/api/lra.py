@@ -26,16 +26,15 @@ from syncpoint.participants.lra.tls import create_tls_context
 from ...coordinator import Coordinator
 from ...errors import TransactionError, one_line
 from ...lra import rules
-from ...lra.allowlist import MAX_LINK_BYTES, CallbackAllowlist
-from ...lra.callbacks import CallbackClient, recovery_url
+from ...lra.callbacks import MAX_LINK_BYTES, CallbackAllowlist, CallbackClient, recovery_url
 from ...lra.manager import LRAManager, parse_run_id
 from ...lra.model import LongRunningAction, LRAOutcome
 from ...lra.rules import LRARequestError
 from ...model import TransactionId, id_time_ms
-from ..access.hosts import parse_host_name
 from ..access.limits import MAX_HEADER_BYTES
-from ..access.principal import Principal, Role
-from ..access.routes import LRA_PATH, get_principal, route
+from ..access.origins import parse_host_name
+from ..access.pages import LRA_PATH, get_principal, route
+from ..access.tokens import Principal, Role
 from ..audit import AuditLog
 
 VERSION = "1.2"

@@ -5,25 +5,134 @@ Built from the latest poll, without any I/O.
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
-from urllib.parse import urlencode
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from urllib.parse import quote, urlencode
 
-from ...admin.snapshot import TransactionView, TransactionViewState, format_age
+from syncpoint.saga.journal.monitor import StuckSaga
+
+from ...admin.check import run_checks
+from ...admin.sagas import classify_stuck, explain_stuck
+from ...admin.snapshot import ClusterSnapshot, TransactionView, TransactionViewState, format_age
 from ...coordinator import Coordinator
 from ...engine.engine import TransactionEngine, now_ms
 from ...engine.stats import Histogram
 from ...log.base import Incident
-from ...log.incidents import incident_kind, is_restore
-from ...model import id_time_ms
-from ...participant import PreparedSlotReporter
+from ...log.incidents import acknowledge_command, incident_kind, is_restore
+from ...model import Xid, id_time_ms
+from ...participant import Level, PreparedSlotReporter
+from ..monitor.history import TimeBucket, quantile
 from ..monitor.poller import ClusterPoller, PollResult
-from ..monitor.timeseries import TimeBucket, quantile
-from .attention import saga_page
 from .members import list_members
 from .saga_overview import FailingSaga, build_saga_overview
-from .schemas import Alert, LogStatus, Overview, ParticipantSummary
+from .schemas import (
+    Alert,
+    AttentionItem,
+    AttentionList,
+    CheckReportResponse,
+    CheckResponse,
+    LogStatus,
+    Overview,
+    ParticipantSummary,
+)
 from .transactions import summarize_transaction
+
+# Items that need an operator's attention, each with evidence and a next step.
+
+_NEXT_STEPS = {
+    None: "Compare the databases, then give the branch the same outcome as the others.",
+    "heuristic": "Compare the databases, repair them manually, then acknowledge the incident.",
+}
+_PARKED_NEXT_STEP = "Fix the cause and resume the saga, or choose another action on its page."
+_SAGA_NEXT_STEPS = {
+    "failing step": (
+        "It is retried automatically. Fix the cause, or end it on the saga's page: mark the step "
+        "as succeeded or failed, or terminate the saga."
+    ),
+    "failing compensation": (
+        "It is retried automatically. Fix the cause, or undo the step manually and mark its "
+        "compensation as succeeded on the saga's page."
+    ),
+    "failing callback": (
+        "It is retried automatically. Repair the participant, or skip it if it is permanently gone."
+    ),
+    "no worker": "Start a process of its service, which continues it, or terminate the saga.",
+}
+
+
+def list_attention_items(poll: PollResult) -> AttentionList:
+    """List quarantined branches, heuristic outcomes, unreadable records and stuck sagas."""
+    items = [] if poll.snapshot is None else list(_transaction_items(poll.snapshot))
+    items += [
+        _saga_item(saga, poll.saga_locks.get(saga.status.run, ())) for saga in poll.survey.stuck
+    ]
+    return AttentionList(sorted(items, key=lambda item: item.since_ms))
+
+
+def _transaction_items(snapshot: ClusterSnapshot) -> Iterator[AttentionItem]:
+    for incident in snapshot.server_incidents:
+        yield AttentionItem(
+            kind=incident_kind(incident),
+            subject=incident.gid,
+            where=incident.participant,
+            since_ms=incident.noticed_ms,
+            evidence=incident.evidence,
+            next=f"Then acknowledge it: {acknowledge_command(incident)}",
+            page="/needs",
+        )
+    for known, incidents in snapshot.incidents.items():
+        view = snapshot.view(known)
+        for incident in incidents:
+            xid = Xid.parse(incident.gid)
+            transaction = incident.gid if xid is None else xid.transaction
+            yield AttentionItem(
+                kind=str(incident.kind or "quarantined"),
+                subject=transaction,
+                where=incident.participant,
+                since_ms=incident.noticed_ms,
+                evidence=incident.evidence,
+                next=_NEXT_STEPS[None if incident.kind is None else "heuristic"],
+                page=f"/transactions/{transaction}",
+                description=None if view is None else view.description,
+            )
+    for view in snapshot.views:
+        if view.why_unreadable:
+            yield AttentionItem(
+                kind="unreadable record",
+                subject=view.transaction,
+                where="decision log",
+                since_ms=id_time_ms(view.transaction),
+                evidence=view.why_unreadable,
+                next="Run a version of syncpoint that can read it, or restore the log's backup.",
+                page=f"/transactions/{view.transaction}",
+                description=view.description,
+            )
+
+
+def _saga_item(saga: StuckSaga, locks: Sequence[str]) -> AttentionItem:
+    status, kind = saga.status, classify_stuck(saga)
+    since_ms = (status.due_ms if saga.is_unowned else None) or status.began_ms
+    return AttentionItem(
+        kind=kind,
+        subject=status.saga,
+        where=status.function,
+        since_ms=min((operation.since_ms for operation in saga.failing), default=since_ms),
+        evidence=explain_stuck(saga),
+        next=_SAGA_NEXT_STEPS.get(kind, _PARKED_NEXT_STEP),
+        page=saga_page(status.saga),
+        failing=saga.failing,
+        locks=locks,
+    )
+
+
+def saga_page(saga: str) -> str:
+    """Return the path of a saga's page."""
+    return f"/sagas/{quote(saga, safe='')}"
+
+
+# The cluster overview: in-doubt transactions, members, participants and alerts.
 
 SLOT_USAGE_THRESHOLD = 0.8
 SLOW_LOG_SECONDS = 0.5
@@ -245,3 +354,54 @@ def _log_alerts(log: LogStatus) -> Iterator[Alert]:
     if log.unreadable:
         text = f"{log.unreadable} records of the decision log cannot be read"
         yield Alert("unreadable", text, "/needs", grave=True)
+
+
+# Cached configuration checks of the participants and the decision log.
+
+CACHE_SECONDS = 30.0
+
+
+class CheckCache:
+    """Cache of check results; each run opens a connection to every participant and the log."""
+
+    def __init__(self, coordinator: Coordinator, poller: ClusterPoller) -> None:
+        self._coordinator = coordinator
+        self._poller = poller
+        self._cached: CheckReportResponse | None = None
+        self._expires_at = 0.0
+        self._lock = asyncio.Lock()
+
+    async def get_report(self) -> CheckReportResponse:
+        """Return the cached findings, combined with each participant's latest status."""
+        async with self._lock:
+            if self._cached is None or time.monotonic() > self._expires_at:
+                self._cached = await self._run_checks()
+                self._expires_at = time.monotonic() + CACHE_SECONDS
+            cached = self._cached
+        statuses = {
+            item.participant: item
+            for item in list_participants(self._coordinator, self._poller.latest)
+        }
+        return CheckReportResponse(
+            checked_ms=cached.checked_ms,
+            must_change=cached.must_change,
+            notes=cached.notes,
+            checked=[
+                CheckResponse(
+                    name=item.name, findings=item.findings, participant=statuses.get(item.name)
+                )
+                for item in cached.checked
+            ],
+        )
+
+    async def _run_checks(self) -> CheckReportResponse:
+        report = await run_checks(self._coordinator)
+        return CheckReportResponse(
+            checked_ms=now_ms(),
+            must_change=report.count(Level.MUST_CHANGE),
+            notes=report.count(Level.NOTE),
+            checked=[
+                CheckResponse(name=item.name, findings=item.findings)
+                for item in (report.log, *report.participants)
+            ],
+        )

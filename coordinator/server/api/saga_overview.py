@@ -8,7 +8,7 @@ import msgspec
 
 from syncpoint.saga.core.status import SagaActivity
 
-from ...engine.saga_stats import FunctionCensus, SagaCensus
+from ...engine.stats import FunctionCensus, SagaCensus
 
 MAX_FUNCTIONS = 20
 

@@ -16,20 +16,17 @@ from syncpoint.saga.child_sagas.relatives import Relative
 from syncpoint.saga.core.failing import FailingOperation
 from syncpoint.saga.core.timeline import Timeline
 
-from ...admin.blocked import BlockedSessionDetail, WaitDetail
-from ...admin.detail import BranchDetail
+from ...admin.detail import BlockedSessionDetail, BranchDetail, WaitDetail
 from ...admin.locks import LockView
 from ...admin.next_action import NextTransactionAction
-from ...admin.saga_summary import SagaSummary
-from ...admin.sagas import SagaView
+from ...admin.sagas import SagaSummary, SagaView
 from ...admin.snapshot import BranchView, TransactionViewState
 from ...description import UNNAMED, TransactionDescription
 from ...log.base import Word
 from ...members.base import DrainOrder
 from ...participant import Finding
-from ..access.principal import Role
-from ..monitor.timeline import TimelineEvent
-from ..monitor.timeseries import TimeBucket
+from ..access.tokens import Role
+from ..monitor.history import TimeBucket, TimelineEvent
 from .saga_overview import FailingSaga, SagaOverview
 
 

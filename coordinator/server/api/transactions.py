@@ -16,27 +16,43 @@ from uuid import UUID
 
 import msgspec
 
-from ...admin.acknowledge import acknowledge, format_incident
 from ...admin.collect import take_snapshot
-from ...admin.decisions import InvalidReason, parse_reason
 from ...admin.detail import TransactionDetail, describe_transaction, explain_missing, parse_id
-from ...admin.history import StateFilter, iter_finished_records
-from ...admin.resolve import ResolveRejected, parse_order, resolve
-from ...admin.snapshot import TransactionView, TransactionViewState, bisect_views, view_from_record
+from ...admin.find import SearchResult, describe_unreachable, find, parse_search
+from ...admin.locks import LockView, force_release, list_held_locks
+from ...admin.resolve import (
+    InvalidReason,
+    ResolveRejected,
+    acknowledge,
+    format_incident,
+    parse_order,
+    parse_reason,
+    resolve,
+)
+from ...admin.snapshot import (
+    StateFilter,
+    TransactionView,
+    TransactionViewState,
+    bisect_views,
+    iter_finished_records,
+    view_from_record,
+)
 from ...coordinator import Coordinator
 from ...engine.engine import now_ms
-from ...engine.recovery_logging import FailedAttempts
+from ...engine.recovery import FailedAttempts
 from ...engine.recovery_rules import RecoveryCase
 from ...errors import ConfigurationError, TransactionError
 from ...model import Phase, TransactionId, id_floor, id_time_ms
 from ..errors import HTTPProblem, version_conflict
+from ..monitor.history import TimelineEvent, merge_timelines
 from ..monitor.poller import ClusterPoller, PollResult
-from ..monitor.timeline import TimelineEvent, merge_timelines
 from .bulk import BulkTarget, format_filter
 from .schemas import (
     ActionResult,
     AvailableAction,
     BranchResponse,
+    LockList,
+    LockResponse,
     TransactionPage,
     TransactionResponse,
     TransactionSummary,
@@ -432,3 +448,67 @@ def validate_reason(text: str) -> str:
         return parse_reason(text)
     except InvalidReason as error:
         raise HTTPProblem(400, f"the reason {error.problem}", error.fix) from error
+
+
+# Queries and actions for distributed locks.
+
+
+async def list_locks(coordinator: Coordinator) -> LockList:
+    """Return all locks that are currently held."""
+    engine = coordinator.engine()
+    return LockList(await list_held_locks(engine.log, engine.members))
+
+
+async def show_lock(coordinator: Coordinator, name: str) -> LockResponse:
+    """Return one held lock and the actions available for it."""
+    explanation = "the next waiter acquires it, and the holder's transactions under this lock abort"
+    return LockResponse(
+        await _get_lock(coordinator, name), [AvailableAction("free", "Release", explanation)]
+    )
+
+
+async def free_lock(coordinator: Coordinator, name: str, request: ActionRequest) -> ActionResult:
+    """Forcibly release a lock."""
+    validate_reason(request.reason)
+    view = await _get_lock(coordinator, name)
+    if view.version != request.version:
+        raise version_conflict(f"lock {name}", view.version)
+    if request.dry_run:
+        return ActionResult(dry_run=True, said=f"lock {name} would be taken from {view.holder}")
+    if not await force_release(coordinator.engine().log, view):
+        raise version_conflict(f"lock {name}", (await _get_lock(coordinator, name)).version)
+    return ActionResult(dry_run=False, said=f"lock {name} was taken from {view.holder}")
+
+
+async def _get_lock(coordinator: Coordinator, name: str) -> LockView:
+    locks = (await list_locks(coordinator)).locks
+    view = next((lock for lock in locks if lock.name == name), None)
+    if view is None:
+        raise HTTPProblem(404, f"lock {name} is not held", "check the list of locks")
+    return view
+
+
+# The search box and `GET /api/v1/search`.
+
+
+class SearchQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Query for everything that has `q` as an id, key, label or name."""
+
+    q: str = ""
+
+
+async def search(coordinator: Coordinator, poll: PollResult, query: SearchQuery) -> SearchResult:
+    """Search the log and the latest poll.
+
+    Every role gets the same result, so labels that are stored through a payload codec are left out.
+    """
+    gaps = describe_unreachable({} if poll.snapshot is None else poll.snapshot.unreachable)
+    if poll.problem:
+        gaps.append(f"The unfinished transactions may be out of date: {poll.problem}")
+    if coordinator.payloads.codec is not None:
+        gaps.append("Labels are encoded, so only `syncpoint find` searches them.")
+    try:
+        parse_search(query.q)
+    except ConfigurationError as error:
+        raise HTTPProblem(400, str(error), "shorten the search") from error
+    return await find(coordinator, query.q, poll.views, gaps, reveals_encoded=False)

@@ -21,6 +21,7 @@ import msgspec
 from syncpoint.saga.journal.monitor import SagaMonitor
 
 from ...admin.collect import take_snapshot
+from ...admin.sagas import SagaSurvey, list_locks_by_run, survey_sagas
 from ...admin.snapshot import (
     ClusterSnapshot,
     TransactionView,
@@ -28,7 +29,6 @@ from ...admin.snapshot import (
     bisect_views,
     find_view,
 )
-from ...admin.stuck_sagas import SagaSurvey, list_locks_by_run, survey_sagas
 from ...coordinator import Coordinator
 from ...engine.engine import PUBLISH_AFTER_SECONDS, now_ms
 from ...errors import LogUnavailable, TransactionError, one_line
@@ -36,8 +36,7 @@ from ...members.base import Heartbeat
 from ...model import MemberId, Outcome, Status, TransactionId, id_floor
 from ...runtime.log_setup import log_event
 from ..api.schemas import ChangeEvent, TransactionChange
-from .timeline import TimelineRecorder
-from .timeseries import TimeSeries
+from .history import TimelineRecorder, TimeSeries
 
 logger = logging.getLogger("syncpoint.server")
 

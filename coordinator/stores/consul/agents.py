@@ -17,7 +17,7 @@ import h11
 from ...errors import ConfigurationError, LogUnavailable, one_line
 from ..tls import explain_tls_error, is_misconfigured, tls_context
 from ..url import split_endpoint
-from .url import ConsulURL
+from .keys import ConsulURL
 
 MAX_CONNECTIONS = 16
 """An agent accepts 200 from one address, which all processes of a machine share."""

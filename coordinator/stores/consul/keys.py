@@ -8,6 +8,10 @@ like the keys, and end with a dot so that none is a prefix of another.
 from __future__ import annotations
 
 from itertools import takewhile
+from typing import ClassVar
+from urllib.parse import unquote
+
+from ..url import StoreURL
 
 _ID_TABLES = (
     "record",
@@ -77,3 +81,27 @@ class ConsulKeyCodec:
             return self.root
         char_pairs = zip(self.encode_prefix(start), self.encode_prefix(end), strict=False)
         return "".join(char for char, _ in takewhile(lambda pair: pair[0] == pair[1], char_pairs))
+
+
+# The URL of a Consul cluster.
+
+
+class ConsulURL(StoreURL, frozen=True):
+    """`consul://any:TOKEN@a:8500,b:8500/prefix`; `consuls://` with TLS.
+
+    The password is an ACL token. The user name is ignored and may be omitted.
+    """
+
+    store: ClassVar[str] = "Consul"
+    scheme: ClassVar[str] = "consul"
+    port: ClassVar[int] = 8500
+
+    @classmethod
+    def _parse_credentials(cls, authority: str) -> tuple[str | None, str | None]:
+        userinfo = authority.rpartition("@")[0]
+        user, colon, token = userinfo.partition(":")
+        return user or None, unquote(token if colon else user) or None
+
+    @classmethod
+    def _parse_prefix(cls, path: str) -> str:
+        return super()._parse_prefix(path.strip())

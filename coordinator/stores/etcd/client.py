@@ -17,15 +17,15 @@ from typing import TypeVar
 
 import msgspec
 
-from ...errors import ConfigurationError, LogFull, LogUnavailable, one_line
-from ...extras import install_command
-from ...runtime.backoff import Backoff
+from ...errors import ConfigurationError, LogFull, LogUnavailable, install_command, one_line
+from ...runtime.retry import Backoff
 from ..base import (
     INITIAL_BACKOFF,
     MAX_BACKOFF,
     REQUEST_SECONDS,
     StoreLimits,
     StoreRolledBack,
+    check_not_forked,
     is_transient,
 )
 from ..operations import (
@@ -38,10 +38,13 @@ from ..operations import (
     KVTransactionResult,
     Put,
 )
-from ..retrying import check_not_forked
-from .endpoint import EtcdEndpoint
-from .errors import EtcdError, EtcdErrorKind, RevisionUnavailable
+from .endpoint import EtcdEndpoint, tls_context
 from .messages import (
+    EtcdError,
+    EtcdErrorKind,
+    EtcdMemberStatus,
+    EtcdURL,
+    RevisionUnavailable,
     decode_get,
     decode_header,
     decode_txn,
@@ -50,9 +53,6 @@ from .messages import (
     encode_get,
     encode_txn,
 )
-from .status import EtcdMemberStatus
-from .tls import tls_context
-from .url import EtcdURL
 
 _ATTEMPT_SECONDS = 2.0
 

@@ -4,16 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from email import message_from_bytes
+from email.message import Message
+from email.utils import parsedate_to_datetime
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from ...errors import ConfigurationError, LogUnavailable, one_line
+from .. import tls
 from ..operations import Get
-from .errors import EtcdError, EtcdErrorKind
-from .http import EtcdMetrics, read_alarm, read_metrics
+from ..url import split_endpoint
 from .messages import (
+    EtcdError,
+    EtcdErrorKind,
+    EtcdMemberStatus,
+    EtcdURL,
     ResponseHeader,
     decode_header,
     decode_status,
@@ -21,12 +29,119 @@ from .messages import (
     encode_authentication,
     encode_get,
 )
-from .status import EtcdMemberStatus
-from .tls import tls_handshake_error
-from .url import EtcdURL
 
 if TYPE_CHECKING:
     from .grpc import GrpcConnection
+
+# TLS set-up for etcd, and its error messages.
+
+
+def tls_context(url: EtcdURL) -> ssl.SSLContext | None:
+    """Return a TLS context for HTTP/2, or None without TLS. Raises `ConfigurationError`."""
+    context = tls.tls_context(url)
+    if context is not None:
+        context.set_alpn_protocols(["h2"])
+    return context
+
+
+def tls_handshake_error(endpoint: str, error: ssl.SSLError) -> ConfigurationError:
+    """Return an error that explains a failed handshake and its fix."""
+    explanation = tls.explain_tls_error(EtcdURL, error)
+    return ConfigurationError(f"TLS handshake with etcd at {endpoint} failed: {explanation}")
+
+
+# Reads of an etcd member's unauthenticated HTTP endpoints, such as `/metrics` and `/health`.
+#
+# They provide information that the gRPC API restricts to root, or does not offer at all.
+
+REQUEST_SECONDS = 2.0
+
+_VERSION = 'etcd_server_version{server_version="'
+_FIELDS = {
+    "etcd_server_proposals_applied_total": "applied",
+    "etcd_debugging_mvcc_current_revision": "revision",
+    "etcd_debugging_mvcc_db_compaction_last": "compacted",
+    "etcd_mvcc_db_total_size_in_bytes": "size",
+    "etcd_server_quota_backend_bytes": "quota",
+    "etcd_disk_wal_fsync_duration_seconds_count": "synced",
+}
+
+
+class EtcdMetrics(msgspec.Struct, frozen=True):
+    """Values from `/metrics`. Sizes are in bytes; a value that is not reported is 0 or empty.
+
+    Attributes:
+        clock_offset: Seconds by which the member's clock is ahead of this machine's.
+        synced: Number of WAL fsyncs.
+        applied: Number of Raft entries applied, which have produced `revision`.
+        compacted: Unix time of the last compaction since the member started.
+    """
+
+    clock_offset: float
+    synced: int
+    version: str = ""
+    applied: int = 0
+    revision: int = 0
+    compacted: int = 0
+    size: int = 0
+    quota: int = 0
+
+
+async def read_metrics(
+    url: EtcdURL, endpoint: str, *, seconds: float = REQUEST_SECONDS
+) -> EtcdMetrics | None:
+    """Return a member's metrics, or None if they are missing or cannot be read in time."""
+    try:
+        headers, body = await _http_get(url, endpoint, "/metrics", seconds)
+        date = parsedate_to_datetime(headers["Date"] or "")
+        fields: dict[str, Any] = {}
+        for line in body.decode().splitlines():
+            name, _, value = line.rpartition(" ")
+            if name in _FIELDS:
+                fields[_FIELDS[name]] = int(float(value))
+            elif name.startswith(_VERSION):
+                fields["version"] = name.removeprefix(_VERSION).partition('"')[0]
+        return EtcdMetrics(clock_offset=date.timestamp() - time.time(), **fields)
+    except (OSError, ValueError, TypeError):
+        return None
+
+
+async def read_clock(url: EtcdURL, endpoint: str, seconds: float) -> int:
+    """Return the member's time in milliseconds since the epoch, rounded down to a second."""
+    headers, _ = await _http_get(url, endpoint, "/version", seconds)
+    return int(parsedate_to_datetime(headers["Date"] or "").timestamp() * 1000)
+
+
+async def read_alarm(url: EtcdURL, endpoint: str) -> str:
+    """Return the member's active alarm, such as NOSPACE; empty if it reports none."""
+    try:
+        _, body = await _http_get(url, endpoint, "/health?serializable=true", REQUEST_SECONDS)
+        reason = str(msgspec.json.decode(body, type=dict[str, str]).get("reason", ""))
+    except (OSError, ValueError):
+        return ""
+    return reason.removeprefix("ALARM ") if reason.startswith("ALARM ") else ""
+
+
+async def _http_get(
+    url: EtcdURL, endpoint: str, path: str, seconds: float
+) -> tuple[Message, bytes]:
+    """Return the headers and body of a GET request, regardless of the status code."""
+    context = tls_context(url)
+    if context is not None:
+        context.set_alpn_protocols(["http/1.1"])
+    async with asyncio.timeout(seconds):
+        reader, writer = await asyncio.open_connection(*split_endpoint(endpoint), ssl=context)
+        try:
+            # With HTTP/1.0 the response ends when the connection closes.
+            writer.write(f"GET {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n".encode())
+            response = await reader.read()
+        finally:
+            writer.transport.abort()
+    head, _, content = response.partition(b"\r\n\r\n")
+    return message_from_bytes(head.partition(b"\r\n")[2]), content
+
+
+# The client's state for one etcd member: connection, authentication token and identity check.
 
 _STATUS = b"/etcdserverpb.Maintenance/Status"
 _GET = b"/etcdserverpb.KV/Range"

@@ -28,9 +28,9 @@ from h2.exceptions import ProtocolError
 from h2.settings import SettingCodes, Settings
 
 from ...errors import LogUnavailable, one_line
-from ...runtime.keepalive import MAX_IDLE_SECONDS, enable_keepalive
+from ...runtime.posix import MAX_IDLE_SECONDS, enable_keepalive
 from ..url import split_endpoint
-from .errors import EtcdError
+from .messages import EtcdError
 
 _KV_SERVICE = b"/etcdserverpb.KV/"
 _WINDOW_BYTES = 1 << 24

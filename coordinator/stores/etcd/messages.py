@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from enum import Enum, auto
+from typing import Any, ClassVar
 
 import msgspec
 
+from ...errors import ConfigurationError, LogFull, LogUnavailable
 from ..operations import (
     Compare,
     CompareTarget,
@@ -31,7 +33,63 @@ from ..operations import (
     PutIfAbsent,
     PutResult,
 )
-from .status import EtcdMemberStatus
+from ..url import StoreURL
+
+# The status of an etcd member, and detection of a cluster restored from a snapshot.
+#
+# A restore with a new `--initial-cluster-token` changes the cluster id, as does copying the keys to
+# another cluster. With the same token it is detected by the revisions, if the snapshot had more
+# than a thousand.
+#
+# Only root may request the status in etcd 3.4.42 to 3.4.45, 3.5.28 to 3.5.31 and 3.6.0 to 3.6.11.
+# The client then reads `/metrics` on the same port. If that fails too, only a new cluster id
+# reveals a restore.
+
+SURPLUS_SLACK = 1000
+"""Tolerance for `surplus`, whose two terms are read at different times while clients write."""
+
+
+class EtcdMemberStatus(msgspec.Struct, frozen=True):
+    """The status that one endpoint reports. Sizes are in bytes.
+
+    Attributes:
+        leader: The id of the leader, or 0 if this member knows of none.
+        quota: None before etcd 3.6, which does not report it.
+        errors: etcd's messages, such as `etcdserver: no leader` or `memberID:… alarm:NOSPACE`.
+        failure: The reason why the endpoint did not respond, or an empty string.
+        surplus: Applied Raft entries minus the store's revision, or None if unavailable. An entry
+            produces at most one revision, so this never decreases in a running cluster. A cluster
+            restored from a snapshot keeps the revisions but starts with few entries, so its value
+            is far lower.
+        only_root: True if this version reports its status only to root. The other fields then come
+            from unauthenticated sources.
+    """
+
+    endpoint: str
+    version: str = ""
+    cluster: int = 0
+    member: int = 0
+    leader: int = 0
+    term: int = 0
+    size: int = 0
+    quota: int | None = None
+    errors: tuple[str, ...] = ()
+    failure: str = ""
+    surplus: int | None = 0
+    only_root: bool = False
+
+    def continues(self, cluster: int, surplus: int | None) -> bool:
+        """Return whether the cluster has all data of one that earlier reported these values.
+
+        The id alone is not enough: a cluster restored from a snapshot keeps its id unless the
+        operator chose another `--initial-cluster-token`.
+        """
+        if self.cluster != cluster:
+            return False
+        return self.surplus is None or surplus is None or self.surplus > surplus - SURPLUS_SLACK
+
+
+# Direct protobuf encoding and decoding of the few etcd messages that the log needs.
 
 _UNSIGNED = (1 << 64) - 1
 _CACHED_RANGE = range(1 << 16)
@@ -335,3 +393,110 @@ def _finish_varint(content: bytes, offset: int, first: int) -> tuple[int, int]:
         shift += 7
         offset += 1
     return number | byte << shift, offset + 1
+
+
+# The URL of an etcd cluster.
+
+
+class EtcdURL(StoreURL, frozen=True):
+    """`etcd://user:password@a:2379,b:2379/prefix`; `etcds://` with TLS."""
+
+    store: ClassVar[str] = "etcd"
+    scheme: ClassVar[str] = "etcd"
+    port: ClassVar[int] = 2379
+
+
+# Classification of etcd's errors.
+#
+# Many causes share a gRPC status code, so errors are classified by their message, as etcd's own
+# clients do. The messages are from `api/v3rpc/rpctypes/error.go` in etcd's repository. Unknown
+# errors are retried.
+
+
+class EtcdErrorKind(Enum):
+    """The category of an etcd error, which determines how the client reacts."""
+
+    TRANSIENT = auto()
+    """Retry on another member, or on this one later."""
+    INVALID_TOKEN = auto()
+    """Authenticate again."""
+    AUTH_DISABLED = auto()
+    """Continue without a token."""
+    NO_SPACE = auto()
+    """The quota is exhausted, and an operator must free space."""
+    PERMISSION_DENIED = auto()
+    """The user lacks a permission."""
+    MISCONFIGURED = auto()
+    """An operator must fix the configuration."""
+    REVISION_UNAVAILABLE = auto()
+    """The revision is compacted or in the future, so there is nothing to compact."""
+
+
+class RevisionUnavailable(Exception):
+    """The requested revision has been compacted, or does not exist yet."""
+
+
+class EtcdError(Exception):
+    """An error response from one member, with etcd's message.
+
+    The request may have been applied nevertheless.
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        known = (entry for fragment, entry in _KNOWN_ERRORS.items() if fragment in message)
+        self.kind, self._advice = next(known, (EtcdErrorKind.TRANSIENT, ""))
+
+    def to_store_error(self, endpoint: str, url: EtcdURL) -> Exception:
+        """Return the exception that the client raises to its caller for this error."""
+        error_kind = self.kind
+        if error_kind is EtcdErrorKind.TRANSIENT or (
+            error_kind is EtcdErrorKind.INVALID_TOKEN and url.user
+        ):
+            return LogUnavailable(str(self))
+        if error_kind is EtcdErrorKind.REVISION_UNAVAILABLE:
+            return RevisionUnavailable(str(self))
+        error_type = LogFull if error_kind is EtcdErrorKind.NO_SPACE else ConfigurationError
+        advice = self._advice.format(prefix=url.prefix)
+        return error_type(f"etcd at {endpoint} refused: {self}: {advice}")
+
+
+_SIZE_ADVICE = (
+    "raise --max-request-bytes of etcd, which is 1.5 MB by default, or store smaller values"
+)
+_KNOWN_ERRORS = {
+    "required revision has been compacted": (EtcdErrorKind.REVISION_UNAVAILABLE, ""),
+    "required revision is a future revision": (EtcdErrorKind.REVISION_UNAVAILABLE, ""),
+    "invalid auth token": (EtcdErrorKind.INVALID_TOKEN, ""),
+    "revision of auth store is old": (EtcdErrorKind.INVALID_TOKEN, ""),
+    "authentication is not enabled": (EtcdErrorKind.AUTH_DISABLED, ""),
+    "user name is empty": (
+        EtcdErrorKind.INVALID_TOKEN,
+        "it requires a login: write user:password@ before the endpoints in its URL, or name a "
+        "client certificate there whose common name is a user of etcd's",
+    ),
+    "authentication failed": (
+        EtcdErrorKind.MISCONFIGURED,
+        "correct user:password@ in its URL; write @ : / in them as %40 %3A %2F",
+    ),
+    "permission denied": (
+        EtcdErrorKind.PERMISSION_DENIED,
+        "let a role of this user read and write all keys of the log: etcdctl role grant-permission "
+        "ROLE --prefix=true readwrite {prefix}/",
+    ),
+    "database space exceeded": (
+        EtcdErrorKind.NO_SPACE,
+        "free space (etcdctl compact, then defrag) or raise --quota-backend-bytes, and then run "
+        "etcdctl alarm disarm",
+    ),
+    "too many operations in txn request": (
+        EtcdErrorKind.MISCONFIGURED,
+        "a transaction may have at most 128, including nested ones, or the value of --max-txn-ops",
+    ),
+    "duplicate key given in txn request": (
+        EtcdErrorKind.MISCONFIGURED,
+        "a transaction may write a key only once",
+    ),
+    "request is too large": (EtcdErrorKind.MISCONFIGURED, _SIZE_ADVICE),
+    "received message larger than max": (EtcdErrorKind.MISCONFIGURED, _SIZE_ADVICE),
+}

@@ -9,29 +9,223 @@ import asyncio
 import logging
 import os
 import random
+from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+import psycopg
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...runtime.log_setup import log_event
-from ...runtime.tasks import stop_tasks
-from ..base import StoreLimits, is_transient
-from ..operations import KVTransaction, KVTransactionResult
+from ...runtime.scheduling import stop_tasks
+from ...urls.postgresql import list_servers
+from ..base import RetryingStore, StoreLimits, check_not_forked, is_transient, retry_until_timeout
+from ..operations import KVTransaction, KVTransactionResult, Put, PutIfAbsent
 from ..postgresql.client import check_log_table, query_server_state, run_create_script, table_exists
 from ..postgresql.session import Rows, StoreSession, TransactionConflict
-from ..postgresql.url import PostgresURL
-from ..retrying import RetryingStore, check_not_forked, retry_until_timeout
+from ..postgresql.url import PostgresURL, parse_log_address
 from ..snapshot import collect_access_set
 from .acceptor import Acceptor
-from .batcher import TransactionBatcher
-from .health import MemberProblem, member_problems
 from .messages import Accept, AcceptorRequest, AcceptorState, GetState, JoinBallot, LogPosition
-from .proposer import Backoff, BallotView, Broadcast, Plan, Proposer
+from .proposer import Backoff, BallotView, Broadcast, Plan, Proposer, is_marked_stale
 from .sql import create_tables_sql, grant_sql
-from .staleness import is_marked_stale
-from .url import PaxosURL
+
+# Group commit: transactions that queue during one request share the next one.
+
+MAX_BATCH_BYTES = 4 * 1024 * 1024
+MAX_BATCH_TRANSACTIONS = 200
+
+
+class TransactionBatcher:
+    """Passes queued transactions to `perform` in batches. Each is evaluated separately."""
+
+    def __init__(
+        self, perform: Callable[[Sequence[KVTransaction]], Awaitable[Sequence[KVTransactionResult]]]
+    ) -> None:
+        self._perform = perform
+        self._waiting: deque[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]] = deque()
+        self._batch: list[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]] = []
+        self._task: asyncio.Task[None] | None = None
+
+    async def submit(self, txn: KVTransaction) -> KVTransactionResult:
+        """Queue a transaction and return its result. Raises `LogUnavailable` and `perform`'s
+        errors.
+        """
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[KVTransactionResult] = loop.create_future()
+        self._waiting.append((txn, future))
+        if self._task is None:
+            self._task = loop.create_task(self._run())
+        return await future
+
+    def close(self) -> list[asyncio.Task[None]]:
+        """Fail all transactions, and return the task of the batch in progress, if there is one."""
+        for _, future in (*self._batch, *self._waiting):
+            if not future.done():
+                future.set_exception(LogUnavailable("the log was closed"))
+        self._waiting.clear()
+        task, self._task = self._task, None
+        return [] if task is None else [task]
+
+    async def _run(self) -> None:
+        try:
+            while self._waiting:
+                self._batch = batch = self._next_batch()
+                if not batch:
+                    continue
+                try:
+                    results = await self._perform([txn for txn, _ in batch])
+                except (LogUnavailable, ConfigurationError) as error:
+                    for _, future in batch:
+                        if (
+                            not future.done()
+                        ):  # each caller needs its own exception for its traceback
+                            copy = type(error)(str(error))
+                            copy.__cause__ = error
+                            future.set_exception(copy)
+                    continue
+                except Exception as error:
+                    for _, future in batch:
+                        if not future.done():
+                            future.set_exception(error)
+                    continue
+                for (_, future), result in zip(batch, results, strict=True):
+                    if not future.done():
+                        future.set_result(result)
+        finally:
+            self._task, self._batch = None, []
+
+    def _next_batch(self) -> list[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]]:
+        """Remove the next batch from the queue.
+
+        A transaction that both writes and reads a range runs alone, because the range would not
+        reflect the earlier transactions of its batch.
+        """
+        batch: list[tuple[KVTransaction, asyncio.Future[KVTransactionResult]]] = []
+        size = 0
+        while self._waiting and len(batch) < MAX_BATCH_TRANSACTIONS:
+            txn, future = self._waiting[0]
+            if future.done():
+                self._waiting.popleft()
+                continue
+            access = collect_access_set(txn)
+            is_exclusive = access.writes and bool(access.range_reads)
+            size += _estimate_bytes(txn)
+            if batch and (is_exclusive or size > MAX_BATCH_BYTES):
+                break
+            batch.append(self._waiting.popleft())
+            if is_exclusive:
+                break
+        return batch
+
+
+def _estimate_bytes(txn: KVTransaction) -> int:
+    """Estimate the number of bytes that a transaction may write."""
+    total = 0
+    for operation in (*txn.then, *txn.otherwise):
+        match operation:
+            case KVTransaction():
+                total += _estimate_bytes(operation)
+            case Put():
+                total += len(operation.value)
+            case PutIfAbsent():
+                total += len(operation.value) + len(operation.extra_value)
+    return total
+
+
+# Describe members that are empty, stale or foreign, for the log and for `syncpoint check`.
+
+_MISSING_TABLES = (psycopg.errors.UndefinedTable, psycopg.errors.InvalidSchemaName)
+_CREATE = "run `syncpoint log create` to let the databases in the log's URL be its members"
+
+
+class MemberProblem(NamedTuple):
+    """A problem of one database of the log, and what the operator should do."""
+
+    message: str
+    fix: str
+
+
+def member_problems(proposer: Proposer, databases: Sequence[Acceptor]) -> dict[int, MemberProblem]:
+    """Return the problems in the states that the proposer read last, by index in the URL."""
+    problems = {}
+    for index, database in enumerate(databases):
+        name, failure, state = database.url, database.failure, proposer.states.get(index)
+        if failure is not None and isinstance(failure.__cause__, _MISSING_TABLES):
+            message = f"{name} is empty: it has no tables of the decision log, and does not vote"
+            problems[index] = MemberProblem(message, _CREATE)
+        elif isinstance(failure, ConfigurationError):
+            fix = "if the database was lost, create it and run `syncpoint log create`"
+            problems[index] = MemberProblem(f"a database of the log does not vote: {failure}", fix)
+        elif state and proposer.view and state.id not in proposer.view.members:
+            message = f"{name} is not a member of this log, and does not vote"
+            problems[index] = MemberProblem(message, _CREATE)
+        elif index in proposer.stale:
+            message = f"{name} was replaced by an older copy, and had lost part of the decision log"
+            fix = "no action is needed: it votes again once the log has been copied to it"
+            problems[index] = MemberProblem(message, fix)
+    return problems
+
+
+# The URL of a Paxos log.
+
+EXAMPLE = "paxos://log:password@db1.example,db2.example,db3.example/shop"
+VALID_DATABASE_COUNTS = (3, 5)
+
+
+class PaxosURL(msgspec.Struct, frozen=True):
+    """The URLs of three or five databases that have the same login, database name and schema."""
+
+    databases: tuple[PostgresURL, ...]
+
+    @classmethod
+    def parse(cls, url: str) -> PaxosURL:
+        """Parse a `paxos://` URL.
+
+        Raises `ConfigurationError` with the cause and the fix, never with the password.
+        """
+        parameters = parse_log_address(url, EXAMPLE, ("paxos",))
+        servers = [(host, port) for host, port in list_servers(parameters) if host]
+        hosts = [f"{host}:{port}" if port else host for host, port in servers]
+        if len(hosts) not in VALID_DATABASE_COUNTS:
+            raise ConfigurationError(
+                f"a paxos: log needs three databases or five, and its URL names {len(hosts)}: "
+                f"{EXAMPLE}"
+            )
+        duplicate = next((host for host in hosts if hosts.count(host) > 1), None)
+        if duplicate is not None:
+            raise ConfigurationError(
+                f"the log's URL names {duplicate} twice: name each database once"
+            )
+        common = {key: value for key, value in parameters.items() if key not in ("host", "port")}
+        urls = tuple(
+            PostgresURL.from_parameters(common | {"host": host} | ({"port": port} if port else {}))
+            for host, port in servers
+        )
+        if urls[0].lossless:
+            raise ConfigurationError(
+                "failover in the log's URL has no meaning for paxos: remove it, since the log "
+                "needs no failover while a majority of the databases is available"
+            )
+        return cls(urls)
+
+    @property
+    def schema(self) -> str:
+        return self.databases[0].schema
+
+    def __str__(self) -> str:
+        first, *others = (str(item).removeprefix("postgresql://") for item in self.databases)
+        hosts = [item.partition("/")[0].partition("?")[0] for item in (first, *others)]
+        return f"paxos://{','.join(hosts)}{first.removeprefix(hosts[0])}"
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self}>"
+
+
+# The Paxos store's client, which executes the plans of `Proposer` against the databases.
 
 
 async def create_tables(url: PaxosURL, seconds: float, role: str = "") -> None:

@@ -22,7 +22,7 @@ from typing import TypeVar
 
 from ...errors import ConfigurationError, LogUnavailable
 from ...model import LogLocation
-from ..base import REQUEST_SECONDS, StoreLimits
+from ..base import REQUEST_SECONDS, KeysLocked, RetryingStore, StoreLimits, check_not_forked
 from ..operations import (
     DeleteResult,
     GetResult,
@@ -32,11 +32,9 @@ from ..operations import (
     PutIfAbsent,
     PutResult,
 )
-from ..retrying import KeysLocked, RetryingStore, check_not_forked
 from ..snapshot import AccessSet, KVSnapshot, collect_access_set, match_conditional_deletes
 from .continuity import ContinuityChecker, RecordKeys, ServerState
 from .ddl import ADMIN_FIX
-from .parameters import Binder
 from .session import Rows, StoreLockTimeout, StoreSession, TransactionConflict
 from .sql import (
     BEGIN,
@@ -45,6 +43,7 @@ from .sql import (
     LOCK_TIMEOUT_MS,
     RECORD_FUNCTION,
     SYNCHRONOUS,
+    Binder,
     StoreSQL,
     create_tables_sql,
 )

@@ -25,13 +25,14 @@ import msgspec
 from ...errors import ConfigurationError, LogUnavailable
 from ...model import LogLocation
 from ..operations import Compare, CompareOperator, CompareTarget, KeyValue
-from .parameters import LITERALS, Binder
 from .sql import (
     COMMIT,
     EMIT_MESSAGE,
     INCARNATION,
+    LITERALS,
     SYNCHRONOUS,
     WAL_POSITION,
+    Binder,
     compare_sql,
     key_share_lock,
 )

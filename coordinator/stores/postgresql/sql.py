@@ -7,14 +7,128 @@ Values are written in hexadecimal, so they cannot end a string literal. See `par
 
 from __future__ import annotations
 
+import hashlib
+import math
+import re
 import zlib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from operator import attrgetter
 
+import msgspec
+
 from ..operations import Compare, CompareOperator, CompareTarget, Get, KeyValue, Put, PutIfAbsent
 from ..snapshot import AccessSet
 from .ddl import READ_WRITE, Grant, TableGroup
-from .parameters import LITERALS, Binder, bytea_array_literal, bytea_literal, int_array_literal
+
+# Values in the store's SQL: as literals, or as parameters of prepared statements. No I/O.
+#
+# Statements are prepared and executed with SQL's PREPARE and EXECUTE. So a request remains one
+# simple-query message, which shows its tag in `pg_stat_activity` and needs no round trip to
+# prepare.
+#
+# Literals are sent behind a pooler, which is recognized by its invented backend pid, and after a
+# prepared statement was found missing. That error rolls the request back, so it is sent again.
+
+MAX_PREPARED = 64
+"""A session with this many prepared statements sends literals."""
+
+_GENERIC_PLANS = (
+    "SET LOCAL plan_cache_mode = force_generic_plan; "
+    "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; "
+)
+"""A plan made for a nearly empty table must still use the index when the table has grown. Reading
+a sequence is always a sequential scan, whose inflated cost would start the JIT compiler.
+"""
+_ELEMENT_PREFIX = "\\" * 4 + "x"
+"""The bytea prefix, escaped for an array literal inside a string literal."""
+_ELEMENT_SEPARATOR = f",{_ELEMENT_PREFIX}"
+
+
+def bytea_literal(value: bytes) -> str:
+    """Return an untyped literal that does not depend on `standard_conforming_strings`."""
+    return f"E'\\\\x{value.hex()}'"
+
+
+def bytea_array_literal(values: Iterable[bytes]) -> str:
+    """Return an untyped literal of an array of bytea."""
+    digits = list(map(bytes.hex, values))
+    return f"E'{{{_ELEMENT_PREFIX}{_ELEMENT_SEPARATOR.join(digits)}}}'" if digits else "'{}'"
+
+
+def int_array_literal(values: Iterable[int]) -> str:
+    """Return an untyped literal of an array of integers."""
+    return f"'{{{','.join(map(str, values))}}}'"
+
+
+class Binder:
+    """Puts values into SQL as literals, which every pooler passes on.
+
+    Build a statement's text with the methods for values, and then pass it to `statement`.
+
+    Attributes:
+        settings: The SQL that must precede the statements in their transaction.
+    """
+
+    settings = ""
+
+    def bytea(self, value: bytes) -> str:
+        return self._bind(bytea_literal(value), "bytea")
+
+    def bytea_array(self, values: Iterable[bytes]) -> str:
+        return self._bind(bytea_array_literal(values), "bytea[]")
+
+    def bigint(self, value: int) -> str:
+        return self._bind(f"'{value:d}'", "bigint")
+
+    def bigint_array(self, values: Iterable[int]) -> str:
+        return self._bind(int_array_literal(values), "bigint[]")
+
+    def statement(self, text: str) -> str:
+        """Return the SQL that runs `text`, which has the values bound since the previous call."""
+        return f"{text}; "
+
+    def take_added(self) -> dict[str, str]:
+        """Return the names, by text, of the statements that the message just built prepares."""
+        return {}
+
+    def _bind(self, literal: str, type_name: str) -> str:
+        return f"{literal}::{type_name}"
+
+
+LITERALS = Binder()
+
+
+class PreparingBinder(Binder):
+    """Builds messages that prepare each statement at its first use in the session."""
+
+    settings = _GENERIC_PLANS
+
+    def __init__(self, prepared: dict[str, str]) -> None:
+        self._added: dict[str, str] = {}
+        self._prepared = prepared
+        self._literals: list[str] = []
+
+    def statement(self, text: str) -> str:
+        literals, self._literals = self._literals, []
+        arguments = f"({', '.join(literals)})" if literals else ""
+        name, prepare = self._prepared.get(text) or self._added.get(text), ""
+        if name is None:
+            # Named after its text, so that a name never means another statement on any backend.
+            digest = hashlib.sha256(text.encode()).hexdigest()
+            name = self._added[text] = f"syncpoint_{digest[:32]}"
+            prepare = f"PREPARE {name} AS {text}; "
+        return f"{prepare}EXECUTE {name}{arguments}; "
+
+    def take_added(self) -> dict[str, str]:
+        added, self._added = self._added, {}
+        return added
+
+    def _bind(self, literal: str, type_name: str) -> str:
+        self._literals.append(literal)
+        return f"${len(self._literals)}::{type_name}"
+
+
+# The SQL of the PostgreSQL store: its table, and a script for each transaction. No I/O.
 
 _CREATE = """\
 CREATE SEQUENCE IF NOT EXISTS {schema}.revision;
@@ -404,3 +518,90 @@ _OPERATORS = {
     CompareOperator.LESS: "<",
     CompareOperator.NOT_EQUAL: "<>",
 }
+
+
+# Keep the server backends of abandoned requests from accumulating. Pure.
+#
+# A backend that waits for a lock, the disk or a synchronous standby does not notice that its client
+# has closed the socket. Every request therefore starts with a comment that names its session, which
+# `pg_stat_activity` shows even behind a pooler. A new session terminates the abandoned backends
+# that can be terminated safely, and is not used while too many of the others remain.
+
+MAX_LINGERING = 1
+"""A group with more abandoned backends than this gets no new session."""
+OVERDUE_SECONDS = 1.0
+"""Added to the timeout of another process's request before it counts as abandoned."""
+
+_TAG = re.compile(r"/\* syncpoint log (\w+) (\d+) (\d+)s \*/")
+
+LIST_BACKENDS = (
+    "SELECT pid, pg_backend_pid(), left(query, 80), state, query_start::text, "
+    "extract(epoch FROM clock_timestamp() - query_start)::float8, "
+    "state = 'active' AND wait_event_type IS DISTINCT FROM 'Lock' "
+    "AND pid IN (SELECT pid FROM pg_catalog.pg_locks WHERE mode = 'RowExclusiveLock') "
+    "FROM pg_catalog.pg_stat_activity WHERE usename = session_user "
+    "AND datname = current_database() AND starts_with(query, '/* syncpoint log ')"
+)
+"""Its rows have the fields of `Backend`."""
+
+
+class Backend(msgspec.Struct, frozen=True):
+    """A backend whose latest statement is a request to a log.
+
+    Attributes:
+        observer_pid: The backend that listed it.
+        age: Seconds since the request began.
+        is_writing: True if it may be committing rows. Terminating its wait for a synchronous
+            standby would make them visible before they are replicated.
+    """
+
+    pid: int
+    observer_pid: int
+    query: str
+    state: str
+    query_start: str
+    age: float
+    is_writing: bool | None
+
+
+def request_tag(group: str, session: int, timeout: float) -> str:
+    """Return the comment that precedes a request."""
+    return f"/* syncpoint log {group} {session} {math.ceil(timeout)}s */ "
+
+
+def find_abandoned(
+    backends: Iterable[Backend], group: str, open_sessions: Collection[int], client_pid: int
+) -> tuple[list[Backend], int]:
+    """Return the backends to terminate, and the number of abandoned ones that `group` still has.
+
+    Args:
+        backends: The result of `LIST_BACKENDS`.
+        group: The tag of the sessions that are counted together.
+        open_sessions: The sessions of that group that are still in use.
+        client_pid: The pid that the listing connection was given. A pooler gives a fictitious one.
+    """
+    terminable, lingering = [], 0
+    for backend in backends:
+        tag = _TAG.match(backend.query)
+        if tag is None:
+            continue
+        is_ours = tag[1] == group and int(tag[2]) not in open_sessions
+        is_overdue = backend.age > int(tag[3]) + OVERDUE_SECONDS
+        if backend.state == "idle":
+            # The close never reached the server. Behind a pooler the backend is the pooler's.
+            if is_ours and is_overdue and backend.observer_pid == client_pid:
+                terminable.append(backend)
+            continue
+        lingering += is_ours
+        if not backend.is_writing and (is_ours or (is_overdue and backend.state == "active")):
+            terminable.append(backend)
+    return terminable, lingering
+
+
+def terminate_sql(backends: Iterable[Backend]) -> str:
+    """Return a statement that terminates these backends unless they have begun another request."""
+    listed = ", ".join(f"({backend.pid}, '{backend.query_start}')" for backend in backends)
+    return (
+        "SELECT pg_terminate_backend(pid) FROM pg_catalog.pg_stat_activity "
+        f"WHERE (pid, query_start::text) IN ({listed})"
+    )

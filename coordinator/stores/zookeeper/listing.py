@@ -11,11 +11,17 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from string import hexdigits
 from typing import NamedTuple
 
-from ..ranges import SMALL_TABLE, choose_batch
-from ..snapshot import KeyRange
+from ..snapshot import SMALL_TABLE, KeyRange, choose_batch
 from . import messages
-from .messages import Znode, ZooKeeperOperation
-from .paths import BUCKET_DIGITS, CLAIMS, NO_BUCKET, TABLES, ZnodePaths
+from .messages import (
+    BUCKET_DIGITS,
+    CLAIMS,
+    NO_BUCKET,
+    TABLES,
+    Znode,
+    ZnodePaths,
+    ZooKeeperOperation,
+)
 
 ReadResponse = Znode | list[str] | None
 ReadFunction = Callable[[Sequence[ZooKeeperOperation], float], Awaitable[list[ReadResponse]]]

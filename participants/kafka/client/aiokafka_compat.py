@@ -21,11 +21,9 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.consumer.group_coordinator import GroupCoordinator
 from aiokafka.errors import KafkaError
 from aiokafka.partitioner import DefaultPartitioner
-from aiokafka.record.default_records import (
-    DefaultRecordBatchBuilder,
-)
+from aiokafka.record.default_records import DefaultRecordBatchBuilder
 
-from syncpoint.coordinator.runtime.private_names import class_uses, require_names
+from syncpoint.coordinator.runtime.asyncio_compat import class_uses, require_names
 
 from .codec import CLIENT_ID
 

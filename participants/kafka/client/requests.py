@@ -9,12 +9,64 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from enum import IntEnum
-from typing import Any
+from io import BytesIO
+from typing import Any, NamedTuple
 
 from . import codec as wire
 from . import schemas
 from .codec import MessageCodec
-from .features import FEATURES
+from .schemas import INT16, INT32, TEXT, define_message, read_varint, skip_tags
+
+# Decode a cluster's finalized feature levels (KIP-584).
+#
+# They are a tagged field of the ApiVersions v3 response, whose header has no tagged fields.
+
+TRANSACTION_VERSION = "transaction.version"
+"""From level 2, each transaction of a transactional id has its own epoch (KIP-890)."""
+
+_FINALIZED_FEATURES_TAG = 2
+
+
+class FeaturesResponse(NamedTuple):
+    error_code: int
+    levels: Mapping[str, int]
+
+
+def _decode_features(response: bytes) -> FeaturesResponse:
+    stream = BytesIO(response)
+    stream.seek(INT32.size)  # correlation id
+    (code,) = INT16.unpack(stream.read(INT16.size))
+    for _ in range(read_varint(stream) - 1):
+        stream.seek(3 * INT16.size, 1)  # API key, min version, max version
+        skip_tags(stream)
+    stream.seek(INT32.size, 1)  # throttle_time_ms
+    levels: dict[str, int] = {}
+    for _ in range(read_varint(stream)):
+        tag, size = read_varint(stream), read_varint(stream)
+        content = BytesIO(stream.read(size))
+        if tag == _FINALIZED_FEATURES_TAG:
+            for _ in range(read_varint(content) - 1):
+                name = content.read(read_varint(content) - 1).decode()
+                (levels[name],) = INT16.unpack(content.read(INT16.size))
+                content.seek(INT16.size, 1)
+                skip_tags(content)
+    return FeaturesResponse(code, levels)
+
+
+_api_versions = define_message(
+    18, 3, {"client_software_name": TEXT, "client_software_version": TEXT}, {}
+)
+FEATURES = MessageCodec(
+    _api_versions.key,
+    _api_versions.version,
+    _api_versions.write,
+    _decode_features,
+    is_flexible=True,
+    throttle_offset=None,
+)
+
+
+# Request builders, each for one fixed API version, and Kafka's error codes.
 
 
 class KafkaErrorCode(IntEnum):
@@ -266,3 +318,27 @@ def error_codes(response: Any) -> list[int]:
     if hasattr(response, "errors"):
         return [code for _, partitions in response.errors for _, code in partitions]
     return [code for code, *_ in getattr(response, "transaction_states", ())]
+
+
+# Admin requests that only `syncpoint check` and `syncpoint show` send.
+
+TOPIC, BROKER = 2, 4
+"""Resource types of DescribeConfigs."""
+
+
+def describe_configs(
+    resource_type: int, names: Iterable[str], settings: Sequence[str]
+) -> KafkaRequest:
+    """Build DescribeConfigs. Send it to any broker for a `TOPIC`, or to the `BROKER` itself."""
+    resources = [(resource_type, name, list(settings)) for name in names]
+    return KafkaRequest("DescribeConfigs", schemas.DESCRIBE_CONFIGS, resources, False, False)
+
+
+def all_topics_metadata() -> KafkaRequest:
+    """Build Metadata for the live brokers and all topics that the principal may describe."""
+    return KafkaRequest("Metadata", schemas.METADATA, None, False)
+
+
+def list_groups() -> KafkaRequest:
+    """Build ListGroups for one broker, which omits groups the principal may not describe."""
+    return KafkaRequest("ListGroups", schemas.LIST_GROUPS)

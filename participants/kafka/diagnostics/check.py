@@ -9,17 +9,506 @@ participant tests that.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.model import LogId
+from syncpoint.coordinator.model import LogId, Xid
 from syncpoint.coordinator.participant import Finding, Level
 
 from ..client.pool import BrokerConnectionPool, KafkaUnavailable
-from ..config import KafkaConnectionConfig, KafkaMode
-from .blocked_consumers import OFFSETS_TOPIC
-from .cluster_info import TRANSACTION_LOG, read_cluster
-from .rules import KafkaCheckRules
+from ..client.requests import TRANSACTION_VERSION
+from ..client.schemas import LIST_TRANSACTIONS_KEY
+from ..config import OTHER_MODES, KafkaConnectionConfig, KafkaMode
+from ..resource_manager import DEFAULT_MAX_TIMEOUT_MS, LAST_RESOURCE_TIMEOUTS_MS, NO_TIMEOUT_MS
+from ..twophase.transactional_ids import MIN_TRANSACTION_VERSION
+from .cluster_info import (
+    TRANSACTION_LOG,
+    KafkaClusterInfo,
+    OpenKafkaTransaction,
+    TopicInfo,
+    read_cluster,
+)
+from .formatting import (
+    MAX_NAMES,
+    alter_topic_command,
+    format_duration,
+    format_names,
+    format_overflow,
+    pluralize,
+    server_properties_hint,
+)
+from .hanging import hanging_findings
+from .show import OFFSETS_TOPIC
+
+# Rules that evaluate Kafka broker and topic settings for `syncpoint check`. No I/O.
+#
+# Based on Kafka's configuration reference, KIP-98 (transactions), KIP-664 (ListTransactions) and
+# KIP-939 (transactions without a timeout).
+
+KAFKA_4_1_LIST_TRANSACTIONS_VERSION = 2
+"""The ListTransactions version introduced by Kafka 4.1."""
+
+BYTES_PER_ID = 1_000
+"""Approximate broker memory per transactional id."""
+DEFAULT_ID_EXPIRATION_MS = 7 * 24 * 3600 * 1000
+"""Kafka's default `transactional.id.expiration.ms`."""
+
+_RECOMMENDED_REPLICAS, _RECOMMENDED_MIN_ISR = 3, 2
+
+
+class KafkaCheckRules:
+    """Evaluates a cluster snapshot. `servers` is used in messages and suggested commands."""
+
+    def __init__(
+        self,
+        info: KafkaClusterInfo,
+        servers: str,
+        mode: KafkaMode,
+        log: LogId | None,
+        settings: Settings,
+    ) -> None:
+        self._info = info
+        self._servers = servers
+        self._mode = mode
+        self._log = log
+        self._settings = settings
+
+    def findings(self) -> Iterator[Finding]:
+        """Yield all findings in display order."""
+        yield self._check_connection()
+        yield from self._check_reachability()
+        yield from self._check_versions()
+        yield from self._check_acls()
+        yield from self._check_max_timeout()
+        yield from self._check_transaction_log()
+        yield from self._check_replication()
+        yield from self._check_unclean_elections()
+        yield from self._check_id_expiration()
+        yield from self._check_id_pooling()
+        yield from self._check_offset_retention()
+        yield from self._check_retention()
+        yield from self._check_open_transactions()
+        yield from hanging_findings(self._info.hanging, self._servers)
+
+    def _check_connection(self) -> Finding:
+        brokers = self._info.brokers
+        topics = [topic for topic in self._info.topics if not topic.is_internal]
+        message = (
+            f"{pluralize(len(brokers), 'broker')} at {self._servers}, "
+            f"{pluralize(len(topics), 'topic')}"
+        )
+        return Finding("connection", Level.OK, f"{message}; mode {self._mode}")
+
+    def _check_reachability(self) -> Iterator[Finding]:
+        if unreachable := [broker for broker in self._info.brokers if broker.error]:
+            message = "; ".join(
+                f"{broker.number} at {broker.address}: {broker.error}" for broker in unreachable
+            )
+            yield _must_change(
+                "brokers",
+                f"recovery needs all brokers, and some cannot be reached from here: {message}",
+                "start them; or correct advertised.listeners in their server.properties, which "
+                "must be addresses that this machine can reach, and restart them",
+            )
+
+    def _check_versions(self) -> Iterator[Finding]:
+        max_versions = {
+            broker.number: broker.versions.get(LIST_TRANSACTIONS_KEY, (0, -1))[1]
+            for broker in self._info.brokers
+            if not broker.error
+        }
+        if old := [number for number, max_version in max_versions.items() if max_version < 0]:
+            yield _must_change(
+                "version",
+                f"{_format_brokers_with_verb(old)} older than Kafka 3.0: open transactions "
+                "cannot be listed there, "
+                "so that nothing can be recovered",
+                "upgrade every broker to 4.1 or newer (3.0 with mode last_resource)",
+            )
+            return
+        old = [
+            number
+            for number, max_version in max_versions.items()
+            if max_version < KAFKA_4_1_LIST_TRANSACTIONS_VERSION
+        ]
+        if old and self._mode is KafkaMode.PREPARED:
+            yield _must_change(
+                "version",
+                f"{_format_brokers_with_verb(old)} older than Kafka 4.1: there every "
+                "transaction is aborted after "
+                "24.8 days at the latest, whatever was decided",
+                f"upgrade every broker to 4.1 or newer, or use {OTHER_MODES}",
+            )
+            return
+        if max_versions:
+            message = "3.0 or newer" if old else "4.1 or newer"
+            yield Finding("version", Level.OK, f"every broker is Kafka {message}")
+
+    def _check_acls(self) -> Iterator[Finding]:
+        info = self._info
+        if info.missing_acls:
+            yield _must_change(
+                "rights",
+                f"this user lacks {' and '.join(info.missing_acls)}: nothing can be recovered",
+                "run the commands that `syncpoint check --role-sql` prints",
+            )
+        hidden = [
+            resource.number
+            for resource in info.brokers
+            if not resource.error and resource.settings is None
+        ]
+        topics = [
+            resource.name
+            for resource in info.topics
+            if resource.settings is None
+            and (resource.name == TRANSACTION_LOG or not resource.is_internal)
+        ]
+        if hidden or topics:
+            parts = [f"of {pluralize(len(hidden), 'broker')}"] if hidden else []
+            parts += [f"of {pluralize(len(topics), 'topic')}"] if topics else []
+            yield Finding(
+                "settings",
+                Level.NOTE,
+                f"settings {' and '.join(parts)} may not be read by this user, and were "
+                "not checked",
+                "run this check as a user who has DESCRIBE_CONFIGS on the cluster and on the "
+                "topics; `syncpoint check --role-sql` prints the commands that give it",
+            )
+
+    def _check_max_timeout(self) -> Iterator[Finding]:
+        name = "transaction.max.timeout.ms"
+        values = {number: int(value) for number, value in self._info.values(name).items()}
+        if not values:
+            return
+        lowest = min(values.values())
+        message = (
+            f"it is {format_duration(lowest)} on "
+            f"{_format_brokers(n for n, v in values.items() if v == lowest)}"
+        )
+        if self._mode is KafkaMode.PREPARED and lowest < NO_TIMEOUT_MS:
+            yield _must_change(
+                name,
+                f"{message}: a branch that waits longer for its decision is aborted by Kafka, even "
+                "if the decision is to commit",
+                f"{server_properties_hint(name, NO_TIMEOUT_MS)}; or use {OTHER_MODES}",
+            )
+        elif lowest < LAST_RESOURCE_TIMEOUTS_MS[-1]:
+            fix = server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)
+            yield _must_change(name, f"{message}: too short for any transaction", fix)
+        elif lowest < self._settings.max_timeout * 1000:
+            longest = f"max_timeout ({self._settings.max_timeout:g} s)"
+            yield Finding(
+                name,
+                Level.NOTE,
+                f"{message}: Kafka aborts transactions that take longer, and {longest} "
+                "allows them to",
+                f"{server_properties_hint(name, DEFAULT_MAX_TIMEOUT_MS)}; or lower max_timeout",
+            )
+        else:
+            yield Finding(name, Level.OK, message)
+
+    def _check_transaction_log(self) -> Iterator[Finding]:
+        """Check the replication of `__transaction_state`, which holds every prepared branch."""
+        topic = next((item for item in self._info.topics if item.name == TRANSACTION_LOG), None)
+        if topic is not None and topic.settings is not None:
+            replicas, in_sync = topic.replicas, int(topic.settings["min.insync.replicas"])
+        else:
+            names = "replication.factor", "min.isr"
+            configured = [
+                self._info.values(f"transaction.state.log.{item}").values() for item in names
+            ]
+            if not all(configured):
+                return
+            replicas, in_sync = (min(int(item) for item in values) for values in configured)
+        risk = _replication_risk(replicas, in_sync)
+        message = f"{TRANSACTION_LOG} has {_format_replication(replicas, in_sync)}"
+        if not risk:
+            yield Finding("transaction log", Level.OK, message)
+            return
+        fix = (
+            "with three brokers: transaction.state.log.replication.factor=3 and "
+            "transaction.state.log.min.isr=2 in server.properties before the first transaction"
+        )
+        if topic is not None:
+            fix += f"; it is there already, so also: {self._replication_fix(topic.name, replicas)}"
+        yield Finding("transaction log", Level.NOTE, f"{message}: {risk}", fix)
+
+    def _check_replication(self) -> Iterator[Finding]:
+        by_replication: dict[tuple[int, int], list[str]] = {}
+        for topic in self._user_topics():
+            if topic.settings is not None:
+                replication = topic.replicas, int(topic.settings["min.insync.replicas"])
+                by_replication.setdefault(replication, []).append(topic.name)
+        weak = {
+            replication: names
+            for replication, names in by_replication.items()
+            if _replication_risk(*replication)
+        }
+        if not weak:
+            if by_replication:
+                yield Finding("replicas", Level.OK, "every topic survives the loss of a broker")
+            return
+        messages = [
+            f"{format_names(names)} with {_format_replication(*replication)}: "
+            f"{_replication_risk(*replication)}"
+            for replication, names in sorted(weak.items())
+        ]
+        replication, names = min(weak.items())
+        yield Finding(
+            "replicas",
+            Level.NOTE,
+            "; ".join(messages),
+            "for topics that transactions write to: "
+            f"{self._replication_fix(names[0], replication[0])}; "
+            "for new topics default.replication.factor=3 and min.insync.replicas=2 in "
+            "server.properties",
+        )
+
+    def _replication_fix(self, topic: str, replicas: int) -> str:
+        in_sync = alter_topic_command(
+            self._servers, topic, "min.insync.replicas", _RECOMMENDED_MIN_ISR
+        )
+        if replicas >= _RECOMMENDED_REPLICAS:
+            return in_sync
+        return f"give it three replicas with kafka-reassign-partitions.sh, then {in_sync}"
+
+    def _check_unclean_elections(self) -> Iterator[Finding]:
+        name = "unclean.leader.election.enable"
+        brokers = [number for number, v in self._info.values(name).items() if v == "true"]
+        topics = [
+            topic.name
+            for topic in self._info.topics
+            if topic.settings is not None and topic.settings[name] == "true"
+        ]
+        risk = (
+            "a broker that lacks acknowledged records may become leader, and prepared branches "
+            "and decisions are lost"
+        )
+        if brokers:
+            fix = (
+                f"kafka-configs.sh --bootstrap-server {self._servers} --alter --entity-type "
+                f"brokers --entity-default --add-config {name}=false"
+            )
+            yield _must_change(name, f"it is true on {_format_brokers(brokers)}: {risk}", fix)
+        elif topics:
+            fix = alter_topic_command(self._servers, topics[0], name, "false")
+            yield _must_change(name, f"it is true for {format_names(topics)}: {risk}", fix)
+        elif self._info.values(name):
+            yield Finding(name, Level.OK, "it is false")
+
+    def _check_id_expiration(self) -> Iterator[Finding]:
+        name, settings = "transactional.id.expiration.ms", self._settings
+        values = [int(value) for value in self._info.values(name).values()]
+        if not values:
+            return
+        message = f"Kafka keeps the outcome of a transaction for {format_duration(min(values))}"
+        required_ms = round(settings.absence_limit * 1000)
+        if min(values) < settings.retention * 1000:
+            yield _must_change(
+                name,
+                f"{message}, shorter than the setting retention, "
+                f"{format_duration(settings.retention * 1000)}: "
+                "later queries fail, and an operator must determine the outcome",
+                server_properties_hint(name, required_ms),
+            )
+        elif min(values) < required_ms:
+            yield Finding(
+                name,
+                Level.NOTE,
+                f"{message}, shorter than absence_limit, {format_duration(required_ms)}: after a "
+                "longer outage an "
+                "operator may have to determine the outcome",
+                server_properties_hint(name, required_ms),
+            )
+        else:
+            yield Finding(name, Level.OK, message)
+
+    def _check_offset_retention(self) -> Iterator[Finding]:
+        name = "offsets.retention.minutes"
+        values = [int(value) for value in self._info.values(name).values()]
+        if not values:
+            return
+        retention_ms, required_ms = min(values) * 60_000, round(self._settings.absence_limit * 1000)
+        message = (
+            "Kafka keeps the offsets of an inactive consumer group for "
+            f"{format_duration(retention_ms)}"
+        )
+        if retention_ms >= required_ms:
+            yield Finding(name, Level.OK, message)
+            return
+        yield Finding(
+            name,
+            Level.NOTE,
+            f"{message}, shorter than absence_limit, {format_duration(required_ms)}: a "
+            "consumer that "
+            "is down for "
+            "longer reprocesses or skips records",
+            server_properties_hint(name, -(-required_ms // 60_000)),
+        )
+
+    def _check_id_pooling(self) -> Iterator[Finding]:
+        """Check that ids can be pooled. Otherwise each transaction costs broker memory."""
+        version = self._info.transaction_version
+        if version is None:
+            return
+        message = f"{TRANSACTION_VERSION} is {version}"
+        if version >= MIN_TRANSACTION_VERSION:
+            yield Finding("transactional ids", Level.OK, f"{message}: they are reused")
+            return
+        expirations = [
+            int(value) for value in self._info.values("transactional.id.expiration.ms").values()
+        ]
+        kept_ms = max(expirations, default=DEFAULT_ID_EXPIRATION_MS)
+        gigabytes = 10 * kept_ms // 1000 * BYTES_PER_ID / 1e9
+        yield Finding(
+            "transactional ids",
+            Level.NOTE,
+            f"{message}: every transaction takes a new one, which the brokers keep in memory for "
+            f"{format_duration(kept_ms)}; 10 transactions a second take {gigabytes:.2g} GB",
+            "with Kafka 4.0 or newer on every broker: kafka-features.sh --bootstrap-server "
+            f"{self._servers} upgrade --feature {TRANSACTION_VERSION}={MIN_TRANSACTION_VERSION}",
+        )
+
+    def _check_retention(self) -> Iterator[Finding]:
+        """Check retention, which deletes in-doubt records too, without failing their commit."""
+        limit = round(self._settings.absence_limit * 1000)
+        fix_prefix = "for topics that transactions write to: "
+        deleting = [
+            topic
+            for topic in self._user_topics()
+            if topic.settings is not None and "delete" in topic.settings["cleanup.policy"]
+        ]
+        ages = {topic.name: int((topic.settings or {})["retention.ms"]) for topic in deleting}
+        sizes = [
+            topic.name for topic in deleting if (topic.settings or {})["retention.bytes"] != "-1"
+        ]
+        if short := {name: age for name, age in ages.items() if 0 <= age < limit}:
+            names = sorted(short, key=lambda topic: short[topic])
+            message = ", ".join(
+                f"{name} {format_duration(short[name])}" for name in names[:MAX_NAMES]
+            )
+            yield Finding(
+                "retention",
+                Level.NOTE,
+                f"retention.ms is shorter than absence_limit, {format_duration(limit)}: {message}"
+                f"{format_overflow(names)}. Records of a branch that is in doubt for "
+                "longer are deleted, "
+                "and its commit does not bring them back",
+                fix_prefix + alter_topic_command(self._servers, names[0], "retention.ms", limit),
+            )
+        elif ages:
+            message = "no topic deletes records before absence_limit is over"
+            yield Finding("retention", Level.OK, message)
+        if sizes:
+            yield Finding(
+                "retention by size",
+                Level.NOTE,
+                f"retention.bytes of {format_names(sizes)} deletes records by size, however young, "
+                "those of a branch in doubt too",
+                fix_prefix + alter_topic_command(self._servers, sizes[0], "retention.bytes", -1),
+            )
+
+    def _check_open_transactions(self) -> Iterator[Finding]:
+        """Report the number and age of open transactions: ours, other logs' and foreign ones."""
+        transactions, limit = self._info.transactions, self._settings.max_timeout
+        if transactions is None:
+            return
+        ours = [
+            transaction
+            for transaction in transactions
+            if self._log and transaction.transactional_id.startswith(Xid.prefix(self._log))
+        ]
+        logs = [
+            transaction
+            for transaction in transactions
+            if transaction not in ours and Xid.parse(transaction.transactional_id)
+        ]
+        others = [
+            transaction
+            for transaction in transactions
+            if transaction not in ours and transaction not in logs
+        ]
+        other_logs_label = "of other decision logs" if self._log else "of decision logs"
+        counts = {"ours": len(ours), other_logs_label: len(logs), "of others": len(others)}
+        message = f"{pluralize(len(transactions), 'transaction')} open"
+        if transactions:
+            message += ": " + ", ".join(
+                f"{number} {owner}" for owner, number in counts.items() if number
+            )
+            message += f"; the oldest for {_format_oldest_age(transactions)}"
+        yield Finding("open transactions", Level.OK, message)
+        if old := _older_than(ours, limit):
+            yield Finding(
+                "old transactions",
+                Level.NOTE,
+                f"{len(old)} of ours are open for longer than the longest deadline ({limit:g} s), "
+                f"the oldest for {_format_oldest_age(old)}: read_committed readers of "
+                "their topics wait",
+                "run `syncpoint recover`, which says why if it cannot end them",
+            )
+        if old := _older_than([*logs, *others], limit):
+            oldest = max(old, key=_age_seconds)
+            yield Finding(
+                "foreign transactions",
+                Level.NOTE,
+                f"{len(old)} that are not ours are open for longer than {limit:g} s, the oldest, "
+                f"{oldest.transactional_id!r}, for {_format_oldest_age(old)}: "
+                "read_committed readers of their "
+                "topics wait",
+                "find the program that began them: only it knows whether to commit or to abort",
+            )
+
+    def _user_topics(self) -> list[TopicInfo]:
+        return [topic for topic in self._info.topics if not topic.is_internal]
+
+
+def _must_change(subject: str, message: str, fix: str) -> Finding:
+    return Finding(subject, Level.MUST_CHANGE, message, fix)
+
+
+def _replication_risk(replicas: int, in_sync: int) -> str:
+    """Describe the risk of these replication settings, or "" if one broker may fail safely."""
+    if replicas == 1:
+        return "the loss of one disk loses the prepared branches"
+    if in_sync > replicas:
+        return "nothing can be written"
+    if in_sync == 1:
+        return "records that one broker alone has acknowledged are lost with it"
+    if in_sync == replicas:
+        return "nothing can be written while one broker is down"
+    return ""
+
+
+def _format_replication(replicas: int, in_sync: int) -> str:
+    return f"{pluralize(replicas, 'replica')}, {in_sync} in sync at least"
+
+
+def _older_than(
+    transactions: Iterable[OpenKafkaTransaction], limit: float
+) -> list[OpenKafkaTransaction]:
+    return [transaction for transaction in transactions if _age_seconds(transaction) > limit]
+
+
+def _age_seconds(transaction: OpenKafkaTransaction) -> float:
+    return transaction.seconds or 0.0
+
+
+def _format_oldest_age(transactions: Sequence[OpenKafkaTransaction]) -> str:
+    return str(timedelta(seconds=round(max(map(_age_seconds, transactions)))))
+
+
+def _format_brokers(numbers: Iterable[int]) -> str:
+    ordered = sorted(numbers)
+    return f"broker{'' if len(ordered) == 1 else 's'} {', '.join(map(str, ordered))}"
+
+
+def _format_brokers_with_verb(numbers: Sequence[int]) -> str:
+    return f"{_format_brokers(numbers)} {'is' if len(numbers) == 1 else 'are'}"
+
+
+# `syncpoint check` for Kafka: compare brokers and topics with the requirements.
 
 CHECK_TIMEOUT = 20.0
 

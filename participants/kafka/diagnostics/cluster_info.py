@@ -17,15 +17,13 @@ import msgspec
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId, Xid
 
+from ..client import requests
 from ..client import requests as messages
 from ..client.cluster import TopicPartition
-from ..client.features import TRANSACTION_VERSION
 from ..client.pool import BrokerConnectionPool, KafkaUnavailable
-from ..client.requests import KafkaErrorCode
+from ..client.requests import BROKER, TOPIC, TRANSACTION_VERSION, KafkaErrorCode
 from ..client.schemas import LIST_TRANSACTIONS_KEY
 from ..config import Address, KafkaConnectionConfig
-from . import admin_requests
-from .admin_requests import BROKER, TOPIC
 from .hanging import HangingTransaction, find_hanging_transactions
 
 BROKER_SETTINGS = (
@@ -147,7 +145,7 @@ async def _bootstrap(
     for address in config.servers:
         try:
             response = await connections.request(
-                address, admin_requests.all_topics_metadata(), config.request_timeout
+                address, requests.all_topics_metadata(), config.request_timeout
             )
         except (KafkaUnavailable, ConfigurationError) as error:
             failure = error
@@ -163,7 +161,7 @@ async def _read_broker(
     address = f"{endpoint[0]}:{endpoint[1]}"
     try:
         versions = await connections.versions(endpoint)
-        request = admin_requests.describe_configs(BROKER, [str(number)], BROKER_SETTINGS)
+        request = requests.describe_configs(BROKER, [str(number)], BROKER_SETTINGS)
         response = await connections.request(endpoint, request, _REQUEST_TIMEOUT)
     except (KafkaUnavailable, ConfigurationError) as error:
         return BrokerInfo(number, address, error=one_line(error))
@@ -203,7 +201,7 @@ class _ClusterReader:
         }
         settings: dict[str, Mapping[str, str] | None] = {}
         for names in _chunks(visible):
-            request = admin_requests.describe_configs(TOPIC, names, TOPIC_SETTINGS)
+            request = requests.describe_configs(TOPIC, names, TOPIC_SETTINGS)
             settings |= _parse_configs(await self.request(self._first, request))
         return [
             TopicInfo(name, *facts, settings.get(name)) for name, facts in sorted(visible.items())

@@ -28,14 +28,13 @@ from syncpoint.coordinator.participant import Finding, Level
 
 from ..client import requests, schemas
 from ..client.cluster import KafkaUnavailable, ProducerIdAndEpoch, RequestRefused, TopicPartition
-from ..client.requests import KafkaErrorCode, KafkaRequest, format_error_code
+from ..client.requests import KafkaErrorCode, KafkaRequest, all_topics_metadata, format_error_code
 from ..config import KafkaConnectionConfig
 from ..resource_manager import KafkaResourceManager
 from ..twophase.completion import KafkaBranchToken, placeholder_xid
 from ..twophase.responses import FENCE_TIMEOUT_MS
-from .admin_requests import all_topics_metadata
-from .blocked_consumers import fetch_leader
 from .formatting import MAX_NAMES, pluralize
+from .show import fetch_leader
 
 _Broker = TypeVar("_Broker")
 SendRequest = Callable[[_Broker, KafkaRequest], Coroutine[Any, Any, Any]]

@@ -22,8 +22,7 @@ from syncpoint.coordinator.embedded.process import (
 from syncpoint.coordinator.errors import ConfigurationError
 
 from . import admin
-from .java import java_command
-from .properties import BrokerPorts, new_cluster_id, server_properties
+from .java import BrokerPorts, java_command, new_cluster_id, server_properties
 
 _POLL_INTERVAL = 0.02
 _REQUEST_TIMEOUT = 5.0

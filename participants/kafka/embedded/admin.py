@@ -13,8 +13,7 @@ from typing import Any
 from syncpoint.coordinator.errors import ConfigurationError
 
 from ..client.codec import MessageCodec, frame_request
-from ..client.schema_types import BOOLEAN, INT16, INT32, TEXT, define_message
-from ..client.schemas import METADATA
+from ..client.schemas import BOOLEAN, INT16, INT32, METADATA, TEXT, define_message
 
 CREATE_TOPICS = define_message(
     19,

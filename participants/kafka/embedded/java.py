@@ -7,23 +7,144 @@ archive into the user's cache. The archive is optional: without it, startup is s
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import os
 import re
+import secrets
 import shutil
 import subprocess
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock, print_progress
+from syncpoint.coordinator.embedded import downloads
+from syncpoint.coordinator.embedded.downloads import retry_download
+from syncpoint.coordinator.errors import ConfigurationError, install_command, one_line
+from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock, print_progress
 
-from . import jars
+# Download the Apache Kafka jars from Maven Central into the user's cache, once and atomically.
+#
+# `jars.txt` lists them in class path order, each with its SHA-256: the runtime dependencies of
+# `org.apache.kafka:kafka_2.13`, and `log4j-slf4j-impl`, without which a broker logs nothing, not
+# even fatal errors. Only demos and tests need this.
+
+VERSION = "4.4.0"
+DIRECTORY_VARIABLE = "SYNCPOINT_KAFKA_JARS"
+MIRROR_VARIABLE = "SYNCPOINT_MAVEN_REPOSITORY"
+_MANIFEST = Path(__file__).with_name("jars.txt")
+_MAX_CONCURRENT_DOWNLOADS = 4
+_DOWNLOAD_TIMEOUT = 60
+_MANUAL_INSTALL_HINT = (
+    f"set {DIRECTORY_VARIABLE} to the `libs` directory of an unpacked Apache Kafka {VERSION}"
+)
+
+
+class Jar(msgspec.Struct, frozen=True):
+    """One entry of `jars.txt`. `checksum` is the SHA-256 in hexadecimal."""
+
+    group: str
+    name: str
+    version: str
+    checksum: str
+
+    @property
+    def file_name(self) -> str:
+        return f"{self.name}-{self.version}.jar"
+
+    def __str__(self) -> str:
+        return f"{self.group}:{self.name}:{self.version}"
+
+
+def required_jars() -> tuple[Jar, ...]:
+    """Return the entries of `jars.txt`, in order."""
+    jars = []
+    for line in _MANIFEST.read_text("utf-8").splitlines():
+        checksum, coordinates = line.split()
+        group, name, version = coordinates.split(":")
+        jars.append(Jar(group, name, version, checksum))
+    return tuple(jars)
+
+
+def class_path() -> str:
+    """Return the value for `java -cp`, in a stable order, downloading the jars if necessary.
+
+    Raises `ConfigurationError`, with the fix, if they cannot be obtained.
+    """
+    if configured := os.environ.get(DIRECTORY_VARIABLE):
+        paths = sorted(Path(configured).glob("*.jar"))
+        if not any(path.name.startswith("kafka_2.") for path in paths):
+            raise ConfigurationError(
+                f"{DIRECTORY_VARIABLE} is {configured!r}, which contains no kafka_2.*.jar: "
+                "set it to the "
+                f"`libs` directory of an unpacked Apache Kafka {VERSION}"
+            )
+        return os.pathsep.join(map(str, paths))
+    cache = cache_directory()
+    target = cache / f"kafka-{VERSION}"
+    with exclusive_file_lock(cache / f"{target.name}.lock"):
+        if not target.exists():
+            _download_all(target, required_jars())
+    return os.pathsep.join(str(target / jar.file_name) for jar in required_jars())
+
+
+def _download_all(target: Path, jars: Sequence[Jar]) -> None:
+    """Download and verify all jars in a staging directory, then rename it to `target`."""
+    print_progress(
+        f"downloading Apache Kafka {VERSION} from Maven Central, 43 MB in {len(jars)} jars, once"
+    )
+    staging = Path(tempfile.mkdtemp(dir=target.parent))
+    try:
+        with ThreadPoolExecutor(_MAX_CONCURRENT_DOWNLOADS) as workers:
+            list(workers.map(lambda jar: _download(jar, staging), jars))
+        shutil.rmtree(staging / "maven")
+        staging.chmod(0o755)
+        staging.rename(target)
+    except BaseException:
+        shutil.rmtree(staging, ignore_errors=True)
+        raise
+
+
+def _download(jar: Jar, directory: Path) -> None:
+    try:
+        from jgo.maven import MavenContext, PythonResolver
+    except ImportError as error:
+        raise ConfigurationError(
+            "Apache Kafka's jars are downloaded with the package jgo: "
+            f"{install_command('demo')}, or {_MANUAL_INSTALL_HINT}"
+        ) from error
+    mirror = os.environ.get(MIRROR_VARIABLE)
+    maven = MavenContext(
+        resolver=PythonResolver(),
+        repo_cache=directory / "maven",
+        remote_repos={"mirror": mirror} if mirror else None,
+        timeout=_DOWNLOAD_TIMEOUT,
+    )
+    artifact = maven.project(jar.group, jar.name).at_version(jar.version).artifact()
+    try:
+        content: bytes = retry_download(lambda: artifact.resolve().read_bytes())
+    except Exception as error:
+        raise ConfigurationError(
+            f"{jar} cannot be downloaded from {mirror or 'Maven Central'}: {one_line(error)}: "
+            f"let this machine reach it once, name a mirror in {MIRROR_VARIABLE}, or "
+            f"{_MANUAL_INSTALL_HINT}"
+        ) from error
+    checksum = hashlib.sha256(content).hexdigest()
+    if checksum != jar.checksum:
+        raise ConfigurationError(
+            f"{jar} has SHA-256 {checksum} instead of {jar.checksum}; the download may be "
+            "truncated: "
+            f"try again, or {_MANUAL_INSTALL_HINT}"
+        )
+    (directory / jar.file_name).write_bytes(content)
+
+
+# Build the Java command line for Kafka: the JVM, its flags and the class path.
 
 MIN_JAVA_RELEASE = 17
 DEFAULT_JAVA_RELEASE = 25
@@ -56,7 +177,7 @@ def java_command(run_once: RunOnce) -> Command:
     `ConfigurationError`, with the fix, if Java or Kafka cannot be obtained.
     """
     java = find_java()
-    command = (java.program, *_FLAGS, "-cp", jars.class_path())
+    command = (java.program, *_FLAGS, "-cp", class_path())
     digest = hashlib.sha256(f"{java.version}\n{command}".encode()).hexdigest()
     record, use = "ArchiveClassesAtExit", "SharedArchiveFile"
     if java.release >= _AOT_CACHE_RELEASE:
@@ -99,7 +220,7 @@ def find_java() -> JavaRuntime:
         problems.append(f"{program} of {source} {problem}")
     try:
         program = str(
-            conda.ensure_installed("openjdk", str(DEFAULT_JAVA_RELEASE), cache_directory())
+            downloads.ensure_installed("openjdk", str(DEFAULT_JAVA_RELEASE), cache_directory())
             / "bin"
             / "java"
         )
@@ -143,3 +264,52 @@ def _parse_release(version: str) -> int | None:
     """Parse the release: 17 for `openjdk version "17.0.15"`, 8 for `java version "1.8.0"`."""
     matched = re.search(r'version "(?:1\.)?(\d+)', version)
     return int(matched.group(1)) if matched else None
+
+
+# Configuration of embedded brokers: `server.properties`, ports and the cluster id.
+
+NO_TIMEOUT_MS = 2_147_483_647
+"""The `transaction.max.timeout.ms` that mode `prepared` needs. Kafka's default is 900000."""
+
+
+class BrokerPorts(msgspec.Struct, frozen=True):
+    """A broker's node id, client port and controller port."""
+
+    number: int
+    port: int
+    controller_port: int
+
+
+def server_properties(node: BrokerPorts, nodes: Sequence[BrokerPorts]) -> dict[str, str]:
+    """Return one broker's settings, tuned for fast startup and a small footprint."""
+    broker, controller = f"127.0.0.1:{node.port}", f"127.0.0.1:{node.controller_port}"
+    voters = ",".join(f"{voter.number}@127.0.0.1:{voter.controller_port}" for voter in nodes)
+    replicas, in_sync = (3, 2) if len(nodes) >= 3 else (1, 1)
+    return {
+        "process.roles": "broker,controller",
+        "node.id": str(node.number),
+        "listeners": f"BROKER://{broker},CONTROLLER://{controller}",
+        "listener.security.protocol.map": "BROKER:PLAINTEXT,CONTROLLER:PLAINTEXT",
+        "inter.broker.listener.name": "BROKER",
+        "controller.listener.names": "CONTROLLER",
+        "controller.quorum.voters": voters,
+        "log.dirs": "data",
+        "auto.create.topics.enable": "false",
+        "default.replication.factor": str(replicas),
+        "min.insync.replicas": str(in_sync),
+        "offsets.topic.num.partitions": "4",
+        "offsets.topic.replication.factor": str(replicas),
+        "transaction.state.log.num.partitions": "4",
+        "transaction.state.log.replication.factor": str(replicas),
+        "transaction.state.log.min.isr": str(in_sync),
+        "transaction.max.timeout.ms": str(NO_TIMEOUT_MS),
+        "group.initial.rebalance.delay.ms": "0",
+        "log.cleaner.dedupe.buffer.size": "2097152",
+        "broker.session.timeout.ms": "3000",
+        "broker.heartbeat.interval.ms": "500",
+    }
+
+
+def new_cluster_id() -> str:
+    """Generate a cluster id. It never starts with a dash, which Kafka's tools read as an option."""
+    return "k" + base64.urlsafe_b64encode(secrets.token_bytes(16)).decode().rstrip("=")[1:]

@@ -3,13 +3,156 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+
+from aiokafka.structs import RecordMetadata
 
 from syncpoint.coordinator.errors import LogUnavailable, TransactionAborted, TransactionError
 
-from ..client.cluster import KafkaCluster, KafkaUnavailable, ProducerIdAndEpoch
-from .queues import PartitionQueue
+from ..client.cluster import KafkaCluster, KafkaUnavailable, ProducerIdAndEpoch, TopicPartition
+from ..client.requests import COORDINATOR_ERRORS, KafkaErrorCode, format_error_code
+from ..twophase.completion import WrittenRange
+from ..twophase.responses import required_acl
+from .records import Batch, KafkaRecord, ProducerOptions
+
+# Per-partition queues of batches, with the futures that wait for their acknowledgment.
+#
+# Each batch has a sequence number, the count of the branch's earlier records in that partition
+# (KIP-98), so a resent batch is never written twice. One batch per partition is in flight at a
+# time.
+
+UNKNOWN_OFFSET = -1
+
+
+class PendingBatch:
+    """A batch awaiting acknowledgment. If `whole`, one future covers all its records."""
+
+    __slots__ = ("batch", "bytes", "settled", "waiters", "whole")
+
+    def __init__(self, batch: Batch, *, whole: bool = False) -> None:
+        self.batch = batch
+        self.whole = whole
+        self.bytes: bytes | None = None
+        self.settled = asyncio.get_running_loop().create_future()
+        self.waiters: list[tuple[asyncio.Future[RecordMetadata], int]] = []
+
+    def add_waiter(self, created_ms: int = -1) -> asyncio.Future[RecordMetadata]:
+        """Return a future for the metadata of the last appended record, or of the whole batch."""
+        future: asyncio.Future[RecordMetadata] = asyncio.get_running_loop().create_future()
+        self.waiters.append((future, created_ms))
+        return future
+
+    def complete(
+        self, topic_partition: TopicPartition, base_offset: int, broker_ms: int, log_start: int
+    ) -> None:
+        for index, (future, created_ms) in enumerate(self.waiters):
+            if not future.done():
+                offset = (
+                    base_offset
+                    if base_offset == UNKNOWN_OFFSET or self.whole
+                    else base_offset + index
+                )
+                is_create_time = broker_ms == -1
+                timestamp = created_ms if is_create_time else broker_ms
+                future.set_result(
+                    RecordMetadata(
+                        *topic_partition,
+                        topic_partition,
+                        offset,
+                        timestamp,
+                        0 if is_create_time else 1,
+                        log_start,
+                    )
+                )
+        self._settle()
+
+    def fail(self, failure: TransactionAborted) -> None:
+        for future, _ in self.waiters:
+            if not future.done():
+                future.set_exception(TransactionAborted(str(failure), retryable=failure.retryable))
+                future.exception()  # mark it as retrieved: the vote reports the failure
+        self._settle()
+
+    def _settle(self) -> None:
+        if not self.settled.done():
+            self.settled.set_result(None)
+
+
+class PartitionQueue:
+    """The pending batches of one branch for one partition."""
+
+    def __init__(self, topic: str, partition: int) -> None:
+        self.topic_partition = TopicPartition(topic, partition)
+        self.batches: deque[PendingBatch] = deque()
+        self.is_added = False
+        """True once AddPartitionsToTxn has succeeded for the partition."""
+        self._sequence = 0
+        self._first_offset = self._last_offset = UNKNOWN_OFFSET
+
+    def __str__(self) -> str:
+        return f"{self.topic_partition.topic}[{self.topic_partition.partition}]"
+
+    def append(
+        self, record: KafkaRecord, options: ProducerOptions
+    ) -> asyncio.Future[RecordMetadata]:
+        """Append a record to the open batch, or to a new one."""
+        last = self.batches[-1] if self.batches else None
+        appended = None
+        if last is not None and not last.whole:
+            appended = last.batch.append_record(record)
+        if last is None or appended is None:
+            last = PendingBatch(Batch(options))
+            appended = last.batch.append_record(record)
+            self.batches.append(last)
+        return last.add_waiter(appended.timestamp)
+
+    def append_batch(self, batch: Batch) -> asyncio.Future[RecordMetadata]:
+        pending = PendingBatch(batch, whole=True)
+        self.batches.append(pending)
+        return pending.add_waiter()
+
+    def encode_next(self, producer_id: int, epoch: int) -> bytes:
+        """Return the encoded first batch. The bytes are cached, so every retry is identical."""
+        pending = self.batches[0]
+        if pending.bytes is None:
+            pending.bytes = pending.batch.build(producer_id, epoch, self._sequence)
+        return pending.bytes
+
+    def acknowledge(self, base_offset: int, broker_ms: int, log_start: int) -> str:
+        """Complete the first batch. Returns an error message if the offset went back, else ""."""
+        if base_offset != UNKNOWN_OFFSET:
+            if base_offset <= self._last_offset:
+                return (
+                    f"{self} was recreated, or has lost records, while the transaction wrote to it"
+                )
+            if self._first_offset == UNKNOWN_OFFSET and self._sequence == 0:
+                self._first_offset = base_offset
+            self._last_offset = base_offset + self.batches[0].batch.record_count() - 1
+        pending = self.batches.popleft()
+        self._sequence += pending.batch.record_count()
+        pending.complete(self.topic_partition, base_offset, broker_ms, log_start)
+        return ""
+
+    def fail(self, failure: TransactionAborted) -> None:
+        while self.batches:
+            self.batches.popleft().fail(failure)
+
+    @property
+    def result(self) -> WrittenRange | None:
+        """The range of records written, or None if there is none."""
+        if not self._sequence:
+            return None
+        return WrittenRange(
+            self.topic_partition.topic,
+            self.topic_partition.partition,
+            self._first_offset,
+            self._sequence,
+        )
+
+
+# State shared by all sends of one branch: producer id, deadline and first failure.
 
 INITIAL_BACKOFF = 0.02
 MAX_BACKOFF = 0.5
@@ -113,3 +256,104 @@ class ProducerState:
     def raise_if_failed(self) -> None:
         if self.failure is not None:
             raise TransactionAborted(str(self.failure), retryable=self.failure.retryable)
+
+
+# Classify the errors that brokers return while a branch is open.
+#
+# An error is either retriable or fails the branch. The codes are those of Kafka's protocol guide.
+
+UNKNOWN_PARTITION_ERRORS = frozenset(
+    {KafkaErrorCode.UNKNOWN_TOPIC_OR_PARTITION, KafkaErrorCode.LEADER_NOT_AVAILABLE}
+)
+"""The broker does not know the partition or its leader: the topic is new or was deleted."""
+
+RETRIABLE_ERRORS = (
+    UNKNOWN_PARTITION_ERRORS
+    | COORDINATOR_ERRORS
+    | {
+        KafkaErrorCode.REBALANCE_IN_PROGRESS,
+        KafkaErrorCode.NOT_LEADER_OR_FOLLOWER,
+        KafkaErrorCode.REQUEST_TIMED_OUT,
+        KafkaErrorCode.REPLICA_NOT_AVAILABLE,
+        KafkaErrorCode.NETWORK_EXCEPTION,
+        KafkaErrorCode.NOT_ENOUGH_REPLICAS,
+        KafkaErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
+        KafkaErrorCode.CONCURRENT_TRANSACTIONS,
+        KafkaErrorCode.OPERATION_NOT_ATTEMPTED,
+        KafkaErrorCode.KAFKA_STORAGE_ERROR,
+    }
+)
+
+_TRANSACTION_LOST_ERRORS = frozenset(
+    {
+        KafkaErrorCode.INVALID_PRODUCER_EPOCH,
+        KafkaErrorCode.INVALID_TXN_STATE,
+        KafkaErrorCode.INVALID_PRODUCER_ID_MAPPING,
+        KafkaErrorCode.PRODUCER_FENCED,
+        KafkaErrorCode.TRANSACTION_ABORTABLE,
+        KafkaErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER,
+        KafkaErrorCode.UNKNOWN_PRODUCER_ID,
+    }
+)
+"""The transaction was finished elsewhere or its records were lost. A new one may succeed."""
+
+_MEMBERSHIP_ERRORS = frozenset(
+    {
+        KafkaErrorCode.ILLEGAL_GENERATION,
+        KafkaErrorCode.UNKNOWN_MEMBER_ID,
+        KafkaErrorCode.FENCED_INSTANCE_ID,
+    }
+)
+
+_HINTS = {
+    KafkaErrorCode.MESSAGE_TOO_LARGE: (
+        "it is larger than the topic's max.message.bytes allows: "
+        "make its "
+        "records smaller, lower max_batch_size, or raise max.message.bytes"
+    ),
+    KafkaErrorCode.RECORD_LIST_TOO_LARGE: (
+        "it is larger than a segment of the topic: make it smaller"
+    ),
+    KafkaErrorCode.INVALID_RECORD: (
+        "the topic rejects this record: a compacted topic requires a key"
+    ),
+    KafkaErrorCode.INVALID_TIMESTAMP: (
+        "the timestamp is too far from the broker's clock: see the "
+        "topic's "
+        "message.timestamp.before.max.ms and message.timestamp.after.max.ms"
+    ),
+    KafkaErrorCode.INVALID_TRANSACTION_TIMEOUT: (
+        "the broker does not allow this timeout: see transaction.max.timeout.ms"
+    ),
+}
+
+
+class GroupMembershipLost(TransactionAborted):
+    """The consumer whose offsets were to be committed is no longer a member of its group."""
+
+
+def abort_error(target: str, code: int) -> TransactionAborted:
+    """Return the exception that fails a branch after error `code` for a partition or group."""
+    if code in _TRANSACTION_LOST_ERRORS:
+        reason = f"the branch was ended, or lost, at the broker while it sent {target}"
+        return TransactionAborted(f"{reason}: {format_error_code(code)}", retryable=True)
+    if code in _MEMBERSHIP_ERRORS:
+        return GroupMembershipLost(
+            f"the offsets of {target} were rejected: the consumer is no longer a member of its "
+            f"group, and another one may have its partitions: {format_error_code(code)}"
+        )
+    hint = next((hint for hint_code, hint in _HINTS.items() if hint_code == code), "")
+    if code == KafkaErrorCode.TOPIC_AUTHORIZATION_FAILED:
+        hint = "grant WRITE and DESCRIBE on the topic"
+    elif required_acl(code):
+        hint = f"grant {required_acl(code)}"
+    reason = f"the broker rejected the write to {target}: {format_error_code(code)}"
+    return TransactionAborted(f"{reason}: {hint}" if hint else reason)
+
+
+def most_severe_code(codes: Iterable[int]) -> int:
+    """Return the first fatal error code, or else the first retriable one, or else 0."""
+    failed = [code for code in codes if code != KafkaErrorCode.NONE]
+    return next(
+        (code for code in failed if code not in RETRIABLE_ERRORS), failed[0] if failed else 0
+    )

@@ -44,10 +44,15 @@ from syncpoint.coordinator.model import (
 from syncpoint.coordinator.participant import SendRequest
 
 from ..client import requests
-from ..client.cluster import TRANSACTION_STATE, KafkaCluster, KafkaUnavailable, RequestRefused
-from ..client.connection import BrokerConnection
+from ..client.cluster import (
+    TRANSACTION_STATE,
+    KafkaCluster,
+    KafkaUnavailable,
+    RequestRefused,
+    RequestRetryBudget,
+)
+from ..client.pool import BrokerConnection
 from ..client.requests import KafkaErrorCode, KafkaRequest, format_error_code
-from ..client.retry import RequestRetryBudget
 from .responses import (
     FENCE_TIMEOUT_MS,
     EndTxnResult,

@@ -37,11 +37,10 @@ from ..client.cluster import (
     KafkaCluster,
     KafkaUnavailable,
     ProducerIdAndEpoch,
+    RequestRetryBudget,
     TransactionDescription,
 )
-from ..client.features import TRANSACTION_VERSION
-from ..client.requests import KafkaErrorCode, format_error_code
-from ..client.retry import RequestRetryBudget
+from ..client.requests import TRANSACTION_VERSION, KafkaErrorCode, format_error_code
 
 MIN_TRANSACTION_VERSION = 2
 """Lowest `transaction.version` at which ids can be pooled."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from time import monotonic
 
-from syncpoint.coordinator.runtime.timers import get_deadline_timer
+from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 
 GROWTH_INTERVAL = 2.0
 """Seconds per increase of the limit after a rejected connection."""

@@ -21,7 +21,7 @@ from psycopg.abc import PQGen
 from psycopg.pq import ConnStatus, ExecStatus, PipelineStatus, PollingStatus
 from psycopg.pq.abc import PGcancelConn, PGconn, PGresult
 
-from syncpoint.coordinator.runtime.timers import DeadlineTimer, get_deadline_timer
+from syncpoint.coordinator.runtime.scheduling import DeadlineTimer, get_deadline_timer
 
 _T = TypeVar("_T")
 READ: Any = EVENT_READ

@@ -17,10 +17,9 @@ from psycopg.pq import TransactionStatus
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.passwords import redacted_repr
+from syncpoint.coordinator.runtime.loop_thread import run_in_thread
 from syncpoint.coordinator.runtime.posix import require_posix
-from syncpoint.coordinator.runtime.threads import run_in_thread
-from syncpoint.coordinator.urls.sources import URLSource
-from syncpoint.coordinator.urls.variables import mark_expanded
+from syncpoint.coordinator.urls.sources import URLSource, mark_expanded
 
 from ...orm import is_from_package
 from ..sql.responses import DatabaseUnavailable, is_connection_limit, is_pooler_exhausted
@@ -131,7 +130,7 @@ class DriverEngineConnectionFactory(UrlConnectionFactory):
     def __init__(
         self, name: str, engine: Engine | AsyncEngine, configure: Configure | None
     ) -> None:
-        from .engine_parameters import EngineParameters
+        from .dsn import EngineParameters
 
         synchronous: Any = getattr(engine, "sync_engine", engine)
         self._parameters = EngineParameters(name, synchronous)

@@ -17,7 +17,7 @@ from typing import cast
 import psycopg
 
 from syncpoint.coordinator.engine.limiter import WaitQueue
-from syncpoint.coordinator.runtime.timers import get_deadline_timer
+from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 
 from ..sql.replication import LABEL
 from ..sql.responses import DatabaseUnavailable, ServerUnresponsive, is_connection_limit

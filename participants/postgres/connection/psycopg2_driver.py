@@ -15,7 +15,7 @@ import psycopg2
 from psycopg2 import extensions
 
 from syncpoint.coordinator.errors import ConfigurationError, one_line
-from syncpoint.coordinator.runtime.threads import run_in_thread
+from syncpoint.coordinator.runtime.loop_thread import run_in_thread
 
 from ..sql.responses import PostgresReply
 from .driver import ConnectionState, Driver

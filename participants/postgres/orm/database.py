@@ -21,9 +21,10 @@ from weakref import WeakKeyDictionary
 import psycopg
 from psycopg.rows import tuple_row
 from psycopg.types.hstore import register_hstore
+from sqlalchemy.util import greenlet_spawn
 
 from syncpoint.adapter import ConfigurationError, Transaction, log_event, run_in_thread
-from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.errors import install_command
 from syncpoint.coordinator.locks.lock import LockHandle
 from syncpoint.coordinator.runtime.loop_thread import run_on_loop
 from syncpoint.coordinator.transaction.context import required, suspend_transaction
@@ -31,6 +32,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ...orm import is_from_package
 from ...orm.interface import ORMBranch, open_transaction_error, run_coroutine
+from ..connection.asyncpg_driver import AsyncpgDriver
 from ..connection.driver import ConnectionState
 from ..connection.driver_session import (
     DECLARE_GUARD,
@@ -54,6 +56,50 @@ if TYPE_CHECKING:
 
     from ...orm.sessions import SQLAlchemyIntegration
     from ..participant import PostgreSQL
+
+# The adapter for an asyncpg connection that SQLAlchemy owns.
+
+
+class AdaptedAsyncpgDriver(AsyncpgDriver):
+    """Adapter that begins and ends through SQLAlchemy's DBAPI layer, which tracks both."""
+
+    def __init__(self, dbapi_connection: Any) -> None:
+        super().__init__(dbapi_connection.driver_connection)
+        self._dbapi_connection = dbapi_connection
+
+    async def begin(self) -> None:
+        await self.run_queued("SELECT 1")  # that layer begins only for a statement
+
+    async def begin_direct(self) -> None:
+        """Begin with an empty batch, for which asyncpg sends nothing once it has prepared it.
+
+        asyncpg names that prepared statement itself, so the name could collide behind a pooler.
+        """
+        await greenlet_spawn(self._run_empty_batch)
+        if self.state is ConnectionState.IDLE:  # DBAPI allows that layer to skip an empty batch
+            await self.begin()
+
+    def _run_empty_batch(self) -> None:
+        with closing(self._dbapi_connection.cursor()) as cursor:
+            cursor.executemany("SELECT 1", [])
+
+    async def run_queued(self, statement: str) -> int:
+        """Use that layer's lock. `run` avoids the layer, which caches every statement."""
+        return await greenlet_spawn(self._run_on_cursor, statement)
+
+    def _run_on_cursor(self, statement: str) -> int:
+        cursor = self._dbapi_connection.cursor()
+        try:
+            cursor.execute(statement)
+            return int(cursor.rowcount)
+        finally:
+            cursor.close()
+
+    async def end(self) -> None:
+        await greenlet_spawn(self._dbapi_connection.rollback)
+
+
+# Begin a transaction's branch on a connection of the application, its ORM or its engine.
 
 logger = logging.getLogger("syncpoint.postgres")
 
@@ -302,8 +348,6 @@ class PostgresDatabase(PostgresInspector):
                 "asyncpg and psycopg2 are supported"
             )
         if driver.is_async:
-            from .asyncpg_adapter import AdaptedAsyncpgDriver
-
             driver = AdaptedAsyncpgDriver(connection)
         enlist = self._enlist_driver(transaction, DriverSession(driver, defers_guard=True), lock)
         return _DriverBranch(transaction, run_coroutine(transaction, enlist), connection)

@@ -33,7 +33,7 @@ from syncpoint.coordinator.model import (
     VoteKind,
 )
 from syncpoint.coordinator.participant import SendRequest
-from syncpoint.coordinator.runtime.mutex import Mutex
+from syncpoint.coordinator.runtime.scheduling import Mutex
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..connection.driver_session import AnySession, DriverSession

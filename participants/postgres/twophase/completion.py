@@ -34,9 +34,9 @@ from syncpoint.coordinator.model import (
     Xid,
 )
 from syncpoint.coordinator.participant import SendRequest
-from syncpoint.coordinator.runtime.backoff import Backoff
 from syncpoint.coordinator.runtime.log_setup import log_branch, retry_level
-from syncpoint.coordinator.runtime.timers import get_deadline_timer
+from syncpoint.coordinator.runtime.retry import Backoff
+from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 
 from ..connection.driver_session import AnySession
 from ..connection.pool import PostgresPool

@@ -20,7 +20,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.coordinator.runtime.mutex import Mutex
+from syncpoint.coordinator.runtime.scheduling import Mutex
 from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 
 from ..connection import capacity

@@ -19,14 +19,13 @@ import psycopg
 from aiokafka import AIOKafkaProducer
 
 from syncpoint._bench.transfers.baselines import Connection, HandwrittenCase
-from syncpoint._bench.usage import LogUsage, LogUsageCounter
-from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase
+from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, LogUsage, LogUsageCounter
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.participants.kafka import Kafka, Relay
 from syncpoint.participants.kafka.config import KafkaMode
-from syncpoint.participants.kafka.outbox_table import CREATE, TABLE
+from syncpoint.participants.kafka.outbox import CREATE, TABLE
 from syncpoint.participants.postgres import PostgreSQL
 
 DATABASE_CONCURRENCY = 8

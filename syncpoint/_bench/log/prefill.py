@@ -8,6 +8,7 @@ retention, and none under a retention of one day.
 from __future__ import annotations
 
 import asyncio
+import random
 import time
 from collections.abc import Generator
 from itertools import pairwise
@@ -15,12 +16,57 @@ from pathlib import Path
 
 import apsw
 
-from syncpoint._bench.log.records import CommitFactory
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.rows import encode_proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog
-from syncpoint.coordinator.model import LogId, TransactionId, id_floor
+from syncpoint.coordinator.model import (
+    Branch,
+    BranchId,
+    Decision,
+    LogId,
+    MemberId,
+    TransactionId,
+    Verdict,
+    Xid,
+    id_floor,
+)
+from syncpoint.participants.postgres.sql.statements import PostgresBranchToken
+
+# Synthetic log records that resemble a transfer's: a commit of two branches with tokens.
+
+PARTICIPANTS = ("accounts", "ledger")
+
+
+class CommitFactory:
+    """Creates commit decisions for one member, with branch ids generated from `seed`."""
+
+    def __init__(self, log: LogId, seed: int = 0) -> None:
+        self._log = log
+        self._rng = random.Random(seed)
+        self._member = MemberId(self._random_id())
+        # As large as real ones: an xid8, a system identifier and a timeline.
+        self._tokens = [
+            PostgresBranchToken(10_000_000 + index, 7 << 60, 1).encode() for index in range(2)
+        ]
+
+    def create_decision(self, transaction: TransactionId) -> Decision:
+        """Return a decision to commit `transaction` in both databases."""
+        branches = [
+            Branch(
+                Xid(self._log, self._member, transaction, BranchId(self._random_id())),
+                participant,
+                token,
+            )
+            for participant, token in zip(PARTICIPANTS, self._tokens, strict=True)
+        ]
+        return Decision(Verdict.COMMIT, tuple(branches))
+
+    def _random_id(self) -> str:
+        return f"{self._rng.getrandbits(64):016x}"
+
+
+# Quickly fill a log with finished transactions, as if it had long been in use.
 
 CHUNKS = 20
 

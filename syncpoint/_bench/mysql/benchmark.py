@@ -12,8 +12,14 @@ from msgspec.structs import replace
 
 from syncpoint._bench.cases import FLOOR, MYSQL_CASES
 from syncpoint._bench.network import simulate_network
-from syncpoint._bench.stats import BenchResult, p50_ratio, summarize, throughput_ratio
-from syncpoint._bench.steps import BenchStep, rotate
+from syncpoint._bench.stats import (
+    BenchResult,
+    BenchStep,
+    p50_ratio,
+    rotate,
+    summarize,
+    throughput_ratio,
+)
 from syncpoint._bench.workload import (
     ACCOUNTS,
     BALANCE,
@@ -24,10 +30,8 @@ from syncpoint._bench.workload import (
     reset_databases,
     verify_balances,
 )
-from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
-from syncpoint.coordinator.embedded.mysql_binaries import MARIADB, MYSQL
-from syncpoint.coordinator.errors import ConfigurationError, TransactionError
-from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.embedded.mysql import MARIADB, MYSQL, EmbeddedMySQL
+from syncpoint.coordinator.errors import ConfigurationError, TransactionError, install_command
 
 _DATABASE = "bench"
 # The embedded server's own sizes are smaller, which would cause frequent checkpoints.

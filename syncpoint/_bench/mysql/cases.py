@@ -15,7 +15,7 @@ import aiomysql
 from psycopg import AsyncConnection
 
 from syncpoint._bench.cases import DATABASE_LOG, FILE_LOG, FLOOR
-from syncpoint._bench.transfers.sequential import CREATE_DECISIONS, DatabaseLogCase, FileLogCase
+from syncpoint._bench.transfers.syncpoint_case import CREATE_DECISIONS, DatabaseLogCase, FileLogCase
 from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase
 from syncpoint.mysql import MySQL
 from syncpoint.participants.postgres import PostgreSQL

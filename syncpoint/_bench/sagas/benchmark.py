@@ -10,11 +10,16 @@ from msgspec.structs import replace
 
 from syncpoint._bench.sagas import cases, dbos_cases
 from syncpoint._bench.sagas.cases import STEPS, SagaCase
-from syncpoint._bench.sagas.databases import create_database
-from syncpoint._bench.stats import BenchResult, p50_ratio, summarize, throughput_ratio
-from syncpoint._bench.steps import BenchStep, rotate
-from syncpoint._bench.workload import BenchDatabases, Measurement, measure
-from syncpoint.coordinator.cli.messages import notify
+from syncpoint._bench.stats import (
+    BenchResult,
+    BenchStep,
+    p50_ratio,
+    rotate,
+    summarize,
+    throughput_ratio,
+)
+from syncpoint._bench.workload import BenchDatabases, Measurement, create_database, measure
+from syncpoint.coordinator.cli.output import notify
 
 SAGAS = "sagas"
 BY_HAND, JOURNAL = "saga-by-hand", "saga-by-hand-journal"

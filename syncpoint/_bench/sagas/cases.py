@@ -18,8 +18,7 @@ from psycopg import AsyncConnection
 from syncpoint._bench.baseline_journal import GroupCommitJournal
 from syncpoint._bench.sagas.prefill import prefill_sagas
 from syncpoint._bench.transfers.baselines import Connection
-from syncpoint._bench.usage import LogUsage, LogUsageCounter
-from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase
+from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, LogUsage, LogUsageCounter
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.participants.postgres import PostgreSQL

@@ -13,7 +13,7 @@ from typing import Any
 import psycopg
 
 from syncpoint._bench.sagas.cases import STEPS, SagaCase
-from syncpoint._bench.sagas.databases import create_database
+from syncpoint._bench.workload import create_database
 
 _Step = Callable[[int], Awaitable[None]]
 
@@ -66,9 +66,7 @@ class DBOSDatasourceCase(DBOSStepsCase):
     """DBOS workflow with datasource steps, whose results commit with their work."""
 
     async def define(self, dbos: Any, urls: Sequence[str]) -> list[_Step]:
-        from dbos import (  # type: ignore[import-not-found, unused-ignore]
-            AsyncSQLAlchemyDatasource,
-        )
+        from dbos import AsyncSQLAlchemyDatasource  # type: ignore[import-not-found, unused-ignore]
         from sqlalchemy import text
 
         update = text("UPDATE account SET balance = balance - 1 WHERE id = :account")

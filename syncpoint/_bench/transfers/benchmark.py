@@ -25,12 +25,20 @@ from syncpoint._bench.cases import (
     baseline_candidates,
     select_transfer_cases,
 )
-from syncpoint._bench.stats import BenchResult, find_fastest, p50_ratio, summarize, throughput_ratio
-from syncpoint._bench.steps import BenchStep, LogFactory, rotate
+from syncpoint._bench.stats import (
+    BenchResult,
+    BenchStep,
+    LogFactory,
+    find_fastest,
+    p50_ratio,
+    rotate,
+    summarize,
+    throughput_ratio,
+)
 from syncpoint._bench.transfers.narayana import NARAYANA, NarayanaBaseline
 from syncpoint._bench.transfers.syncpoint_case import SyncpointCase
 from syncpoint._bench.workload import BenchCase, BenchDatabases, Measurement, measure
-from syncpoint.coordinator.cli.messages import notify
+from syncpoint.coordinator.cli.output import notify
 from syncpoint.coordinator.errors import ConfigurationError, one_line
 
 

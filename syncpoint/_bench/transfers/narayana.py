@@ -20,7 +20,6 @@ from urllib.parse import quote, urlencode
 import msgspec
 from psycopg.conninfo import conninfo_to_dict
 
-from syncpoint._bench.usage import servers_cpu_seconds
 from syncpoint._bench.workload import (
     ACCOUNTS,
     BenchCase,
@@ -28,11 +27,12 @@ from syncpoint._bench.workload import (
     Measurement,
     build_measurement,
     reset_databases,
+    servers_cpu_seconds,
     verify_balances,
 )
 from syncpoint.coordinator.embedded.downloads import retry_download
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError, one_line
-from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock, print_progress
+from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock, print_progress
 
 NARAYANA = "narayana"
 MAX_CONNECTIONS = 20

@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlalchemy import make_url, text
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from syncpoint._bench.transfers.sequential import DatabaseLogCase
+from syncpoint._bench.transfers.syncpoint_case import DatabaseLogCase
 from syncpoint._bench.workload import UPDATE_BALANCE
 from syncpoint.participants.postgres import PostgreSQL
 

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import random
+import secrets
 import tempfile
+import uuid
 from collections.abc import Sequence
 from contextlib import ExitStack
 
 from msgspec.structs import replace
+from psycopg import AsyncConnection
 
-from syncpoint._bench.usage import LogUsage, LogUsageCounter
-from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase
+from syncpoint._bench.transfers.baselines import Connection, HandwrittenCase
+from syncpoint._bench.workload import UPDATE_BALANCE, BenchCase, LogUsage, LogUsageCounter
 from syncpoint.coordinator import Coordinator
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -92,3 +96,93 @@ class SyncpointCase(BenchCase):
     async def _update_balance(self, database: PostgreSQL, amount: int, account: int) -> None:
         connection = await database.connection()
         await connection.execute(UPDATE_BALANCE, (amount, account))
+
+
+# Transfers written as in the README: one database after the other.
+#
+# `FloorBaseline` is the least that any crash-safe transfer must send. The other cases use Syncpoint
+# with its default settings.
+
+CREATE_DECISIONS = "DROP TABLE IF EXISTS decision; CREATE TABLE decision (id uuid PRIMARY KEY)"
+TWO_WAY_ACCOUNTS = 50
+
+
+class FloorBaseline(HandwrittenCase):
+    """The crash-safe sequence in five messages, by hand on psycopg.
+
+    The first database prepares, and the second commits the decision together with its update. That
+    record would let a recovery process finish the transfer; the baseline has no such process.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(max_concurrency=None)
+
+    async def open(self, urls: Sequence[str], clients: int) -> None:
+        await super().open(urls, clients)
+        await self._idle[0][1].execute(CREATE_DECISIONS)
+
+    async def _run_transfer(self, connections: list[Connection], source: int, target: int) -> None:
+        first, second = connections
+        gid = uuid.uuid4()
+        # A message with several statements cannot have parameters.
+        for connection, message in (
+            (first, f"BEGIN; {UPDATE_BALANCE % (-1, source)}"),
+            (second, f"BEGIN; {UPDATE_BALANCE % (1, target)}"),
+            (first, f"PREPARE TRANSACTION '{gid}'"),
+            (second, f"INSERT INTO decision VALUES ('{gid}'); COMMIT"),
+            (first, f"COMMIT PREPARED '{gid}'"),
+        ):
+            await connection.execute(message.encode(), prepare=False)
+
+
+class FileLogCase(SyncpointCase):
+    """Syncpoint on psycopg, with the decision log in a SQLite file."""
+
+    async def _run_transfer(
+        self, first: PostgreSQL, second: PostgreSQL, source: int, target: int
+    ) -> None:
+        await self._update_balance(first, -1, source)
+        await self._update_balance(second, 1, target)
+
+
+class DatabaseLogCase(FileLogCase):
+    """Syncpoint on psycopg, with the decision log in the second database."""
+
+    async def open(self, urls: Sequence[str], clients: int) -> None:
+        self._log_database, self._schema = urls[1], f"bench_{secrets.token_hex(4)}"
+        self._log = f"{self._log_database}?schema={self._schema}"
+        await super().open(urls, clients)
+
+    async def close(self) -> None:
+        await super().close()
+        # Otherwise autovacuum would process the log while later cases are measured.
+        async with await AsyncConnection.connect(self._log_database) as connection:
+            await connection.execute(f"DROP SCHEMA {self._schema} CASCADE".encode())
+
+
+class TwoWayCase(DatabaseLogCase):
+    """Transfers in both directions between a few accounts that all clients share.
+
+    Debiting first deadlocks. With `ordered`, the same transfers lock the first database first.
+    """
+
+    _attempts = 20
+
+    def __init__(self, *, ordered: bool) -> None:
+        super().__init__()
+        self._ordered = ordered
+        self._random = random.Random(0)
+
+    async def transfer(self, source: int, target: int) -> None:
+        # Replace the client's own accounts. Even ones are in the first database, odd in the second.
+        side = self._random.randrange(2)
+        source, target = (2 * self._random.randint(1, TWO_WAY_ACCOUNTS) for _ in range(2))
+        await super().transfer(source + side, target + 1 - side)
+        self.reversed_transfers += side
+
+    async def _run_transfer(
+        self, first: PostgreSQL, second: PostgreSQL, source: int, target: int
+    ) -> None:
+        changes = [(source % 2, -1, source), (target % 2, 1, target)]
+        for side, amount, account in sorted(changes) if self._ordered else changes:
+            await self._update_balance(second if side else first, amount, account)

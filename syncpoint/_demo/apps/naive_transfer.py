@@ -16,8 +16,8 @@ import psycopg
 from aiokafka import AIOKafkaProducer
 from psycopg import sql
 
+from syncpoint._demo.environment import HANDWRITTEN_TRANSACTIONAL_ID, TOPIC_NAME
 from syncpoint._demo.kill import wait_to_be_killed
-from syncpoint._demo.topic import HANDWRITTEN_TRANSACTIONAL_ID, TOPIC_NAME
 
 UPDATE_BALANCE = "UPDATE account SET balance = balance + %s WHERE id = %s"
 

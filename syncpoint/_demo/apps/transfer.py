@@ -12,8 +12,8 @@ import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
+from syncpoint._demo.environment import TOPIC_NAME
 from syncpoint._demo.kill import wait_to_be_killed
-from syncpoint._demo.topic import TOPIC_NAME
 from syncpoint.coordinator import Coordinator, config
 from syncpoint.coordinator.model import Branch, BranchOutcome
 from syncpoint.coordinator.runtime import failpoint

@@ -5,23 +5,215 @@ The balances are verified at the end. An unexpected result ends the demo with ex
 
 from __future__ import annotations
 
+import http.client
+import sys
 import tempfile
 import time
-from collections.abc import Callable
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import msgspec
+from rich.text import Text
 
-from syncpoint._demo.cluster.monitor import DemoMonitor, PeriodStats
-from syncpoint._demo.cluster.processes import CoordinatorProcesses, ServiceProcess
 from syncpoint._demo.environment import DemoEnvironment, start_environment
 from syncpoint._demo.main import run_scenario
-from syncpoint._demo.output import DemoReporter, build_comparison_table
+from syncpoint._demo.output import INDENT, DemoReporter, build_comparison_table
 from syncpoint.coordinator.cli.output import stdout_console
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.embedded.process import ClusterNode
+from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
+from syncpoint.coordinator.errors import ConfigurationError
+
+# The cluster demo's coordinators and service, each as a process that can be killed.
+
+_POLL_SECONDS = 0.05
+_RESPONSE_TIMEOUT = 5.0
+
+
+class DemoProcess(ClusterNode):
+    """One coordinator process, or the service process."""
+
+    @property
+    def is_ready(self) -> bool:
+        """True if the coordinator's `/readyz` reports that recovery is running."""
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=_RESPONSE_TIMEOUT)
+        with suppress(OSError, http.client.HTTPException):
+            try:
+                connection.request("GET", "/readyz")
+                return connection.getresponse().status == http.client.OK
+            finally:
+                connection.close()
+        return False
+
+    @property
+    def committed(self) -> int:
+        """The number of commits that the service has reported since it started."""
+        tokens = self.log_tail().rpartition("\n")[0].split()
+        return int(tokens[-1]) if tokens and tokens[-1].isdigit() else 0
+
+
+class DemoProcessGroup(EmbeddedCluster[DemoProcess]):
+    """Processes of Python modules that read the same configuration file."""
+
+    def __init__(self, name: str, count: int, config: Path) -> None:
+        super().__init__(name, [DemoProcess(self, number) for number in range(1, count + 1)])
+        self._config = str(config)
+
+    def prepare(self) -> None:
+        """Do nothing: Python needs no installation."""
+
+    def _configure(self) -> None:
+        for program, port in zip(self.each, free_ports(len(self.each)), strict=True):
+            program.port = port
+
+    @abstractmethod
+    def _is_ready(self, server: DemoProcess) -> bool:
+        """Return whether the process is ready."""
+
+    def _wait_until_ready(self, servers: Sequence[DemoProcess], deadline: float) -> None:
+        for server in servers:
+            while not self._is_ready(server):
+                if not server.is_running or time.monotonic() > deadline:
+                    raise ConfigurationError(
+                        f"{self._name} {server.number} did not start: {server.complaint()}"
+                    )
+                time.sleep(_POLL_SECONDS)
+
+
+class CoordinatorProcesses(DemoProcessGroup):
+    """A group of `syncpoint serve` processes."""
+
+    def __init__(self, count: int, config: Path) -> None:
+        super().__init__("coordinator", count, config)
+
+    def _command(self, server: DemoProcess) -> Sequence[str]:
+        module = [sys.executable, "-m", "syncpoint", "serve"]
+        return [*module, "--config", self._config, "--port", str(server.port)]
+
+    def _is_ready(self, server: DemoProcess) -> bool:
+        return server.is_ready
+
+
+class ServiceProcess(DemoProcessGroup):
+    """The process that runs transfers continuously."""
+
+    def __init__(self, config: Path) -> None:
+        super().__init__("service", 1, config)
+
+    def _command(self, server: DemoProcess) -> Sequence[str]:
+        return [
+            sys.executable,
+            "-m",
+            "syncpoint._demo.cluster.load",
+            self._config,
+        ]
+
+    def _is_ready(self, server: DemoProcess) -> bool:
+        return server.committed > 0
+
+
+# Live status of the cluster demo, printed as one table row per second.
+
+POLL_INTERVAL = 0.1
+ROW_INTERVAL = 1.0
+WAIT_TIMEOUT = 60.0
+_COLUMNS = "{:>9}  {:<13} {:<12} {:>9}  {:>9}"
+
+
+class PeriodStats(msgspec.Struct):
+    """Worst values observed during one period, in seconds."""
+
+    longest_pause: float = 0.0
+    """The longest time without a commit."""
+    longest_in_doubt: float = 0.0
+    """The greatest age of a prepared branch."""
+
+
+class DemoMonitor:
+    """Polls the cluster ten times per second while `watch` or `watch_until` runs."""
+
+    def __init__(
+        self,
+        reporter: DemoReporter,
+        env: DemoEnvironment,
+        etcd: EmbeddedEtcd,
+        coordinators: CoordinatorProcesses,
+        service: ServiceProcess,
+    ) -> None:
+        self.stats = PeriodStats()
+        self.committed = 0
+        """Total commits reported by all runs of the service."""
+        self._reporter = reporter
+        self._env = env
+        self._etcd = etcd
+        self._coordinators = coordinators
+        self._service = service
+        self._last_reported = 0
+        self._progress_at = self._row_at = time.monotonic()
+        self._row_committed = 0
+
+    def start_period(self) -> PeriodStats:
+        """Start a new period and return its stats."""
+        self.stats = PeriodStats()
+        self._progress_at = time.monotonic()
+        return self.stats
+
+    def print_header(self) -> None:
+        """Print the column headings."""
+        self._print_line(
+            "transfers", "coordinators", "etcd's", "branches", "the oldest", style="bold"
+        )
+        self._print_line("a second", "alive", "leader", "prepared", "for", style="bold")
+
+    def watch_until(self, condition: Callable[[], bool], description: str) -> None:
+        """Poll until `condition` holds. Raise `UnexpectedResult` on timeout."""
+        deadline = time.monotonic() + WAIT_TIMEOUT
+        while not condition():
+            self._reporter.expect(
+                time.monotonic() < deadline, f"{description} did not happen in time"
+            )
+            self._poll()
+            time.sleep(POLL_INTERVAL)
+
+    def watch(self, seconds: float) -> None:
+        """Poll for `seconds`."""
+        end = time.monotonic() + seconds
+        self.watch_until(lambda: time.monotonic() >= end, "the end of a pause")
+
+    def _poll(self) -> None:
+        now = time.monotonic()
+        reported = self._service[0].committed
+        if reported < self._last_reported:  # a restarted process counts from zero
+            self._last_reported = 0
+        if reported > self._last_reported:
+            self.committed += reported - self._last_reported
+            self._last_reported, self._progress_at = reported, now
+        count, oldest = self._env.in_doubt()
+        stats = self.stats
+        stats.longest_pause = max(stats.longest_pause, now - self._progress_at)
+        stats.longest_in_doubt = max(stats.longest_in_doubt, oldest)
+        if now - self._row_at >= ROW_INTERVAL:
+            rate = (self.committed - self._row_committed) / (now - self._row_at)
+            self._row_at, self._row_committed = now, self.committed
+            self._print_row(rate, count, oldest)
+
+    def _print_row(self, rate: float, count: int, oldest: float) -> None:
+        alive = " ".join(
+            str(process.number) for process in self._coordinators.each if process.is_running
+        )
+        leaders = [node.number for node in self._etcd.each if node.is_running and node.is_leader]
+        leader = f"number {leaders[0]}" if len(leaders) == 1 else "no leader"
+        age = f"{oldest:.1f} s" if count else ""
+        self._print_line(f"{rate:,.0f}", alive or "none", leader, str(count), age)
+
+    def _print_line(self, *cells: str, style: str = "") -> None:
+        line = " " * INDENT + _COLUMNS.format(*cells)
+        self._reporter.console.print(Text(line.rstrip(), style=style))
+
+
+# The cluster demo: kill a coordinator, etcd's leader and the service in turn.
 
 COORDINATORS = NODES = 3
 OBSERVATION_SECONDS = 3.0

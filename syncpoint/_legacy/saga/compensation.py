@@ -2,4 +2,4 @@
 
 from syncpoint.former import alias_module
 
-alias_module(__name__, "syncpoint.saga.definition.compensation")
+alias_module(__name__, "syncpoint.saga.definition.step")

@@ -13,8 +13,7 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
-from syncpoint.coordinator.embedded.mysql_binaries import FLAVORS
+from syncpoint.coordinator.embedded.mysql import FLAVORS, EmbeddedMySQL
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.faults.crash import kafka_planted_bugs, mysql_planted_bugs
 from tests.faults.crash.batch import Batch, batches

@@ -18,8 +18,7 @@ import psycopg
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import Log, Proposal, ProposalResult
 from syncpoint.coordinator.log.sqlite import writer
-from syncpoint.coordinator.log.sqlite.bulk import BulkPlan, BulkWriter
-from syncpoint.coordinator.log.sqlite.store import SQLiteStore
+from syncpoint.coordinator.log.sqlite.store import BulkPlan, BulkWriter, SQLiteStore
 from syncpoint.coordinator.model import Branch, BranchOutcome, TransactionId
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.participants.kafka.client import aiokafka_compat

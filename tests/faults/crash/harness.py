@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from syncpoint import Coordinator
-from syncpoint._demo.servers import run_servers
+from syncpoint._demo.environment import run_servers
 from syncpoint.coordinator.model import TransactionId
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.faults.crash.databases import Database, DatabaseSnapshot, PostgresDatabase

@@ -26,9 +26,8 @@ from syncpoint.coordinator.log.base import (
     Recorded,
 )
 from syncpoint.coordinator.log.sqlite import SQLiteLog, writer
-from syncpoint.coordinator.log.sqlite.bulk import BulkWriter
-from syncpoint.coordinator.log.sqlite.file_lock import FileLock
-from syncpoint.coordinator.log.sqlite.store import SQLiteStore
+from syncpoint.coordinator.log.sqlite.file import FileLock
+from syncpoint.coordinator.log.sqlite.store import BulkWriter, SQLiteStore
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,

@@ -12,7 +12,7 @@ from typing import get_args
 import msgspec
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.participants.postgres.binaries import find_binaries
+from syncpoint.participants.postgres.embedded import find_binaries
 from tests.faults.partitions.network import Host, Link, Network
 from tests.faults.partitions.servers import Cluster
 from tests.faults.timing import holds_within_blocking, pace_blocking

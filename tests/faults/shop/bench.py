@@ -16,8 +16,8 @@ from pathlib import Path
 
 import httpx
 
+from syncpoint._demo.environment import run_two_servers
 from syncpoint._demo.output import DemoReporter, build_comparison_table
-from syncpoint._demo.servers import run_two_servers
 from syncpoint.coordinator.cli.output import stdout_console
 from tests.faults.shop.environment import ShopEnvironment, open_shop_environment
 

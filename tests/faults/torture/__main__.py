@@ -19,7 +19,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from syncpoint.coordinator.embedded.mysql_binaries import FLAVORS
+from syncpoint.coordinator.embedded.mysql import FLAVORS
 from tests.faults.torture.model import Options
 from tests.faults.torture.run import TortureReport, check_run, torture
 from tests.support.servers.clusters import STORES

@@ -23,8 +23,8 @@ import psycopg
 from psycopg import sql
 
 from syncpoint import Coordinator
-from syncpoint._bench.usage import resident_peak_mb
-from syncpoint._demo.servers import run_two_servers
+from syncpoint._bench.workload import resident_peak_mb
+from syncpoint._demo.environment import run_two_servers
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.model import Branch, BranchId, Decision, MemberId, Verdict, Xid
 from syncpoint.postgres import PostgreSQL

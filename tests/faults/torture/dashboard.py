@@ -24,9 +24,8 @@ import httpx
 
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import TransactionId, id_time_ms
-from syncpoint.coordinator.server.access.principal import Role
-from syncpoint.coordinator.server.daemon import DaemonHTTPServer
-from syncpoint.coordinator.server.listener import listen
+from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint.coordinator.server.daemon import DaemonHTTPServer, listen
 from tests.faults.timing import pace
 from tests.support.coordinator.dashboard import API, DashboardHarness
 from tests.support.waiting import until

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from syncpoint.coordinator.embedded.mysql_binaries import MARIADB
+from syncpoint.coordinator.embedded.mysql import MARIADB
 from tests.faults.timing import holds_within, pace
 from tests.faults.torture.checker import (
     MAX_SCAN_GAP_SECONDS,

@@ -26,7 +26,7 @@ from pathlib import Path
 import msgspec
 import psycopg
 
-from syncpoint._demo.servers import run_two_servers
+from syncpoint._demo.environment import run_two_servers
 from tests.faults.crash.fork_server import ForkServer
 from tests.faults.crash.harness import CrashHarness
 from tests.faults.crash.process import AMOUNT, Plan

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from syncpoint.coordinator.embedded.mysql_binaries import FLAVORS, MARIADB
+from syncpoint.coordinator.embedded.mysql import FLAVORS, MARIADB
 from tests.faults.torture import cluster_faults
 from tests.faults.torture.model import Options
 from tests.faults.torture.nemesis import applicable_faults

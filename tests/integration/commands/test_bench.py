@@ -20,7 +20,7 @@ import psycopg
 import pytest
 
 from syncpoint._bench import cases, runner
-from syncpoint._bench.log.child import MeasurementRequest, measure_in_child
+from syncpoint._bench.log.processes import MeasurementRequest, measure_in_child
 from syncpoint._bench.transfers.baselines import (
     BestEffortBaseline,
     SingleDatabaseBaseline,

@@ -12,9 +12,8 @@ import pytest
 from uuid_utils import uuid7
 
 from syncpoint import Coordinator
-from syncpoint._bench.log.prefill import CHUNKS, prefill_log
-from syncpoint._bench.log.records import CommitFactory
-from syncpoint._bench.usage import LogUsage, LogUsageCounter
+from syncpoint._bench.log.prefill import CHUNKS, CommitFactory, prefill_log
+from syncpoint._bench.workload import LogUsage, LogUsageCounter
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.log.base import (
     PAGE_SIZE,

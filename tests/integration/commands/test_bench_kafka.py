@@ -15,10 +15,9 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from syncpoint._bench import runner as run
-from syncpoint._bench.kafka import cases, verification
-from syncpoint._bench.kafka.benchmark import KafkaBenchmark
+from syncpoint._bench.kafka import benchmark, cases
+from syncpoint._bench.kafka.benchmark import KafkaBenchmark, check_records
 from syncpoint._bench.kafka.cases import KAFKA_CASES, BenchTopic, DualWriteBaseline
-from syncpoint._bench.kafka.verification import check_records
 from syncpoint._bench.workload import BenchDatabases
 from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.participants.kafka.embedded import Brokers
@@ -152,7 +151,7 @@ async def _leave_open(topic: BenchTopic) -> Any:
 def test_kafka_bench_detects_open_transaction(
     broker: Brokers, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(verification, "READ_TIMEOUT", 1.5)  # the read never completes
+    monkeypatch.setattr(benchmark, "READ_TIMEOUT", 1.5)  # the read never completes
     bench_topic = BenchTopic(broker.bootstrap_servers, topic)
     with asyncio.Runner() as runner:
         producer = runner.run(_leave_open(bench_topic))

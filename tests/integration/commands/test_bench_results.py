@@ -19,10 +19,9 @@ from syncpoint._bench.cases import (
 )
 from syncpoint._bench.kafka.cases import KAFKA_CASES
 from syncpoint._bench.log import growth
-from syncpoint._bench.log.child import MeasurementRequest
-from syncpoint._bench.report import print_results
+from syncpoint._bench.log.processes import MeasurementRequest
+from syncpoint._bench.report import evaluate_targets, print_results
 from syncpoint._bench.stats import BenchResult, find_fastest, p50_ratio, summarize, throughput_ratio
-from syncpoint._bench.targets import evaluate_targets
 from syncpoint._bench.transfers.benchmark import TransferBenchmark
 from syncpoint._bench.workload import BenchDatabases, Measurement
 

@@ -8,9 +8,9 @@ import socket
 import psycopg
 import pytest
 
-from syncpoint._bench.delay_proxy import run_delay_proxy
-from syncpoint._bench.transfers import benchmark, sequential
-from syncpoint._bench.transfers.sequential import FloorBaseline
+from syncpoint._bench.network import run_delay_proxy
+from syncpoint._bench.transfers import benchmark, syncpoint_case
+from syncpoint._bench.transfers.syncpoint_case import FloorBaseline
 from syncpoint._bench.workload import BALANCE, HOT_ACCOUNT, BenchDatabases, reset_databases
 from tests.support.bench import SEQUENTIAL, bench, databases, reuse_test_servers
 from tests.support.coordinator.deadlock_detection import detects_deadlocks
@@ -79,7 +79,7 @@ def test_bench_two_way_has_victims_only_without_lock_order(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     # The first transfers start together and go both ways, so with one account they deadlock.
-    monkeypatch.setattr(sequential, "TWO_WAY_ACCOUNTS", 1)
+    monkeypatch.setattr(syncpoint_case, "TWO_WAY_ACCOUNTS", 1)
     assert bench("--json", "--clients", "4", "--only", "two-way", "--seconds", "1") == 0
     ordered, debit_first = map(json.loads, capsys.readouterr().out.splitlines())
     assert ordered["deadlocks"] == 0 < debit_first["deadlocks"]

@@ -11,7 +11,7 @@ import pytest
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.lra.journal import build_start_record
-from syncpoint.participants.postgres.binaries import find_binaries
+from syncpoint.participants.postgres.embedded import find_binaries
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.paxos import new_log as new_paxos_log
 from tests.support.servers.postgres import new_database, query

@@ -15,11 +15,11 @@ from syncpoint.coordinator.log.paxos import PaxosLog
 from syncpoint.coordinator.log.postgresql import PostgreSQLLog
 from syncpoint.coordinator.log.sqlite import SQLiteLog
 from syncpoint.coordinator.log.zookeeper import ZooKeeperLog
-from syncpoint.coordinator.stores.consul.url import ConsulURL
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
-from syncpoint.coordinator.stores.paxos.url import PaxosURL
+from syncpoint.coordinator.stores.consul.keys import ConsulURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
+from syncpoint.coordinator.stores.paxos.client import PaxosURL
 from syncpoint.coordinator.stores.postgresql.url import PostgresURL
-from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
+from syncpoint.coordinator.stores.zookeeper.client import ZooKeeperURL
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.optimistic_store import MemoryStoreState, OptimisticLog

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import random
 
-from syncpoint.coordinator.log.journal import SagaRun
-from syncpoint.coordinator.log.run_search import RunSearch, id_to_number
+from syncpoint.coordinator.log.journal import RunSearch, SagaRun, id_to_number
 from syncpoint.coordinator.model import SagaStart
 from tests.integration.conformance.journal_suite import journal_check, open_with_journal
 from tests.integration.conformance.log_suite import LogHarness

@@ -12,9 +12,8 @@ import msgspec
 
 from syncpoint.coordinator.log.base import Proposal, ProposalResult
 from syncpoint.coordinator.log.journal import STEP_CLAIM_SPACE, SagaPage, SagaRun, TombstoneFactory
-from syncpoint.coordinator.log.journal_state import JournalState
 from syncpoint.coordinator.log.memory import MemoryLog
-from syncpoint.coordinator.log.state import LogState
+from syncpoint.coordinator.log.state import JournalState, LogState
 from syncpoint.coordinator.model import RunId, SagaStart, TransactionId, Verdict
 
 

@@ -9,9 +9,8 @@ import pytest
 import tests.integration.conformance.journal_suite_commits  # adds its checks
 import tests.integration.conformance.journal_suite_search  # noqa: F401
 from syncpoint.coordinator.log.journal import SagaUndecided
-from syncpoint.coordinator.log.journal_state import JournalState
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
-from syncpoint.coordinator.log.state import LogState
+from syncpoint.coordinator.log.state import JournalState, LogState
 from tests.integration.conformance.implementations import IMPLEMENTATIONS, check_cases
 from tests.integration.conformance.journal_suite import JOURNAL_CHECKS
 from tests.integration.conformance.log_suite import LogHarness

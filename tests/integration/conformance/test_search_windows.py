@@ -6,11 +6,11 @@ import time
 
 import pytest
 
+from syncpoint.coordinator.log.journal import RunSearch
 from syncpoint.coordinator.log.kv import search as kv_search
-from syncpoint.coordinator.log.kv.keyspace import KeyRange
+from syncpoint.coordinator.log.kv.store import KeyRange
 from syncpoint.coordinator.log.postgresql import search as postgresql_search
-from syncpoint.coordinator.log.run_search import RunSearch
-from syncpoint.coordinator.log.sqlite import search as sqlite_search
+from syncpoint.coordinator.log.sqlite import journals as sqlite_search
 from syncpoint.coordinator.stores.operations import Get
 from tests.integration.conformance.implementations import IMPLEMENTATIONS
 from tests.integration.conformance.journal_suite_search import saga_search_filters_orders_and_pages

@@ -16,7 +16,7 @@ from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.rows import encode_proposal, pack_id
 from syncpoint.coordinator.log.sqlite import SQLiteLog
-from syncpoint.coordinator.log.sqlite.bulk import (
+from syncpoint.coordinator.log.sqlite.store import (
     STATEMENTS,
     BulkPlan,
     BulkWriter,

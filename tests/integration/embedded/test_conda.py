@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.embedded import conda, downloads
-from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.embedded import downloads
+from syncpoint.coordinator.errors import ConfigurationError, install_command
 from tests.support.coordinator.conda_channel import PREFIX_PLACEHOLDER, add_package
 
 
@@ -33,7 +32,7 @@ def channel(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
             "serve",
             f"#!/bin/sh\necho {version} in {PREFIX_PLACEHOLDER}\n",
         )
-    monkeypatch.setattr(conda, "CHANNEL", directory.as_uri())
+    monkeypatch.setattr(downloads, "CHANNEL", directory.as_uri())
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
     monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
     return directory
@@ -46,22 +45,22 @@ def remaining_files(cache: Path) -> list[str]:
 def test_newest_version_of_release_is_installed_once(
     cache: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    directory = conda.ensure_installed("db", "18", cache)
+    directory = downloads.ensure_installed("db", "18", cache)
     # The program refers to its final directory, not the one where it was unpacked.
     assert (directory / "bin" / "serve").read_text() == f"#!/bin/sh\necho 18.2 in {directory}\n"
     assert "downloading db 18 from " in capsys.readouterr().err
-    assert conda.ensure_installed("db", "18", cache) == directory
+    assert downloads.ensure_installed("db", "18", cache) == directory
     assert capsys.readouterr().err == ""
     assert remaining_files(cache) == ["db-18"]
 
 
 async def test_install_works_inside_running_event_loop(cache: Path) -> None:
-    assert (conda.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
+    assert (downloads.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
 
 
 def test_missing_package_is_reported(cache: Path) -> None:
     with pytest.raises(ConfigurationError, match=r"could not install db 20 from .*: ") as raised:
-        conda.ensure_installed("db", "20", cache)
+        downloads.ensure_installed("db", "20", cache)
     assert "\n" not in str(raised.value)
     assert remaining_files(cache) == []
 
@@ -69,7 +68,7 @@ def test_missing_package_is_reported(cache: Path) -> None:
 def test_corrupt_package_leaves_no_files(channel: Path, cache: Path) -> None:
     (channel / "noarch" / "db-19.0-0.tar.bz2").write_bytes(b"half of it")
     with pytest.raises(ConfigurationError, match=r"could not install db 19 from .*: "):
-        conda.ensure_installed("db", "19", cache)
+        downloads.ensure_installed("db", "19", cache)
     assert remaining_files(cache) == []
 
 
@@ -80,7 +79,7 @@ def test_corrupt_download_is_retried(
     whole = archive.read_bytes()
     archive.write_bytes(b"half of it")
     monkeypatch.setattr(downloads, "sleep", lambda _: archive.write_bytes(whole))
-    assert (conda.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
+    assert (downloads.ensure_installed("db", "19", cache) / "bin" / "serve").exists()
 
 
 def test_missing_installer_package_is_reported(
@@ -88,4 +87,4 @@ def test_missing_installer_package_is_reported(
 ) -> None:
     monkeypatch.setitem(sys.modules, "rattler", None)
     with pytest.raises(ConfigurationError, match=re.escape(install_command("demo"))):
-        conda.ensure_installed("db", "18", cache)
+        downloads.ensure_installed("db", "18", cache)

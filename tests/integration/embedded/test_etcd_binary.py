@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.embedded import downloads
-from syncpoint.coordinator.embedded.etcd_binary import CURRENT, OLD, find_etcd
+from syncpoint.coordinator.embedded.etcd import CURRENT, OLD, find_etcd
 from syncpoint.coordinator.errors import ConfigurationError
 
 GO = """#!/bin/sh

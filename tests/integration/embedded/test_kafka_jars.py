@@ -15,11 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.embedded import conda, downloads
+from syncpoint.coordinator.embedded import downloads
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.kafka.embedded import jars
-from syncpoint.participants.kafka.embedded.jars import Jar
-from syncpoint.participants.kafka.embedded.java import find_java, java_command
+from syncpoint.participants.kafka.embedded import java
+from syncpoint.participants.kafka.embedded.java import Jar, find_java, java_command
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.coordinator.conda_channel import add_package
 
@@ -58,7 +57,7 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
     ) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
         thread.start()
-        monkeypatch.setenv(jars.MIRROR_VARIABLE, f"http://127.0.0.1:{server.server_port}")
+        monkeypatch.setenv(java.MIRROR_VARIABLE, f"http://127.0.0.1:{server.server_port}")
         yield root
         server.shutdown()
         thread.join()
@@ -71,8 +70,8 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """An empty user cache, and a jar list with two entries."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.delenv(jars.DIRECTORY_VARIABLE, raising=False)
-    monkeypatch.setattr(jars, "required_jars", lambda: JARS)
+    monkeypatch.delenv(java.DIRECTORY_VARIABLE, raising=False)
+    monkeypatch.setattr(java, "required_jars", lambda: JARS)
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
     return tmp_path / "cache" / "syncpoint"
 
@@ -83,28 +82,28 @@ def remaining_files(cache: Path) -> list[str]:
 
 class TestJars:
     def test_jar_list_is_sorted_and_unique(self) -> None:
-        names = [jar.file_name for jar in jars.required_jars()]
+        names = [jar.file_name for jar in java.required_jars()]
         assert len(set(names)) == len(names) == 45
         assert {"kafka_2.13-4.4.0.jar", "log4j-slf4j-impl-2.25.5.jar"} < set(names)
-        assert list(map(str, jars.required_jars())) == sorted(map(str, jars.required_jars()))
+        assert list(map(str, java.required_jars())) == sorted(map(str, java.required_jars()))
 
     def test_jars_are_downloaded_once(
         self, repository: Path, cache: Path, capsys: pytest.CaptureFixture[str]
     ) -> None:
-        class_path = jars.class_path()
+        class_path = java.class_path()
         contents = [Path(jar_path).read_bytes() for jar_path in class_path.split(os.pathsep)]
         assert contents == list(CONTENT.values())
         assert "downloading Apache Kafka 4.4.0" in capsys.readouterr().err
         for path in repository.rglob("*.jar"):
             path.unlink()
-        assert jars.class_path() == class_path
+        assert java.class_path() == class_path
         assert capsys.readouterr().err == ""
 
     def test_transient_repository_failure_is_retried(
         self, repository: Path, cache: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(QuietHandler, "failures", 2)
-        contents = [Path(jar_path).read_bytes() for jar_path in jars.class_path().split(os.pathsep)]
+        contents = [Path(jar_path).read_bytes() for jar_path in java.class_path().split(os.pathsep)]
         assert contents == list(CONTENT.values())
 
     def test_checksum_mismatch_is_rejected_and_not_cached(
@@ -112,35 +111,35 @@ class TestJars:
     ) -> None:
         (repository / "org/example/second/1.0/second-1.0.jar").write_bytes(b"classes of")
         with pytest.raises(ConfigurationError, match=r"org.example:second:1.0 has SHA-256"):
-            jars.class_path()
+            java.class_path()
         assert remaining_files(cache) == []
 
     def test_missing_jar_is_reported_with_fixes(self, repository: Path, cache: Path) -> None:
         (repository / "org/example/second/1.0/second-1.0.jar").unlink()
         with pytest.raises(ConfigurationError, match=r"org.example:second:1.0 cannot be") as raised:
-            jars.class_path()
-        assert jars.DIRECTORY_VARIABLE in str(raised.value)
-        assert jars.MIRROR_VARIABLE in str(raised.value)
+            java.class_path()
+        assert java.DIRECTORY_VARIABLE in str(raised.value)
+        assert java.MIRROR_VARIABLE in str(raised.value)
         assert "\n" not in str(raised.value)
         assert remaining_files(cache) == []
 
     def test_unreachable_repository_is_reported(
         self, cache: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setenv(jars.MIRROR_VARIABLE, f"http://{CLOSED_ADDRESS}")
+        monkeypatch.setenv(java.MIRROR_VARIABLE, f"http://{CLOSED_ADDRESS}")
         with pytest.raises(ConfigurationError, match=f"from http://{CLOSED_ADDRESS}: .*refused"):
-            jars.class_path()
+            java.class_path()
 
     def test_jar_directory_can_be_configured(
         self, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setenv(jars.DIRECTORY_VARIABLE, str(tmp_path))
+        monkeypatch.setenv(java.DIRECTORY_VARIABLE, str(tmp_path))
         with pytest.raises(ConfigurationError, match=r"contains no kafka_2"):
-            jars.class_path()
+            java.class_path()
         for name in ("kafka_2.13-4.4.0.jar", "a.jar"):
             (tmp_path / name).touch()
         expected = f"{tmp_path}/a.jar{os.pathsep}{tmp_path}/kafka_2.13-4.4.0.jar"
-        assert jars.class_path() == expected
+        assert java.class_path() == expected
 
     def test_cache_creation_failure_is_reported(
         self, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -148,7 +147,7 @@ class TestJars:
         (tmp_path / "file").touch()
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "file"))
         with pytest.raises(ConfigurationError, match=r"file/syncpoint .*XDG_CACHE_HOME"):
-            jars.class_path()
+            java.class_path()
 
 
 class TestClassArchive:
@@ -157,7 +156,7 @@ class TestClassArchive:
     @pytest.fixture(autouse=True)
     def kafka(self, cache: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         (tmp_path / "kafka_2.13-4.4.0.jar").touch()
-        monkeypatch.setenv(jars.DIRECTORY_VARIABLE, str(tmp_path))
+        monkeypatch.setenv(java.DIRECTORY_VARIABLE, str(tmp_path))
 
     def test_archive_is_recorded_once(self, cache: Path) -> None:
         recorded: list[str] = []
@@ -200,7 +199,7 @@ class TestJava:
         monkeypatch.setenv("PATH", str(tmp_path / "path"))
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
         monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
-        monkeypatch.setattr(conda, "CHANNEL", (tmp_path / "channel").as_uri())
+        monkeypatch.setattr(downloads, "CHANNEL", (tmp_path / "channel").as_uri())
         monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
 
     def install(self, directory: Path, version: str) -> Path:

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.embedded import conda, downloads
+from syncpoint.coordinator.embedded import downloads
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.participants.postgres import binaries
-from syncpoint.participants.postgres.binaries import find_binaries, read_major_version
+from syncpoint.participants.postgres import embedded
+from syncpoint.participants.postgres.embedded import find_binaries, read_major_version
 from tests.support.coordinator.conda_channel import add_package
 
 
@@ -18,14 +18,14 @@ from tests.support.coordinator.conda_channel import add_package
 def nothing_there(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """No installation, an empty cache, and a channel that has only PostgreSQL 17."""
     add_package(tmp_path / "channel", "postgresql", "17.2", "postgres", version_script(17))
-    monkeypatch.setattr(conda, "CHANNEL", (tmp_path / "channel").as_uri())
+    monkeypatch.setattr(downloads, "CHANNEL", (tmp_path / "channel").as_uri())
     monkeypatch.setattr(downloads, "RETRY_DELAYS", (0.0, 0.0, 0.0))
-    monkeypatch.setattr(binaries, "_SYSTEM_INSTALL_DIR", tmp_path / "packaged")
-    monkeypatch.setattr(binaries, "_ROOT_CACHE_DIR", tmp_path / "cache of root")
-    monkeypatch.setattr(binaries, "server_user", lambda: None)
+    monkeypatch.setattr(embedded, "_SYSTEM_INSTALL_DIR", tmp_path / "packaged")
+    monkeypatch.setattr(embedded, "_ROOT_CACHE_DIR", tmp_path / "cache of root")
+    monkeypatch.setattr(embedded, "server_user", lambda: None)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.setenv("RATTLER_CACHE_DIR", str(tmp_path / "rattler"))
-    for major in range(binaries.OLDEST_MAJOR, binaries.NEWEST_MAJOR + 1):
+    for major in range(embedded.OLDEST_MAJOR, embedded.NEWEST_MAJOR + 1):
         monkeypatch.delenv(f"SYNCPOINT_POSTGRESQL_{major}", raising=False)
 
 
@@ -88,8 +88,8 @@ def test_inaccessible_cache_is_replaced_by_another(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Root's cache is not accessible to the user that runs the server."""
-    monkeypatch.setattr(binaries, "server_user", lambda: 65534)
-    monkeypatch.setattr(binaries, "is_world_accessible", lambda path: "cache of root" in str(path))
+    monkeypatch.setattr(embedded, "server_user", lambda: 65534)
+    monkeypatch.setattr(embedded, "is_world_accessible", lambda path: "cache of root" in str(path))
     assert find_binaries(17) == tmp_path / "cache of root" / "postgresql-17" / "bin"
 
 
@@ -97,8 +97,8 @@ def test_directory_access_is_derived_from_permissions(tmp_path: Path) -> None:
     closed = tmp_path / "closed"
     closed.mkdir(mode=0o700)
     (closed / "open").mkdir()
-    assert not binaries.is_world_accessible(closed / "open")
-    assert binaries.is_world_accessible(Path(os.sep))
+    assert not embedded.is_world_accessible(closed / "open")
+    assert embedded.is_world_accessible(Path(os.sep))
 
 
 def test_binaries_that_do_not_run_are_reported(tmp_path: Path) -> None:

@@ -11,9 +11,14 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.embedded import suspend
-from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster
-from syncpoint.coordinator.embedded.suspend import child_pids, is_process_stopped, suspend_process
+from syncpoint.coordinator.embedded import process
+from syncpoint.coordinator.embedded.process import (
+    ClusterNode,
+    EmbeddedCluster,
+    child_pids,
+    is_process_stopped,
+    suspend_process,
+)
 from tests.support.waiting import until_blocking
 
 THREE_GENERATIONS = """
@@ -66,7 +71,7 @@ def source_of_states(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     if request.param == "ps":
-        monkeypatch.setattr(suspend, "_PROC", tmp_path)
+        monkeypatch.setattr(process, "_PROC", tmp_path)
 
 
 @pytest.fixture
@@ -91,7 +96,7 @@ def test_pause_waits_for_signal_to_take_effect(
     os.mkfifo(pipe := tmp_path / "pipe")
     with Script(1, SLOW_TO_STOP, str(pipe)) as script:
         with monkeypatch.context() as patch:
-            patch.setattr(suspend, "MAX_SUSPEND_SECONDS", 0.01)  # timing: it cannot stop yet
+            patch.setattr(process, "MAX_SUSPEND_SECONDS", 0.01)  # timing: it cannot stop yet
             with pytest.raises(TimeoutError, match=f"process {script[0].process_id} still runs"):
                 script.pause()
         pipe.write_bytes(b"")

@@ -14,14 +14,13 @@ import trustme
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.config import Settings
-from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
-from syncpoint.coordinator.embedded.etcd_binary import CURRENT, OLD
+from syncpoint.coordinator.embedded.etcd import CURRENT, OLD, QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.etcd import EtcdLog, compaction
+from syncpoint.coordinator.log.etcd import EtcdLog
+from syncpoint.coordinator.log.etcd import log as compaction
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.stores.etcd import endpoint
-from syncpoint.coordinator.stores.etcd.status import SURPLUS_SLACK
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import SURPLUS_SLACK, EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from syncpoint.testing import QUICK as QUICKLY
 from syncpoint.testing import Memory

@@ -11,14 +11,14 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.log.base import Incident, Proposal
-from syncpoint.coordinator.log.etcd import EtcdLog, versions
-from syncpoint.coordinator.log.etcd.check import check_version
-from syncpoint.coordinator.log.kv.keyspace import Keyspace
+from syncpoint.coordinator.log.etcd import EtcdLog
+from syncpoint.coordinator.log.etcd import log as versions
+from syncpoint.coordinator.log.etcd.log import check_version
+from syncpoint.coordinator.log.kv.store import Keyspace
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.stores.etcd import client
-from syncpoint.coordinator.stores.etcd.status import EtcdMemberStatus
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdMemberStatus, EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.closed_port import CLOSED_ADDRESS

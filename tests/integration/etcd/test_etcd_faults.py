@@ -15,7 +15,7 @@ from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import LogFull, LogUnavailable
 from syncpoint.coordinator.stores.etcd import grpc
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
-from syncpoint.coordinator.stores.etcd.http import read_alarm
+from syncpoint.coordinator.stores.etcd.endpoint import read_alarm
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.proxy import Fault, Proxy, has_keepalive

@@ -22,11 +22,11 @@ from syncpoint.coordinator.log.base import (
     RecordUnreadable,
     UndecodableRecord,
 )
-from syncpoint.coordinator.log.etcd import EtcdLog, compaction
+from syncpoint.coordinator.log.etcd import EtcdLog
+from syncpoint.coordinator.log.etcd import log as compaction
 from syncpoint.coordinator.log.group_commit import CommitDelay
 from syncpoint.coordinator.log.kv import claims, proposals
-from syncpoint.coordinator.log.kv.keyspace import Keyspace
-from syncpoint.coordinator.log.kv.store import LogStore
+from syncpoint.coordinator.log.kv.store import Keyspace, LogStore
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.state import LogState
 from syncpoint.coordinator.model import (
@@ -39,7 +39,7 @@ from syncpoint.coordinator.model import (
     id_time_ms,
 )
 from syncpoint.coordinator.stores.etcd import client as etcd_client
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 from syncpoint.coordinator.stores.operations import (
     Compare,
     CompareOperator,

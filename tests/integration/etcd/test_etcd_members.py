@@ -18,7 +18,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.members.base import Heartbeat, Membership
 from syncpoint.coordinator.members.kv import MIN_FAILURE_TIMEOUT
 from syncpoint.coordinator.model import MemberId
-from syncpoint.coordinator.runtime.tasks import stop_tasks
+from syncpoint.coordinator.runtime.scheduling import stop_tasks
 from syncpoint.coordinator.stores.operations import Get
 from tests.support.servers.etcd import connected, new_prefix
 from tests.support.servers.signals import suspend_process

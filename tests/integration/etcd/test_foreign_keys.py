@@ -20,9 +20,9 @@ from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
 from syncpoint.coordinator.log.base import PAGE_SIZE, Incident, Proposal, RecordPage
 from syncpoint.coordinator.log.etcd import EtcdLog
 from syncpoint.coordinator.log.journal import SagaPage
-from syncpoint.coordinator.log.kv.keyspace import Keyspace
+from syncpoint.coordinator.log.kv.store import Keyspace
 from syncpoint.coordinator.model import ABORT
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.coordinator.demo_databases import ACCOUNT, AMOUNT, DatabaseEnvironment, service

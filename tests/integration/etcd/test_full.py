@@ -9,15 +9,14 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd
-from syncpoint.coordinator.embedded.etcd_binary import OLD
+from syncpoint.coordinator.embedded.etcd import OLD, QUICK, EmbeddedEtcd
 from syncpoint.coordinator.errors import LogFull, LogUnavailable
 from syncpoint.coordinator.log.base import Log, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
 from syncpoint.coordinator.log.kv import tombstones
 from syncpoint.coordinator.log.kv.store import LogStore
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 from syncpoint.coordinator.stores.operations import Delete, KVTransaction, Put
 from syncpoint.participants.memory import Memory
 from tests.integration.conformance.journal_suite import create_finished_saga, open_with_journal

@@ -14,8 +14,8 @@ from h2.events import DataReceived, RequestReceived, StreamEnded, StreamReset
 from h2.settings import SettingCodes
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.stores.etcd.errors import EtcdError, EtcdErrorKind
 from syncpoint.coordinator.stores.etcd.grpc import GrpcConnection
+from syncpoint.coordinator.stores.etcd.messages import EtcdError, EtcdErrorKind
 from tests.support.waiting import PATIENCE
 
 METHOD = b"/etcdserverpb.KV/Txn"

@@ -11,10 +11,9 @@ import traceback
 import pytest
 
 from syncpoint.coordinator.embedded.etcd import EmbeddedEtcd
-from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable, install_command
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.support.servers.etcd import connected, new_prefix
 from tests.support.waiting import PATIENCE

@@ -10,15 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd, EtcdNode
-from syncpoint.coordinator.embedded.etcd_binary import OLD
+from syncpoint.coordinator.embedded.etcd import OLD, QUICK, EmbeddedEtcd, EtcdNode
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
 from syncpoint.coordinator.log.etcd import EtcdLog
-from syncpoint.coordinator.log.kv import proposals, rollback
+from syncpoint.coordinator.log.kv import bootstrap, proposals
 from syncpoint.coordinator.model import ABORT
-from syncpoint.coordinator.stores.etcd import status
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd import messages
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from tests.integration.conformance.log_suite import LogHarness, assert_recorded
 from tests.support.servers.etcd import connected
@@ -75,13 +74,13 @@ async def test_decision_lost_in_restore_is_not_made_again(
 ) -> None:
     """With `careless` only the cluster id is compared, and the test must detect that."""
     monkeypatch.setattr(proposals, "REQUEST_SECONDS", PATIENCE)
-    monkeypatch.setattr(rollback, "WAIT_SECONDS", PATIENCE)
+    monkeypatch.setattr(bootstrap, "WAIT_SECONDS", PATIENCE)
     if careless:
-        monkeypatch.setattr(status, "SURPLUS_SLACK", 1 << 60)
+        monkeypatch.setattr(messages, "SURPLUS_SLACK", 1 << 60)
     log = await harness.open()
     async with connected(etcd.url("others")) as client:
         # Each write adds a revision; detection needs more than SURPLUS_SLACK of them.
-        writes = 1 if careless else status.SURPLUS_SLACK + 100
+        writes = 1 if careless else messages.SURPLUS_SLACK + 100
         step = KVTransaction(then=(Put(b"others/any", b""),))
         await asyncio.gather(*(client.perform(step, seconds=PATIENCE) for _ in range(writes)))
         (before,) = await client.status()

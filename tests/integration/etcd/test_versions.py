@@ -25,10 +25,10 @@ from syncpoint.coordinator.log.base import (
     Word,
 )
 from syncpoint.coordinator.log.etcd import EtcdLog
-from syncpoint.coordinator.log.etcd import cluster as opening
+from syncpoint.coordinator.log.etcd import log as opening
 from syncpoint.coordinator.log.journal import SagaRun
 from syncpoint.coordinator.log.kv.bootstrap import LogLabel
-from syncpoint.coordinator.log.kv.keyspace import Keyspace
+from syncpoint.coordinator.log.kv.store import Keyspace
 from syncpoint.coordinator.model import (
     ABORT,
     Branch,
@@ -43,7 +43,7 @@ from syncpoint.coordinator.model import (
     id_floor,
 )
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 from syncpoint.coordinator.stores.operations import Get, KVTransaction, Put
 from tests.integration.conformance.log_suite import KEY, MEMBER, assert_recorded
 from tests.support.servers.etcd import connected, new_prefix

@@ -37,7 +37,7 @@ from syncpoint import (
     TransactionAborted,
     Unknown,
 )
-from syncpoint.coordinator.runtime.threads import run_in_thread
+from syncpoint.coordinator.runtime.loop_thread import run_in_thread
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.postgres import PostgreSQL
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from syncpoint.participants.kafka.client import aiokafka_compat, requests
-from syncpoint.participants.kafka.client.connection import BrokerConnection, BrokerConnectionLost
+from syncpoint.participants.kafka.client.pool import BrokerConnection, BrokerConnectionLost
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.waiting import PATIENCE

@@ -20,8 +20,7 @@ from syncpoint.participants.kafka.client.cluster import (
 )
 from syncpoint.participants.kafka.client.pool import MAX_CONNECTIONS
 from syncpoint.participants.kafka.client.requests import KafkaRequest
-from syncpoint.participants.kafka.client.schema_types import define_message
-from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
+from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY, define_message
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.integration.kafka.transaction_states import (
     assert_open_fails,

@@ -13,8 +13,8 @@ from aiokafka import TopicPartition
 
 from syncpoint.coordinator.errors import ConfigurationError, TransactionAborted, TransactionError
 from syncpoint.kafka import Kafka
-from syncpoint.participants.kafka.blocking import BlockingKafka
 from syncpoint.participants.kafka.embedded import Brokers
+from syncpoint.participants.kafka.participant import BlockingKafka
 from tests.support.deadlines import expire
 from tests.support.participants.kafka.sending import ENTER, SendingService, values
 from tests.support.servers.kafka import new_topic, read_committed

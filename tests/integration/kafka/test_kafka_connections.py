@@ -10,13 +10,16 @@ from itertools import chain
 import pytest
 
 from syncpoint import Coordinator, TransactionAborted
-from syncpoint.coordinator.runtime.keepalive import enable_keepalive
+from syncpoint.coordinator.runtime.posix import enable_keepalive
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.client import aiokafka_compat, requests
-from syncpoint.participants.kafka.client import connection as channel
+from syncpoint.participants.kafka.client import pool as channel
 from syncpoint.participants.kafka.client.cluster import KafkaCluster
-from syncpoint.participants.kafka.client.connection import BrokerConnection
-from syncpoint.participants.kafka.client.pool import BrokerConnectionPool, KafkaUnavailable
+from syncpoint.participants.kafka.client.pool import (
+    BrokerConnection,
+    BrokerConnectionPool,
+    KafkaUnavailable,
+)
 from syncpoint.participants.kafka.client.requests import KafkaRequest
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.participants.kafka.embedded import Brokers

@@ -23,14 +23,10 @@ from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
 from syncpoint.kafka import KafkaUnavailable
 from syncpoint.participants.kafka.client import requests
-from syncpoint.participants.kafka.client.connection import BrokerConnection
+from syncpoint.participants.kafka.client.pool import BrokerConnection
 from syncpoint.participants.kafka.embedded import Brokers
 from tests.support.marks import long
-from tests.support.participants.kafka.sending import (
-    SendingService,
-    values,
-    wait_for_markers,
-)
+from tests.support.participants.kafka.sending import SendingService, values, wait_for_markers
 from tests.support.servers.kafka import new_topic, read_committed
 from tests.support.servers.postgres import gids, query
 from tests.support.waiting import PATIENCE, until

@@ -23,7 +23,7 @@ from syncpoint.coordinator.model import Branch, BranchId, Decision, MemberId, Ve
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.client.cluster import KafkaCluster
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
-from syncpoint.participants.kafka.diagnostics import blocked_consumers
+from syncpoint.participants.kafka.diagnostics import show
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.resource_manager import NO_TIMEOUT_MS
 from syncpoint.participants.kafka.twophase.completion import KafkaBranchToken
@@ -140,9 +140,7 @@ def test_show_decided_commit_that_was_never_sent(
     asyncio.run(publish(servers, topic, b"behind"))
     for group, offset in (("billing", 1), ("audit", 2), ("ahead", 3)):
         asyncio.run(commit_offset(servers, f"{group}-{topic}", topic, offset))
-    monkeypatch.setattr(
-        blocked_consumers, "MAX_GROUPS", 10_000
-    )  # those of earlier tests are there too
+    monkeypatch.setattr(show, "MAX_GROUPS", 10_000)  # those of earlier tests are there too
     report = run_show(config, xid, capsys)
     assert (report["decision"], report["waiters"]) == ("commit", [])
     assert list(report["waiters_unknown"]) == ["events"] and report["details_unknown"] == {}
@@ -165,7 +163,7 @@ def test_show_decided_commit_that_was_never_sent(
         if heading != "open since":
             assert f"  {heading:{max(map(len, details))}}  {value}\n" in page
     assert "No session is blocked" not in page and "the affected readers" in page
-    monkeypatch.setattr(blocked_consumers, "MAX_GROUPS", 2)
+    monkeypatch.setattr(show, "MAX_GROUPS", 2)
     details = get_branch(run_show(config, xid, capsys))["details"]
     assert details[f"readers of {topic} 0"] == "they stop at offset 2, 2 before the end"
     assert details["consumer groups"].startswith("not queried: there are ")

@@ -13,7 +13,7 @@ from syncpoint.coordinator.errors import ConfigurationError, TransactionError
 from syncpoint.kafka import Kafka, Relay
 from syncpoint.participants.kafka import relay
 from syncpoint.participants.kafka.embedded import Brokers
-from syncpoint.participants.kafka.outbox_table import LOCK, TAKE
+from syncpoint.participants.kafka.outbox import LOCK, TAKE
 from tests.support.participants.kafka.outbox import (
     QUICK,
     TABLE,

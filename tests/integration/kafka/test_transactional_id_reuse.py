@@ -20,7 +20,7 @@ from syncpoint.coordinator.participant import Level
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client.cluster import KafkaCluster, ProducerIdAndEpoch
-from syncpoint.participants.kafka.client.features import TRANSACTION_VERSION
+from syncpoint.participants.kafka.client.requests import TRANSACTION_VERSION
 from syncpoint.participants.kafka.embedded import Brokers
 from syncpoint.participants.kafka.twophase.completion import is_pooled_id
 from syncpoint.participants.kafka.twophase.transactional_ids import MAX_EPOCH

@@ -11,8 +11,7 @@ import pymysql
 import pytest
 
 from syncpoint.coordinator.embedded import mysql, process
-from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
-from syncpoint.coordinator.embedded.mysql_binaries import ENV_VARIABLES, MYSQL, find_server
+from syncpoint.coordinator.embedded.mysql import ENV_VARIABLES, MYSQL, EmbeddedMySQL, find_server
 from syncpoint.coordinator.errors import ConfigurationError
 from tests.support.servers.mysql import FLAVOR, MySQLDatabase, new_server, reset_server
 from tests.support.waiting import until_blocking

@@ -13,7 +13,7 @@ from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, Decision, Verdict
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
-from syncpoint.coordinator.stores.postgresql import backends
+from syncpoint.coordinator.stores.postgresql import sql
 from syncpoint.coordinator.stores.postgresql.client import PostgresStore
 from syncpoint.coordinator.stores.postgresql.session import StoreSession
 from syncpoint.coordinator.stores.postgresql.sql import CONFIRM
@@ -121,7 +121,7 @@ async def test_log_sessions_terminate_overdue_reads_of_a_process_that_has_exited
     url = server.url()
     async with missing_standby(url):
         with closing(psycopg.connect(url, autocommit=True)) as abandoned:
-            abandoned.pgconn.send_query(f"{backends.request_tag('former', 0, 0)}{CONFIRM}".encode())
+            abandoned.pgconn.send_query(f"{sql.request_tag('former', 0, 0)}{CONFIRM}".encode())
             await until(lambda: sessions_waiting_for_standby(url))
 
         async def new_session_has_terminated_it():

@@ -17,7 +17,7 @@ from syncpoint.alembic import include_object
 from syncpoint.coordinator.stores.paxos import sql as paxos_sql
 from syncpoint.coordinator.stores.postgresql import sql
 from syncpoint.participants import lra_table
-from syncpoint.participants.kafka import outbox_table
+from syncpoint.participants.kafka import outbox
 from syncpoint.participants.postgres.sql import barrier_table, fence_table
 from tests.support.coordinator.restricted_role import list_tables
 from tests.support.servers.postgres import query
@@ -37,7 +37,7 @@ USER_TABLES = {
 @pytest.fixture(scope="module")
 def url(postgres_servers):
     url = postgres_servers[0].start().create_database("autogenerate")
-    tables = [table.CREATE for table in (fence_table, barrier_table, lra_table, outbox_table)]
+    tables = [table.CREATE for table in (fence_table, barrier_table, lra_table, outbox)]
     logs = [sql.create_tables_sql(schema) for schema in ("syncpoint", "decisions")]
     logs += [paxos_sql.create_tables_sql(schema) for schema in ("votes", "public")]
     own = [f"CREATE TABLE {name} ({columns})" for name, columns in USER_TABLES.items()]

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from syncpoint.coordinator.errors import TransactionAborted, TransactionError
-from syncpoint.coordinator.runtime.timers import get_deadline_timer
+from syncpoint.coordinator.runtime.scheduling import get_deadline_timer
 from tests.support.held_clock import clock_held
 from tests.support.participants.postgres.bank import (
     GIVE,

@@ -23,7 +23,7 @@ from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres import embedded
 from syncpoint.participants.postgres.connection.factory import UrlConnectionFactory
 from syncpoint.participants.postgres.diagnostics import check as inspection
-from syncpoint.participants.postgres.diagnostics import snapshot
+from syncpoint.participants.postgres.diagnostics import check as snapshot
 from syncpoint.participants.postgres.diagnostics.check import check_database
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 from syncpoint.participants.postgres.sql import statements

@@ -9,13 +9,13 @@ import psycopg
 import pytest
 
 from syncpoint.participants.conformance import binding
-from syncpoint.participants.kafka import outbox_table
+from syncpoint.participants.kafka import outbox
 from syncpoint.participants.postgres.sql import barrier_table, fence_table
 from tests.support.participants.kafka.outbox import Shop
 from tests.support.servers.postgres import query
 from tests.support.waiting import until
 
-TABLES = {"fences": fence_table, "barriers": barrier_table, "outbox": outbox_table}
+TABLES = {"fences": fence_table, "barriers": barrier_table, "outbox": outbox}
 BLOCKED = (
     "SELECT 1 FROM pg_stat_activity "
     "WHERE wait_event = 'transactionid' AND datname = current_database()"

@@ -13,8 +13,8 @@ from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, Log, Proposal, Recorded
+from syncpoint.coordinator.log.journal import RunSearch
 from syncpoint.coordinator.log.paxos import PaxosLog
-from syncpoint.coordinator.log.run_search import RunSearch
 from syncpoint.coordinator.model import SagaStart, TransactionId
 from syncpoint.coordinator.stores.operations import KVTransaction, Put
 from syncpoint.coordinator.stores.paxos import sql

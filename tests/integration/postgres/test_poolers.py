@@ -21,7 +21,7 @@ from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.connection import server_connection
 from syncpoint.participants.postgres.connection.factory import UrlConnectionFactory
-from syncpoint.participants.postgres.diagnostics import snapshot
+from syncpoint.participants.postgres.diagnostics import check
 from syncpoint.participants.postgres.diagnostics.check import check_database
 from syncpoint.participants.postgres.sql.statements import BeginOptions
 from syncpoint.postgres import PostgreSQL
@@ -171,7 +171,7 @@ async def test_idle_process_releases_pooler_connections(urls: list[str]) -> None
 async def test_check_compares_the_size_of_the_pooler(
     urls: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshot, "PROBE_BEGIN_TIMEOUT", 1.0)  # this machine may be busy
+    monkeypatch.setattr(check, "PROBE_BEGIN_TIMEOUT", 1.0)  # this machine may be busy
 
     async def size_finding(pool_size: int) -> Finding:
         source = UrlConnectionFactory("accounts", urls[0], None)

@@ -15,14 +15,8 @@ from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
-from syncpoint import (
-    Coordinator,
-    OutcomeUnknown,
-    SagaCompensated,
-    Sagas,
-    TransactionAborted,
-)
-from syncpoint.coordinator.transaction import timeout_cause
+from syncpoint import Coordinator, OutcomeUnknown, SagaCompensated, Sagas, TransactionAborted
+from syncpoint.coordinator.transaction import transaction as timeout_cause
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.postgres.diagnostics.lock_waits import describe_wait
 from syncpoint.participants.postgres.sql.responses import PostgresReply

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator, SagaCompensated, Sagas, StepFailed, Unknown
-from syncpoint.saga.core.commands import FunctionReturned
+from syncpoint.saga.core.events import FunctionReturned
 from tests.integration.howto.page import DOCS, blocks
 from tests.support.saga.manual_run import ManualRun, new_registry
 

@@ -9,8 +9,8 @@ from urllib.parse import quote
 import pytest
 
 from syncpoint import CompensationFailed, Coordinator, Sagas
-from syncpoint.coordinator.cli.commands import saga_show
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.cli.commands import sagas as saga_show
+from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.saga.child_sagas import ParentChildSagas
 from tests.support.saga.journals import JournalFile
@@ -26,7 +26,7 @@ def journals(tmp_path):
 
 async def show(journals, capsys, saga, *, as_json=False):
     coordinator = Coordinator.from_config(journals.config)
-    assert await asyncio.to_thread(saga_show.run, coordinator, saga, as_json=as_json) == 0
+    assert await asyncio.to_thread(saga_show.show_saga, coordinator, saga, as_json=as_json) == 0
     return capsys.readouterr().out
 
 

@@ -16,7 +16,7 @@ from syncpoint.coordinator.admin.snapshot import ClusterSnapshot
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.coordinator.server.api.members import list_members
 from syncpoint.coordinator.server.api.schemas import MemberWorkState
 from syncpoint.saga.core.model import (
@@ -31,7 +31,7 @@ from syncpoint.saga.core.model import (
     StepId,
     StepResult,
 )
-from syncpoint.saga.serialization.schemas import encode_schema
+from syncpoint.saga.serialization.values import encode_schema
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.saga.journals import OWNER, JournalFile, started
 

@@ -9,9 +9,9 @@ import pytest
 
 from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint.coordinator.admin.detail import describe_transaction
-from syncpoint.coordinator.cli.commands import show
+from syncpoint.coordinator.cli.commands import transactions
 from syncpoint.coordinator.engine import engine
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.postgres import PostgreSQL
 from tests.support.coordinator.deadlock_detection import detects_deadlocks
 from tests.support.coordinator.server_app import ServerHarness
@@ -53,7 +53,9 @@ class Operator:
         for response in (await reader.get(path), await api.get(f"/api/v1{path}")):
             assert other in response.text and "[red]" not in response.text
         for as_json in (False, True):
-            await asyncio.to_thread(show.run, self.coordinator(), transaction, as_json=as_json)
+            await asyncio.to_thread(
+                transactions.show_transaction, self.coordinator(), transaction, as_json=as_json
+            )
             output = capsys.readouterr().out
             assert other in output and STATEMENT in output
 

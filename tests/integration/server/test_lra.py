@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.cli.commands import list_transactions, saga_show, show
+from syncpoint.coordinator.cli.commands import sagas, transactions
 from syncpoint.coordinator.lra import manager
 from syncpoint.coordinator.lra.callbacks import MAX_CALLS_PER_HOST
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.lra.harness import (
     BASE,
     LRATestClient,
@@ -325,12 +325,12 @@ async def test_commands_show_lra_by_url(
         lra, other = await lras.begin(), await lras.begin()
         await lras.join(lra, shop.link("stock", "compensate"))
         assert await lras.cancel(lra) == "Cancelling"
-        lists = await run_json(list_transactions.run, everything=False, state=None)
+        lists = await run_json(transactions.list_transactions, everything=False, state=None)
         listed = {item["saga"]: item for item in lists["lras"]}
         assert listed.keys() == {lra.rpartition("/")[2], other.rpartition("/")[2]}
         (doing,) = listed[lra.rpartition("/")[2]]["doing"]
         assert doing == f"undo {shop.url}/stock/compensate, failed 1 times"
-        for command in (show.run, saga_show.run):
+        for command in (transactions.show_transaction, sagas.show_saga):
             detail = await run_json(command, lra)
             (step,) = detail["steps"]
             assert detail["state"] == "COMPENSATING" and detail["owner_alive"]

@@ -14,10 +14,10 @@ import trustme
 
 from syncpoint import ConfigurationError, Coordinator
 from syncpoint.coordinator.admin.interventions import Intervention
-from syncpoint.coordinator.cli.commands import saga_journals
+from syncpoint.coordinator.cli.commands import sagas
 from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.lra import journal, rules
-from syncpoint.coordinator.lra.allowlist import MAX_LINK_BYTES
+from syncpoint.coordinator.lra.callbacks import MAX_LINK_BYTES
 from syncpoint.coordinator.lra.journal import LRAJournalState
 from syncpoint.coordinator.lra.manager import parse_run_id
 from syncpoint.coordinator.lra.model import (
@@ -29,7 +29,7 @@ from syncpoint.coordinator.lra.model import (
     ParticipantResponded,
 )
 from syncpoint.coordinator.server.access.check import check_serve_config
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.coordinator.server.daemon import DaemonHTTPServer
 from syncpoint.participants.lra.protocol import Links, ParticipantStatus
 from syncpoint.participants.lra.tls import create_tls_context
@@ -50,7 +50,7 @@ API = "http://127.0.0.1:7979/api/v1"
 async def intervene(coordinator: Coordinator, run: str, verb: str, reason: str, step: str = ""):
     """Record an operator's action as `syncpoint sagas VERB` does."""
     request = Intervention(verb, "ann", reason, step)
-    return await saga_journals.intervene(coordinator, run, request, dry_run=False)
+    return await sagas.intervene(coordinator, run, request, dry_run=False)
 
 
 @pytest.mark.parametrize("version", ["1.2", "2.0"])

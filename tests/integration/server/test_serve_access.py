@@ -17,10 +17,9 @@ import httpx
 import pytest
 import trustme
 
-from syncpoint.coordinator.server.access import http_protocol, limits
-from syncpoint.coordinator.server.access.principal import Role
-from syncpoint.coordinator.server.daemon import DaemonHTTPServer
-from syncpoint.coordinator.server.listener import is_loopback, listen
+from syncpoint.coordinator.server.access import limits
+from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint.coordinator.server.daemon import DaemonHTTPServer, is_loopback, listen
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.servers.daemon import DAEMON_TIMEOUT, Daemon, daemon
@@ -116,7 +115,7 @@ async def test_slow_request_times_out(tmp_path: Path, monkeypatch: pytest.Monkey
         reader, writer = await asyncio.open_connection(*listener.getsockname())
         writer.write(head + b"\r\n")
         await reader.readuntil(b"alive\n")
-        monkeypatch.setattr(http_protocol, "HEADER_TIMEOUT", 0.1)
+        monkeypatch.setattr(limits, "HEADER_TIMEOUT", 0.1)
         writer.write(head)
         assert await read_until_closed(reader) == b""
         writer.close()

@@ -13,7 +13,7 @@ import pytest
 
 from syncpoint import Coordinator
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.extras import install_command
+from syncpoint.coordinator.errors import install_command
 
 LOOPBACK = "127.0.0.1"
 

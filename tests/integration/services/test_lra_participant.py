@@ -21,7 +21,7 @@ from django.urls import ResolverMatch
 from fastapi import Depends, FastAPI, HTTPException, Response
 
 from syncpoint import ConfigurationError, lra
-from syncpoint.participants.lra.endpoints import is_endpoint, shows_error
+from syncpoint.participants.lra.context import is_endpoint, shows_error
 from tests.support.coordinator.lra.service import running_service
 from tests.support.participants.http.services import serving
 from tests.support.waiting import until

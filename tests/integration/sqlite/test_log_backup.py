@@ -16,7 +16,7 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log.sqlite import backup, file_copy, schema
+from syncpoint.coordinator.log.sqlite import backup, schema
 from syncpoint.coordinator.log.sqlite.backup import back_up
 from tests.faults.crash.sqlite_process import Process, transaction_id
 from tests.integration.sqlite.log_files import (
@@ -150,7 +150,7 @@ def test_backup_is_consistent_under_concurrent_writes(
 ) -> None:
     create_log(path, commits=600)
     identity = read_identity(path)
-    monkeypatch.setattr(file_copy, "PAGES_PER_STEP", 1)
+    monkeypatch.setattr(backup, "PAGES_PER_STEP", 1)
     with Process("endless", path, 0) as process:
         before = {int(process.line().split()[0]) for _ in range(30)}
         meanwhile: list[int] = []
@@ -190,7 +190,7 @@ def test_interrupted_backup_leaves_nothing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     create_log(path)
-    monkeypatch.setattr(file_copy, "PAGES_PER_STEP", 2)
+    monkeypatch.setattr(backup, "PAGES_PER_STEP", 2)
     if force:
         target.write_bytes(b"the former backup")
     with pytest.raises(KeyboardInterrupt):
@@ -280,12 +280,12 @@ def test_backup_does_not_replace_file_created_meanwhile(path: Path, target: Path
     def progress(done: int, total: int) -> None:
         target.write_bytes(b"another backup")
 
-    pages_per_step, file_copy.PAGES_PER_STEP = file_copy.PAGES_PER_STEP, 2
+    pages_per_step, backup.PAGES_PER_STEP = backup.PAGES_PER_STEP, 2
     try:
         with pytest.raises(ConfigurationError, match=os.strerror(errno.EEXIST)):
             back_up(path, target, force=False, progress=progress)
     finally:
-        file_copy.PAGES_PER_STEP = pages_per_step
+        backup.PAGES_PER_STEP = pages_per_step
     assert target.read_bytes() == b"another backup"
 
 

@@ -16,8 +16,7 @@ import pytest
 
 from syncpoint import Coordinator, Settings, TransactionAborted
 from syncpoint.coordinator.admin.collect import take_snapshot
-from syncpoint.coordinator.admin.history import iter_all_views
-from syncpoint.coordinator.admin.snapshot import TransactionViewState
+from syncpoint.coordinator.admin.snapshot import TransactionViewState, iter_all_views
 from syncpoint.coordinator.engine import recovery
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
 from syncpoint.coordinator.log.base import (

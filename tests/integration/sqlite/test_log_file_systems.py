@@ -11,9 +11,9 @@ import pytest
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.log.sqlite import SQLiteLog, restore
+from syncpoint.coordinator.log.sqlite import SQLiteLog, backup
 from syncpoint.coordinator.log.sqlite.check import check_log
-from syncpoint.coordinator.log.sqlite.mounts import find_file_system_type, find_mount
+from syncpoint.coordinator.log.sqlite.file import find_file_system_type, find_mount
 from syncpoint.coordinator.model import id_floor, id_time_ms
 from syncpoint.coordinator.participant import Level
 from tests.integration.sqlite.log_files import create_log, read_horizon, with_log
@@ -75,7 +75,7 @@ def test_network_file_systems_are_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     path, mounts = tmp_path / "log.db", tmp_path / "mountinfo"
-    monkeypatch.setattr("syncpoint.coordinator.log.sqlite.mounts._MOUNTS", mounts)
+    monkeypatch.setattr("syncpoint.coordinator.log.sqlite.file._MOUNTS", mounts)
 
     def levels(kinds: str) -> set[Level]:
         return {put_on(kind) for kind in kinds.split()}
@@ -120,7 +120,7 @@ def test_older_copy_of_log_is_rejected(tmp_path: Path) -> None:
     ]
     assert f"mv {path} {older}" in str(refused.value)
     os.rename(path, older)
-    restore.restore(path, older, force=False, progress=lambda done, of: None)
+    backup.restore(path, older, force=False, progress=lambda done, of: None)
     raise_horizon()
 
 

@@ -18,9 +18,9 @@ import pytest
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
-from syncpoint.coordinator.log.sqlite import SQLiteLog, restore, schema
-from syncpoint.coordinator.log.sqlite.backup import back_up
-from syncpoint.coordinator.log.sqlite.restore import RestoreResult
+from syncpoint.coordinator.log.sqlite import SQLiteLog, schema
+from syncpoint.coordinator.log.sqlite import backup as restore
+from syncpoint.coordinator.log.sqlite.backup import RestoreResult, back_up
 from syncpoint.coordinator.model import ABORT, Status, TransactionId, id_floor, id_time_ms
 from syncpoint.participants.memory import Memory
 from tests.faults.crash.sqlite_process import Process
@@ -276,7 +276,7 @@ def writes_into_the_log_itself(patch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_nothing(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("syncpoint.coordinator.log.sqlite.restore.os.link", lambda previous, kept: None)
+    patch.setattr("syncpoint.coordinator.log.sqlite.backup.os.link", lambda previous, kept: None)
 
 
 BUGS: dict[Callable[[pytest.MonkeyPatch], None], Callable[[RestoreScenario], None]] = {

@@ -12,7 +12,7 @@ import pytest
 
 from syncpoint._bench.log.prefill import prefill_log
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.cli.commands import list_transactions
+from syncpoint.coordinator.cli.commands import transactions
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.sqlite import SQLiteLog
@@ -102,7 +102,7 @@ def test_list_reads_little_more_than_it_shows(
     assert sum(read) <= 2 * PAGE_SIZE
     assert "... and older ones; --json shows them all" in run_list("--state", "committed")
     assert sum(read) <= 2 * PAGE_SIZE
-    monkeypatch.setattr(list_transactions, "MAX_SCANNED", PAGE_SIZE)
+    monkeypatch.setattr(transactions, "MAX_SCANNED", PAGE_SIZE)
     assert f"Only the newest {PAGE_SIZE} were searched" in run_list("--state", "aborted")
     assert sum(read) < ROWS / 2
     assert run_list("--state", "finished", "--json").count('"transaction"') == ROWS

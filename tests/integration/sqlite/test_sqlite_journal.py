@@ -11,8 +11,7 @@ import pytest
 
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.sqlite import SQLiteLog
-from syncpoint.coordinator.log.sqlite.backup import back_up
-from syncpoint.coordinator.log.sqlite.restore import restore
+from syncpoint.coordinator.log.sqlite.backup import back_up, restore
 from syncpoint.coordinator.log.sqlite.store import SQLiteStore
 from syncpoint.coordinator.model import RunId
 from tests.integration.conformance.journal_suite import (

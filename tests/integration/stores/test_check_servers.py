@@ -13,10 +13,10 @@ from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.coordinator.stores.zookeeper.client import (
     ZooKeeperStatus,
     ZooKeeperStore,
+    ZooKeeperURL,
     parse_status,
 )
 from syncpoint.coordinator.stores.zookeeper.messages import ZooKeeperOperation
-from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
 from tests.support.servers.consul import EmbeddedConsul
 from tests.support.servers.etcd import new_prefix
 from tests.support.servers.zookeeper import EmbeddedZooKeeper

@@ -9,10 +9,10 @@ import time
 import pytest
 
 from syncpoint import Coordinator, LogUnavailable, Sagas
-from syncpoint.coordinator.cli.log_store import restored
+from syncpoint.coordinator.cli.log import restored
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.engine.recovery import RecoveryLoop
-from syncpoint.coordinator.locks.rules import build_renewal, ticket_after
+from syncpoint.coordinator.locks.acquire import build_renewal, ticket_after
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import BelowHorizon, KeyAttempt, Proposal, Recorded
 from syncpoint.coordinator.model import ABORT, TransactionId, id_floor, id_time_ms

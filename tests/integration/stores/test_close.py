@@ -16,8 +16,8 @@ from syncpoint.coordinator.log.base import CompletionMark, Proposal
 from syncpoint.coordinator.log.kv import proposals
 from syncpoint.coordinator.log.sqlite import writer
 from syncpoint.coordinator.model import ABORT, BranchId
-from syncpoint.coordinator.runtime import tasks
-from syncpoint.coordinator.stores import retrying
+from syncpoint.coordinator.runtime import scheduling
+from syncpoint.coordinator.stores import base
 from syncpoint.testing import QUICK, Memory
 from tests.integration.stores.logs import LOGS, new_log_url
 from tests.support.servers.postgres import new_log
@@ -36,7 +36,7 @@ def open_sockets() -> set[str]:
 
 @pytest.mark.parametrize("kind", ["memory", *LOGS])
 async def test_close_stops_tasks_whose_request_loses_the_cancellation(kind, request, monkeypatch):
-    monkeypatch.setattr(tasks, "RECANCEL_SECONDS", 0.05)
+    monkeypatch.setattr(scheduling, "RECANCEL_SECONDS", 0.05)
     url = "memory:" if kind == "memory" else new_log_url(kind, request)
     sockets, running = open_sockets(), asyncio.all_tasks()
     coordinator = Coordinator(url, cluster="shop", settings=QUICK)
@@ -60,7 +60,7 @@ async def test_close_stops_tasks_whose_request_loses_the_cancellation(kind, requ
         assert all(task.done() for task in waiting)
         await until(lambda: asyncio.all_tasks() <= running and open_sockets() <= sockets)
     finally:
-        await tasks.stop_tasks(waiting)  # after a failure they would keep the loop from ending
+        await scheduling.stop_tasks(waiting)  # after a failure they would keep the loop from ending
 
 
 async def test_close_continues_after_participant_that_does_not_close(monkeypatch, caplog):
@@ -101,7 +101,7 @@ def frozen(kind, request):
 @pytest.mark.parametrize("kind", LOGS)
 def test_blocking_close_abandons_requests_to_frozen_log(kind, request, monkeypatch):
     """The requests never time out here, so only the timeout of `close` can end it."""
-    monkeypatch.setattr(retrying, "REQUEST_SECONDS", FOREVER)
+    monkeypatch.setattr(base, "REQUEST_SECONDS", FOREVER)
     monkeypatch.setattr("syncpoint.coordinator.stores.etcd.client.REQUEST_SECONDS", FOREVER)
     monkeypatch.setattr(proposals, "REQUEST_SECONDS", FOREVER)
     monkeypatch.setattr(writer, "LOCK_TIMEOUT_SECONDS", FOREVER)

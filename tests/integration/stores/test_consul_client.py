@@ -14,10 +14,10 @@ import trustme
 
 from syncpoint.coordinator.embedded.process import free_ports
 from syncpoint.coordinator.errors import ConfigurationError, LogUnavailable
-from syncpoint.coordinator.log.kv.keyspace import is_present
+from syncpoint.coordinator.log.kv.store import is_present
 from syncpoint.coordinator.stores.consul.agents import MAX_CONNECTIONS
 from syncpoint.coordinator.stores.consul.client import MAX_CONCURRENT_TRANSACTIONS, ConsulStore
-from syncpoint.coordinator.stores.consul.url import ConsulURL
+from syncpoint.coordinator.stores.consul.keys import ConsulURL
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from tests.support.proxy import Proxy
 from tests.support.servers.consul import EmbeddedConsul

@@ -8,7 +8,7 @@ import pytest
 
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.codec import pack_transaction
-from syncpoint.coordinator.log.kv import backlog, tombstone_count, tombstones
+from syncpoint.coordinator.log.kv import tombstones
 from syncpoint.coordinator.model import id_floor
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from syncpoint.coordinator.stores.paxos import sql
@@ -130,8 +130,8 @@ async def test_paxos_trims_a_bounded_number_of_rows_at_a_time(harness, monkeypat
 
 async def test_id_limit_holds_across_segments_and_processes(monkeypatch):
     monkeypatch.setattr(tombstones, "MAX_TOMBSTONES", 10)
-    monkeypatch.setattr(tombstone_count, "SEGMENT_SIZE", 4)
-    monkeypatch.setattr(tombstone_count, "COUNT_PAGE_SIZE", 2)
+    monkeypatch.setattr(tombstones, "SEGMENT_SIZE", 4)
+    monkeypatch.setattr(tombstones, "COUNT_PAGE_SIZE", 2)
     shelf = MemoryStoreState()
     harness = LogHarness(lambda: OptimisticLog(shelf))
     logs = [await open_with_journal(harness), await open_with_journal(harness)]
@@ -148,7 +148,7 @@ async def test_id_limit_holds_across_segments_and_processes(monkeypatch):
 
 
 async def test_read_ahead_survives_a_purge_by_another_process(monkeypatch):
-    monkeypatch.setattr(backlog, "READ_AHEAD", 8)
+    monkeypatch.setattr(tombstones, "READ_AHEAD", 8)
     shelf = MemoryStoreState()
     harness = LogHarness(lambda: OptimisticLog(shelf))
     one, other = await open_with_journal(harness), await open_with_journal(harness)

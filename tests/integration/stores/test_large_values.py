@@ -10,9 +10,9 @@ from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log import open_log
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.journal import step_claim
-from syncpoint.coordinator.log.kv import orphans
+from syncpoint.coordinator.log.kv import unidentified
 from syncpoint.coordinator.model import Claim, Decision, Verdict
-from syncpoint.coordinator.stores.chunked import INLINE
+from syncpoint.coordinator.stores.optimistic import INLINE
 from tests.integration.conformance.journal_suite import create_running_saga, open_with_journal
 from tests.integration.conformance.log_suite import LogHarness
 from tests.support.servers.clusters import shared_log
@@ -22,7 +22,7 @@ LARGE = bytes(range(256)) * 250
 
 @pytest.fixture(params=["zookeeper", "consul"])
 async def harness(request, monkeypatch):
-    monkeypatch.setattr(orphans, "INTERVAL", 0)
+    monkeypatch.setattr(unidentified, "INTERVAL", 0)
     url = shared_log(request.param, request)
     log_harness = LogHarness(lambda: open_log(url)[0])
     yield log_harness
@@ -100,7 +100,7 @@ async def test_orphans_of_0_2_0_are_collected_after_the_grace_period(harness, mo
         return b"+" + name.encode()
 
     monkeypatch.setattr(old._client, "_encode", encode_as_0_2_0)
-    monkeypatch.setattr(orphans, "_PAGE", 2)
+    monkeypatch.setattr(unidentified, "_PAGE", 2)
     run = await create_running_saga(harness, old, "running", *[LARGE] * 5)
     claims = Claim("key", "order"), step_claim(run, "1", "work")
     await old.propose(Proposal(harness.draw(), Decision(Verdict.COMMIT), claims, attachment=LARGE))
@@ -108,7 +108,7 @@ async def test_orphans_of_0_2_0_are_collected_after_the_grace_period(harness, mo
     await old._client._write_part("0" * 64, LARGE, 5)
     await old._client._write_part("not-ours", b"x", 5)
     assert [await collect(log) for _ in range(2)] == [used + 2] * 2
-    monkeypatch.setattr(orphans, "GRACE_PERIOD", 0)
+    monkeypatch.setattr(unidentified, "GRACE_PERIOD", 0)
     assert [await collect(log) for _ in range(2)] == [used + 1] * 2
     assert await log.entries(run, 0, 5) == (LARGE,) * 5
     assert [(await log.read_key(claim)).attachment for claim in claims] == [LARGE] * 2

@@ -12,8 +12,7 @@ import pytest
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.stores.operations import Delete, Get, KVTransaction, Put
 from syncpoint.coordinator.stores.zookeeper import messages
-from syncpoint.coordinator.stores.zookeeper.client import ZooKeeperStore
-from syncpoint.coordinator.stores.zookeeper.url import ZooKeeperURL
+from syncpoint.coordinator.stores.zookeeper.client import ZooKeeperStore, ZooKeeperURL
 from tests.support.servers.etcd import new_prefix
 
 

@@ -26,8 +26,7 @@ from syncpoint.coordinator.stores.paxos.messages import (
     StartBallot,
     Verify,
 )
-from syncpoint.coordinator.stores.paxos.proposer import retained_slot
-from syncpoint.coordinator.stores.paxos.staleness import position
+from syncpoint.coordinator.stores.paxos.proposer import position, retained_slot
 from tests.models.ballots.rules import AllNonces
 
 NO_MEMBERS: frozenset[str] = frozenset()

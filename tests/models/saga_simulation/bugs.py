@@ -10,7 +10,7 @@ import itertools
 from typing import Any
 
 from syncpoint.coordinator.log.base import BelowHorizon, Proposal
-from syncpoint.coordinator.log.journal_state import JournalState
+from syncpoint.coordinator.log.state import JournalState
 from syncpoint.coordinator.model import ABORT
 from syncpoint.saga.core import interventions, marks, next_action, protocol
 from syncpoint.saga.core.events import ReportOutcome

@@ -10,8 +10,9 @@ from collections import deque
 from collections.abc import Coroutine, Generator
 from typing import Any
 
-from syncpoint.saga.core.commands import (
+from syncpoint.saga.core.events import (
     AbandonCommand,
+    ActivationCompleted,
     CommandResponse,
     EventCommand,
     EventDelivered,
@@ -25,7 +26,6 @@ from syncpoint.saga.core.commands import (
     VersionCommand,
     VersionResponse,
 )
-from syncpoint.saga.core.events import ActivationCompleted
 from syncpoint.saga.core.model import (
     CompensationCause,
     DeclaredError,

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from syncpoint.coordinator.errors import ProtocolError
-from syncpoint.saga.core.commands import FunctionOutcome, FunctionReturned, SagaCommand
+from syncpoint.saga.core.events import FunctionOutcome, FunctionReturned, SagaCommand
 from syncpoint.saga.replay.runner import FunctionRunner
 from tests.support.saga.history import START_MS, History, RecordedActivation, ReplayMismatch
 from tests.support.saga.programs import Call, Gather, Program, Sequence, perform, programs, sagas

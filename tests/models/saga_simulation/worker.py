@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId, id_time_ms
-from syncpoint.saga.core.commands import FunctionRaised, StepCommand
 from syncpoint.saga.core.events import (
     ActivationCompleted,
     AppendEntry,
@@ -19,6 +18,7 @@ from syncpoint.saga.core.events import (
     EndBackoff,
     EntryRecorded,
     FenceStep,
+    FunctionRaised,
     JournalLoaded,
     JournalPurged,
     MarkChecked,
@@ -28,6 +28,7 @@ from syncpoint.saga.core.events import (
     SagaInput,
     StartFunction,
     StartTimer,
+    StepCommand,
     StepFenced,
     TimerDue,
 )

@@ -22,8 +22,7 @@ from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.lra import rules
 from syncpoint.coordinator.lra.manager import LRAManager, parse_run_id
 from syncpoint.coordinator.lra.model import LongRunningAction, LRAOutcome
-from syncpoint.coordinator.lra.responses import ParticipantResponse
-from syncpoint.coordinator.lra.rules import LRARequestError
+from syncpoint.coordinator.lra.rules import LRARequestError, ParticipantResponse
 from syncpoint.coordinator.model import MemberId, TransactionId
 from syncpoint.participants.lra.protocol import Links
 

@@ -9,8 +9,7 @@ from msgspec import structs
 
 from syncpoint.coordinator.events import Decide
 from syncpoint.coordinator.log.base import Proposal, ProposalResult
-from syncpoint.coordinator.log.journal_state import JournalState
-from syncpoint.coordinator.log.state import LogState
+from syncpoint.coordinator.log.state import JournalState, LogState
 from syncpoint.coordinator.model import SagaStart, TransactionId
 from syncpoint.coordinator.protocol import TransactionStateMachine
 from tests.models.simulation.planting import Bug, mutant

@@ -15,7 +15,7 @@ import pytest
 
 from syncpoint.coordinator.config import Settings
 from syncpoint.coordinator.errors import LockLost, LogUnavailable
-from syncpoint.coordinator.locks import acquire, rules
+from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.locks.lock import AsyncLock, LockCoordinator
 from syncpoint.coordinator.log.base import KeyAttempt, KeyState, Proposal, ReadResult, Recorded
 from syncpoint.coordinator.log.memory import MemoryLog, new_log_state
@@ -165,7 +165,7 @@ class Process:
 
     async def _commit(self, lock: AsyncLock) -> None:
         """Commit to a resource that checks no token, so that only the decision checks it."""
-        transaction = rules.ticket_after(self.generate_id(), self.world.register.horizon)
+        transaction = acquire.ticket_after(self.generate_id(), self.world.register.horizon)
         held = tuple(lock.held)
         proposal = Proposal(transaction, Decision(Verdict.COMMIT), locks=held)
         result = await self.log.propose(proposal)
@@ -205,7 +205,7 @@ class NamesBlindly(LogState):
 
 
 def _by_the_clock_alone(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(rules, "ticket_after", lambda drawn, former: drawn)
+    patch.setattr(acquire, "ticket_after", lambda drawn, former: drawn)
 
 
 def _without_the_horizon(patch: pytest.MonkeyPatch) -> None:

@@ -11,7 +11,7 @@ import httpx
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.model import Branch, BranchId, MemberId, TransactionId, Xid, id_floor
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.server_app import ServerHarness
 from tests.unit.scripted import FAST_SETTINGS, ScriptedParticipant
 

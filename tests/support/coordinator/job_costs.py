@@ -15,7 +15,7 @@ from syncpoint.coordinator.log.base import PAGE_SIZE
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.journal import step_claim
 from syncpoint.coordinator.log.kv import claims, journals, tombstones
-from syncpoint.coordinator.log.kv.keyspace import Keyspace, claim_name, record_value
+from syncpoint.coordinator.log.kv.store import Keyspace, claim_name, record_value
 from syncpoint.coordinator.model import LOCKS, Claim, id_floor
 from syncpoint.coordinator.stores.operations import KeyValue, KVTransaction, Put
 from syncpoint.coordinator.stores.optimistic import OptimisticStore

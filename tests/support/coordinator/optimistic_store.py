@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from syncpoint.coordinator.log.kv.log import KeyValueLog
 from syncpoint.coordinator.participant import LogCheck
 from syncpoint.coordinator.stores.base import StoreIdentity, StoreLimits
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 from syncpoint.coordinator.stores.operations import KeyValue
 from syncpoint.coordinator.stores.optimistic import OptimisticStore, VersionedKey
 from syncpoint.coordinator.stores.snapshot import AccessSet

@@ -10,8 +10,8 @@ from starlette.applications import Starlette
 
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.server.access.authenticator import Authenticator
-from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.access.state_dir import StateDirectory
+from syncpoint.coordinator.server.access.tokens import Principal, Role
 from syncpoint.coordinator.server.api.endpoints import APIContext
 from syncpoint.coordinator.server.app import create_app
 from syncpoint.coordinator.server.health import HealthMonitor

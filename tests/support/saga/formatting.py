@@ -4,16 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from syncpoint.saga.core.commands import (
-    EventCommand,
-    EventDelivered,
-    FunctionRaised,
-    FunctionReturned,
-    StepCommand,
-    TimerCommand,
-    TimerElapsed,
-    VersionCommand,
-)
 from syncpoint.saga.core.events import (
     ActivationCompleted,
     AppendEntry,
@@ -22,13 +12,21 @@ from syncpoint.saga.core.events import (
     CallStep,
     CancelOperation,
     EntryRecorded,
+    EventCommand,
+    EventDelivered,
     FenceStep,
+    FunctionRaised,
+    FunctionReturned,
     JournalLoaded,
     ReportOutcome,
     ResumeFunction,
     StartFunction,
+    StepCommand,
     StepFenced,
     StopChild,
+    TimerCommand,
+    TimerElapsed,
+    VersionCommand,
 )
 from syncpoint.saga.core.model import (
     AttemptFailed,

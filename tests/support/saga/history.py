@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from random import Random
 from typing import Any, NamedTuple
 
-from syncpoint.saga.core.commands import (
+from syncpoint.saga.core.events import (
     AbandonCommand,
     CommandResponse,
     FunctionOutcome,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from syncpoint.saga.core.commands import (
+from syncpoint.saga.core.events import (
     AbandonCommand,
     CommandResponse,
     FunctionOutcome,

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from syncpoint.coordinator.log.codec import pack_transaction
 from syncpoint.coordinator.log.kv import journals
-from syncpoint.coordinator.log.kv.keyspace import Keyspace
+from syncpoint.coordinator.log.kv.store import Keyspace
 from syncpoint.coordinator.model import SagaStart, id_floor
 from syncpoint.coordinator.stores.operations import Put
 from syncpoint.saga.core import model

@@ -11,7 +11,7 @@ import asyncio
 import msgspec
 from hypothesis import strategies as st
 
-from syncpoint.saga.definition.compensation import Unknown
+from syncpoint.saga.definition.step import Unknown
 from tests.support.saga.manual_run import new_registry
 
 sagas = new_registry()

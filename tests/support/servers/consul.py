@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.embedded import conda
+from syncpoint.coordinator.embedded import downloads
 from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
-from syncpoint.coordinator.runtime.files import cache_directory
+from syncpoint.coordinator.runtime.posix import cache_directory
 from tests.support.servers.leader import wait_for_leader
 
 VARIABLE = "SYNCPOINT_CONSUL"
@@ -64,7 +64,9 @@ class EmbeddedConsul(EmbeddedCluster[ConsulServer]):
         if self._program is None:
             override = os.environ.get(VARIABLE)
             directory = (
-                None if override else conda.ensure_installed("consul", RELEASE, cache_directory())
+                None
+                if override
+                else downloads.ensure_installed("consul", RELEASE, cache_directory())
             )
             self._program = (
                 Path(override) if override or directory is None else directory / "bin" / "consul"

@@ -16,8 +16,8 @@ from typing import Any
 
 import httpx
 
-from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.access.state_dir import StateDirectory
+from syncpoint.coordinator.server.access.tokens import Principal, Role
 from tests.support.waiting import until_blocking
 
 DAEMON_TIMEOUT = 100.0

@@ -16,10 +16,9 @@ from typing import Any
 
 import pytest
 
-from syncpoint.coordinator.embedded.etcd import QUICK, EmbeddedEtcd, EtcdNode
-from syncpoint.coordinator.embedded.etcd_binary import OLD
+from syncpoint.coordinator.embedded.etcd import OLD, QUICK, EmbeddedEtcd, EtcdNode
 from syncpoint.coordinator.stores.etcd.client import EtcdStore
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 
 
 @pytest.fixture(scope="session")

@@ -5,8 +5,8 @@ from __future__ import annotations
 import tempfile
 from pathlib import Path
 
-from syncpoint.coordinator.embedded import debian
-from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
+from syncpoint.coordinator.embedded import downloads
+from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock
 
 
 def find_etcdctl() -> Path:
@@ -16,5 +16,5 @@ def find_etcdctl() -> Path:
     with exclusive_file_lock(cache / "etcd.lock"):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=cache) as staging:
-                (debian.unpack("etcd-client", Path(staging)) / "usr/bin/etcdctl").rename(target)
+                (downloads.unpack("etcd-client", Path(staging)) / "usr/bin/etcdctl").rename(target)
     return target

@@ -8,15 +8,15 @@ import shutil
 import pytest
 
 from syncpoint._bench.transfers.narayana import NarayanaBaseline
-from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.runtime.files import cache_directory
+from syncpoint.coordinator.embedded import downloads
+from syncpoint.coordinator.runtime.posix import cache_directory
 
 
 @pytest.fixture
 def narayana_made(monkeypatch: pytest.MonkeyPatch) -> None:
     """Build the Narayana baseline in advance, so that build output does not reach the test."""
     if shutil.which("mvn") is None:
-        programs = conda.ensure_installed("maven", "3.9", cache_directory()) / "bin"
+        programs = downloads.ensure_installed("maven", "3.9", cache_directory()) / "bin"
         monkeypatch.setenv("PATH", f"{programs}{os.pathsep}{os.environ['PATH']}")
         monkeypatch.delenv("JAVA_HOME", raising=False)
     NarayanaBaseline()

@@ -17,8 +17,7 @@ from typing import Any
 import pymysql
 import pytest
 
-from syncpoint.coordinator.embedded.mysql import EmbeddedMySQL
-from syncpoint.coordinator.embedded.mysql_binaries import MARIADB
+from syncpoint.coordinator.embedded.mysql import MARIADB, EmbeddedMySQL
 from syncpoint.participants.mysql.recovery import DETACH_SECONDS
 from tests.support.waiting import PATIENCE, until_blocking
 

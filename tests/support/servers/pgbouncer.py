@@ -13,14 +13,10 @@ from pathlib import Path
 
 from psycopg.conninfo import conninfo_to_dict
 
-from syncpoint.coordinator.embedded import debian
-from syncpoint.coordinator.embedded.process import (
-    ClusterNode,
-    EmbeddedCluster,
-    free_ports,
-)
+from syncpoint.coordinator.embedded import downloads
+from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
+from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock
 from tests.support.servers.ports import is_listening
 
 VARIABLE = "SYNCPOINT_PGBOUNCER"
@@ -38,7 +34,7 @@ def find_program() -> Path:
         if not target.exists():
             try:
                 with tempfile.TemporaryDirectory(dir=target.parent) as fresh:
-                    debian.unpack("pgbouncer", Path(fresh)).rename(target)
+                    downloads.unpack("pgbouncer", Path(fresh)).rename(target)
             except ConfigurationError as error:
                 raise ConfigurationError(
                     f"pgbouncer is not available ({error}): install it, or set {VARIABLE}"

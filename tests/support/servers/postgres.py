@@ -17,7 +17,7 @@ import psycopg
 import pytest
 from psycopg.conninfo import make_conninfo
 
-from syncpoint._demo.servers import run_servers
+from syncpoint._demo.environment import run_servers
 from syncpoint.coordinator.participant import Participant
 from syncpoint.participants.conformance import binding
 from syncpoint.participants.postgres.embedded import EmbeddedServer

@@ -8,8 +8,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from syncpoint.coordinator.embedded import debian
-from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
+from syncpoint.coordinator.embedded import downloads
+from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock
 
 RULES = Path(__file__).parents[3] / "docker/prometheus/syncpoint.rules.yaml"
 
@@ -23,9 +23,9 @@ def find_promtool() -> Path:
     with exclusive_file_lock(cache / "promtool.lock"):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=cache) as staging:
-                program = debian.unpack("prometheus", Path(staging)) / "usr/bin/promtool"
+                program = downloads.unpack("prometheus", Path(staging)) / "usr/bin/promtool"
                 if not program.exists():  # newer releases of Debian have a separate package
-                    debian.unpack("promtool", Path(staging))
+                    downloads.unpack("promtool", Path(staging))
                 program.rename(target)
     return target
 

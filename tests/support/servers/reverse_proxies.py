@@ -9,13 +9,9 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from pathlib import Path
 
-from syncpoint.coordinator.embedded import conda
-from syncpoint.coordinator.embedded.process import (
-    ClusterNode,
-    EmbeddedCluster,
-    free_ports,
-)
-from syncpoint.coordinator.runtime.files import cache_directory
+from syncpoint.coordinator.embedded import downloads
+from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
+from syncpoint.coordinator.runtime.posix import cache_directory
 from tests.support.servers.ports import is_listening
 
 
@@ -35,7 +31,7 @@ class ReverseProxy(EmbeddedCluster[ClusterNode]):
         if override := os.environ.get(variable):
             self._path = Path(override)
         else:
-            directory = conda.ensure_installed(self.program, self.release, cache_directory())
+            directory = downloads.ensure_installed(self.program, self.release, cache_directory())
             self._path = directory / "bin" / self.program
 
     @abstractmethod

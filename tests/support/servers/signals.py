@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from syncpoint.coordinator.embedded.suspend import (
+from syncpoint.coordinator.embedded.process import (
     child_pids,
     is_process_stopped,
     suspend_process,
     suspend_tree,
 )
-from syncpoint.coordinator.embedded.suspend import resume_processes as resume
+from syncpoint.coordinator.embedded.process import resume_processes as resume
 from syncpoint.participants.postgres.embedded import EmbeddedServer
 
 __all__ = ["child_pids", "is_process_stopped", "pause", "resume", "stopped", "suspend_process"]

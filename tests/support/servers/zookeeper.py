@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from syncpoint.coordinator.embedded import debian
+from syncpoint.coordinator.embedded import downloads
 from syncpoint.coordinator.embedded.process import ClusterNode, EmbeddedCluster, free_ports
-from syncpoint.coordinator.runtime.files import cache_directory, exclusive_file_lock
+from syncpoint.coordinator.runtime.posix import cache_directory, exclusive_file_lock
 from syncpoint.participants.kafka.embedded.java import find_java
 from tests.support.servers.leader import wait_for_leader
 
@@ -32,7 +32,7 @@ def find_jars() -> Path:
     with exclusive_file_lock(target.with_suffix(".lock")):
         if not target.exists():
             with tempfile.TemporaryDirectory(dir=target.parent) as fresh:
-                debian.unpack("libzookeeper-java", Path(fresh)).rename(target)
+                downloads.unpack("libzookeeper-java", Path(fresh)).rename(target)
     return target / "usr" / "share" / "java"
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from syncpoint.coordinator.runtime.backoff import Backoff, exponential_delay, jitter
+from syncpoint.coordinator.runtime.retry import Backoff, exponential_delay, jitter
 
 
 def test_backoff_doubles_up_to_its_maximum_and_resets() -> None:

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from syncpoint.coordinator import extras
-from syncpoint.coordinator.extras import INDEX_NAME, install_command, requires_extra
+from syncpoint.coordinator import errors
+from syncpoint.coordinator.errors import INDEX_NAME, install_command, requires_extra
 
 ROOT = Path(__file__).parents[3]
 
@@ -19,7 +19,7 @@ ROOT = Path(__file__).parents[3]
 def installed_from(monkeypatch: pytest.MonkeyPatch, source: object) -> None:
     direct_url = None if source is None else json.dumps(source)
     distribution = SimpleNamespace(read_text=lambda name: direct_url)
-    monkeypatch.setattr(extras, "distribution", lambda name: distribution)
+    monkeypatch.setattr(errors, "distribution", lambda name: distribution)
 
 
 def test_install_command_uses_installation_source(
@@ -45,7 +45,7 @@ def test_install_command_with_unknown_source(
 ) -> None:
     installed_from(monkeypatch, source)
     assert install_command("etcd") == "pip install '.[etcd]' in a clone of Syncpoint's repository"
-    monkeypatch.setattr(extras, "INDEX_NAME", "syncpoint")
+    monkeypatch.setattr(errors, "INDEX_NAME", "syncpoint")
     assert install_command("etcd") == "pip install 'syncpoint[etcd]'"
 
 

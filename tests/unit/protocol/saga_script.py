@@ -32,27 +32,25 @@ import re
 
 from syncpoint.coordinator.errors import ProtocolError
 from syncpoint.coordinator.model import MemberId, RunId, TransactionId
-from syncpoint.saga.core.commands import (
-    AbandonCommand,
-    EventCommand,
-    FunctionOutcome,
-    FunctionRaised,
-    FunctionReturned,
-    SagaCommand,
-    StepCommand,
-    TimerCommand,
-)
 from syncpoint.saga.core.events import (
+    AbandonCommand,
     ActivationCompleted,
     AppendEntry,
     CallCompleted,
     CallDeferred,
     ChildReported,
     EntryRecorded,
+    EventCommand,
+    FunctionOutcome,
+    FunctionRaised,
+    FunctionReturned,
     JournalLoaded,
     JournalPurged,
+    SagaCommand,
     SagaInput,
+    StepCommand,
     StepFenced,
+    TimerCommand,
     TimerDue,
 )
 from syncpoint.saga.core.model import (

@@ -15,8 +15,8 @@ import msgspec
 from syncpoint import Coordinator, Settings
 from syncpoint.coordinator.lra.manager import LRAManager
 from syncpoint.coordinator.server.access.authenticator import Authenticator
-from syncpoint.coordinator.server.access.principal import Principal, Role
 from syncpoint.coordinator.server.access.state_dir import StateDirectory
+from syncpoint.coordinator.server.access.tokens import Principal, Role
 from syncpoint.coordinator.server.api.endpoints import APIContext
 from syncpoint.coordinator.server.api.lra import LRACoordinatorAPI
 from syncpoint.coordinator.server.app import create_app

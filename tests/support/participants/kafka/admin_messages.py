@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 
-from syncpoint.participants.kafka.client.schema_types import (
+from syncpoint.participants.kafka.client.schemas import (
     BOOLEAN,
     INT8,
     INT16,

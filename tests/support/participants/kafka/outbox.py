@@ -11,7 +11,7 @@ import psycopg
 
 from syncpoint import Coordinator, Settings
 from syncpoint.kafka import Kafka, Relay
-from syncpoint.participants.kafka.outbox_table import CREATE
+from syncpoint.participants.kafka.outbox import CREATE
 from syncpoint.postgres import PostgreSQL
 from tests.support.closed_port import CLOSED_ADDRESS
 from tests.support.servers.kafka import read_committed

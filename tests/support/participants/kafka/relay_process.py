@@ -20,8 +20,8 @@ import msgspec
 
 from syncpoint.coordinator.runtime import failpoint
 from syncpoint.kafka import Relay
-from syncpoint.participants.kafka import outbox_table
-from syncpoint.participants.kafka.outbox_table import OutboxRow
+from syncpoint.participants.kafka import outbox
+from syncpoint.participants.kafka.outbox import OutboxRow
 from tests.support.participants.kafka.outbox import Shop
 
 ROOT = Path(__file__).parents[4]
@@ -83,7 +83,7 @@ class WatchedRelay(Relay):
 
     async def _take_rows(self, rows_max: int) -> list[OutboxRow]:
         connection = await self._outbox.database.connection()
-        return await self._fetch_first(connection, outbox_table.TAKE, rows_max)
+        return await self._fetch_first(connection, outbox.TAKE, rows_max)
 
 
 class DeletesFirst(WatchedRelay):

@@ -17,7 +17,7 @@ from syncpoint.coordinator.transaction.transaction import GlobalTransaction
 from syncpoint.kafka import Kafka
 from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client.cluster import KafkaCluster
-from syncpoint.participants.kafka.client.connection import BrokerConnection
+from syncpoint.participants.kafka.client.pool import BrokerConnection
 from syncpoint.participants.kafka.config import KafkaConnectionConfig
 from syncpoint.postgres import PostgreSQL
 from tests.support.servers.kafka import new_topic, read_committed, read_visible

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.coordinator.admin import history
-from syncpoint.coordinator.admin.history import iter_finished_records
+from syncpoint.coordinator.admin import snapshot
+from syncpoint.coordinator.admin.snapshot import iter_finished_records
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log.base import Proposal
 from syncpoint.coordinator.log.memory import MemoryLog
@@ -21,7 +21,7 @@ DAY_MS = 86_400_000
 async def test_finished_records_are_yielded_once_at_any_density(
     page: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(history, "PAGE_SIZE", page)
+    monkeypatch.setattr(snapshot, "PAGE_SIZE", page)
     log = MemoryLog()
     await log.open()
     assert [record async for record in iter_finished_records(log, None)] == []

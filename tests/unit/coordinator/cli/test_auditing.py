@@ -14,7 +14,7 @@ from syncpoint.coordinator.cli import app, main
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import LogFull
 from syncpoint.coordinator.log.sqlite import SQLiteLog
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.coordinator.server.api.endpoints import ACTION_ENDPOINTS
 from tests.support.coordinator.server_app import ServerHarness
 

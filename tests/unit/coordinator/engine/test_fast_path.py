@@ -116,7 +116,7 @@ async def test_vote_arrives_after_rollback(
     monkeypatch: pytest.MonkeyPatch, late: Vote | Exception
 ) -> None:
     """The rollback stops waiting for the vote, but the driver stays until it arrives."""
-    monkeypatch.setattr("syncpoint.coordinator.engine.actions.PREPARE_GRACE_SECONDS", 0.01)
+    monkeypatch.setattr("syncpoint.coordinator.engine.driver.PREPARE_GRACE_SECONDS", 0.01)
     a, b = ScriptedParticipant("a", NO), FastPathParticipant("b", "prepare")
     async with open_engine(a, b) as bench:
         with pytest.raises(TransactionAborted, match="a says no"):
@@ -147,7 +147,7 @@ async def test_late_vote_rollback_is_not_cancelled_by_earlier_rollback(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It may outlast the remaining time that the first rollback waits."""
-    monkeypatch.setattr("syncpoint.coordinator.engine.actions.PREPARE_GRACE_SECONDS", 0.05)
+    monkeypatch.setattr("syncpoint.coordinator.engine.driver.PREPARE_GRACE_SECONDS", 0.05)
     a, b = ScriptedParticipant("a", NO), ScriptedParticipant("b")
     prepare, rollback = b.hold("prepare"), b.hold("rollback")
     async with open_engine(a, b) as bench:

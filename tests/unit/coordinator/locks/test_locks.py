@@ -21,7 +21,7 @@ from syncpoint import (
     TransactionError,
 )
 from syncpoint.coordinator.engine import engine
-from syncpoint.coordinator.locks import acquire, rules
+from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.log.base import KeyAttempt
 from syncpoint.coordinator.model import MemberId, TransactionId, id_floor, id_time_ms
 from syncpoint.testing import Memory, lose_answer
@@ -105,9 +105,11 @@ def test_constant_renewal_does_not_extend_lock_beyond_ttl() -> None:
     now = 1_800_000_000_000
     held = KeyAttempt(TransactionId(id_floor(now)), 50, MemberId("a"))
     for number in range(10_000):
-        held = rules.build_renewal(held, TransactionId(id_floor(now + number // 100)), 50, HOUR_MS)
-    assert rules.seconds_remaining(held, now + 99) == 0.05
-    before = rules.build_renewal(held, TransactionId(id_floor(now - 1000)), 50, HOUR_MS)
+        held = acquire.build_renewal(
+            held, TransactionId(id_floor(now + number // 100)), 50, HOUR_MS
+        )
+    assert acquire.seconds_remaining(held, now + 99) == 0.05
+    before = acquire.build_renewal(held, TransactionId(id_floor(now - 1000)), 50, HOUR_MS)
     assert before.timeout_ms == held.timeout_ms + 1, "whoever waits sees that it was renewed"
 
 

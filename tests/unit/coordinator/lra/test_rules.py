@@ -9,7 +9,7 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.lra import rules
-from syncpoint.coordinator.lra.allowlist import CallbackAllowlist
+from syncpoint.coordinator.lra.callbacks import CallbackAllowlist
 from syncpoint.coordinator.lra.model import (
     AfterDelivered,
     CallbackType,
@@ -23,13 +23,13 @@ from syncpoint.coordinator.lra.model import (
     ParticipantMoved,
     ParticipantResponded,
 )
-from syncpoint.coordinator.lra.responses import (
+from syncpoint.coordinator.lra.rules import (
     CallbackResult,
+    LRARequestError,
     ParticipantResponse,
     classify_callback,
     classify_status,
 )
-from syncpoint.coordinator.lra.rules import LRARequestError
 from syncpoint.participants.lra.protocol import Links, ParticipantStatus, parse_links
 
 CLOSE, CANCEL = LRAOutcome.CLOSE, LRAOutcome.CANCEL

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextvars import Context, ContextVar
 
-from syncpoint.coordinator.runtime.listeners import NotifyingFuture, add_listener
+from syncpoint.coordinator.runtime.scheduling import NotifyingFuture, add_listener
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock

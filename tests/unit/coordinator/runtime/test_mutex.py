@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from syncpoint.coordinator.runtime.mutex import Mutex
+from syncpoint.coordinator.runtime.scheduling import Mutex
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock

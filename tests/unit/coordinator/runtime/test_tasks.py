@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from syncpoint.coordinator.runtime.tasks import RECANCEL_SECONDS, stop_tasks
+from syncpoint.coordinator.runtime.scheduling import RECANCEL_SECONDS, stop_tasks
 from tests.support.virtual_time import virtual
 
 

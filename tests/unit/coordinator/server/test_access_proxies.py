@@ -15,9 +15,8 @@ from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.coordinator import Coordinator
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.server.access.check import check_serve_config
-from syncpoint.coordinator.server.access.hosts import normalize_authority
-from syncpoint.coordinator.server.access.principal import Role
-from syncpoint.coordinator.server.access.proxies import TrustedProxies
+from syncpoint.coordinator.server.access.origins import TrustedProxies, normalize_authority
+from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.virtual_time import virtual_clock
 

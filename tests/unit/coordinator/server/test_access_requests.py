@@ -12,10 +12,10 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response, StreamingResponse
 
 from syncpoint.coordinator.server.access import authenticator, limits
-from syncpoint.coordinator.server.access.csrf import get_csrf_token, read_form
 from syncpoint.coordinator.server.access.limits import INITIAL_LOGIN_DELAY
-from syncpoint.coordinator.server.access.principal import Role
-from syncpoint.coordinator.server.access.routes import require_principal, route
+from syncpoint.coordinator.server.access.origins import get_csrf_token, read_form
+from syncpoint.coordinator.server.access.pages import require_principal, route
+from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.server_app import TERMINAL, ServerHarness
 from tests.support.virtual_time import virtual_clock
 

@@ -12,8 +12,8 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
 from syncpoint.coordinator.server.access import limits
-from syncpoint.coordinator.server.access.principal import Role
-from syncpoint.coordinator.server.access.routes import GuardedMount, GuardedRoute, route
+from syncpoint.coordinator.server.access.pages import GuardedMount, GuardedRoute, route
+from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.virtual_time import virtual_clock
 

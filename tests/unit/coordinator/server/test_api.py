@@ -21,7 +21,7 @@ from syncpoint.coordinator.model import (
     id_floor,
 )
 from syncpoint.coordinator.sanitize import escape_text
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.dashboard import DEAD, DashboardHarness
 from tests.support.coordinator.server_app import TERMINAL
 from tests.support.virtual_time import virtual_clock

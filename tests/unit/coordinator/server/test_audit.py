@@ -15,7 +15,7 @@ import pytest
 
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.errors import AuditUnavailable, ConfigurationError
-from syncpoint.coordinator.server.access.principal import Principal, Role
+from syncpoint.coordinator.server.access.tokens import Principal, Role
 from syncpoint.coordinator.server.audit import MAX_TEXT_LENGTH, AuditLog
 from tests.support.virtual_time import virtual_clock
 

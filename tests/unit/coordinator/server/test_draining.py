@@ -13,7 +13,7 @@ from syncpoint.coordinator.engine.engine import DrainState
 from syncpoint.coordinator.errors import TransactionAborted
 from syncpoint.coordinator.members.base import DrainOrder, Heartbeat
 from syncpoint.coordinator.model import MemberId
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.coordinator.server.api import members
 from tests.support.coordinator.dashboard import DashboardHarness
 from tests.support.saga.ordering import Order, Shop

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from syncpoint.coordinator.server.access import limits
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.coordinator.server.api.endpoints import ACTION_ENDPOINTS
-from syncpoint.coordinator.server.api.json_body import parse_json_body
+from syncpoint.coordinator.server.api.routes import parse_json_body
 from tests.support.coordinator.dashboard import API, DashboardHarness
 from tests.support.virtual_time import virtual_clock
 

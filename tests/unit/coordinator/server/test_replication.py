@@ -13,10 +13,10 @@ from syncpoint.coordinator.config import ServerConfig
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.registers import RegisterSpace
-from syncpoint.coordinator.server.access import shared_state
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access import replication
 from syncpoint.coordinator.server.access.replication import synchronize
 from syncpoint.coordinator.server.access.state_dir import StateDirectory
+from syncpoint.coordinator.server.access.tokens import Role
 from tests.support.coordinator.server_app import TERMINAL, ServerHarness
 from tests.support.virtual_time import virtual_clock
 
@@ -51,7 +51,7 @@ async def test_token_file_changes_reach_the_other_replica(directories, log: Memo
     token, text = one.create_token(TERMINAL, "ann", Role.OPERATOR, 1)
     await synchronize_all(directories, log)
     assert two.tokens.find(text) == token
-    stored = await RegisterSpace(log, shared_state.SPACE).read(shared_state.NAME)
+    stored = await RegisterSpace(log, replication.SPACE).read(replication.NAME)
     assert text[-64:] not in stored.text and SECRET not in stored.text
     two.tokens.revoke("ann")
     await synchronize_all(directories, log)
@@ -62,12 +62,12 @@ async def test_revocation_survives_a_restore_of_the_log(directories, log: Memory
     one, two = directories
     one.create_token(TERMINAL, "ann", Role.OPERATOR, 1)
     await synchronize_all(directories, log)
-    registers = RegisterSpace(log, shared_state.SPACE)
-    backup = await registers.read(shared_state.NAME)
+    registers = RegisterSpace(log, replication.SPACE)
+    backup = await registers.read(replication.NAME)
     one.tokens.revoke("ann")
     await synchronize_all(directories, log)
-    current = await registers.read(shared_state.NAME)
-    await registers.compare_and_set(shared_state.NAME, backup.text, current)
+    current = await registers.read(replication.NAME)
+    await registers.compare_and_set(replication.NAME, backup.text, current)
     assert (await synchronize(two, log, SECRET)).tokens == ()
     assert two.tokens.all() == []
 
@@ -88,10 +88,10 @@ async def test_token_without_valid_signature_is_ignored(directories, log: Memory
     await synchronize(two, log, SECRET)
     assert two.tokens.all() == []
     await synchronize(one, log, SECRET)
-    registers = RegisterSpace(log, shared_state.SPACE)
-    stored = await registers.read(shared_state.NAME)
+    registers = RegisterSpace(log, replication.SPACE)
+    stored = await registers.read(replication.NAME)
     await registers.compare_and_set(
-        shared_state.NAME, stored.text.replace("reader", "admin"), stored
+        replication.NAME, stored.text.replace("reader", "admin"), stored
     )
     await synchronize(two, log, SECRET)
     assert two.tokens.all() == []
@@ -99,7 +99,7 @@ async def test_token_without_valid_signature_is_ignored(directories, log: Memory
 
 async def test_logout_with_a_path_as_its_id_is_rejected(directories, log: MemoryLog) -> None:
     text = '{"logouts": {"../tokens.json": 8000000000000}}'
-    await RegisterSpace(log, shared_state.SPACE).compare_and_set(shared_state.NAME, text, None)
+    await RegisterSpace(log, replication.SPACE).compare_and_set(replication.NAME, text, None)
     with pytest.raises(ConfigurationError, match="cannot be read"):
         await synchronize(directories[0], log, SECRET)
 

@@ -9,14 +9,12 @@ import re
 import pytest
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.admin.time_format import DAY_MS, format_moment, format_span
+from syncpoint.coordinator.admin.formatting import DAY_MS, format_moment, format_span
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.lra.manager import parse_run_id
-from syncpoint.coordinator.server.access.principal import Role
-from syncpoint.coordinator.server.saga_chart import MAX_ROWS
-from syncpoint.coordinator.server.time_axis import TimeAxis
-from syncpoint.saga.core.failure_groups import group_failures
+from syncpoint.coordinator.server.access.tokens import Role
+from syncpoint.coordinator.server.saga_chart import MAX_ROWS, TimeAxis
 from syncpoint.saga.core.model import (
     AttemptFailed,
     EventAwaited,
@@ -34,6 +32,7 @@ from syncpoint.saga.core.model import (
     TimerSpec,
 )
 from syncpoint.saga.core.timeline import Failure
+from syncpoint.saga.core.timeline_details import group_failures
 from syncpoint.saga.journal.store import read_entries
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.coordinator.lra.harness import MockParticipants, lra_coordinator

@@ -10,7 +10,7 @@ from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.lra.journal import LRAStore
 from syncpoint.coordinator.lra.model import LRAStarted
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.participants.memory import Memory
 from tests.support.coordinator.server_app import ServerHarness
 from tests.support.saga.many_sagas import StoredSaga

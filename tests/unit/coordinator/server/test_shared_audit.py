@@ -12,8 +12,8 @@ import pytest
 from syncpoint.coordinator.errors import LogUnavailable
 from syncpoint.coordinator.log.memory import MemoryLog
 from syncpoint.coordinator.log.registers import RegisterSpace
-from syncpoint.coordinator.server import audit_ring
-from syncpoint.coordinator.server.access.principal import Principal, Role
+from syncpoint.coordinator.server import shared_audit
+from syncpoint.coordinator.server.access.tokens import Principal, Role
 from syncpoint.coordinator.server.audit import AuditLog, decode_line, encode_line
 from syncpoint.coordinator.server.shared_audit import ClusterAuditLog, DaemonAuditLog
 from tests.support.virtual_time import virtual_clock
@@ -33,7 +33,7 @@ async def log() -> AsyncIterator[MemoryLog]:
 
 @pytest.fixture
 def small_ring(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(audit_ring, "CAPACITY", 8)
+    monkeypatch.setattr(shared_audit, "CAPACITY", 8)
 
 
 def daemon_log(path: Path, log: MemoryLog) -> DaemonAuditLog:
@@ -79,7 +79,7 @@ async def test_ring_is_bounded_and_older_lines_come_from_the_file(
     writer, reader = daemon_log(tmp_path / "one", log), daemon_log(tmp_path / "two", log)
     await reader.page()
     await act(writer, *range(10))
-    assert len(await RegisterSpace(log, audit_ring.SPACE).read_all()) == 8
+    assert len(await RegisterSpace(log, shared_audit.SPACE).read_all()) == 8
     assert [entry.number for entry in await read_pages(reader)] == list(range(20, 12, -1))
     assert sorted(entry.number for entry in await read_pages(writer)) == list(range(1, 21))
     assert await verify(log, writer) == ()
@@ -112,7 +112,7 @@ async def test_changed_shared_line_is_detected_and_hides_nothing(
 ) -> None:
     audit = daemon_log(tmp_path / "one", log)
     await act(audit, "t1", "t2")
-    registers = RegisterSpace(log, audit_ring.SPACE)
+    registers = RegisterSpace(log, shared_audit.SPACE)
     stored = await registers.read(slot)
     entry = decode_line(stored.text.encode())
     text = stored.text.replace("ann", "bob")

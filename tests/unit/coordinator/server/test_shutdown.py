@@ -7,7 +7,7 @@ import signal
 import socket
 
 from syncpoint import Coordinator
-from syncpoint.coordinator.runtime import tasks
+from syncpoint.coordinator.runtime import scheduling
 from syncpoint.coordinator.server import daemon
 from syncpoint.coordinator.server.access.authenticator import Authenticator
 from syncpoint.coordinator.server.access.state_dir import StateDirectory
@@ -16,7 +16,7 @@ from tests.support.waiting import until
 
 
 async def test_shutdown_stops_task_that_loses_the_cancellation(tmp_path, monkeypatch):
-    monkeypatch.setattr(tasks, "RECANCEL_SECONDS", 0.01)
+    monkeypatch.setattr(scheduling, "RECANCEL_SECONDS", 0.01)
     coordinator = Coordinator("memory:", cluster="shop")
     authenticator, request = Authenticator(StateDirectory(tmp_path / "state")), LosesCancellation()
     monkeypatch.setattr(authenticator, "replicate", request)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.coordinator.engine.histogram import split_counts
-from syncpoint.coordinator.engine.stats import BUCKET_BOUNDS, Histogram
+from syncpoint.coordinator.engine.stats import BUCKET_BOUNDS, Histogram, split_counts
 from syncpoint.coordinator.members.base import Heartbeat, MemberCounters
 from syncpoint.coordinator.model import MemberId
 from syncpoint.coordinator.server.charts import build_charts, format_duration, round_ticks
-from syncpoint.coordinator.server.monitor.timeseries import (
+from syncpoint.coordinator.server.monitor.history import (
     BUCKET_COUNT,
     BUCKET_MS,
     TimeSeries,

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from syncpoint.coordinator.stores.etcd import messages
-from syncpoint.coordinator.stores.etcd.status import EtcdMemberStatus
+from syncpoint.coordinator.stores.etcd.messages import EtcdMemberStatus
 from syncpoint.coordinator.stores.operations import (
     Compare,
     CompareOperator,

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from syncpoint.coordinator.errors import ConfigurationError
-from syncpoint.coordinator.stores.etcd.url import EtcdURL
+from syncpoint.coordinator.stores.etcd.messages import EtcdURL
 from syncpoint.coordinator.stores.url import split_endpoint
 
 texts = st.text(st.characters(exclude_categories=["Cs"]), min_size=1, max_size=10)

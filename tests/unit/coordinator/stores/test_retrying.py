@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from syncpoint.coordinator.errors import LogUnavailable
-from syncpoint.coordinator.stores.retrying import KeysLocked, retry_until_timeout
+from syncpoint.coordinator.stores.base import KeysLocked, retry_until_timeout
 from tests.support.virtual_time import virtual_clock
 
 pytestmark = virtual_clock

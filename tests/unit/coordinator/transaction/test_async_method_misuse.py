@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 
 from syncpoint import Coordinator, TransactionError
-from syncpoint.coordinator.transaction.enlistment_handle import EnlistmentHandle
-from syncpoint.coordinator.transaction.unawaited import AwaitTracker
+from syncpoint.coordinator.transaction.unawaited import AwaitTracker, EnlistmentHandle
 from syncpoint.kafka import Kafka
 from syncpoint.postgres import PostgreSQL
 

@@ -14,20 +14,15 @@ from pydantic import SecretStr
 
 from syncpoint import ConfigurationError, Coordinator, Sagas, TransactionAborted
 from syncpoint.coordinator.admin.collect import take_snapshot
-from syncpoint.coordinator.admin.history import iter_all_views
 from syncpoint.coordinator.admin.resolve import parse_order, resolve
+from syncpoint.coordinator.admin.snapshot import iter_all_views
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.description import (
-    NOT_DECODED,
-    NOT_RECORDED,
-    UNNAMED,
-    decode_description,
-)
-from syncpoint.coordinator.engine import described, names
+from syncpoint.coordinator.description import NOT_DECODED, NOT_RECORDED, UNNAMED, decode_description
+from syncpoint.coordinator.engine import driver, names
 from syncpoint.coordinator.engine import engine as engine_module
 from syncpoint.coordinator.log.base import Incident
 from syncpoint.coordinator.model import Status
-from syncpoint.coordinator.server.access.principal import Role
+from syncpoint.coordinator.server.access.tokens import Role
 from syncpoint.coordinator.transaction.labels import check_labels
 from syncpoint.testing import QUICK, Memory, crash_at, vote_no
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
@@ -294,7 +289,7 @@ async def test_string_subclasses_do_not_prevent_the_commit():
 
 
 async def test_abort_is_recorded_later_and_a_burst_leaves_room_for_a_rare_one(monkeypatch):
-    monkeypatch.setattr(described, "ABORT_FLUSH_SECONDS", 3600)
+    monkeypatch.setattr(driver, "ABORT_FLUSH_SECONDS", 3600)
     shop = Shop()
     async with shop.coordinator:
         for error in [KeyError(), *[ValueError()] * 500]:
@@ -303,7 +298,7 @@ async def test_abort_is_recorded_later_and_a_burst_leaves_room_for_a_rare_one(mo
                     raise error
         assert await shop.coordinator.status(txn.id_in_logs) is Status.UNDECIDED
     errors = [about.abort.error for about in await shop.descriptions()]
-    assert errors == ["KeyError", *["ValueError"] * described.MAX_QUEUED_ALIKE]
+    assert errors == ["KeyError", *["ValueError"] * driver.MAX_QUEUED_ALIKE]
 
 
 async def test_codec_encrypts_labels_and_abort_message(tmp_path, caplog):

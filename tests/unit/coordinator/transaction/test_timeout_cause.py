@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from syncpoint import Coordinator, Outcome, TransactionAborted, TransactionId
-from syncpoint.coordinator.runtime import watchdog
+from syncpoint.coordinator.runtime import loop_thread
 from syncpoint.coordinator.transaction import transaction as transactions
 from syncpoint.coordinator.transaction.context import current
 from syncpoint.participants.memory import Memory
@@ -39,11 +39,13 @@ def shop(stock: Memory) -> Coordinator:
 async def test_blocked_loop_reports_source_line(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(loop_thread, "POLL_INTERVAL", 0.01)
 
     def fetch_exchange_rate() -> None:
         advance_clock(1)
-        while not watchdog.get_blocking_location(loop, 0.0):  # `until` would be the reported line
+        while not loop_thread.get_blocking_location(
+            loop, 0.0
+        ):  # `until` would be the reported line
             time.sleep(0.001)
 
     @shop.transactional(timeout=0.05)
@@ -66,13 +68,13 @@ async def test_blocked_loop_reports_source_line(
 async def test_blocked_loop_reports_source_line_to_sync_caller(
     shop: Coordinator, stock: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(watchdog, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(loop_thread, "POLL_INTERVAL", 0.01)
     monkeypatch.setattr(transactions, "GRACE_SECONDS", PATIENCE)
     began = threading.Event()
 
     def fetch_exchange_rate() -> None:
         advance_clock(1)
-        while not watchdog.get_blocking_location(loop, 0.0):
+        while not loop_thread.get_blocking_location(loop, 0.0):
             time.sleep(0.001)
 
     @shop.transactional(timeout=0.5)

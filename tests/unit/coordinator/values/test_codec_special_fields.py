@@ -18,7 +18,7 @@ from pydantic import BaseModel, BeforeValidator, ImportString, SecretStr, WrapVa
 from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, TransactionError
 from syncpoint.coordinator.passwords import VALUE_MASK, mask_by_schema
 from syncpoint.coordinator.values.stored import differs_beyond_digest
-from syncpoint.saga.serialization import schemas
+from syncpoint.saga.serialization import values
 from syncpoint.saga.serialization.event_values import EventType, encode_event, explain_invalid_event
 from syncpoint.saga.serialization.values import (
     ArgumentsCodec,
@@ -120,8 +120,8 @@ def test_combined_flag_is_accepted_as_an_event():
     both, expected = Access.READ | Access.WRITE, EventType(Access, "e")
     assert explain_invalid_event(expected.schema, encode_event("e", both)) == ""
     assert expected.read(encode_event("e", both)).value is both
-    assert schemas.explain_schema_violation(schemas.encode_schema(Grant), b'{"access": 3}') == ""
-    assert "Expected `int`" in schemas.explain_schema_violation(expected.schema, b'"read"')
+    assert values.explain_schema_violation(values.encode_schema(Grant), b'{"access": 3}') == ""
+    assert "Expected `int`" in values.explain_schema_violation(expected.schema, b'"read"')
 
 
 class Login(BaseModel):
@@ -144,8 +144,8 @@ def test_secret_behind_a_validator_is_masked():
     names = ("before", "wrapped", "plain")
     sent = {"logins": [{"user": "ann", **dict.fromkeys(names, "hunter2")}]}
     masked = {"logins": [{"user": "ann", **dict.fromkeys(names, VALUE_MASK)}]}
-    assert mask_by_schema(sent, schemas.encode_schema(Logins)) == masked
+    assert mask_by_schema(sent, values.encode_schema(Logins)) == masked
     assert (
-        schemas.explain_schema_violation(schemas.encode_schema(Logins), b'{"logins": "anything"}')
+        values.explain_schema_violation(values.encode_schema(Logins), b'{"logins": "anything"}')
         == ""
     )

@@ -14,6 +14,7 @@ from syncpoint.coordinator.model import BranchId, LogId, MemberId, TransactionId
 from syncpoint.coordinator.participant import Finding, Level
 from syncpoint.participants.kafka.client.schemas import LIST_TRANSACTIONS_KEY
 from syncpoint.participants.kafka.config import KafkaMode
+from syncpoint.participants.kafka.diagnostics.check import KafkaCheckRules
 from syncpoint.participants.kafka.diagnostics.cluster_info import (
     BrokerInfo,
     KafkaClusterInfo,
@@ -21,7 +22,6 @@ from syncpoint.participants.kafka.diagnostics.cluster_info import (
     TopicInfo,
 )
 from syncpoint.participants.kafka.diagnostics.hanging import HangingTransaction
-from syncpoint.participants.kafka.diagnostics.rules import KafkaCheckRules
 
 MUST, NOTE, OK = Level.MUST_CHANGE, Level.NOTE, Level.OK
 LOG, OTHER_LOG = LogId("0" * 15 + "1"), LogId("0" * 15 + "2")

@@ -4,13 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from syncpoint.participants.kafka.client.schema_types import (
-    BOOLEAN,
-    INT16,
-    INT64,
-    TEXT,
-    define_message,
-)
+from syncpoint.participants.kafka.client.schemas import BOOLEAN, INT16, INT64, TEXT, define_message
 
 FIELDS = {"name": TEXT, "rows": [{"at": INT64, "is_new": BOOLEAN}], "codes": [INT16]}
 ECHO = define_message(1, 2, FIELDS, FIELDS)

@@ -5,9 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from aiokafka.protocol.coordination import (
-    FindCoordinatorRequest_v1,
-)
+from aiokafka.protocol.coordination import FindCoordinatorRequest_v1
 from aiokafka.protocol.metadata import MetadataRequest_v5
 from aiokafka.protocol.offset import OffsetRequest_v2
 from aiokafka.protocol.produce import ProduceRequest_v7
@@ -18,10 +16,10 @@ from aiokafka.protocol.transaction import (
     InitProducerIdRequest_v0,
 )
 
+from syncpoint.participants.kafka.client import requests
 from syncpoint.participants.kafka.client import requests as messages
 from syncpoint.participants.kafka.client.codec import frame_request
 from syncpoint.participants.kafka.client.requests import KafkaRequest
-from syncpoint.participants.kafka.diagnostics import admin_requests
 
 PRODUCER = "sp:ü", 2**62, 2**15 - 1
 NUMBER = 4711
@@ -51,7 +49,7 @@ NUMBER = 4711
         (messages.find_coordinator("ü", is_group=True), FindCoordinatorRequest_v1("ü", 0)),
         (messages.find_coordinator("sp", is_group=False), FindCoordinatorRequest_v1("sp", 1)),
         (messages.metadata(["a", "ü"], create=True), MetadataRequest_v5(["a", "ü"], True)),
-        (admin_requests.all_topics_metadata(), MetadataRequest_v5(None, False)),
+        (requests.all_topics_metadata(), MetadataRequest_v5(None, False)),
         (
             messages.list_offsets({"a": [0, 7]}, messages.EARLIEST, committed=True),
             OffsetRequest_v2(-1, 1, [("a", [(0, -2), (7, -2)])]),
@@ -104,7 +102,7 @@ PRODUCED = [("a", [(0, 0, 2**40, -1, 5), (2, 46, -1, 17, 0)]), ("ü", [(1, 0, 0,
             FindCoordinatorRequest_v1,
             (9, 15, None, -1, "ü", 2**31 - 1),
         ),
-        (admin_requests.all_topics_metadata(), MetadataRequest_v5, METADATA),
+        (requests.all_topics_metadata(), MetadataRequest_v5, METADATA),
         (
             messages.list_offsets({}, messages.LATEST),
             OffsetRequest_v2,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from syncpoint.adapter import Xid
-from syncpoint.participants.mysql.statements import (
+from syncpoint.participants.mysql.drivers import (
     format_lock_name,
     format_xa_id,
     is_rollback_to_savepoint,

@@ -18,10 +18,10 @@ import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.participants.memory import Memory
-from syncpoint.saga.core.commands import FunctionReturned
+from syncpoint.saga.core.events import FunctionReturned
 from syncpoint.saga.core.model import StepMode
-from syncpoint.saga.definition.compensation import Unknown
 from syncpoint.saga.definition.registry import SagaRegistry
+from syncpoint.saga.definition.step import Unknown
 from tests.support.saga.manual_run import ManualRun, new_registry
 from tests.support.virtual_time import virtual_clock
 

@@ -12,11 +12,11 @@ from syncpoint import ConfigurationError, Coordinator, Sagas, SagaState
 from syncpoint.coordinator.cli import main
 from syncpoint.coordinator.engine.engine import now_ms
 from syncpoint.coordinator.log import open_log
-from syncpoint.coordinator.log.sqlite import search as sqlite_search
+from syncpoint.coordinator.log.sqlite import journals as sqlite_search
 from syncpoint.saga.core import model
 from syncpoint.saga.journal.store import append_events
 from syncpoint.saga.listing import query
-from syncpoint.saga.listing.times import parse_time
+from syncpoint.saga.listing.selection import parse_time
 from tests.support.coordinator.encryption import OLD_KEY, aes_codec
 from tests.support.saga.many_sagas import JOURNALS, StoredSaga
 from tests.support.virtual_time import virtual_clock

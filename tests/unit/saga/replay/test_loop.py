@@ -14,7 +14,7 @@ import pytest
 from syncpoint import Coordinator
 from syncpoint.coordinator.errors import TransactionError
 from syncpoint.participants.memory import Memory
-from syncpoint.saga.core.commands import FunctionRaised, FunctionReturned
+from syncpoint.saga.core.events import FunctionRaised, FunctionReturned
 from syncpoint.saga.replay import loop
 from syncpoint.saga.replay.runner import FunctionRunner
 from tests.support.saga.manual_run import ManualRun, new_registry

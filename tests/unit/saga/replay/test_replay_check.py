@@ -11,7 +11,7 @@ import pytest
 
 from syncpoint import Coordinator, Sagas
 from syncpoint.coordinator.cli import main
-from syncpoint.coordinator.cli.commands.saga_replay import read_log
+from syncpoint.coordinator.cli.commands.sagas import read_log
 from syncpoint.coordinator.errors import ConfigurationError
 from syncpoint.saga.journal.export import write_export
 from syncpoint.testing import assert_replays, assert_replays_blocking, check_replay

@@ -9,12 +9,7 @@ from uuid import UUID
 import pytest
 
 from syncpoint.coordinator.errors import ConfigurationError, ProtocolError
-from syncpoint.saga.core.commands import (
-    FunctionRaised,
-    FunctionReturned,
-    StepRejected,
-    TimerElapsed,
-)
+from syncpoint.saga.core.events import FunctionRaised, FunctionReturned, StepRejected, TimerElapsed
 from syncpoint.saga.core.model import CompensationCause, StepId, StepResult
 from tests.support.saga.manual_run import START_MS, ManualRun, new_registry
 

@@ -11,14 +11,10 @@ import pytest
 from syncpoint import TransactionError
 from syncpoint.coordinator.cli import main
 from syncpoint.saga.core.model import EventAwaited, EventSent
-from syncpoint.saga.journal.external_events import parse_event_value
-from syncpoint.saga.serialization.schemas import encode_schema
+from syncpoint.saga.journal.store import parse_event_value
+from syncpoint.saga.serialization.values import encode_schema
 from tests.support.saga.journals import JournalFile
-from tests.support.saga.secret_payloads import (
-    CLEAR,
-    Account,
-    run_service,
-)
+from tests.support.saga.secret_payloads import CLEAR, Account, run_service
 
 
 def test_secrets_are_masked_in_commands_errors_and_logs(tmp_path, capsys, caplog):

@@ -15,7 +15,8 @@ import pytest
 from pydantic import BaseModel, Field, SecretStr
 
 from syncpoint import Coordinator, IdempotencyKeyConflict, Sagas, SagaState, TransactionError
-from syncpoint.saga.serialization import event_values, schemas
+from syncpoint.saga.serialization import event_values
+from syncpoint.saga.serialization import values as schemas
 from syncpoint.testing import QUICK
 from tests.support.virtual_time import virtual_clock
 from tests.support.waiting import until

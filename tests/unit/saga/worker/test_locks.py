@@ -7,15 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from syncpoint import (
-    CompensationFailed,
-    Coordinator,
-    LockTimeout,
-    SagaCompensated,
-    Sagas,
-    Unknown,
-)
-from syncpoint.coordinator.locks import acquire, rules
+from syncpoint import CompensationFailed, Coordinator, LockTimeout, SagaCompensated, Sagas, Unknown
+from syncpoint.coordinator.locks import acquire
 from syncpoint.coordinator.log.base import PERMANENT_TIMEOUT_MS
 from syncpoint.coordinator.model import RunId
 from syncpoint.saga.worker.locks import SagaLock, release_ended_saga_locks
@@ -98,7 +91,7 @@ async def test_saga_lock_timeout_names_holder() -> None:
 async def test_repeated_acquisition_by_same_saga_is_idempotent() -> None:
     async with Coordinator("memory:", cluster="a") as coordinator:
         engine = coordinator.engine()
-        holder = rules.run_to_holder(RunId(engine.generate_id()))
+        holder = acquire.run_to_holder(RunId(engine.generate_id()))
         tickets = set()
         for _ in range(2):
             acquisition = acquire.LockAcquisition(engine, NAME, holder, PERMANENT_TIMEOUT_MS)

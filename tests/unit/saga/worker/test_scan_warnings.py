@@ -9,8 +9,7 @@ import ssl
 import pytest
 
 from syncpoint import LogUnavailable
-from syncpoint.coordinator.lra.allowlist import CallbackAllowlist
-from syncpoint.coordinator.lra.callbacks import CallbackClient
+from syncpoint.coordinator.lra.callbacks import CallbackAllowlist, CallbackClient
 from syncpoint.coordinator.lra.manager import LRAManager
 from tests.support.saga.ordering import Shop
 from tests.support.virtual_time import virtual_clock

@@ -1,0 +1,241 @@
+"""One shared timer for all deadlines on an event loop.
+
+Almost every timeout is cancelled before it fires, and asyncio creates and compares its timers in
+Python. Here, setting or clearing a deadline is one dictionary operation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine, Iterable
+from contextvars import Context, copy_context
+from time import monotonic
+from types import TracebackType
+from typing import Any, TypeVar
+
+_T = TypeVar("_T")
+
+OVERDUE_TOLERANCE = 0.05
+
+
+class DeadlineTimer:
+    """Timer that calls callbacks at their deadlines, in an empty context.
+
+    Use `get_deadline_timer` to get the instance of a loop.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._call_at = loop.call_at
+        self._now = loop.time
+        self._deadlines: dict[object, tuple[float, Callable[[], object]]] = {}
+        self._handle: asyncio.TimerHandle | None = None
+        self._fires_at = 0.0
+
+    @property
+    def is_overdue(self) -> bool:
+        """True if the loop is late in firing the timer. Safe to read from any thread."""
+        return self._handle is not None and monotonic() > self._fires_at + OVERDUE_TOLERANCE
+
+    def set(self, key: object, deadline: float, callback: Callable[[], object]) -> None:
+        """Call `callback` once at `deadline`, in seconds of the loop's clock."""
+        self._deadlines[key] = deadline, callback
+        if self._handle is None or deadline < self._fires_at:
+            self._arm(deadline)
+
+    def clear(self, key: object) -> None:
+        """Cancel a deadline, if it is still set. The underlying asyncio timer stays armed."""
+        self._deadlines.pop(key, None)
+
+    def _arm(self, when: float) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+        self._fires_at = when
+        self._handle = self._call_at(when, self._fire, context=Context())
+
+    def _fire(self) -> None:
+        self._handle = None
+        now = self._now()
+        expired = [key for key, (deadline, _) in self._deadlines.items() if deadline <= now]
+        expired.sort(key=lambda key: self._deadlines[key][0])
+        callbacks = [self._deadlines.pop(key)[1] for key in expired]
+        if self._deadlines:
+            self._arm(min(deadline for deadline, _ in self._deadlines.values()))
+        for callback in callbacks:
+            callback()
+
+
+_timers: dict[asyncio.AbstractEventLoop, DeadlineTimer] = {}
+
+
+def get_deadline_timer(loop: asyncio.AbstractEventLoop) -> DeadlineTimer:
+    """Return the loop's shared timer. Must be called on that loop."""
+    timer = _timers.get(loop)
+    if timer is None:
+        for known_loop in list(_timers):
+            if known_loop.is_closed():
+                _timers.pop(known_loop, None)
+        timer = _timers[loop] = DeadlineTimer(loop)
+    return timer
+
+
+async def wait_with_timeout(
+    future: asyncio.Future[_T], seconds: float, on_timeout: Callable[[], object]
+) -> _T:
+    """Await a future. After `seconds`, call `on_timeout`, which must complete the future."""
+    loop = asyncio.get_running_loop()
+    timer = get_deadline_timer(loop)
+    timer.set(future, loop.time() + seconds, on_timeout)
+    try:
+        return await future
+    finally:
+        timer.clear(future)
+
+
+# An asyncio lock with almost no cost when uncontended.
+#
+# `asyncio.Lock` needs three coroutines and six calls for each use, which is a large part of the
+# cost of opening a branch.
+#
+# The two also differ while the lock passes to a waiter: `asyncio.Lock.locked()` is False until the
+# waiter runs, whereas `Mutex.is_locked` stays True. The PostgreSQL fast path relies on that, so
+# that it never prepares or commits a branch ahead of a task that is queued for it.
+
+
+class Mutex:
+    """FIFO mutual exclusion between the tasks of one event loop.
+
+    Use `async with mutex:`, or on a hot path:
+
+        if not mutex.try_acquire():
+            await mutex.wait_acquire()
+        try:
+            ...
+        finally:
+            mutex.release()
+    """
+
+    __slots__ = ("_waiters", "is_locked")
+
+    def __init__(self) -> None:
+        self.is_locked = False
+        self._waiters: deque[asyncio.Future[None]] | None = None
+
+    def try_acquire(self) -> bool:
+        """Acquire the mutex if it is free, and return whether it was."""
+        if self.is_locked:
+            return False
+        self.is_locked = True
+        return True
+
+    async def wait_acquire(self) -> None:
+        """Wait for the mutex after `try_acquire` failed. If cancelled, pass it on."""
+        waiter = asyncio.get_running_loop().create_future()
+        if self._waiters is None:
+            self._waiters = deque()
+        self._waiters.append(waiter)
+        try:
+            await waiter
+        except asyncio.CancelledError:
+            if waiter.done() and not waiter.cancelled():
+                self.release()
+            raise
+
+    def release(self) -> None:
+        """Pass the mutex to the first waiter, or unlock it."""
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.done():
+                waiter.set_result(None)
+                return
+        self.is_locked = False
+
+    async def __aenter__(self) -> None:
+        if not self.try_acquire():
+            await self.wait_acquire()
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self.release()
+
+
+# Done callbacks that run without waiting for the next event loop iteration.
+
+Listener = Callable[[asyncio.Future[Any]], None]
+
+
+class NotifyingFuture(asyncio.Future[Any]):
+    """A future whose producer calls its listeners directly, even if it was cancelled meanwhile."""
+
+    listeners: tuple[tuple[Listener, Context], ...] = ()
+
+    def notify_listeners(self) -> None:
+        """Call each listener once. The producer must call this after completing the future."""
+        listeners, self.listeners = self.listeners, ()
+        for listener, context in listeners:
+            try:
+                context.run(listener, self)
+            except Exception as error:  # the producer has other futures to notify
+                report = {"message": f"Exception in listener {listener!r}", "exception": error}
+                self.get_loop().call_exception_handler(report)
+
+
+def add_listener(future: asyncio.Future[Any], listener: Listener) -> None:
+    """Call `listener` in the current context, as soon as possible after `future` completes."""
+    if isinstance(future, NotifyingFuture) and not future.done():
+        future.listeners += ((listener, copy_context()),)
+    else:
+        future.add_done_callback(listener)
+
+
+# Stop background tasks.
+
+RECANCEL_SECONDS = 1.0
+"""The time that a cancelled task has for its cleanup before it is cancelled again."""
+
+
+async def stop_tasks(tasks: Iterable[asyncio.Future[Any]], *, grace: float = 0.0) -> None:
+    """Cancel the tasks that still run after `grace` seconds, and wait until all have ended.
+
+    The cancellation is repeated, because a task can lose it. Before Python 3.12,
+    `asyncio.wait_for`, which drivers use, discards one that coincides with its result. An error in
+    a `finally` block replaces one too.
+
+    The tasks' exceptions are discarded. Tasks of another event loop, which has ended, are ignored.
+    """
+    loop = asyncio.get_running_loop()
+    own = [task for task in tasks if task.get_loop() is loop]
+    timer: asyncio.TimerHandle
+
+    def cancel() -> None:
+        nonlocal timer
+        for task in own:
+            task.cancel()
+        timer = loop.call_later(RECANCEL_SECONDS, cancel)
+
+    if grace:
+        timer = loop.call_later(grace, cancel)
+    else:
+        cancel()
+    try:
+        await asyncio.gather(*own, return_exceptions=True)
+    finally:
+        timer.cancel()
+
+
+async def run_concurrently(*coroutines: Coroutine[Any, Any, None]) -> None:
+    """Run the coroutines in tasks. If the caller is cancelled, wait until all have ended.
+
+    A cancelled `asyncio.gather` returns as soon as the first has ended.
+    """
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        await asyncio.gather(*tasks)
+    except asyncio.CancelledError:
+        # `gather` has cancelled them. Another cancellation now would interrupt their cleanup.
+        await stop_tasks(tasks, grace=RECANCEL_SECONDS)
+        raise
